@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use crate::usage_errors::{TestCa, server_with_tls};
 use crate::servers_fail::wait_until_confirmed;
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::eventually;
 use crate::support::servers;
-use crate::support::users::Guarded;
+use crate::support::users::SecuredKafka;
 
 #[apply(test)]
 fn the_worker_retries_while_its_topic_acl_is_revoked() {
-    let broker = Guarded::start(&["tailer"], &["allow.everyone.if.no.acl.found=true"]);
-    let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
+    let broker = SecuredKafka::start(&["tailer"], &["allow.everyone.if.no.acl.found=true"]);
+    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
     bed.init();
     broker.log_in(&mut bed, "tailer");
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     broker.deny("tailer", &bed.topic.name, true);
     // The broker may apply a new ACL shortly after acknowledging it.
     eventually("the worker notices", || {
@@ -27,7 +27,7 @@ fn the_worker_retries_while_its_topic_acl_is_revoked() {
         bed.topic.count() < committed.len() as i64 && bed.positions().1 < committed.last().unwrap().end_lsn
     );
     broker.deny("tailer", &bed.topic.name, false);
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }
@@ -37,7 +37,7 @@ fn the_worker_retries_while_its_topic_acl_is_revoked() {
 fn a_rotated_certificate_and_password_are_read_at_the_next_connection() {
     let folder = servers::folder("certificates");
     let (old, new) = (TestCa::new(&folder, "old"), TestCa::new(&folder, "new"));
-    let mut bed = Bed::on(Arc::new(server_with_tls(&old)), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server_with_tls(&old)), servers::shared_kafka());
     let (port, database) = (bed.postgres.port, bed.database.clone());
     let (trusted, password) = (folder.join("trusted.crt"), folder.join("password"));
     std::fs::copy(&old.file, &trusted).unwrap();
@@ -52,9 +52,9 @@ fn a_rotated_certificate_and_password_are_read_at_the_next_connection() {
     );
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 10);
-    bed.arrived();
+    bed.wait_delivered();
     // Rotate on the server first. The worker retries until its own files are updated too.
     let (certificate, key) = new.certify("localhost");
     std::fs::write(bed.postgres.data.join("server.crt"), certificate).unwrap();
@@ -62,11 +62,11 @@ fn a_rotated_certificate_and_password_are_read_at_the_next_connection() {
     bed.sql(&format!("ALTER ROLE {user} PASSWORD 'after'"));
     bed.sql("SELECT pg_reload_conf()");
     bed.terminate("walsender");
-    assert_eq!(worker.says("TLS")["ready"], false);
+    assert_eq!(worker.wait_for_log("TLS")["ready"], false);
     std::fs::copy(&new.file, &trusted).unwrap();
-    assert_eq!(worker.says("password authentication failed")["ready"], false);
+    assert_eq!(worker.wait_for_log("password authentication failed")["ready"], false);
     std::fs::write(&password, "after").unwrap();
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     bed.insert(1, 10);
     wait_until_confirmed(&mut bed);
     assert!(!format!("{:?}", worker.log()).contains("after\""), "a secret was printed");

@@ -16,11 +16,11 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::json;
 
 use crate::prune::calm;
-use crate::support::bed::{Bed, Load};
+use crate::support::test_env::{TestEnv, Load};
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
-use crate::support::worker::{self, Ended};
+use crate::support::worker::{self, CommandOutput};
 
 /// Returns the reason why Debezium cannot run on this machine, if any.
 fn missing() -> Option<String> {
@@ -30,9 +30,9 @@ fn missing() -> Option<String> {
 /// Returns the directories of Debian 12's decoderbufs plugin for PostgreSQL 15 and of the library
 /// that it needs.
 fn decoderbufs() -> Result<[PathBuf; 2], String> {
-    let plugin = servers::of_debian("postgresql-15-decoderbufs")?.join("usr/lib/postgresql/15/lib");
+    let plugin = servers::debian_package("postgresql-15-decoderbufs")?.join("usr/lib/postgresql/15/lib");
     let library = format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH);
-    Ok([plugin, servers::of_debian("libprotobuf-c1")?.join(library)])
+    Ok([plugin, servers::debian_package("libprotobuf-c1")?.join(library)])
 }
 
 fn no_decoderbufs() -> Option<String> {
@@ -48,12 +48,12 @@ fn connect() -> Result<PathBuf, String> {
 }
 
 /// Creates Debezium's publication and slot, and writes its connector file. Returns the file's path.
-fn with_connector(bed: &mut Bed) -> String {
-    bed.observe_apart();
+fn with_connector(bed: &mut TestEnv) -> String {
+    bed.use_separate_publication();
     let (slot, database) = (bed.slot.clone(), bed.database.clone());
     bed.sql("CREATE PUBLICATION dbz_publication FOR TABLE outbox_event");
     bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
-    bed.observe();
+    bed.create_observer();
     let connector = json!({ "name": "shop", "config": {
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
         "tasks.max": "1",
@@ -92,7 +92,7 @@ struct AdoptProcess {
 }
 
 impl AdoptProcess {
-    fn start(bed: &Bed, connector: &str) -> Self {
+    fn start(bed: &TestEnv, connector: &str) -> Self {
         let mut process = worker::spawn(&bed.config, &["adopt", connector, "--wait", "300"]);
         let output = BufReader::new(process.stdout.take().unwrap());
         AdoptProcess { process, output }
@@ -125,7 +125,7 @@ impl AdoptProcess {
 }
 
 /// Runs a complete takeover without any events.
-fn take_over(bed: &mut Bed, connector: &str) {
+fn take_over(bed: &mut TestEnv, connector: &str) {
     let stand_in = StandIn::start(bed);
     let mut adopting = AdoptProcess::start(bed, connector);
     adopting.wait_for_output("connector shop now");
@@ -138,7 +138,7 @@ fn take_over(bed: &mut Bed, connector: &str) {
 struct StandIn(Child);
 
 impl StandIn {
-    fn start(bed: &mut Bed) -> Self {
+    fn start(bed: &mut TestEnv) -> Self {
         let child = Command::new(Postgres::programs().join("pg_recvlogical"))
             .args(["--start", "-f", "/dev/null", "-U", "postgres", "-h", "127.0.0.1", "-d", &bed.database])
             .args(["-p", &bed.postgres.port.to_string(), "--slot", &bed.slot])
@@ -166,14 +166,14 @@ impl Drop for StandIn {
 }
 
 /// Runs `adopt` on a connector file with this content, without a configuration file.
-fn translate(connector: &str) -> Ended {
+fn translate(connector: &str) -> CommandOutput {
     let file = servers::folder("connector").join("connector");
     std::fs::write(&file, connector).unwrap();
     worker::run_in(&[], &["--brokers", "kafka:9092", "adopt", file.to_str().unwrap()])
 }
 
 /// Translates a connector whose topic depends on the event, with one setting added or replaced.
-fn translate_with(name: &str, value: &str) -> Ended {
+fn translate_with(name: &str, value: &str) -> CommandOutput {
     let mut settings = json!({
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector", "plugin.name": "pgoutput",
         "database.hostname": "127.0.0.1", "database.port": 1, "database.user": "debezium", "database.dbname": "shop's",
@@ -191,7 +191,7 @@ fn translate_with(name: &str, value: &str) -> Ended {
 
 #[apply(test)]
 fn unsupported_settings_that_change_records_are_marked() {
-    let names = |printed: &Ended| -> Vec<String> {
+    let names = |printed: &CommandOutput| -> Vec<String> {
         let marked = printed.stdout.lines().filter_map(|line| line.strip_prefix("! "));
         marked.map(|line| line.split(':').next().unwrap().to_owned()).collect()
     };
@@ -268,11 +268,11 @@ fn a_connector_becomes_a_configuration_file() {
     assert_eq!(dry.code, Some(0), "{}", dry.stderr);
     assert!(dry.stdout.contains("CREATE PUBLICATION \"outbox_tailer\""), "{}", dry.stdout);
     assert_eq!(bed.inventory(), before);
-    bed.mistakes(&["--publication", "dbz_publication", "adopt", &connector], &["which is Debezium's"]);
-    bed.mistakes(&["--slot", "another", "adopt", &connector], &["postgres.slot is another"]);
+    bed.assert_usage_error(&["--publication", "dbz_publication", "adopt", &connector], &["which is Debezium's"]);
+    bed.assert_usage_error(&["--slot", "another", "adopt", &connector], &["postgres.slot is another"]);
     let text = std::fs::read_to_string(&connector).unwrap();
     std::fs::write(&connector, text.replace("dbz_publication", "of_another")).unwrap();
-    bed.mistakes(&["adopt", &connector], &["outbox_event is not in the connector's publication of_another"]);
+    bed.assert_usage_error(&["adopt", &connector], &["outbox_event is not in the connector's publication of_another"]);
 }
 
 #[apply(test)]
@@ -281,7 +281,7 @@ fn a_slot_with_another_plugin_requires_a_second_slot() {
     let connector = with_connector(&mut bed);
     let text = std::fs::read_to_string(&connector).unwrap();
     std::fs::write(&connector, text.replace("\"pgoutput\"", "\"decoderbufs\"")).unwrap();
-    bed.mistakes(&["adopt", &connector], &["output plugin decoderbufs", "init --from-now"]);
+    bed.assert_usage_error(&["adopt", &connector], &["output plugin decoderbufs", "init --from-now"]);
     let file = bed.config.with_file_name("made.toml");
     let write = ["--brokers", &bed.brokers, "adopt", &connector, "--write", file.to_str().unwrap()];
     let made = worker::run_in(&[], &write);
@@ -311,12 +311,12 @@ fn differences_visible_to_consumers_must_be_accepted() {
     ] {
         assert!(text.contains(from));
         std::fs::write(&connector, text.replace(from, to)).unwrap();
-        bed.mistakes(&["adopt", &connector], &[says]);
+        bed.assert_usage_error(&["adopt", &connector], &[says]);
     }
     std::fs::write(&connector, text).unwrap();
     bed.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL, ALTER revision TYPE numeric");
     let differs = "because of public.outbox_event.order_id, public.outbox_event.revision;";
-    let refused = bed.mistakes(&["adopt", &connector], &[differs]);
+    let refused = bed.assert_usage_error(&["adopt", &connector], &[differs]);
     assert!(refused.stdout.contains("! public.outbox_event.order_id: the key column allows NULL"), "{refused:#?}");
     let accepted = bed.run(&["adopt", &connector, "--accept-differences", "--dry-run"]);
     assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
@@ -324,7 +324,7 @@ fn differences_visible_to_consumers_must_be_accepted() {
     bed.sql(
         "CREATE TYPE kind AS ENUM ('a'); ALTER TABLE outbox_event ALTER event_type TYPE kind[] USING NULL",
     );
-    let refused = bed.mistakes(&["adopt", &connector], &["because of public.outbox_event.event_type;"]);
+    let refused = bed.assert_usage_error(&["adopt", &connector], &["because of public.outbox_event.event_type;"]);
     assert!(refused.stdout.contains("[] in a way that no outbox-tailer format reproduces"), "{refused:#?}");
 
     // A byte converter writes a bytea key unchanged, so there is no difference.
@@ -367,7 +367,7 @@ fn the_connectors_database_reveals_differences_that_its_file_does_not() {
             marked[0].starts_with("publication.name: ") && marked[0].contains("order_id <> 7"),
             "{marked:?}"
         );
-        bed.mistakes(&["adopt", &connector], &["because of publication.name"]);
+        bed.assert_usage_error(&["adopt", &connector], &["because of publication.name"]);
         bed.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event (event_id, order_id, event_type, payload)");
         let (_, marked) = made(&text);
         assert!(marked.len() == 1 && marked[0].contains("omits column \"revision\""), "{marked:?}");
@@ -397,7 +397,7 @@ fn the_connectors_database_reveals_differences_that_its_file_does_not() {
 }
 
 /// Publishes the newest event as Debezium would, with `value` instead of the payload if given.
-fn publish_as_debezium(bed: &mut Bed, value: Option<&str>) {
+fn publish_as_debezium(bed: &mut TestEnv, value: Option<&str>) {
     let row =
         "SELECT event_id::text, order_id::text, event_type, revision::text, payload::text FROM outbox_event
                ORDER BY revision DESC LIMIT 1";
@@ -435,7 +435,7 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
         .as_object_mut()
         .unwrap()
         .retain(|name, _| name != "key.converter" && name != "value.converter");
-    let last = |ended: &Ended| ended.stdout.lines().last().unwrap().to_owned();
+    let last = |ended: &CommandOutput| ended.stdout.lines().last().unwrap().to_owned();
 
     let none = bed.run(&["adopt", &connector, "--dry-run"]);
     assert_eq!(none.code, Some(0), "{}", none.stderr);
@@ -452,7 +452,7 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
                 none.stdout
             );
             std::fs::write(&connector, unset.to_string()).unwrap();
-            bed.mistakes(&["adopt", &connector, "--dry-run"], &["because of key.converter, value.converter"]);
+            bed.assert_usage_error(&["adopt", &connector, "--dry-run"], &["because of key.converter, value.converter"]);
         }
         publish_as_debezium(&mut bed, None);
     }
@@ -466,7 +466,7 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
 
     bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, 4, 'B', '{\"a\": 1.50}')");
     publish_as_debezium(&mut bed, Some("{\"a\":1.5}"));
-    let refused = bed.mistakes(&["adopt", &connector], &["because of event "]);
+    let refused = bed.assert_usage_error(&["adopt", &connector], &["because of event "]);
     assert!(
         refused.stdout.contains("the value {\"a\":1.5}, but outbox-tailer would write {\"a\": 1.50}"),
         "{}",
@@ -522,20 +522,20 @@ fn adopt_can_be_rerun_after_a_kill_at_any_step() {
         bed.slot
     );
     eventually("they are confirmed", || bed.value::<bool>(&confirmed).then_some(()));
-    bed.given_up.extend(delivered.ids().cloned());
+    bed.skipped_ids.extend(delivered.ids().cloned());
     AdoptProcess::start(&bed, &connector).kill_after("connector shop now");
     drop(stand_in);
     // Debezium never publishes these events, so `adopt` must not wait for them.
     bed.insert(2, 5);
     let mut worker = bed.start();
-    assert!(worker.refuses("gap").contains("if it belongs to a Debezium connector"));
+    assert!(worker.wait_for_refusal("gap").contains("if it belongs to a Debezium connector"));
     AdoptProcess::start(&bed, &connector).kill_after("adopted replication slot");
-    worker.streams();
+    worker.wait_until_streaming();
     let again = bed.run(&["adopt", &connector]);
     assert!(again.stdout.contains("is already adopted"), "{again:#?}");
     bed.insert(2, 5);
     let mut committed = bed.committed();
-    committed.events.retain(|event| !bed.given_up.contains(&event.id));
+    committed.events.retain(|event| !bed.skipped_ids.contains(&event.id));
     assert_eq!(bed.topic.wait_for(committed.ids()).len(), 10);
 }
 
@@ -552,9 +552,9 @@ fn a_slot_is_adopted_only_once_debezium_has_confirmed() {
     bed.insert(1, 5);
     drop(stand_in);
     adopting.assert_succeeds();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 5);
-    let (messages, _) = bed.arrived();
+    let (messages, _) = bed.wait_delivered();
     assert_eq!(messages.len(), 10);
     worker.stop();
 }
@@ -593,7 +593,7 @@ fn a_slot_recreated_between_two_runs_is_not_adopted_during_its_snapshot() {
     bed.insert(1, 5);
     AdoptProcess::start(&bed, &connector).kill_after("connector shop now");
     drop(stand_in);
-    bed.released();
+    bed.wait_slot_released();
     let slot = bed.slot.clone();
     bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
     bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
@@ -625,9 +625,9 @@ fn adopt_waits_for_transactions_that_are_older_than_its_publication() {
     adopting.wait_for_output("connector shop now");
     drop(stand_in);
     adopting.assert_succeeds();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 5);
-    assert_eq!(bed.arrived().0.len(), 5);
+    assert_eq!(bed.wait_delivered().0.len(), 5);
     worker.stop();
 }
 
@@ -636,7 +636,7 @@ fn a_slot_that_debezium_takes_back_is_detected() {
     let mut bed = calm();
     let connector = with_connector(&mut bed);
     take_over(&mut bed, &connector);
-    let says = |bed: &Bed, text: &str| {
+    let says = |bed: &TestEnv, text: &str| {
         let ended = bed.run(&["adopt", &connector]);
         assert!(ended.code != Some(0) && ended.line().contains(text), "{ended:#?}");
         assert!(ended.line().contains("drop --keep-slot") && ended.line().contains("run this command again"), "{ended:#?}");
@@ -647,7 +647,7 @@ fn a_slot_that_debezium_takes_back_is_detected() {
     let delivered = bed.committed();
     let last = delivered.events.last().unwrap().end_lsn;
     eventually("they are confirmed", || (bed.positions().0 >= last).then_some(()));
-    bed.given_up.extend(delivered.ids().cloned());
+    bed.skipped_ids.extend(delivered.ids().cloned());
     drop(stand_in);
     eventually("the slot is released", || {
         bed.run(&["adopt", &connector]).line().contains("was used by another client").then_some(())
@@ -655,7 +655,7 @@ fn a_slot_that_debezium_takes_back_is_detected() {
     says(&bed, "was used by another client");
     assert_eq!(bed.run(&["drop", "--keep-slot"]).code, Some(0));
     take_over(&mut bed, &connector);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(2, 5);
     assert_eq!(bed.topic.wait_for_count(5).len(), 5);
     worker.stop();
@@ -665,18 +665,18 @@ fn a_slot_that_debezium_takes_back_is_detected() {
 fn returning_to_debezium_requires_a_complete_publication() {
     let mut bed = calm();
     assert_eq!(bed.run(&["init"]).code, Some(0));
-    bed.mistakes(&["drop", "--keep-slot"], &["only to an adopted replication slot"]);
+    bed.assert_usage_error(&["drop", "--keep-slot"], &["only to an adopted replication slot"]);
     assert_eq!(bed.run(&["drop"]).code, Some(0));
 
     let connector = with_connector(&mut bed);
     take_over(&mut bed, &connector);
     bed.sql("DROP PUBLICATION dbz_publication");
     let make = "CREATE PUBLICATION dbz_publication FOR TABLE public.outbox_event";
-    bed.mistakes(&["drop", "--keep-slot"], &[&format!("run `{make}`")]);
+    bed.assert_usage_error(&["drop", "--keep-slot"], &[&format!("run `{make}`")]);
     bed.sql(make);
     let early = bed.run(&["drop", "--keep-slot"]);
     assert!(early.line().contains("was created or altered after the position"), "{early:#?}");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let passed = format!(
         "SELECT age(p.xmin) > age(s.catalog_xmin) FROM pg_publication p, pg_replication_slots s
          WHERE p.pubname = 'dbz_publication' AND s.slot_name = '{}'",
@@ -688,7 +688,7 @@ fn returning_to_debezium_requires_a_complete_publication() {
         bed.value::<bool>(&passed).then_some(())
     });
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     let left = bed.run(&["drop", "--keep-slot"]);
     assert_eq!(left.code, Some(0), "{left:#?}");
     let confirmed: i64 = bed.value(&format!(
@@ -702,7 +702,7 @@ fn returning_to_debezium_requires_a_complete_publication() {
 struct Debezium(Child);
 
 impl Debezium {
-    fn start(bed: &Bed, connector: &str) -> Self {
+    fn start(bed: &TestEnv, connector: &str) -> Self {
         let (connect, folder) = (connect().unwrap(), bed.config.parent().unwrap());
         let mut settings = String::new();
         for (name, value) in [
@@ -752,7 +752,7 @@ impl Drop for Debezium {
 
 /// Checks that each record matches its row, whichever program published it. Returns the number that
 /// Debezium published.
-fn check_bytes(bed: &mut Bed, messages: &[Message]) -> usize {
+fn check_bytes(bed: &mut TestEnv, messages: &[Message]) -> usize {
     let sql =
         "SELECT event_id::text, order_id::text, payload::text, event_type, revision::text FROM outbox_event";
     let text = |row: &postgres::Row, at| row.get::<_, String>(at);
@@ -799,7 +799,7 @@ fn debezium_is_taken_over_under_load_and_gets_its_slot_back() {
     let stopped_at: String = bed.value("SELECT pg_current_wal_lsn()::text");
     adopting.assert_succeeds();
     let before = bed.topic.count();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     eventually("the worker publishes", || (bed.topic.count() > before + 200).then_some(()));
     let forgotten = format!(
         "SELECT restart_lsn > '{stopped_at}' FROM pg_replication_slots WHERE slot_name = '{}'",
@@ -810,7 +810,7 @@ fn debezium_is_taken_over_under_load_and_gets_its_slot_back() {
         bed.value::<bool>(&forgotten).then_some(())
     });
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
 
     let left = bed.run(&["drop", "--keep-slot"]);
     assert_eq!(left.code, Some(0), "{}", left.stderr);
@@ -823,10 +823,10 @@ fn debezium_is_taken_over_under_load_and_gets_its_slot_back() {
     let debezium = Debezium::start(&bed, &connector);
     eventually("Debezium resumes", || (bed.topic.count() > before + 200).then_some(()));
     load.stop();
-    let (messages, verdict) = bed.arrived();
+    let (messages, verdict) = bed.wait_delivered();
     let of_debezium = check_bytes(&mut bed, &messages);
     assert!(of_debezium > 400 && of_debezium < messages.len());
-    eprintln!("{} messages, {of_debezium} of them Debezium's, {} repeats", messages.len(), verdict.repeats);
+    eprintln!("{} messages, {of_debezium} of them Debezium's, {} repeats", messages.len(), verdict.duplicates);
     debezium.stop();
 }
 
@@ -838,8 +838,8 @@ fn debezium_with_decoderbufs_is_replaced_under_load_using_a_second_slot() {
     let path = format!("dynamic_library_path=$libdir:{}", plugin.display());
     let postgres = Postgres::stopped("15", &[&path]);
     postgres.start_in(&[("LD_LIBRARY_PATH", library.to_str().unwrap())]);
-    let mut bed = Bed::on(Arc::new(postgres), servers::shared_kafka());
-    bed.observe_from_here();
+    let mut bed = TestEnv::on(Arc::new(postgres), servers::shared_kafka());
+    bed.create_observer_now();
     let connector = json!({ "name": "shop", "config": {
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
         "database.hostname": "127.0.0.1",
@@ -880,7 +880,7 @@ fn debezium_with_decoderbufs_is_replaced_under_load_using_a_second_slot() {
     let text = std::fs::read_to_string(&made).unwrap();
     std::fs::write(&made, text + "\n[observe]\nlisten = '127.0.0.1:0'\n").unwrap();
     (bed.config, bed.slot) = (made, "outbox_tailer".to_owned());
-    let init = bed.does(&["init", "--from-now", "--wait", "100"]);
+    let init = bed.run_ok(&["init", "--from-now", "--wait", "100"]);
     let position = init.stdout.split_once("created replication slot outbox_tailer, position ").unwrap().1;
     let position = position.lines().next().unwrap();
     let confirmed = format!(
@@ -889,12 +889,12 @@ fn debezium_with_decoderbufs_is_replaced_under_load_using_a_second_slot() {
     eventually("Debezium's slot is confirmed past it", || bed.value::<bool>(&confirmed).then_some(()));
     debezium.stop();
     let before = bed.topic.count();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     eventually("the worker publishes", || (bed.topic.count() > before + 200).then_some(()));
     load.stop();
-    let (messages, verdict) = bed.arrived();
+    let (messages, verdict) = bed.wait_delivered();
     let of_debezium = check_bytes(&mut bed, &messages);
     assert!(of_debezium > 200 && of_debezium < messages.len());
-    println!("{} messages, {of_debezium} of them Debezium's, {} repeats", messages.len(), verdict.repeats);
+    println!("{} messages, {of_debezium} of them Debezium's, {} repeats", messages.len(), verdict.duplicates);
     worker.stop();
 }

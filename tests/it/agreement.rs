@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use crate::check::findings;
-use crate::support::bed::{Bed, EVENTS};
+use crate::support::test_env::{TestEnv, EVENTS};
 use crate::support::eventually;
-use crate::support::servers::{calm_postgres, free_port, shared_kafka};
+use crate::support::servers::{short_transaction_postgres, free_port, shared_kafka};
 
 /// The name of `check`'s finding, the exit code of `status` and the worker, and the statement that causes the problem.
 const PROBLEMS: &[(&str, i32, &str)] = &[
@@ -28,36 +28,36 @@ const PROBLEMS: &[(&str, i32, &str)] = &[
     ("publication_changed", 3, "ALTER PUBLICATION {publication} DROP TABLE outbox_event"),
 ];
 
-fn sql(bed: &mut Bed, statements: &str) {
+fn sql(bed: &mut TestEnv, statements: &str) {
     let statements = statements.replace("{slot}", &bed.slot).replace("{publication}", &bed.publication);
     statements.split(';').for_each(|statement| bed.sql(statement));
 }
 
 /// Returns an environment in which `check` and `status` can ask the worker.
-fn with_reachable_worker() -> Bed {
-    let mut bed = Bed::on(calm_postgres(), shared_kafka());
+fn with_reachable_worker() -> TestEnv {
+    let mut bed = TestEnv::on(short_transaction_postgres(), shared_kafka());
     bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
     bed.write_config();
     bed
 }
 
 /// Returns the exit code and the first line of `status`.
-fn status(bed: &Bed) -> (Option<i32>, String) {
+fn status(bed: &TestEnv) -> (Option<i32>, String) {
     eventually("both servers answer in time", || {
         let ended = bed.run(&["status", "--lag-seconds", "600"]);
         (ended.code != Some(4)).then(|| (ended.code, ended.stdout.lines().next().unwrap().to_owned()))
     })
 }
 
-fn finding(bed: &Bed, name: &str) -> Value {
+fn finding(bed: &TestEnv, name: &str) -> Value {
     let found = findings(bed, &[]);
     found.iter().find(|found| found["name"] == name).unwrap_or_else(|| panic!("{name}: {found:#?}")).clone()
 }
 
 #[apply(test)]
 fn status_check_and_the_worker_give_the_same_diagnosis() {
-    let mut bed = Bed::new();
-    bed.does(&["init", "--wait", "100"]);
+    let mut bed = TestEnv::new();
+    bed.run_ok(&["init", "--wait", "100"]);
     sql(&mut bed, "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')");
     sql(&mut bed, "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position");
     for (name, code, cause) in PROBLEMS {
@@ -102,7 +102,7 @@ fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
     );
     assert!(!first.contains("recover"), "{first}");
 
-    let mut worker = bed.delivering(1);
+    let mut worker = bed.start_and_deliver(1);
     sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'insert')");
     bed.insert(1, 1);
     assert_eq!(status(&bed).0, Some(0));
@@ -111,15 +111,15 @@ fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
         assert!(found.iter().all(|finding| finding["name"] != "worker_blocked"), "{found:#?}");
                 (worker.logged("streaming").iter().filter(|line| line["message"] == "streaming").count() >= 2).then_some(())
     });
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
     assert!(worker.logged("recover").is_empty(), "{:#?}", worker.log());
 }
 
 #[apply(test)]
 fn a_change_that_excluded_a_row_is_a_refusal_everywhere_once_the_worker_has_checked() {
-    let mut bed = Bed::on(calm_postgres(), shared_kafka());
-    bed.does(&["init", "--wait", "100"]);
+    let mut bed = TestEnv::on(short_transaction_postgres(), shared_kafka());
+    bed.run_ok(&["init", "--wait", "100"]);
     sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'truncate')");
     bed.insert(1, 1);
     sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'insert')");
@@ -135,14 +135,14 @@ fn a_change_that_excluded_a_row_is_a_refusal_everywhere_once_the_worker_has_chec
 fn check_reports_a_refusal_for_a_column_that_was_renamed_back() {
     let mut bed = with_reachable_worker();
     bed.init();
-    let mut worker = bed.delivering(1);
+    let mut worker = bed.start_and_deliver(1);
     bed.exempt(EVENTS, "the last one is never published");
     bed.sql(
         "ALTER TABLE outbox_event RENAME event_type TO kind;
          INSERT INTO outbox_event (order_id, revision, kind, payload) VALUES (99, 1, 'OrderPaid', '{}');
          ALTER TABLE outbox_event RENAME kind TO event_type",
     );
-    worker.refuses("columns");
+    worker.wait_for_refusal("columns");
     assert_eq!(status(&bed).0, Some(3));
     assert_eq!(finding(&bed, "worker_blocked")["severity"], "fault");
     worker.stop();
@@ -150,7 +150,7 @@ fn check_reports_a_refusal_for_a_column_that_was_renamed_back() {
 
 #[apply(test)]
 fn the_documented_role_can_verify_a_change_after_a_write_to_another_schema() {
-    let mut bed = Bed::on(calm_postgres(), shared_kafka());
+    let mut bed = TestEnv::on(short_transaction_postgres(), shared_kafka());
     bed.sql("CREATE SCHEMA \"The App\"; CREATE TABLE \"The App\".t (n int)");
     bed.init();
     bed.log_in_as_tailer();
@@ -165,6 +165,6 @@ fn the_documented_role_can_verify_a_change_after_a_write_to_another_schema() {
         (has_settled || !worker.logged("refused: ").is_empty()).then_some(has_settled)
     });
     assert!(has_settled, "{:#?}", worker.log());
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }

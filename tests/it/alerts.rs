@@ -14,7 +14,7 @@ use std::time::Duration;
 use postgres::Client;
 use serde_json::{Value, json};
 
-use crate::support::bed::{Bed, EVENTS, Rule};
+use crate::support::test_env::{TestEnv, EVENTS, Invariant};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Kafka, Postgres, ROOT};
@@ -222,11 +222,11 @@ fn the_alert_rules_pass_their_promtool_tests() {
 #[apply(test)]
 #[unless(missing)]
 fn a_live_worker_has_the_metrics_of_the_manual() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 3);
-    bed.arrived();
+    bed.wait_delivered();
     let (status, text) = worker.get("/metrics");
     assert_eq!(status, 200);
     let samples = text.lines().filter(|line| !line.starts_with('#'));
@@ -249,12 +249,12 @@ fn a_live_worker_has_the_metrics_of_the_manual() {
 #[unless(missing)]
 fn alerts_fire_and_clear_and_the_dashboard_has_data() {
     // Use dedicated servers, because the WAL of other tests would look like lag.
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), Arc::new(Kafka::start(&[])));
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), Arc::new(Kafka::start(&[])));
     let port = servers::free_port();
     bed.settings.observe = format!("listen = '127.0.0.1:{port}'");
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let exporter = exporter(&bed);
     let prometheus = Prometheus::start(&[
         ("outbox-tailer", &format!("127.0.0.1:{port}")),
@@ -264,7 +264,7 @@ fn alerts_fire_and_clear_and_the_dashboard_has_data() {
         eventually(&metric, || (prometheus.series(&metric) == 1).then_some(()));
     }
     bed.insert(1, 10);
-    bed.arrived();
+    bed.wait_delivered();
     for (title, expr) in rules::dashboard() {
         // The alerts panel is empty while nothing fires, and a slot without a limit has no headroom
         // to draw.
@@ -282,12 +282,12 @@ fn alerts_fire_and_clear_and_the_dashboard_has_data() {
     bed.insert(2, 10);
     prometheus.fires(&["OutboxTailerLag", "OutboxTailerOldEvent", "OutboxTailerNotReady"]);
     bed.kafka.start_again();
-    bed.arrived();
+    bed.wait_delivered();
     prometheus.is_quiet();
 
     worker.kill();
     prometheus.fires(&["OutboxTailerAbsent", "OutboxSlotUnread"]);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     prometheus.is_quiet();
 
     bed.sql("ALTER TABLE outbox_event RENAME payload TO body");
@@ -298,7 +298,7 @@ fn alerts_fire_and_clear_and_the_dashboard_has_data() {
 }
 
 /// Starts postgres_exporter with the shipped queries, applied to the test's slot.
-fn exporter(bed: &Bed) -> Server {
+fn exporter(bed: &TestEnv) -> Server {
     let queries = rules::text("docker/prometheus/slot-queries.yaml")
         .replace("'outbox_tailer'", &format!("'{}'", bed.slot));
     let arguments = [
@@ -390,16 +390,16 @@ fn the_slot_query_returns_no_row_on_a_standby() {
 #[apply(test)]
 #[unless(missing)]
 fn the_runbook_recovers_the_unstreamed_events_of_a_lost_slot() {
-    let mut bed = Bed::with_a_slot_to_lose();
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is created before the new position is written");
+    let mut bed = TestEnv::with_small_wal_limit();
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is written");
     bed.init();
-    let mut worker = bed.delivering(5);
+    let mut worker = bed.start_and_deliver(5);
     worker.stop();
     bed.insert(1, 5);
     bed.insert(2, 5);
     bed.lose_slot();
     let mut worker = bed.start();
-    worker.refuses("gap");
+    worker.wait_for_refusal("gap");
 
     let manual = rules::text("docs/operations.md");
     let section = manual.split("\n### ").find(|section| section.starts_with("OutboxTailerSlotLost")).unwrap();

@@ -5,25 +5,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::bed::{Bed, Load, Rule};
+use crate::support::test_env::{TestEnv, Load, Invariant};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event, Message, Topic};
 use crate::support::servers::{self, Postgres};
-use crate::support::worker::{self, Ended};
+use crate::support::worker::{self, CommandOutput};
 
-fn backfill_ok(bed: &Bed, arguments: &[&str]) -> Ended {
-    bed.does(&[&["backfill"], arguments].concat())
+fn backfill_ok(bed: &TestEnv, arguments: &[&str]) -> CommandOutput {
+    bed.run_ok(&[&["backfill"], arguments].concat())
 }
 
 /// Returns a test environment whose worker advances its position promptly when idle.
-fn env_on(server: Arc<Postgres>) -> Bed {
-    let mut bed = Bed::on(server, servers::shared_kafka());
+fn env_on(server: Arc<Postgres>) -> TestEnv {
+    let mut bed = TestEnv::on(server, servers::shared_kafka());
     bed.settings.worker = "idle_interval_ms = 200".to_owned();
     bed.write_config();
     bed
 }
 
-fn new_env() -> Bed {
+fn new_env() -> TestEnv {
     env_on(servers::shared_postgres())
 }
 
@@ -50,7 +50,7 @@ CREATE TABLE outbox_event (
 fn backfilled_records_are_identical_to_streamed_ones() {
     for version in ["14", "18"] {
         let server = Arc::new(Postgres::start_version(version, &["DateStyle=SQL", "TimeZone=Asia/Tokyo"]));
-        let mut bed = Bed::with(server, servers::shared_kafka(), TYPES, &[]);
+        let mut bed = TestEnv::with(server, servers::shared_kafka(), TYPES, &[]);
         bed.settings.worker = "idle_interval_ms = 200".to_owned();
         let columns = [
             "flag", "address", "ratio", "amount", "at", "span", "tags", "state", "pair", "json", "code",
@@ -65,7 +65,7 @@ fn backfilled_records_are_identical_to_streamed_ones() {
         );
         bed.write_config();
         bed.init();
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         bed.sql(
             r#"INSERT INTO outbox_event (order_id, revision, event_type, payload, flag, address, ratio, amount, at, span, tags, state, pair, json, code, net) VALUES
                ('a', 1, 'x', E'line\n\ttab \\ "quoted" é 😀', true, '10.0.0.1', 0.1::float8 + 0.2, 1.500, '2024-02-29 23:59:59.123456+02',
@@ -94,7 +94,7 @@ fn backfilled_records_are_identical_to_streamed_ones() {
 }
 
 /// Returns the stored events that match `condition`, ordered by key and revision.
-fn stored(bed: &mut Bed, condition: &str) -> Committed {
+fn stored(bed: &mut TestEnv, condition: &str) -> Committed {
     let sql = format!(
         "SELECT order_id::text, event_id::text FROM outbox_event WHERE {condition} ORDER BY order_id, revision"
     );
@@ -107,7 +107,7 @@ fn stored(bed: &mut Bed, condition: &str) -> Committed {
 fn a_backfill_to_another_topic_is_complete_and_ordered_under_load() {
     let mut bed = new_env();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     eventually("events flow", || (bed.topic.count() > 1000).then_some(()));
     let other = Topic::create(&bed.brokers, &format!("{}.other", bed.topic.name), 3, &[]);
@@ -121,8 +121,8 @@ fn a_backfill_to_another_topic_is_complete_and_ordered_under_load() {
     assert!(before.ids().all(|id| there.contains(id)));
     let mut all = stored(&mut bed, "true");
     all.events.retain(|event| there.contains(&event.id));
-    assert_eq!(oracle::check(&all, &messages).repeats, 0);
-    assert_eq!(bed.arrived().1.repeats, 0, "the backfill must not write to the worker's topic");
+    assert_eq!(oracle::check(&all, &messages).duplicates, 0);
+    assert_eq!(bed.wait_delivered().1.duplicates, 0, "the backfill must not write to the worker's topic");
     worker.stop();
 }
 
@@ -131,7 +131,7 @@ fn a_backfill_to_another_topic_is_complete_and_ordered_under_load() {
 fn a_backfill_to_the_same_topic_keeps_key_order_under_load() {
     let mut bed = new_env();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     eventually("events flow", || (bed.topic.count() > 500).then_some(()));
     // With partial selections, a revision that is not streamed yet could overtake older ones.
@@ -140,9 +140,9 @@ fn a_backfill_to_the_same_topic_keeps_key_order_under_load() {
     }
     load.stop();
     // Every backfilled message is a duplicate.
-    let (messages, verdict) = bed.arrived();
+    let (messages, verdict) = bed.wait_delivered();
     let marked = messages.iter().filter(|message| message.header("backfill").is_some()).count();
-    assert!(marked > 500 && verdict.repeats == marked, "{marked} backfilled, {} duplicates", verdict.repeats);
+    assert!(marked > 500 && verdict.duplicates == marked, "{marked} backfilled, {} duplicates", verdict.duplicates);
     worker.stop();
 }
 
@@ -151,7 +151,7 @@ fn a_backfill_to_the_same_topic_keeps_key_order_under_load() {
 fn backfill_waits_until_the_worker_has_published_the_selected_events() {
     let mut bed = new_env();
     bed.init();
-    let mut worker = bed.delivering(1);
+    let mut worker = bed.start_and_deliver(1);
     worker.signal("STOP");
     bed.insert(1, 9);
     let backfill = worker::spawn(&bed.config, &["backfill", "--from-revision", "6"]);
@@ -166,8 +166,8 @@ fn backfill_waits_until_the_worker_has_published_the_selected_events() {
     worker.signal("CONT");
     let ended = backfill.wait_with_output().unwrap();
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (15, 5));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (15, 5));
     worker.stop();
 }
 
@@ -175,9 +175,9 @@ fn backfill_waits_until_the_worker_has_published_the_selected_events() {
 fn only_the_selected_events_are_published() {
     let mut bed = new_env();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     (1..12).for_each(|key| bed.insert(key, 10));
-    bed.arrived();
+    bed.wait_delivered();
     let one: String =
         bed.value("SELECT event_id::text FROM outbox_event WHERE order_id = 9 AND revision = 4");
     let cases: [(&[&str], &str); 6] = [
@@ -203,11 +203,11 @@ fn only_the_selected_events_are_published() {
             bed.value("SELECT max(id)::text FROM outbox_tailer.audit WHERE action = 'backfill'");
         let mut found = bed.topic.read();
         found.retain(|message| message.header("backfill").as_ref() == Some(&run));
-        assert_eq!(oracle::check(&expected, &found).repeats, 0, "{arguments:?}");
+        assert_eq!(oracle::check(&expected, &found).duplicates, 0, "{arguments:?}");
     }
     worker.stop();
-    bed.mistakes(&["backfill", "--key", "abc"], &["abc"]);
-    bed.mistakes(&["backfill", "--table", "other"], &["not a configured outbox table", "public.outbox_event"]);
+    bed.assert_usage_error(&["backfill", "--key", "abc"], &["abc"]);
+    bed.assert_usage_error(&["backfill", "--table", "other"], &["not a configured outbox table", "public.outbox_event"]);
 }
 
 #[apply(test)]
@@ -216,11 +216,11 @@ fn a_time_interval_needs_commit_times_or_a_column() {
     let mut bed = env_on(Arc::new(Postgres::start(&["track_commit_timestamp=on"])));
     bed.sql("ALTER TABLE outbox_event ADD written timestamptz DEFAULT clock_timestamp()");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 3);
     let between: String = bed.value("SELECT clock_timestamp()::text");
     bed.insert(1, 4);
-    bed.arrived();
+    bed.wait_delivered();
     for arguments in [&["--since", &between][..], &["--since", &between, "--time-column", "written"]] {
         let ended = backfill_ok(&bed, arguments);
         assert!(ended.stdout.contains("published 4 events"), "{arguments:?}: {}", ended.stdout);
@@ -231,22 +231,22 @@ fn a_time_interval_needs_commit_times_or_a_column() {
 
     let mut bed = self::new_env();
     bed.init();
-    bed.mistakes(&["backfill", "--since", "2024-01-01"], &["track_commit_timestamp", "--time-column"]);
+    bed.assert_usage_error(&["backfill", "--since", "2024-01-01"], &["track_commit_timestamp", "--time-column"]);
 }
 
 #[apply(test)]
 fn not_streamed_rows_are_published_and_removed_from_not_streamed() {
     let mut bed = new_env();
-    bed.exempt(&[Rule::Topic], "the first events are older than the test's own slot");
+    bed.exempt(&[Invariant::Topic], "the first events are older than the test's own slot");
     (1..4).for_each(|key| bed.insert(key, 5));
     bed.init_with(&["--from-now"]);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(4, 5);
     bed.topic.wait_for_count(5);
     let ended = backfill_ok(&bed, &["--not-streamed"]);
     assert!(ended.stdout.contains("published 15 events"), "{}", ended.stdout);
     let all = stored(&mut bed, "true");
-    assert_eq!(oracle::check(&all, &bed.topic.read()).repeats, 0);
+    assert_eq!(oracle::check(&all, &bed.topic.read()).duplicates, 0);
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM outbox_tailer.not_streamed"), 0);
     let ended = backfill_ok(&bed, &["--not-streamed"]);
     assert!(ended.stdout.contains("published 0 events"), "{}", ended.stdout);
@@ -257,9 +257,9 @@ fn not_streamed_rows_are_published_and_removed_from_not_streamed() {
 fn a_killed_backfill_resumes_where_it_stopped() {
     let mut bed = new_env();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     (1..51).for_each(|key| bed.insert(key, 20));
-    bed.arrived();
+    bed.wait_delivered();
     let other = Topic::create(&bed.brokers, &format!("{}.other", bed.topic.name), 3, &[]);
     let arguments = ["backfill", "--topic", &other.name, "--rate", "100"];
     let mut killed = worker::spawn(&bed.config, &arguments);
@@ -272,7 +272,7 @@ fn a_killed_backfill_resumes_where_it_stopped() {
     assert!(ended.stderr.contains("resuming from key "), "{}", ended.stderr);
     let messages = other.read();
     let verdict = oracle::check(&stored(&mut bed, "true"), &messages);
-    assert!(verdict.repeats < published, "{} duplicates of {published}", verdict.repeats);
+    assert!(verdict.duplicates < published, "{} duplicates of {published}", verdict.duplicates);
     let runs: HashSet<_> = messages.iter().map(|message| message.header("backfill")).collect();
     assert_eq!(runs.len(), 1);
     // After a finished backfill, the same command starts from the beginning.
@@ -289,9 +289,9 @@ fn a_killed_backfill_resumes_among_events_without_a_key() {
     bed.settings.outbox =
         format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nnull_key = 'spread'\n");
     bed.write_config();
-    bed.exempt(&[Rule::Topic], "without a key there is no order");
+    bed.exempt(&[Invariant::Topic], "without a key there is no order");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 10);
     bed.sql("INSERT INTO outbox_event (revision, event_type, payload) SELECT n, 'a', '{}' FROM generate_series(1, 500) n");
     bed.topic.wait_for_count(510);
@@ -315,9 +315,9 @@ fn a_killed_backfill_resumes_among_events_without_a_key() {
 fn prune_refuses_while_a_backfill_is_running() {
     let mut bed = new_env();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 4000); // at 20 events a second, the backfill outlasts every timeout in this test
-    bed.arrived();
+    bed.wait_delivered();
     let other = Topic::create(&bed.brokers, &format!("{}.other", bed.topic.name), 3, &[]);
     let mut backfill = worker::spawn(&bed.config, &["backfill", "--topic", &other.name, "--rate", "20"]);
     eventually("some are published", || (other.count() >= 5).then_some(()));
@@ -332,9 +332,9 @@ fn prune_refuses_while_a_backfill_is_running() {
 fn the_rate_limit_is_respected() {
     let mut bed = new_env();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 300);
-    bed.arrived();
+    bed.wait_delivered();
     let began = Instant::now();
     backfill_ok(&bed, &["--rate", "100"]);
     let took = began.elapsed();
@@ -346,7 +346,7 @@ fn the_rate_limit_is_respected() {
 fn backfill_waits_for_an_idle_worker_and_times_out_without_one() {
     let mut bed = new_env();
     bed.init();
-    let mut worker = bed.delivering(5);
+    let mut worker = bed.start_and_deliver(5);
     // An idle worker does not advance its position for a few small writes to other tables.
     bed.sql("CREATE TABLE noise AS SELECT 1 AS n");
     backfill_ok(&bed, &[]);
@@ -357,9 +357,9 @@ fn backfill_waits_for_an_idle_worker_and_times_out_without_one() {
     assert_eq!(ended.code, Some(4), "{}", ended.stderr);
     assert!(ended.stderr.contains("has not published all events"), "{}", ended.stderr);
     assert_eq!(bed.topic.count(), before);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     backfill_ok(&bed, &["--wait", "60"]);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }
 
@@ -367,9 +367,9 @@ const DEBEZIUM: &str =
     "CREATE TABLE outbox_event (id $ID PRIMARY KEY $DEFAULT, aggregatetype text NOT NULL DEFAULT 'order',
     aggregateid text NOT NULL, type text NOT NULL, payload jsonb)";
 
-fn debezium(id: &str, default: &str) -> Bed {
+fn debezium(id: &str, default: &str) -> TestEnv {
     let table = DEBEZIUM.replace("$ID", id).replace("$DEFAULT", default);
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), &table, &[]);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &table, &[]);
     bed.settings.worker = "idle_interval_ms = 200".to_owned();
     bed.settings.outbox =
         format!("[[outbox]]\ntable = 'outbox_event'\npreset = 'debezium'\ntopic = '{}'\n", bed.topic.name);
@@ -382,7 +382,7 @@ fn debezium(id: &str, default: &str) -> Bed {
 fn backfill_refuses_if_the_order_of_a_key_is_unknown() {
     let mut bed = debezium("uuid", "DEFAULT gen_random_uuid()");
     bed.sql("INSERT INTO outbox_event (aggregateid, type) VALUES ('a', 'x'), ('b', 'x'), ('a', 'x')");
-    bed.mistakes(&["backfill"], &["set order in", "1 key has several", "(a)"]);
+    bed.assert_usage_error(&["backfill"], &["set order in", "1 key has several", "(a)"]);
     backfill_ok(&bed, &["--dry-run", "--key", "b"]);
     bed.settings.outbox.push_str("order = 'id'\n");
     bed.write_config();
@@ -392,9 +392,9 @@ fn backfill_refuses_if_the_order_of_a_key_is_unknown() {
 #[apply(test)]
 fn the_primary_key_orders_where_no_column_is_configured() {
     let mut bed = debezium("bigint", "GENERATED ALWAYS AS IDENTITY");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("INSERT INTO outbox_event (aggregateid, type, payload) SELECT n % 7, 'x', to_jsonb(n) FROM generate_series(1, 200) n");
-    bed.arrived();
+    bed.wait_delivered();
     backfill_ok(&bed, &[]);
     let (_, stored) = split_backfilled(bed.topic.read());
     assert_eq!(stored.len(), 200);
@@ -409,7 +409,7 @@ fn the_primary_key_orders_where_no_column_is_configured() {
 
 /// Runs a command to completion, and returns its peak resident size in bytes and its standard
 /// output.
-pub fn measured(bed: &Bed, arguments: &[&str]) -> (u64, String) {
+pub fn measured(bed: &TestEnv, arguments: &[&str]) -> (u64, String) {
     let mut child = worker::spawn(&bed.config, arguments);
     let status = format!("/proc/{}/status", child.id());
     let mut peak_kb = 0;
@@ -426,7 +426,7 @@ pub fn measured(bed: &Bed, arguments: &[&str]) -> (u64, String) {
 
 /// Commits single events while `meanwhile` runs, and returns the median and 99th percentile of the
 /// commit latency.
-pub fn commit_times<T>(bed: &Bed, key: i64, meanwhile: impl FnOnce() -> T) -> ([Duration; 2], T) {
+pub fn commit_times<T>(bed: &TestEnv, key: i64, meanwhile: impl FnOnce() -> T) -> ([Duration; 2], T) {
     let (stop, mut client) = (Arc::new(AtomicBool::new(false)), bed.connect());
     let stopped = Arc::clone(&stop);
     let writer = std::thread::spawn(move || {
@@ -451,8 +451,8 @@ pub fn commit_times<T>(bed: &Bed, key: i64, meanwhile: impl FnOnce() -> T) -> ([
 #[apply(test)]
 #[before_release]
 fn a_large_table_takes_little_memory_and_does_not_block_writers() {
-    let mut bed = Bed::new();
-    let rows = bed.more_than_memory();
+    let mut bed = TestEnv::new();
+    let rows = bed.rows_exceeding_memory();
     let limit = if rows > 100_000 { 192 << 20 } else { 64 << 20 };
     bed.init();
     bed.insert_in_transactions(1, rows, 1000);

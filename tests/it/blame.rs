@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::check::{findings, names};
 use crate::quarantine::configure_on_poison;
-use crate::support::bed::{Bed, EVENTS, unique};
+use crate::support::test_env::{TestEnv, EVENTS, unique};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy, POLICY_VIOLATION};
 use crate::support::oracle::Topic;
@@ -14,13 +14,13 @@ use crate::support::servers::{self, Kafka, free_port};
 use crate::support::worker::Worker;
 
 /// Gives the worker an HTTP port, so that `status` can reach it.
-fn observed(mut bed: Bed) -> Bed {
+fn observed(mut bed: TestEnv) -> TestEnv {
     bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
     bed
 }
 
 /// Waits until `status` names the event as the oldest blocked one, skips it, and returns the first line of `status`.
-fn skip_blocked(bed: &mut Bed, id: &str) -> String {
+fn skip_blocked(bed: &mut TestEnv, id: &str) -> String {
     let first = eventually("status names the event", || {
         let first = bed.run(&["status"]).stdout.lines().next()?.to_owned();
         first.contains(&format!("oldest blocked event is {id} ")).then_some(first)
@@ -34,18 +34,18 @@ fn skip_blocked(bed: &mut Bed, id: &str) -> String {
         assert_eq!(other.code, Some(2), "{other:#?}");
         other.stderr.contains(&format!("is blocked by event {id}")).then_some(())
     });
-    bed.given_up.insert(id.to_owned());
+    bed.skipped_ids.insert(id.to_owned());
     bed.log_in_as("postgres");
-    bed.does(&["skip", id]);
+    bed.run_ok(&["skip", id]);
     first
 }
 
-fn set_aside_count(bed: &mut Bed) -> i64 {
+fn set_aside_count(bed: &mut TestEnv) -> i64 {
     bed.value("SELECT count(*) FROM outbox_tailer.set_aside")
 }
 
 /// Inserts one event of key 2 with a payload of about `bytes` bytes, and returns its id.
-fn insert_sized(bed: &mut Bed, bytes: usize) -> String {
+fn insert_sized(bed: &mut TestEnv, bytes: usize) -> String {
     bed.value(&format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          VALUES (2, 1, 'Large', to_jsonb(repeat('x', {bytes}))) RETURNING event_id::text"
@@ -53,22 +53,22 @@ fn insert_sized(bed: &mut Bed, bytes: usize) -> String {
 }
 
 fn throttling_is_waited_out(on_poison: &str, delivery: &str) {
-    let mut bed = observed(Bed::new());
+    let mut bed = observed(TestEnv::new());
     let proxy = KafkaProxy::start(&bed.brokers);
     (bed.brokers, bed.settings.kafka) = (proxy.brokers(), format!("delivery = '{delivery}'"));
     configure_on_poison(&mut bed, on_poison);
     bed.init();
     bed.log_in_as_tailer();
-    let mut worker = bed.delivering(5);
+    let mut worker = bed.start_and_deliver(5);
     let (topic, rejected) = (bed.topic.name.clone(), AtomicUsize::new(0));
     proxy.set_rule(move |request| match request.batch_for(&topic) {
         Some(_) if rejected.fetch_add(1, Ordering::Relaxed) < 3 => Action::Reject(POLICY_VIOLATION),
         _ => Action::Forward,
     });
     bed.insert(1, 20);
-    worker.says("POLICY_VIOLATION");
-    bed.arrived();
-    bed.confirmed();
+    worker.wait_for_log("POLICY_VIOLATION");
+    bed.wait_delivered();
+    bed.wait_confirmed();
     assert_eq!(set_aside_count(&mut bed), 0);
 
     // A policy that permanently rejects one event looks like throttling, so only an operator can
@@ -84,7 +84,7 @@ fn throttling_is_waited_out(on_poison: &str, delivery: &str) {
     let id = insert_sized(&mut bed, 10);
     bed.insert(1, 3);
     assert!(skip_blocked(&mut bed, &id).contains("POLICY_VIOLATION"));
-    bed.others_arrived();
+    bed.wait_delivered_except_skipped();
     assert_eq!(set_aside_count(&mut bed), 0);
     worker.stop();
 }
@@ -107,24 +107,24 @@ fn a_broker_that_closes_the_connection_or_has_no_transaction_topic_is_named() {
     let kafka = Arc::new(Kafka::start(&limits));
     std::thread::scope(|scope| {
         scope.spawn(|| no_transaction_topic(Arc::clone(&kafka)));
-        let mut bed = observed(Bed::on(servers::shared_postgres(), Arc::clone(&kafka)));
+        let mut bed = observed(TestEnv::on(servers::shared_postgres(), Arc::clone(&kafka)));
         configure_on_poison(&mut bed, "park_key");
         bed.init();
         bed.log_in_as_tailer();
-        let mut worker = bed.delivering(3);
+        let mut worker = bed.start_and_deliver(3);
         let id = insert_sized(&mut bed, 300_000);
         let first = skip_blocked(&mut bed, &id);
         assert!(first.contains("(3000") && first.contains("socket.request.max.bytes"), "{first}");
         assert!(worker.logged("security.protocol").is_empty(), "{:#?}", worker.log());
         bed.insert(1, 3);
-        bed.others_arrived();
+        bed.wait_delivered_except_skipped();
         assert_eq!(set_aside_count(&mut bed), 0);
         worker.stop();
     });
 }
 
 fn no_transaction_topic(kafka: Arc<Kafka>) {
-    let mut bed = observed(Bed::on(servers::shared_postgres(), kafka));
+    let mut bed = observed(TestEnv::on(servers::shared_postgres(), kafka));
     bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
     bed.write_config();
     bed.init();
@@ -132,15 +132,15 @@ fn no_transaction_topic(kafka: Arc<Kafka>) {
     let found = findings(&bed, &[]);
     let names = names(&found);
     assert!(names.contains("transactions_silent") && !names.contains("postgres_unreachable"), "{found:#?}");
-    worker.says("__transaction_state");
+    worker.wait_for_log("__transaction_state");
     let status = bed.run(&["status"]);
     assert!(status.code == Some(4) && status.stdout.contains("__transaction_state"), "{status:#?}");
     worker.kill();
 }
 
 /// Returns a test environment whose topics are named `PREFIX.EVENT_TYPE`, and the prefix.
-fn routed(kafka: &str, outbox: &str) -> (Bed, String) {
-    let (mut bed, prefix) = (observed(Bed::new()), unique());
+fn routed(kafka: &str, outbox: &str) -> (TestEnv, String) {
+    let (mut bed, prefix) = (observed(TestEnv::new()), unique());
     bed.exempt(EVENTS, "they are in topics of their own");
     kafka.clone_into(&mut bed.settings.kafka);
     bed.settings.outbox =
@@ -150,7 +150,7 @@ fn routed(kafka: &str, outbox: &str) -> (Bed, String) {
     (bed, prefix)
 }
 
-fn insert_typed(bed: &mut Bed, key: i64, event_type: &str) -> String {
+fn insert_typed(bed: &mut TestEnv, key: i64, event_type: &str) -> String {
     bed.value(&format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          SELECT {key}, count(*) + 1, '{event_type}', '1' FROM outbox_event RETURNING event_id::text"
@@ -163,16 +163,16 @@ fn an_event_whose_topic_collides_is_parked_and_stays_parked_until_the_topic_can_
         routed("new_topics = { partitions = 1 }\ntopics_max = 2", "on_poison = 'park_key'");
     let [dotted, underscored] =
         ["a.b", "a_b"].map(|name| Topic::at(&bed.topic.brokers, &format!("{prefix}.{name}"), 1));
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     for (key, event_type) in [(1, "a.b"), (2, "a_b"), (3, "a_b"), (1, "a.b")] {
         insert_typed(&mut bed, key, event_type);
     }
     eventually("both are parked", || (set_aside_count(&mut bed) == 2).then_some(()));
     assert_eq!(dotted.wait_for_count(2).len(), 2);
-    let parked = bed.does(&["parked"]).stdout;
+    let parked = bed.run_ok(&["parked"]).stdout;
     assert!(parked.contains(&format!("collides with topic {}", dotted.name)), "{parked}");
     bed.run(&["parked", "--retry"]);
-    worker.says("still parked: its topic");
+    worker.wait_for_log("still parked: its topic");
     insert_typed(&mut bed, 1, "a.b");
     dotted.wait_for_count(3);
     dotted.delete();
@@ -188,15 +188,15 @@ fn an_event_whose_topic_collides_is_parked_and_stays_parked_until_the_topic_can_
 fn events_whose_topics_collide_or_are_missing_can_be_skipped() {
     let (mut bed, prefix) = routed("", "");
     let topic = Topic::create(&bed.topic.brokers, &format!("{prefix}.a_b"), 1, &[]);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let [colliding, missing, _] =
         ["a.b", "typo", "a_b"].map(|event_type| insert_typed(&mut bed, 1, event_type));
-    let said = worker.refuses("poison");
+    let said = worker.wait_for_refusal("poison");
     assert!(said.contains(&format!("collides with topic {}", topic.name)), "{said}");
     let found = findings(&bed, &[]);
     assert!(found.iter().any(|finding| finding["found"].to_string().contains("collides")), "{found:#?}");
-    bed.refusal_is_recorded();
-    bed.does(&["skip", &colliding]);
+    bed.wait_refusal_recorded();
+    bed.run_ok(&["skip", &colliding]);
     assert!(skip_blocked(&mut bed, &missing).contains("does not exist"));
     assert_eq!(topic.wait_for_count(1).len(), 1);
     worker.stop();
@@ -218,11 +218,11 @@ fn small_limit_is_respected(kafka: &str) {
         assert!(failed(&worker).is_empty(), "{:#?}", failed(&worker));
         assert_eq!(topic.wait_for_count(batch as usize * 2000).len() as i64, batch * 2000);
         worker.stop();
-        bed.released();
+        bed.wait_slot_released();
     }
-    bed.does(&["backfill", "--topic", &topic.name, "--rate", "1000000"]);
-    let mut worker = bed.streaming();
-    bed.does(&["backfill", "--rate", "1000000"]);
+    bed.run_ok(&["backfill", "--topic", &topic.name, "--rate", "1000000"]);
+    let mut worker = bed.start_streaming();
+    bed.run_ok(&["backfill", "--rate", "1000000"]);
     assert_eq!(topic.wait_for_count(12_000).len(), 12_000);
     worker.stop();
     topic.delete();
@@ -244,7 +244,7 @@ fn batches_fit_a_small_limit_in_kafka_transactions() {
 #[before_release]
 fn batches_shrink_until_a_topic_with_an_unknown_limit_takes_them() {
     const MESSAGE_TOO_LARGE: i16 = 10;
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let proxy = KafkaProxy::start(&bed.brokers);
     bed.brokers = proxy.brokers();
     bed.settings.worker = "window_events = 1000".to_owned();
@@ -260,8 +260,8 @@ fn batches_shrink_until_a_topic_with_an_unknown_limit_takes_them() {
     proxy.set_round_trip(std::time::Duration::from_millis(20)); // lets batches grow
     bed.insert_many(1, 2000);
     let mut worker = bed.start();
-    worker.says("reducing the batch size");
-    bed.arrived();
+    worker.wait_for_log("reducing the batch size");
+    bed.wait_delivered();
     assert!(requests.load(Ordering::Relaxed) < 1000, "the events were sent one by one");
     worker.stop();
 }

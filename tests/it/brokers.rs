@@ -5,25 +5,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::servers_fail::{wait_until_confirmed, wait_for_more_events};
-use crate::support::bed::{Bed, Load, Rule};
+use crate::support::test_env::{TestEnv, Load, Invariant};
 use crate::support::servers::{self, Kafka};
-use crate::support::{eventually, number, oracle};
+use crate::support::{eventually, env_number, oracle};
 
-fn cluster() -> (Vec<Arc<Kafka>>, Bed) {
+fn cluster() -> (Vec<Arc<Kafka>>, TestEnv) {
     let brokers = Kafka::cluster(&[]);
-    let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&brokers[0]));
+    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&brokers[0]));
     bed.init();
     (brokers, bed)
 }
 
 /// Waits until the partition with the fewest in-sync replicas has `replicas` of them.
-fn wait_for_isr(bed: &Bed, replicas: usize) {
+fn wait_for_isr(bed: &TestEnv, replicas: usize) {
     eventually("the replicas are in sync", || {
         oracle::replicas_in_sync(&bed.topic).filter(|least| *least == replicas)
     });
 }
 
-fn wait_for_leadership(bed: &Bed, broker: &Kafka, expected: bool) {
+fn wait_for_leadership(bed: &TestEnv, broker: &Kafka, expected: bool) {
     eventually("the leaders have moved", || {
         (oracle::led_by(&bed.topic, broker.port)?.is_empty() != expected).then_some(())
     });
@@ -38,15 +38,15 @@ fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
     const KILL: usize = 1;
     let (brokers, mut bed) = cluster();
     // Every sample asks each partition's leader for its end offset.
-    bed.exempt(&[Rule::PositionBehindTopic], "a resumed or new leader may report a stale end offset");
+    bed.exempt(&[Invariant::PositionBehindTopic], "a resumed or new leader may report a stale end offset");
     // Makes librdkafka log its epoch bumps.
     bed.settings.properties = "debug = 'eos'".to_owned();
     bed.write_config();
     let mut worker = bed.start_with(&["--log", "debug"]);
-    worker.streams();
+    worker.wait_until_streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(2));
     // After nine rounds, every broker has had every fault.
-    for round in 0..usize::try_from(number("OUTBOX_BROKER_FAULTS", 3)).unwrap() {
+    for round in 0..usize::try_from(env_number("OUTBOX_BROKER_FAULTS", 3)).unwrap() {
         let (broker, fault) = (&brokers[round % 3], (round + round / 3) % 3);
         wait_for_leadership(&bed, broker, true);
         wait_for_more_events(&bed, 100);
@@ -80,14 +80,14 @@ fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
     // three replicas instead.
     let (brokers, mut bed) = cluster();
     bed.topic.set("min.insync.replicas", "3");
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     brokers[2].stop("KILL");
     wait_for_isr(&bed, 2);
     // The missing acknowledgement must be reported even if it began during a complete outage.
     let rest = &brokers[..2];
     rest.iter().for_each(|broker| broker.signal("STOP"));
     bed.insert(1, 100);
-    worker.says("does not answer");
+    worker.wait_for_log("does not answer");
     // The event must already be overdue when the brokers answer again.
     eventually("the oldest event is late", || {
         let metrics = worker.get("/metrics").1;
@@ -97,12 +97,12 @@ fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
         (late.parse::<f64>().unwrap() > 10.0).then_some(())
     });
     rest.iter().for_each(|broker| broker.signal("CONT"));
-    let said = worker.says("has not acknowledged the oldest event");
+    let said = worker.wait_for_log("has not acknowledged the oldest event");
     assert_eq!(said["ready"], false);
     let end = bed.committed().events.last().unwrap().end_lsn;
     assert!(bed.positions().1 < end);
     brokers[2].start_again();
-    worker.says("Kafka acknowledges events again");
+    worker.wait_for_log("Kafka acknowledges events again");
     eventually("it is ready", || (worker.get("/readyz").0 == 200).then_some(()));
     wait_until_confirmed(&mut bed);
     worker.stop();

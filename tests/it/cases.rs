@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
-use crate::support::patience::together;
+use crate::support::timeouts::run_parallel;
 use crate::support::servers::{self, Kafka, Postgres, ROOT};
 use crate::support::worker::{self, Worker};
 
@@ -68,7 +68,7 @@ fn every_connector_becomes_a_configuration_that_publishes_the_same() {
             }
         }
     };
-    together([&some; CONCURRENCY]);
+    run_parallel([&some; CONCURRENCY]);
     let differ = differ.into_inner().unwrap();
     assert!(differ.is_empty(), "{} of {} differ:\n{}", differ.len(), CASES.len(), differ.join("\n"));
 }
@@ -153,7 +153,7 @@ impl<'a> Case<'a> {
              WHERE database = current_database()"
         );
         eventually("the rows are delivered", || {
-            if worker.has_ended().is_some() {
+            if worker.try_wait().is_some() {
                 let last = worker.log().last().map(Value::to_string);
                 return Some(Err(last.unwrap_or_default()));
             }

@@ -12,16 +12,16 @@ use rdkafka::config::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::Value;
 
-use crate::support::bed::{Bed, EVENTS, Load, OUTBOX};
+use crate::support::test_env::{TestEnv, EVENTS, Load, OUTBOX};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
-use crate::support::patience::in_time;
+use crate::support::timeouts::assert_within;
 use crate::support::servers::{self, Kafka, Postgres};
-use crate::support::users::Guarded;
+use crate::support::users::SecuredKafka;
 
 /// Runs `check --json` and returns the findings, after asserting that the exit code matches them
 /// and that stderr is empty.
-pub fn findings(bed: &Bed, arguments: &[&str]) -> Vec<Value> {
+pub fn findings(bed: &TestEnv, arguments: &[&str]) -> Vec<Value> {
     let ended = bed.run(&[&["check", "--json"], arguments].concat());
     assert_eq!(ended.stderr, "");
     let found: Value = serde_json::from_str(&ended.stdout).unwrap_or_else(|e| panic!("{e}: {ended:#?}"));
@@ -49,7 +49,7 @@ pub fn names(findings: &[Value]) -> BTreeSet<&str> {
 
 /// Asserts that the set of finding names is exactly `expected`, and returns the findings.
 #[track_caller]
-pub fn assert_findings(bed: &Bed, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
+pub fn assert_findings(bed: &TestEnv, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
     // These findings can be caused by `check`'s short timeouts on a busy machine, so retry if they
     // are unexpected.
     const LATE: &[&str] = &[
@@ -99,7 +99,7 @@ pub fn apply_fixes(url: &str, findings: &[Value], names: &[&str]) {
 fn a_correct_setup_has_no_findings() {
     let brokers = Kafka::cluster(&[]);
     let server = Postgres::start(&["max_slot_wal_keep_size=10GB"]);
-    let mut bed = Bed::on(Arc::new(server), Arc::clone(&brokers[0]));
+    let mut bed = TestEnv::on(Arc::new(server), Arc::clone(&brokers[0]));
     let before = bed.inventory();
     assert_findings(&bed, &[], &["not_set_up"]);
     assert_eq!(bed.inventory(), before);
@@ -108,7 +108,7 @@ fn a_correct_setup_has_no_findings() {
     assert_findings(&bed, &[], &[]);
     assert_eq!(bed.inventory(), before);
     // A running worker causes no finding, however fast its position advances.
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let waits = worker.logged("waiting: ").len();
     let load = Load::start(&bed, 2, Duration::from_millis(20));
     for _ in 0..3 {
@@ -138,7 +138,7 @@ const FAULTY_TABLES: &str = "
     INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'x', '{}');
     BEGIN; INSERT INTO noise VALUES (1); PREPARE TRANSACTION 'forgot''ten'";
 
-fn configure(bed: &mut Bed, tables: &[&str]) {
+fn configure(bed: &mut TestEnv, tables: &[&str]) {
     let entry = |table: &&str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
     bed.settings.outbox = tables.iter().map(entry).collect();
     bed.write_config();
@@ -156,7 +156,7 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
         "autovacuum=off", // its transactions would be reported as old
     ];
     let server = Arc::new(Postgres::start(&settings));
-    let mut bed = Bed::with(Arc::clone(&server), servers::shared_kafka(), OUTBOX, &[]);
+    let mut bed = TestEnv::with(Arc::clone(&server), servers::shared_kafka(), OUTBOX, &[]);
     // There is no standby server, so a synchronous commit would wait forever.
     bed.sql("ALTER ROLE postgres SET synchronous_commit = local");
     bed.client = bed.connect();
@@ -319,10 +319,10 @@ const RESTORE_POSITION: &str =
 
 #[apply(test)]
 fn faults_of_slot_and_position_are_found() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let (slot, publication, topic) = (bed.slot.clone(), bed.publication.clone(), bed.topic.name.clone());
-    let sql = |bed: &mut Bed, text: &str| {
+    let sql = |bed: &mut TestEnv, text: &str| {
         let text = text.replace("{slot}", &slot).replace("{publication}", &publication);
         bed.sql(&text.replace("{topic}", &topic));
     };
@@ -370,7 +370,7 @@ fn faults_of_slot_and_position_are_found() {
 #[before_release]
 fn an_unreserved_slot_and_a_lost_slot_have_different_findings() {
     let server = Arc::new(Postgres::start(&["max_slot_wal_keep_size=16MB"]));
-    let mut bed = Bed::on(server, servers::shared_kafka());
+    let mut bed = TestEnv::on(server, servers::shared_kafka());
     assert_eq!(bed.run(&["init", "--wait", "100"]).code, Some(0));
     let always = ["replication_factor", "wal_limit"];
     assert_findings(&bed, &[], &always);
@@ -395,7 +395,7 @@ fn misplace(topic: &Topic) {
 
 #[apply(test)]
 fn faults_of_topics_are_found_and_gone_after_their_fix() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let faults = [
         ("topic_size_limit", "max.message.bytes", "50000"),
@@ -446,20 +446,20 @@ fn faults_of_topics_are_found_and_gone_after_their_fix() {
 
 #[apply(test)]
 fn a_missing_topic_is_not_reported_once_its_only_event_is_skipped() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "the only event is skipped");
     let typo = format!("{}.typo", bed.topic.name);
     bed.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{event_type}'\n".to_owned();
     bed.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let id: String = bed.value(&format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          VALUES (1, 1, '{typo}', '1') RETURNING event_id::text"
     ));
     // `check` reports nothing about topics if Kafka times out.
-    let is_reported = |bed: &Bed| {
+    let is_reported = |bed: &TestEnv| {
         let found = findings(bed, &[]);
         (!names(&found).contains("kafka_unreachable")).then(|| names(&found).contains("topic_missing"))
     };
@@ -471,7 +471,7 @@ fn a_missing_topic_is_not_reported_once_its_only_event_is_skipped() {
 
 #[apply(test)]
 fn missing_privileges_are_reported_for_each_command() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let (role, superuser) = (format!("r_{}", bed.database), bed.settings.url.clone());
     bed.sql(&format!("CREATE ROLE {role} LOGIN"));
     bed.log_in_as(&role);
@@ -492,14 +492,14 @@ fn missing_privileges_are_reported_for_each_command() {
         apply_fixes(&superuser, &found, &["privileges"]);
         assert_findings(&bed, &["--for", command], &always);
     }
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     worker.stop();
 }
 
 #[apply(test)]
 fn missing_kafka_acls_are_reported() {
-    let broker = Guarded::start(&["tailer"], &[]);
-    let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
+    let broker = SecuredKafka::start(&["tailer"], &[]);
+    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
     broker.log_in(&mut bed, "tailer");
     let found =
         assert_findings(&bed, &[], &["kafka_write", "not_set_up", "topic_denied", "wal_unlimited", "witness_topic"]);
@@ -547,7 +547,7 @@ fn listener(says: Vec<u8>) -> u16 {
 
 #[apply(test)]
 fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let (silent, good) = (listener(Vec::new()), bed.settings.url.clone());
     bed.settings.url = format!("postgres://postgres@127.0.0.1:{silent}/x");
@@ -560,7 +560,7 @@ fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
     bed.brokers = format!("127.0.0.1:{silent}");
     bed.write_config();
     assert_findings(&bed, &[], &["kafka_unreachable", "wal_unlimited"]);
-    in_time(began.elapsed(), Duration::from_secs(100));
+    assert_within(began.elapsed(), Duration::from_secs(100));
     bed.brokers = bed.kafka.brokers();
     bed.settings.url = good.replace(&bed.database, "no_such_database");
     bed.write_config();
@@ -570,7 +570,7 @@ fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
 #[apply(test)]
 fn standbys_poolers_and_multiple_primaries_are_reported() {
     let server = Arc::new(Postgres::start(&[]));
-    let mut bed = Bed::on(Arc::clone(&server), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::clone(&server), servers::shared_kafka());
     let other = servers::shared_postgres();
     // Both servers have the database `postgres`.
     let both = |first: u16, second: u16| {
@@ -599,7 +599,7 @@ fn standbys_poolers_and_multiple_primaries_are_reported() {
 
 #[apply(test)]
 fn the_text_output_shows_found_needed_and_fix() {
-    let bed = Bed::new();
+    let bed = TestEnv::new();
     let ended = eventually("Kafka answers in time", || {
         Some(bed.run(&["check"])).filter(|ended| !ended.stdout.contains("FAULT  kafka_"))
     });

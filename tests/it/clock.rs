@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::alerts::unpacked;
 use crate::servers_fail::{wait_until_confirmed, wait_for_more_events};
-use crate::support::bed::{Bed, Load};
+use crate::support::test_env::{TestEnv, Load};
 use crate::support::worker::Worker;
 
 /// Returns the reason why these tests cannot run on this machine, if any.
@@ -29,7 +29,7 @@ fn set(clock: &Path, to: &str) {
 
 /// Starts a worker whose wall clock is controlled by a file. The monotonic clock stays real,
 /// because it never jumps.
-fn with_clock(bed: &Bed, clock: &Path) -> Worker {
+fn with_clock(bed: &TestEnv, clock: &Path) -> Worker {
     let library = library().unwrap();
     set(clock, "+0");
     let environment = [
@@ -39,7 +39,7 @@ fn with_clock(bed: &Bed, clock: &Path) -> Worker {
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
     let mut worker = Worker::start_in(&environment, &bed.config, &[]);
-    worker.streams();
+    worker.wait_until_streaming();
     worker
 }
 
@@ -48,19 +48,19 @@ fn with_clock(bed: &Bed, clock: &Path) -> Worker {
 #[apply(test)]
 #[unless(missing)]
 fn the_worker_waits_while_kafka_rejects_its_timestamps() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.witness = "kind = 'none'".to_owned(); // the witness write would fail first
     bed.write_config();
     bed.init();
     let clock = bed.config.with_file_name("clock");
     let mut worker = with_clock(&bed, &clock);
     bed.insert(1, 5);
-    bed.arrived();
+    bed.wait_delivered();
     set(&clock, "+7200");
     bed.insert(2, 1); // a partition's first record is sent alone, so Kafka's error refers to this one
-    worker.says("waiting: "); // until the clock is correct
+    worker.wait_for_log("waiting: "); // until the clock is correct
     set(&clock, "+0");
-    bed.arrived();
+    bed.wait_delivered();
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
@@ -68,7 +68,7 @@ fn the_worker_waits_while_kafka_rejects_its_timestamps() {
 #[apply(test)]
 #[unless(missing)]
 fn a_clock_that_jumps_by_an_hour_has_no_effect() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let clock = bed.config.with_file_name("clock");
     let jump = |to: &str| set(&clock, to);

@@ -12,8 +12,8 @@ use std::sync::Mutex;
 
 use fastrand::Rng;
 
-use crate::support::number;
-use crate::support::patience::together;
+use crate::support::env_number;
+use crate::support::timeouts::run_parallel;
 use options::{Options, covering_set};
 use scenario::Scenario;
 
@@ -23,7 +23,7 @@ const AT_ONCE: usize = 3;
 
 /// Runs the selected configurations, and fails at the end if any of them has failed.
 fn run(mut is_selected: impl FnMut(&Options) -> bool) {
-    let seed = number("OUTBOX_SEED", DEFAULT_SEED);
+    let seed = env_number("OUTBOX_SEED", DEFAULT_SEED);
     let only = std::env::var("OUTBOX_COMBINATION").ok().map(|text| text.parse().expect("a number"));
     let mut rng = Rng::with_seed(seed);
     let drawn = covering_set(&mut rng).into_iter().map(|options| (options, rng.fork())).enumerate();
@@ -45,7 +45,7 @@ fn run(mut is_selected: impl FnMut(&Options) -> bool) {
         });
         failed.collect::<Vec<_>>()
     };
-    let failed = together([work; AT_ONCE]).concat();
+    let failed = run_parallel([work; AT_ONCE]).concat();
     assert!(count > 0, "the seed generates no such configuration");
     assert!(failed.is_empty(), "{} of {count} configurations failed: {failed:#?}", failed.len());
 }

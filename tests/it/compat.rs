@@ -12,7 +12,7 @@ use std::ffi::OsStr;
 use std::process::{Command, Stdio};
 
 use crate::prune::watermark_passed;
-use crate::support::bed::{Bed, EVENTS, OUTBOX, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, OUTBOX, POSITIONS};
 use crate::support::eventually;
 use crate::support::{servers, worker};
 use surface::{expect, expect_at_least};
@@ -38,8 +38,8 @@ INSERT INTO outbox_event SELECT md5('pollers/' || n)::uuid, n, 1, 'OrderPaid', '
 /// The topic's limit on the size of a record.
 const LARGEST: (&str, &str) = ("max.message.bytes", "4000");
 
-fn shop(tables: &str) -> Bed {
-    let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), tables, &[LARGEST]);
+fn shop(tables: &str) -> TestEnv {
+    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), tables, &[LARGEST]);
     bed.exempt(EVENTS, "stored events are published again; the topic is compared with the release's");
     let name = bed.topic.name.clone();
     bed.settings.outbox = format!(
@@ -54,12 +54,12 @@ fn shop(tables: &str) -> Bed {
     bed
 }
 
-fn id(bed: &mut Bed, order: i64, revision: i64) -> String {
+fn id(bed: &mut TestEnv, order: i64, revision: i64) -> String {
     bed.value(&format!("SELECT md5('{order}/{revision}')::uuid::text"))
 }
 
 /// Commits one event in its own transaction, and returns its id.
-fn pay(bed: &mut Bed, order: i64, revision: i64, bytes: usize) -> String {
+fn pay(bed: &mut TestEnv, order: i64, revision: i64, bytes: usize) -> String {
     bed.sql(&format!(
         "INSERT INTO outbox_event VALUES
          (md5('{order}/{revision}')::uuid, {order}, {revision}, 'OrderPaid', jsonb_build_object('note', repeat('é', {}), 'n', 1.50))",
@@ -68,7 +68,7 @@ fn pay(bed: &mut Bed, order: i64, revision: i64, bytes: usize) -> String {
     id(bed, order, revision)
 }
 
-fn send(bed: &mut Bed, parcel: &str, payload: &str) -> String {
+fn send(bed: &mut TestEnv, parcel: &str, payload: &str) -> String {
     bed.sql(&format!(
         "INSERT INTO parcel_event (event_id, parcel, region, payload)
          VALUES (md5('{parcel}')::uuid, '{parcel}', 'north', {payload})"
@@ -79,18 +79,18 @@ fn send(bed: &mut Bed, parcel: &str, payload: &str) -> String {
 const TOO_LARGE: usize = 6_000;
 
 /// Creates the fixture: runs a typical day, which ends with a halted worker and unpublished events.
-fn record_first_day(bed: &mut Bed) {
-    bed.does(&["cutover", "--wait", "100"]);
+fn record_first_day(bed: &mut TestEnv) {
+    bed.run_ok(&["cutover", "--wait", "100"]);
     let mut worker = bed.start();
-    worker.streams();
+    worker.wait_until_streaming();
     let mut ids: Vec<String> =
         (1..=4).flat_map(|order| [(order, 1), (order, 2)]).map(|(o, r)| pay(bed, o, r, 10)).collect();
     ids.push(send(bed, "first", "'fragile'"));
     bed.topic.wait_for(&ids);
 
     let poison = pay(bed, 1, 3, TOO_LARGE);
-    worker.refuses("poison");
-    bed.does(&["skip", &poison, "--reason", "too large"]);
+    worker.wait_for_refusal("poison");
+    bed.run_ok(&["skip", &poison, "--reason", "too large"]);
     let next = pay(bed, 1, 4, 10);
     bed.topic.wait_for([&next]);
     watermark_passed(bed);
@@ -100,12 +100,12 @@ fn record_first_day(bed: &mut Bed) {
     pay(bed, 5, 1, 10);
     pay(bed, 5, 2, 10);
     let slot = bed.slot.clone();
-    bed.released();
+    bed.wait_slot_released();
     bed.sql(&format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_insert_lsn())"));
     let mut worker = bed.start();
-    worker.refuses("gap");
-    bed.does(&["accept-gap", "--reason", "they are old"]);
-    worker.streams();
+    worker.wait_for_refusal("gap");
+    bed.run_ok(&["accept-gap", "--reason", "they are old"]);
+    worker.wait_until_streaming();
 
     let mut backfill = worker::spawn(&bed.config, &[BACKFILL, &["--rate", "1"]].concat());
     eventually("the backfill is past the first key", || {
@@ -120,13 +120,13 @@ fn record_first_day(bed: &mut Bed) {
     stored::save_database(bed, surface::file);
     insert_last_events(bed);
     let mut worker = bed.start();
-    worker.refuses("poison");
+    worker.wait_for_refusal("poison");
     worker.stop();
     stored::save_rows(bed, surface::file);
 }
 
 /// Commits an unpublishable event and two later events.
-fn insert_last_events(bed: &mut Bed) {
+fn insert_last_events(bed: &mut TestEnv) {
     pay(bed, 2, 3, TOO_LARGE);
     pay(bed, 2, 4, 10);
     send(bed, "second", "NULL");
@@ -136,16 +136,16 @@ fn insert_last_events(bed: &mut Bed) {
 const BACKFILL: &[&str] = &["backfill", "--table", "outbox_event", "--from-key", "1", "--to-key", "4"];
 
 /// Returns the events of the first day that are still stored.
-fn remaining_events(bed: &mut Bed) -> Vec<String> {
+fn remaining_events(bed: &mut TestEnv) -> Vec<String> {
     let events = "SELECT order_id || '/' || revision FROM outbox_event WHERE (order_id, revision) NOT IN ((2, 3), (2, 4), (3, 3))
                   UNION ALL SELECT parcel FROM parcel_event WHERE parcel = 'first' ORDER BY 1";
     bed.client.query(events, &[]).unwrap().iter().map(|row| row.get(0)).collect()
 }
 
 /// Continues from the fixture, and compares everything that users can observe with the recording.
-fn check_next_day(bed: &mut Bed) {
+fn check_next_day(bed: &mut TestEnv) {
     let mut seen = surface::Observations::default();
-    let before = bed.topic.ends();
+    let before = bed.topic.end_offsets();
     let refused = id(bed, 2, 3);
     seen.run_command(bed, &["status", "--json"]);
     seen.run_command(bed, &["check", "--json"]);
@@ -154,11 +154,11 @@ fn check_next_day(bed: &mut Bed) {
     seen.run_command(bed, &["backfill", "--not-streamed", "--dry-run", "--json"]);
 
     let mut worker = bed.start();
-    worker.refuses("poison");
+    worker.wait_for_refusal("poison");
     seen.query_endpoints(&mut worker, "refused");
     seen.run_command(bed, &["status", "--json"]);
     seen.run_command(bed, &["skip", &refused]);
-    worker.streams();
+    worker.wait_until_streaming();
     let behind = [id(bed, 2, 4), bed.value("SELECT md5('second')::uuid::text")];
     bed.topic.wait_for(&behind);
     let new = [pay(bed, 3, 3, 10), send(bed, "third", "'ü'")];
@@ -199,7 +199,7 @@ fn the_worker_resumes_from_the_state_that_the_release_stored() {
 
 #[apply(test)]
 fn init_creates_the_same_schema_as_the_release() {
-    let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), OUTBOX, &[]);
+    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, &[]);
     let mut seen = surface::Observations::default();
     seen.run_command(&bed, &["check", "--json"]);
     expect_at_least("findings-before-init.txt", &seen.documents);
@@ -209,7 +209,7 @@ fn init_creates_the_same_schema_as_the_release() {
 
 #[apply(test)]
 fn the_grants_of_the_release_are_enough_for_the_worker() {
-    let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), OUTBOX, &[]);
+    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, &[]);
     bed.init();
     let role = format!("tailer_{}", bed.database);
     let readme = documents::read("README.md");
@@ -219,9 +219,9 @@ fn the_grants_of_the_release_are_enough_for_the_worker() {
     bed.sql(&grants.replace(" tailer", &format!(" {role}")));
     bed.settings.url = bed.settings.url.replace("postgres@", &format!("{role}@"));
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 5);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }
 
@@ -235,7 +235,7 @@ fn each_command_keeps_its_released_flags() {
 #[unless(missing)]
 fn the_current_and_the_released_worker_can_alternate() {
     let released = std::env::var_os("OUTBOX_RELEASED").expect("the released program");
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     for program in [None, Some(&released), None, Some(&released)] {
         let run = |arguments: &[&str]| {
@@ -248,14 +248,14 @@ fn the_current_and_the_released_worker_can_alternate() {
         assert!(run(&["init"]).status().unwrap().success(), "{program:?}");
         let mut worker = run(&["run"]).spawn().unwrap();
         let pid = worker.id().to_string();
-        bed.watch();
+        bed.start_sampling();
         bed.insert(1, 5);
-        bed.arrived();
+        bed.wait_delivered();
         assert!(Command::new("kill").args(["-s", "TERM", &pid]).status().unwrap().success());
         assert!(worker.wait().unwrap().success(), "{program:?}");
         bed.insert(2, 5); // for the next program
     }
-    bed.streaming().stop();
+    bed.start_streaming().stop();
 }
 
 /// The current build runs the first day, and the release runs the next one.

@@ -9,7 +9,7 @@ use postgres::types::PgLsn;
 
 use crate::prune::{self, eager, stored, watermark_passed};
 use crate::refusals::has_streamed;
-use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Postgres};
@@ -19,8 +19,8 @@ const SETTINGS: &[&str] = &["max_prepared_transactions=2", "autovacuum=off", "wa
 
 /// Starts a primary with an outbox, and a standby that lacks the snapshots that decoding saves from
 /// now on.
-fn cluster(version: &str, kafka: &str) -> (Bed, Postgres) {
-    let mut bed = Bed::on(Arc::new(Postgres::start_version(version, SETTINGS)), servers::shared_kafka());
+fn cluster(version: &str, kafka: &str) -> (TestEnv, Postgres) {
+    let mut bed = TestEnv::on(Arc::new(Postgres::start_version(version, SETTINGS)), servers::shared_kafka());
     bed.settings.kafka = kafka.to_owned();
     let mut bed = eager(bed);
     bed.exempt(EVENTS, "the test's own slot is not on the standby");
@@ -31,14 +31,14 @@ fn cluster(version: &str, kafka: &str) -> (Bed, Postgres) {
     (bed, standby)
 }
 
-fn open_transaction(bed: &Bed) -> Client {
+fn open_transaction(bed: &TestEnv) -> Client {
     let mut client = bed.connect();
     client.batch_execute("BEGIN; INSERT INTO other VALUES (1)").unwrap();
     client
 }
 
 /// Logs which transactions are running, and moves the slot's `restart_lsn` to that record or a later one.
-fn restart_from_here(bed: &mut Bed) {
+fn restart_from_here(bed: &mut TestEnv) {
     let here: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
     let moved =
         format!("SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
@@ -51,7 +51,7 @@ fn restart_from_here(bed: &mut Bed) {
 
 /// Leaves the slot's `restart_lsn` at a record that lists a running transaction, and returns a transaction that began
 /// after that record and is still open. No snapshot can be built from there until it has ended.
-fn overlap_transactions(bed: &mut Bed) -> Client {
+fn overlap_transactions(bed: &mut TestEnv) -> Client {
     restart_from_here(bed);
     let mut short = open_transaction(bed);
     let here: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
@@ -69,14 +69,14 @@ fn overlap_transactions(bed: &mut Bed) -> Client {
 }
 
 /// Stops the worker once it has published everything.
-fn drain(bed: &mut Bed, mut worker: Worker) {
+fn drain(bed: &mut TestEnv, mut worker: Worker) {
     all_arrive(bed);
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
 }
 
 /// Copies the slots to the standby, and promotes it once it has all WAL.
-fn fail_over(bed: &mut Bed, standby: Postgres, slots: &[&str]) {
+fn fail_over(bed: &mut TestEnv, standby: Postgres, slots: &[&str]) {
     standby.stop("fast");
     for slot in slots {
         standby.copy_slot_from(&bed.postgres, slot);
@@ -98,9 +98,9 @@ fn fail_over(bed: &mut Bed, standby: Postgres, slots: &[&str]) {
 
 /// Fails over so that PostgreSQL skips the events of keys 2 and 3, and decodes those of key 4. `prepare` keeps the long
 /// transaction open on the new primary, where the search for a consistent point then never ends.
-fn after_a_lossy_failover(version: &str, kafka: &str, prepare: bool) -> Bed {
+fn after_a_lossy_failover(version: &str, kafka: &str, prepare: bool) -> TestEnv {
     let (mut bed, standby) = cluster(version, kafka);
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     bed.insert(1, 5);
     watermark_passed(&mut bed);
     let mut long = overlap_transactions(&mut bed);
@@ -117,34 +117,34 @@ fn after_a_lossy_failover(version: &str, kafka: &str, prepare: bool) -> Bed {
     bed
 }
 
-fn in_table(bed: &mut Bed) -> Committed {
+fn in_table(bed: &mut TestEnv) -> Committed {
     let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
     let event = |row: postgres::Row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 };
     Committed { events: bed.client.query(sql, &[]).unwrap().into_iter().map(event).collect() }
 }
 
 /// Waits until the topic has every stored event in order, and returns the number of duplicates.
-fn all_arrive(bed: &mut Bed) -> usize {
+fn all_arrive(bed: &mut TestEnv) -> usize {
     let committed = in_table(bed);
-    oracle::check(&committed, &bed.topic.wait_for(committed.ids())).repeats
+    oracle::check(&committed, &bed.topic.wait_for(committed.ids())).duplicates
 }
 
-fn ids(bed: &mut Bed, query: &str) -> BTreeSet<String> {
+fn ids(bed: &mut TestEnv, query: &str) -> BTreeSet<String> {
     bed.client.query(query, &[]).unwrap().iter().map(|row| row.get(0)).collect()
 }
 
 /// Starts a worker, which must halt without publishing or confirming anything.
-fn halts(bed: &mut Bed) -> Worker {
+fn halts(bed: &mut TestEnv) -> Worker {
     let before = (bed.positions(), bed.topic.count());
     let mut worker = bed.start();
     eventually("the worker halts or streams", || {
         (!worker.logged("refused: ").is_empty() || has_streamed(&worker)).then_some(())
     });
     assert!(!has_streamed(&worker), "{:#?}", worker.log());
-    let message = worker.refuses("gap");
+    let message = worker.wait_for_refusal("gap");
     let position = PgLsn::from(before.0.1).to_string();
     assert!(message.contains("consistent point") && message.contains(&position), "{message}");
-    bed.refusal_is_recorded();
+    bed.wait_refusal_recorded();
     assert_eq!((bed.positions(), bed.topic.count()), before);
     worker
 }
@@ -161,8 +161,8 @@ fn halts_and_recovers(version: &str, kafka: &str) {
     // The next process detects the gap again, even without the recorded refusal.
     bed.sql("UPDATE outbox_tailer.position SET refusal = NULL");
     let mut worker = halts(&mut bed);
-    bed.does(&["recover"]);
-    worker.streams();
+    bed.run_ok(&["recover"]);
+    worker.wait_until_streaming();
     bed.insert(2, 5);
     assert_eq!(all_arrive(&mut bed), 0);
     worker.stop();
@@ -189,7 +189,7 @@ fn commands_find_the_gap_before_a_worker_has_started() {
     assert!(dropped.code == Some(3) && dropped.stderr.contains("consistent point"), "{dropped:#?}");
     let peeked = bed.run(&["peek"]);
     assert!(peeked.code == Some(3) && peeked.stderr.contains("consistent point"), "{peeked:#?}");
-    let recovered = bed.does(&["recover"]);
+    let recovered = bed.run_ok(&["recover"]);
     assert!(recovered.stderr.contains("consistent point"), "{recovered:#?}");
     assert_eq!(all_arrive(&mut bed), 0);
 }
@@ -210,8 +210,8 @@ fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
     bed.sql("COMMIT PREPARED 'long'");
     bed.sql("CHECKPOINT");
     bed.insert(5, 10);
-    bed.does(&["accept-gap"]);
-    worker.streams();
+    bed.run_ok(&["accept-gap"]);
+    worker.wait_until_streaming();
     let recorded = ids(&mut bed, "SELECT event_id FROM outbox_tailer.not_streamed");
     let skipped = ids(&mut bed, "SELECT event_id::text FROM outbox_event WHERE order_id IN (2, 3, 4)");
     let decoded = ids(&mut bed, "SELECT event_id::text FROM outbox_event WHERE order_id = 5");
@@ -229,7 +229,7 @@ fn a_transaction_that_is_open_at_another_slots_snapshot_is_not_partly_published(
     let (mut bed, standby) = cluster("17", "");
     let other = "other";
     bed.sql(&format!("SELECT pg_create_logical_replication_slot('{other}', 'pgoutput')"));
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     let mut long = overlap_transactions(&mut bed);
     let insert =
         "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'OrderPaid', '{}')";
@@ -251,9 +251,9 @@ fn a_transaction_that_is_open_at_another_slots_snapshot_is_not_partly_published(
         }
     }
     let mut worker = halts(&mut bed);
-    assert!(worker.refuses("gap").contains("from another slot"), "{:#?}", worker.log());
-    bed.does(&["accept-gap"]);
-    worker.streams();
+    assert!(worker.wait_for_refusal("gap").contains("from another slot"), "{:#?}", worker.log());
+    bed.run_ok(&["accept-gap"]);
+    worker.wait_until_streaming();
     let torn = ids(&mut bed, "SELECT event_id::text FROM outbox_event WHERE order_id = 2");
     assert!(ids(&mut bed, "SELECT event_id FROM outbox_tailer.not_streamed").is_superset(&torn));
     worker.stop();
@@ -264,7 +264,7 @@ fn a_transaction_that_is_open_at_another_slots_snapshot_is_not_partly_published(
 #[apply(test)]
 fn a_copy_that_becomes_consistent_before_the_position_keeps_streaming() {
     let (mut bed, standby) = cluster("18", "");
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     let mut long = overlap_transactions(&mut bed);
     bed.sql("CHECKPOINT");
     // Copy the slot now and never advance the copy, so that it is older than the position.
@@ -278,7 +278,7 @@ fn a_copy_that_becomes_consistent_before_the_position_keeps_streaming() {
     bed.insert(2, 10);
     fail_over(&mut bed, standby, &[]);
     bed.insert(3, 10);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     assert_eq!(all_arrive(&mut bed), 0);
     assert!(bed.postgres.log().contains("initial consistent point"), "{}", bed.postgres.log());
     assert!(worker.logged("PostgreSQL sent a notice").is_empty(), "{:#?}", worker.log());
@@ -289,7 +289,7 @@ fn a_copy_that_becomes_consistent_before_the_position_keeps_streaming() {
 /// point.
 #[apply(test)]
 fn a_start_waits_for_a_synchronized_standby_and_reports_no_gap() {
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
     bed.write_config();
     bed.init();
@@ -300,7 +300,7 @@ fn a_start_waits_for_a_synchronized_standby_and_reports_no_gap() {
     });
     bed.insert(1, 5);
     let mut worker = bed.start();
-    worker.says("PostgreSQL sent a notice");
+    worker.wait_for_log("PostgreSQL sent a notice");
     let (code, body) = eventually("it is not ready", || {
         Some(worker.get("/readyz")).filter(|(_, body)| body.contains("blocked"))
     });
@@ -308,7 +308,7 @@ fn a_start_waits_for_a_synchronized_standby_and_reports_no_gap() {
     let status = bed.run(&["status"]);
     assert!(!status.stdout.starts_with("FINE"), "{status:#?}");
     bed.reload("RESET synchronized_standby_slots");
-    assert_eq!(bed.arrived().0.len(), 5);
+    assert_eq!(bed.wait_delivered().0.len(), 5);
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
@@ -317,7 +317,7 @@ fn a_start_waits_for_a_synchronized_standby_and_reports_no_gap() {
 #[apply(test)]
 #[before_release]
 fn a_slot_that_was_created_under_load_starts_after_a_crash() {
-    let mut bed = Bed::on(Arc::new(Postgres::start_version("14", &[])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start_version("14", &[])), servers::shared_kafka());
     bed.exempt(POSITIONS, "a crash loses the slot's unsaved progress");
     bed.sql("CREATE TABLE other (n integer)");
     let mut open = open_transaction(&bed);
@@ -329,13 +329,13 @@ fn a_slot_that_was_created_under_load_starts_after_a_crash() {
     });
     assert!(waited.success());
     open.batch_execute("COMMIT").unwrap();
-    bed.observe();
+    bed.create_observer();
     bed.insert(1, 5);
     bed.postgres.stop("immediate");
     bed.postgres.start_again();
     bed.client = bed.connect();
-    let mut worker = bed.streaming();
-    assert_eq!(bed.arrived().0.len(), 5);
+    let mut worker = bed.start_streaming();
+    assert_eq!(bed.wait_delivered().0.len(), 5);
     assert_eq!(bed.postgres.log().matches("initial consistent point").count().min(2), 2);
     worker.stop();
 }

@@ -21,7 +21,7 @@ use crate::prune::{eager, watermark_passed};
 use crate::recover::stored;
 use crate::refusals::insert_large;
 use crate::quarantine::configure_on_poison;
-use crate::support::bed::{Bed, EVENTS, POSITIONS, Rule};
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS, Invariant};
 use crate::support::oracle::{self, Topic};
 use crate::support::poller::{self, Poller};
 use crate::support::servers::Postgres;
@@ -32,16 +32,16 @@ use crate::monitoring::{wait_for_readyz, wait_for_metric};
 const ORDERS: i64 = 100;
 
 /// Creates the sample tables with a pollers' column, on a server without long-running transactions.
-fn shop(tables: &str) -> Bed {
-    let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), tables, &[]);
-    bed.exempt(&[Rule::PositionBehindTopic], "the position starts before the pollers' last events");
+fn shop(tables: &str) -> TestEnv {
+    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), tables, &[]);
+    bed.exempt(&[Invariant::PositionBehindTopic], "the position starts before the pollers' last events");
     bed.sql(&format!("INSERT INTO sales_order SELECT generate_series(1, {ORDERS})"));
-    bed.observe_from_here();
+    bed.create_observer_now();
     bed
 }
 
 /// Starts two pollers with two sessions each.
-fn pollers(bed: &Bed) -> [Poller; 2] {
+fn pollers(bed: &TestEnv) -> [Poller; 2] {
     [2, 2].map(|at_once| Poller::start(&bed.settings.url, &bed.brokers, &bed.topic.name, at_once))
 }
 
@@ -57,7 +57,7 @@ fn pay(client: &mut impl GenericClient, order: i64) {
     client.execute(insert, &[&order, &revision]).unwrap();
 }
 
-fn pay_all(bed: &mut Bed, orders: std::ops::Range<i64>) {
+fn pay_all(bed: &mut TestEnv, orders: std::ops::Range<i64>) {
     orders.for_each(|order| pay(&mut bed.client, order));
 }
 
@@ -69,7 +69,7 @@ struct Producers {
 }
 
 impl Producers {
-    fn start(bed: &Bed) -> Self {
+    fn start(bed: &TestEnv) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let produce = |number: u64| {
             let (stop, mut client) = (Arc::clone(&stop), bed.connect());
@@ -116,7 +116,7 @@ fn transaction(client: &mut Client, order: i64, kind: u8, is_slow: bool) {
 
 /// Reruns a command until it finishes, killing each run at the first step that no earlier run has
 /// reached. `between` receives the last line that the killed run printed.
-fn killed_after_each_step(bed: &Bed, arguments: &[&str], mut between: impl FnMut(&str)) {
+fn killed_after_each_step(bed: &TestEnv, arguments: &[&str], mut between: impl FnMut(&str)) {
     let mut steps = HashSet::new();
     loop {
         let mut command = worker::spawn(&bed.config, arguments);
@@ -140,17 +140,17 @@ pub fn sessions_started(worker: &Worker) -> usize {
     worker.log().iter().filter(|line| line["message"] == "streaming").count()
 }
 /// Waits for 100 more events in the topic, from the pollers or the worker.
-fn more_arrive(bed: &Bed) {
+fn more_arrive(bed: &TestEnv) {
     let before = bed.topic.count();
     eventually("more events arrive", || (bed.topic.count() > before + 100).then_some(()));
 }
 
 /// Runs a cutover, starts the worker, and waits until it has published three events.
-fn taken_over(mut bed: Bed) -> (Bed, Worker) {
-    bed.does(&["cutover"]);
-    let worker = bed.streaming();
+fn taken_over(mut bed: TestEnv) -> (TestEnv, Worker) {
+    bed.run_ok(&["cutover"]);
+    let worker = bed.start_streaming();
     pay_all(&mut bed, 1..4);
-    bed.arrived();
+    bed.wait_delivered();
     (bed, worker)
 }
 
@@ -164,26 +164,26 @@ fn cutover_handback_and_cutover_again_survive_load_and_kills() {
     killed_after_each_step(&bed, &["cutover", "--wait", "60"], |said| {
         if said.starts_with("created replication slot") && started.is_none() {
             let mut worker = bed.start();
-            assert_eq!(worker.says("waiting: pollers deliver the outbox until")["ready"], false);
+            assert_eq!(worker.wait_for_log("waiting: pollers deliver the outbox until")["ready"], false);
             started = Some(worker);
         }
     });
     let mut worker = started.expect("one step creates the slot");
-    worker.streams();
+    worker.wait_until_streaming();
     more_arrive(&bed);
     killed_after_each_step(&bed, &["handback", "--wait", "60"], |_| {});
-    assert_eq!(worker.says("waiting: the outbox was returned to the pollers")["ready"], false);
+    assert_eq!(worker.wait_for_log("waiting: the outbox was returned to the pollers")["ready"], false);
     more_arrive(&bed);
     let streams = sessions_started(&worker);
-    bed.does(&["cutover", "--wait", "60"]);
-    worker.streams_again(streams + 1);
+    bed.run_ok(&["cutover", "--wait", "60"]);
+    worker.wait_for_session(streams + 1);
     more_arrive(&bed);
     producers.stop();
-    let (messages, verdict) = bed.arrived();
+    let (messages, verdict) = bed.wait_delivered();
     pollers.into_iter().for_each(Poller::stop);
-    assert_eq!(verdict.repeats, 0, "of {} messages", messages.len());
+    assert_eq!(verdict.duplicates, 0, "of {} messages", messages.len());
     assert!(worker.logged("refused: ").is_empty());
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
 }
 
@@ -196,14 +196,14 @@ fn pollers_that_use_a_status_column_need_no_changes() {
             .replace("published_at IS NULL", "status = 'NEW'"),
     );
     let cutover = ["cutover", "--flag", "status", "--pending", "NEW", "--delivered", "SENT", "--wait", "60"];
-    bed.mistakes(&cutover, &["no column \"published_at\"", "add the column with type timestamptz"]);
-    bed.mistakes(&["cutover", "--column", "status"], &["has type text", "--flag"]);
+    bed.assert_usage_error(&cutover, &["no column \"published_at\"", "add the column with type timestamptz"]);
+    bed.assert_usage_error(&["cutover", "--column", "status"], &["has type text", "--flag"]);
     bed.sql("ALTER TABLE outbox_event ADD COLUMN published_at timestamptz");
-    bed.mistakes(&["cutover", "--flag", "state"], &["has no column \"state\""]);
-    bed.mistakes(&["cutover", "--flag", "status"], &["constraint", "rejects", "with status = true"]);
+    bed.assert_usage_error(&["cutover", "--flag", "state"], &["has no column \"state\""]);
+    bed.assert_usage_error(&["cutover", "--flag", "status"], &["constraint", "rejects", "with status = true"]);
     (0..3).for_each(|_| pay_all(&mut bed, 1..11));
     let (plan, before) = ([&cutover[..], &["--dry-run"]].concat(), bed.inventory());
-    let plan = bed.does(&plan).stdout;
+    let plan = bed.run_ok(&plan).stdout;
     assert!(plan.contains("NEW.\"status\" := ''SENT''") && plan.contains("currently 30 events"), "{plan}");
     let locked = plan.rsplit_once("LOCK TABLE").unwrap().1;
     assert!(
@@ -216,28 +216,28 @@ fn pollers_that_use_a_status_column_need_no_changes() {
     let pollers =
         [2, 2].map(|at_once| Poller::by_status(&bed.settings.url, &bed.brokers, &bed.topic.name, at_once));
     more_arrive(&bed);
-    bed.does(&cutover);
-    let mut worker = bed.streaming();
+    bed.run_ok(&cutover);
+    let mut worker = bed.start_streaming();
     more_arrive(&bed);
     // An ORM writes a row back with the values that it read earlier.
     bed.sql("UPDATE outbox_event SET status = 'NEW', published_at = NULL");
     assert_eq!(count(&mut bed, "status = 'NEW'"), 0);
-    bed.does(&["handback", "--wait", "60"]);
+    bed.run_ok(&["handback", "--wait", "60"]);
     more_arrive(&bed);
     let streams = sessions_started(&worker);
-    bed.does(&cutover);
-    worker.streams_again(streams + 1);
+    bed.run_ok(&cutover);
+    worker.wait_for_session(streams + 1);
     more_arrive(&bed);
     producers.stop();
-    let (messages, verdict) = bed.arrived();
+    let (messages, verdict) = bed.wait_delivered();
     pollers.into_iter().for_each(Poller::stop);
-    assert_eq!(verdict.repeats, 0, "of {} messages", messages.len());
-    bed.confirmed();
+    assert_eq!(verdict.duplicates, 0, "of {} messages", messages.len());
+    bed.wait_confirmed();
     worker.stop();
 }
 
 /// Publishes keys with librdkafka's default partitioner, which differs from the worker's.
-fn misplace_keys(bed: &Bed) {
+fn misplace_keys(bed: &TestEnv) {
     let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", &bed.brokers).create().unwrap();
     for key in (0..20).map(|key| key.to_string()) {
         producer.send(BaseRecord::to(&bed.topic.name).key(&key).payload("")).unwrap();
@@ -246,8 +246,8 @@ fn misplace_keys(bed: &Bed) {
 }
 
 /// Creates ten events, of which four are marked as delivered in a flag column.
-fn with_a_flag(server: Arc<Postgres>) -> Bed {
-    let mut bed = Bed::with(server, servers::shared_kafka(), poller::TABLES, &[]);
+fn with_a_flag(server: Arc<Postgres>) -> TestEnv {
+    let mut bed = TestEnv::with(server, servers::shared_kafka(), poller::TABLES, &[]);
     bed.sql("INSERT INTO sales_order SELECT generate_series(1, 10)");
     pay_all(&mut bed, 1..11);
     bed.sql("ALTER TABLE outbox_event ADD sent boolean; UPDATE outbox_event SET sent = order_id <= 4");
@@ -256,26 +256,26 @@ fn with_a_flag(server: Arc<Postgres>) -> Bed {
 
 #[apply(test)]
 fn a_row_with_a_pending_flag_and_a_timestamp_is_not_treated_as_delivered() {
-    let mut bed = with_a_flag(servers::calm_postgres());
+    let mut bed = with_a_flag(servers::short_transaction_postgres());
     bed.sql("UPDATE outbox_event SET published_at = now()"); // as a column default would
     let cutover = ["cutover", "--flag", "sent", "--drain", "--wait", "60"];
-    let refused = bed.mistakes(&cutover, &["6 events are pending according to column"]);
+    let refused = bed.assert_usage_error(&cutover, &["6 events are pending according to column"]);
     bed.sql(refused.line().split_once("and run ").unwrap().1);
-    bed.does(&cutover);
+    bed.run_ok(&cutover);
     assert_eq!(bed.topic.count(), 6);
 }
 
 #[apply(test)]
 fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
-    let mut bed = with_a_flag(servers::calm_postgres());
+    let mut bed = with_a_flag(servers::short_transaction_postgres());
     bed.sql("ALTER TABLE outbox_event ALTER sent TYPE text USING CASE order_id WHEN 1 THEN 'FAILED' ELSE 'SENT' END");
-    bed.mistakes(
+    bed.assert_usage_error(
         &["cutover", "--flag", "sent"],
         &["are 'FAILED', 'SENT'", "--pending and --delivered"],
     );
     let flag = ["cutover", "--flag", "sent", "--pending", "NEW", "--delivered", "SENT"];
     let with = |more: &[&'static str]| [&flag, more].concat();
-    bed.mistakes(&with(&["--wait", "0"]), &["stuck with 'FAILED'", "\"published_at\" = now()"]);
+    bed.assert_usage_error(&with(&["--wait", "0"]), &["stuck with 'FAILED'", "\"published_at\" = now()"]);
 
     // A third value is accepted if the rows leave it while the command waits.
     let mut waits = worker::spawn(&bed.config, &with(&["--dry-run", "--wait", "600"]));
@@ -288,40 +288,40 @@ fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
     bed.sql("UPDATE outbox_event SET published_at = now() WHERE sent = 'TAKEN'");
     bed.sql("ALTER TABLE outbox_event ALTER sent SET DEFAULT 'NEW'");
     misplace_keys(&bed);
-    let ended = bed.does(&with(&["--wait", "60"]));
+    let ended = bed.run_ok(&with(&["--wait", "60"]));
     assert!(!ended.stderr.contains("warning: no row"), "{ended:#?}");
     bed.log_in_as_tailer();
     let mut worker = Worker::start(&bed.config, &[]);
-    worker.streams();
+    worker.wait_until_streaming();
     let owner = bed.postgres.url(&bed.database);
-    let back = bed.does(&["--database-url", &owner, "handback", "--wait", "60"]);
+    let back = bed.run_ok(&["--database-url", &owner, "handback", "--wait", "60"]);
     assert_eq!(back.stderr.contains("keys will move back"), ended.stderr.contains("keys will move to"));
     worker.stop();
     let found = findings(&bed, &[]);
     assert!(found.iter().all(|found| found["name"] != "ownership"), "`init` is not next: {found:#?}");
-    bed.mistakes(&["--database-url", &owner, "cutover"], &[&flag[1..].join(" "), "--no-flag"]);
-    bed.does(&["--database-url", &owner, "cutover", "--no-flag", "--dry-run"]);
+    bed.assert_usage_error(&["--database-url", &owner, "cutover"], &[&flag[1..].join(" "), "--no-flag"]);
+    bed.run_ok(&["--database-url", &owner, "cutover", "--no-flag", "--dry-run"]);
 }
 
 #[apply(test)]
 fn a_constraint_that_ties_the_flag_to_the_timestamp_holds_through_cutover_and_handback() {
-    let mut bed = with_a_flag(servers::calm_postgres());
+    let mut bed = with_a_flag(servers::short_transaction_postgres());
     bed.sql(
         "UPDATE outbox_event SET published_at = now() WHERE sent;
          ALTER TABLE outbox_event ADD CHECK ((sent IS TRUE) = (published_at IS NOT NULL))",
     );
-    let unfenceable = |bed: &Bed, arguments: &[&str]| {
+    let unfenceable = |bed: &TestEnv, arguments: &[&str]| {
         findings(bed, arguments).into_iter().find(|found| found["name"] == "unfenceable")
     };
-    bed.mistakes(&["cutover"], &["rejects the value", "use --flag"]);
+    bed.assert_usage_error(&["cutover"], &["rejects the value", "use --flag"]);
     assert_eq!(unfenceable(&bed, &["--for", "cutover"]).unwrap()["severity"], "fault");
     assert_eq!(unfenceable(&bed, &["--for", "cutover", "--flag", "sent"]), None);
-    bed.does(&["cutover", "--flag", "sent", "--drain", "--wait", "60"]);
+    bed.run_ok(&["cutover", "--flag", "sent", "--drain", "--wait", "60"]);
     assert_eq!(unfenceable(&bed, &[]), None, "the trigger knows its flag");
     let mut worker = Worker::start(&bed.config, &[]);
     pay_all(&mut bed, 1..11);
     assert_eq!(bed.topic.wait_for_count(16).len(), 16);
-    bed.does(&["handback", "--wait", "60"]);
+    bed.run_ok(&["handback", "--wait", "60"]);
     worker.stop();
     pay_all(&mut bed, 1..11);
     assert_eq!((count(&mut bed, "sent"), count(&mut bed, "published_at IS NULL")), (20, 10));
@@ -329,18 +329,18 @@ fn a_constraint_that_ties_the_flag_to_the_timestamp_holds_through_cutover_and_ha
 
 #[apply(test)]
 fn a_likely_flag_column_causes_a_warning_and_cannot_be_added_after_the_cutover() {
-    let mut bed = with_a_flag(servers::calm_postgres());
+    let mut bed = with_a_flag(servers::short_transaction_postgres());
     bed.sql("UPDATE outbox_event SET sent = true, published_at = now()");
-    let told = bed.does(&["cutover", "--dry-run"]).stderr;
+    let told = bed.run_ok(&["cutover", "--dry-run"]).stderr;
     assert!(told.contains("by column sent, name it with --flag"), "{told}");
-    bed.does(&["cutover", "--wait", "60"]);
-    bed.mistakes(&["cutover", "--flag", "sent"], &["was started without", "`outbox-tailer handback`"]);
+    bed.run_ok(&["cutover", "--wait", "60"]);
+    bed.assert_usage_error(&["cutover", "--flag", "sent"], &["was started without", "`outbox-tailer handback`"]);
 }
 
 #[apply(test)]
 #[before_release]
 fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
-    let mut bed = with_a_flag(servers::calm_postgres());
+    let mut bed = with_a_flag(servers::short_transaction_postgres());
     let mut cutover = worker::spawn(&bed.config, &["cutover", "--flag", "sent", "--wait", "60"]);
     let mut said = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
     assert!(said.any(|line| line.starts_with("6 events are still to be delivered")));
@@ -356,16 +356,16 @@ fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
 
 #[apply(test)]
 fn a_delivered_event_without_a_timestamp_is_not_published_again() {
-    let mut bed = with_a_flag(servers::calm_postgres());
+    let mut bed = with_a_flag(servers::short_transaction_postgres());
     bed.sql(
         "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
          CREATE TRIGGER missed BEFORE UPDATE ON outbox_event FOR EACH ROW WHEN (OLD.order_id = 1) EXECUTE FUNCTION nothing()",
     );
     let cutover = ["cutover", "--flag", "sent", "--drain", "--wait", "60"];
-    let ended = bed.is_answered(&cutover);
+    let ended = bed.run_retrying_timeouts(&cutover);
     assert!(ended.code == Some(4) && ended.stderr.contains("1 delivered event in"), "{ended:#?}");
     bed.sql("DROP TRIGGER missed ON outbox_event");
-    bed.does(&cutover);
+    bed.run_ok(&cutover);
     assert_eq!(bed.topic.count(), 6);
 }
 
@@ -374,20 +374,20 @@ fn no_timestamp_is_set_while_an_open_transaction_blocks_slot_creation() {
     let mut bed = with_a_flag(Arc::new(Postgres::start(&[])));
     let (mut other, before) = (bed.connect(), bed.inventory());
     other.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
-    let ended = bed.is_answered(&["cutover", "--flag", "sent", "--wait", "1"]);
+    let ended = bed.run_retrying_timeouts(&["cutover", "--flag", "sent", "--wait", "1"]);
     assert!(ended.code == Some(4) && ended.stderr.contains("waiting for PID"), "{ended:#?}");
     assert_eq!((count(&mut bed, "published_at IS NOT NULL"), bed.inventory()), (0, before));
 }
 
 /// Counts the outbox rows that match an SQL condition.
-fn count(bed: &mut Bed, condition: &str) -> i64 {
+fn count(bed: &mut TestEnv, condition: &str) -> i64 {
     bed.value(&format!("SELECT count(*) FROM outbox_event WHERE {condition}"))
 }
 
 const STREAM_OWNED: &str = "published_at = '9000-01-01 00:00:00+00'";
 
 /// Runs `write` with the cutover trigger disabled.
-fn bypassing_trigger(bed: &mut Bed, write: impl Fn(&mut Bed)) {
+fn bypassing_trigger(bed: &mut TestEnv, write: impl Fn(&mut TestEnv)) {
     bed.sql("ALTER TABLE outbox_event DISABLE TRIGGER \"~outbox_tailer\"");
     write(bed);
     bed.sql("ALTER TABLE outbox_event ENABLE ALWAYS TRIGGER \"~outbox_tailer\"");
@@ -400,7 +400,7 @@ fn new_rows_are_stream_owned_whatever_the_application_writes() {
     bed.write_config();
     (0..3).for_each(|_| pay_all(&mut bed, 1..11));
     let before = bed.inventory();
-    let plan = bed.does(&["cutover", "--dry-run"]);
+    let plan = bed.run_ok(&["cutover", "--dry-run"]);
     assert!(
         plan.stdout.contains("CREATE OR REPLACE TRIGGER") && plan.stdout.contains("currently 30 events"),
         "{}",
@@ -410,11 +410,11 @@ fn new_rows_are_stream_owned_whatever_the_application_writes() {
     assert_eq!((bed.inventory(), bed.topic.count(), bed.value::<i64>(triggers)), (before, 0, 0));
 
     // No poller is running, so the command delivers the pending rows.
-    let ended = bed.does(&["cutover", "--drain"]);
+    let ended = bed.run_ok(&["cutover", "--drain"]);
     assert!(ended.stdout.contains("delivered 30 events on behalf"), "{}", ended.stdout);
     assert_eq!((bed.topic.count(), count(&mut bed, "published_at <= now()")), (30, 30));
-    assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do except start the worker"));
-    let mut worker = bed.streaming();
+    assert!(bed.run_ok(&["cutover"]).stdout.starts_with("nothing to do except start the worker"));
+    let mut worker = bed.start_streaming();
 
     pay_all(&mut bed, 1..3);
     let row = "order_id, revision, event_type, payload, published_at";
@@ -434,9 +434,9 @@ fn new_rows_are_stream_owned_whatever_the_application_writes() {
     writeln!(copy, "11\t4\tx\t{{}}\t\\N").unwrap();
     copy.finish().unwrap();
     assert_eq!((count(&mut bed, STREAM_OWNED), count(&mut bed, "published_at <= now()")), (6, 30));
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (36, 0));
-    bed.confirmed();
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (36, 0));
+    bed.wait_confirmed();
 
     // An existing cleanup job that deletes by age must not delete undelivered rows.
     worker.stop();
@@ -446,12 +446,12 @@ fn new_rows_are_stream_owned_whatever_the_application_writes() {
     assert_eq!(bed.client.execute(clean, &[]).unwrap(), 0);
 
     // prune keeps pending rows, even one that was reset to pending manually.
-    worker = bed.streaming();
+    worker = bed.start_streaming();
     let pending = "UPDATE outbox_event SET published_at = NULL WHERE order_id = 5 AND revision = 1";
     bypassing_trigger(&mut bed, |bed| bed.sql(pending));
     eventually("everything delivered is pruned", || {
         pay(&mut bed.client, 6); // moves position and watermark
-        bed.does(&["prune", "--retention", "0s"]);
+        bed.run_ok(&["prune", "--retention", "0s"]);
         (count(&mut bed, "order_id <> 6") == 1).then_some(())
     });
     assert_eq!(count(&mut bed, "order_id = 5 AND published_at IS NULL"), 1);
@@ -462,53 +462,53 @@ fn new_rows_are_stream_owned_whatever_the_application_writes() {
 fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
     let mut bed = shop(poller::TABLES);
     pay_all(&mut bed, 1..11);
-    bed.does(&["cutover", "--drain"]);
-    let mut worker = bed.streaming();
+    bed.run_ok(&["cutover", "--drain"]);
+    let mut worker = bed.start_streaming();
     pay_all(&mut bed, 1..11);
-    bed.arrived();
+    bed.wait_delivered();
     bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
     pay_all(&mut bed, 1..4);
-    let said = worker.refuses("fence");
+    let said = worker.wait_for_refusal("fence");
     assert!(said.contains("run `outbox-tailer cutover` again"), "{said}");
     assert_eq!(bed.topic.count(), 20);
     eventually("check reports the refusal", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    let ended = bed.does(&["cutover", "--drain"]);
+    let ended = bed.run_ok(&["cutover", "--drain"]);
     assert!(ended.stdout.contains("delivered 3 events on behalf"), "{}", ended.stdout);
-    worker.streams_again(2);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (26, 0));
-    bed.confirmed();
+    worker.wait_for_session(2);
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (26, 0));
+    bed.wait_confirmed();
 
     // A leftover poller can deliver the row before the cutover is repeated.
     bypassing_trigger(&mut bed, |bed| pay(&mut bed.client, 1));
-    worker.refuses("fence");
+    worker.wait_for_refusal("fence");
     let forgotten = pollers(&bed);
     eventually("they deliver it", || (count(&mut bed, "published_at IS NULL") == 0).then_some(()));
     forgotten.into_iter().for_each(Poller::stop);
     eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    bed.does(&["cutover"]);
-    worker.streams_again(3);
-    bed.confirmed();
+    bed.run_ok(&["cutover"]);
+    worker.wait_for_session(3);
+    bed.wait_confirmed();
 
     // The trigger can be removed only while no worker relies on it.
-    bed.mistakes(&["cutover", "--for-good"], &["in use", "stop the worker"]);
+    bed.assert_usage_error(&["cutover", "--for-good"], &["in use", "stop the worker"]);
     worker.stop();
-    bed.released();
-    bed.mistakes(&["drop"], &["outbox-tailer handback"]);
-    bed.does(&["cutover", "--for-good"]);
-    bed.mistakes(&["handback"], &["--for-good"]);
+    bed.wait_slot_released();
+    bed.assert_usage_error(&["drop"], &["outbox-tailer handback"]);
+    bed.run_ok(&["cutover", "--for-good"]);
+    bed.assert_usage_error(&["handback"], &["--for-good"]);
     bed.sql("ALTER TABLE outbox_event DROP COLUMN published_at");
     let insert =
         "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (50, 1, 'x', '{}')";
     bed.sql(insert);
-    let mut worker = bed.streaming();
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (28, 0));
-    bed.confirmed();
+    let mut worker = bed.start_streaming();
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (28, 0));
+    bed.wait_confirmed();
     worker.stop();
 }
 
@@ -531,18 +531,18 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_streaming_has_started() 
     let mut said = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
     assert!(said.any(|line| line.starts_with("30 events are still to be delivered")));
     let mut worker = bed.start();
-    worker.says("the pollers have delivered 30 pending events");
+    worker.wait_for_log("the pollers have delivered 30 pending events");
     pay_all(&mut bed, 1..31);
     cutover.kill().unwrap();
     cutover.wait().unwrap();
-    bed.mistakes(&["handover", "--seal"], &["during a cutover or handback", "`outbox-tailer cutover`"]);
-    let ended = bed.does(&["handback"]);
+    bed.assert_usage_error(&["handover", "--seal"], &["during a cutover or handback", "`outbox-tailer cutover`"]);
+    let ended = bed.run_ok(&["handback"]);
     assert!(ended.stdout.contains("cancelled the unfinished cutover"), "{}", ended.stdout);
     assert_eq!((count(&mut bed, "published_at IS NULL"), bed.topic.count()), (60, 0));
 
     let pollers = pollers(&bed);
-    bed.does(&["cutover"]);
-    worker.streams();
+    bed.run_ok(&["cutover"]);
+    worker.wait_until_streaming();
     pay_all(&mut bed, 1..31);
     // Insert directly into the partitions, in replica mode as logical replication does.
     bed.sql("SET session_replication_role = replica");
@@ -555,12 +555,12 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_streaming_has_started() 
         bed.sql(&insert);
     }
     bed.sql("RESET session_replication_role");
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (140, 0));
-    bed.does(&["handback"]);
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (140, 0));
+    bed.run_ok(&["handback"]);
     pay_all(&mut bed, 1..31);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (170, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (170, 0));
     eventually("the pollers have marked everything", || {
         (count(&mut bed, "published_at < '9000-01-01'") == 170).then_some(())
     });
@@ -573,30 +573,30 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_streaming_has_started() 
     // The completed handback does not affect a new slot.
     bed.slot.push_str("_anew");
     bed.write_config();
-    bed.does(&["init", "--from-now"]);
+    bed.run_ok(&["init", "--from-now"]);
     pay_all(&mut bed, 1..4);
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
-    let recovered = bed.does(&["recover"]);
+    let recovered = bed.run_ok(&["recover"]);
     assert!(recovered.stdout.contains("published 3 events"), "{}", recovered.stdout);
 }
 
 #[apply(test)]
 #[before_release]
 fn cutover_after_id_starts_streaming_without_a_gap() {
-    let mut bed = Bed::with(
-        servers::calm_postgres(),
+    let mut bed = TestEnv::with(
+        servers::short_transaction_postgres(),
         servers::shared_kafka(),
         "CREATE TABLE outbox_event (event_id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, order_id bigint NOT NULL,
            revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL)",
         &[],
     );
-    bed.exempt(&[Rule::PositionBehindTopic], "the position starts after the events that the cutover publishes");
+    bed.exempt(&[Invariant::PositionBehindTopic], "the position starts after the events that the cutover publishes");
     bed.insert_many(1, 100); // the poller has published these
-    bed.observe_from_here();
+    bed.create_observer_now();
     bed.insert_many(2, 8_000);
-    bed.mistakes(&["cutover", "--after-id", "soon"], &["event_id", "soon"]);
+    bed.assert_usage_error(&["cutover", "--after-id", "soon"], &["event_id", "soon"]);
     let before = bed.inventory();
-    let plan = bed.does(&["cutover", "--after-id", "100", "--dry-run"]);
+    let plan = bed.run_ok(&["cutover", "--after-id", "100", "--dry-run"]);
     assert!(plan.stdout.contains("would publish 8000 events"), "{}", plan.stdout);
     assert_eq!(bed.inventory(), before);
     let mut killed = worker::spawn(&bed.config, &["cutover", "--after-id", "100"]);
@@ -604,14 +604,14 @@ fn cutover_after_id_starts_streaming_without_a_gap() {
     killed.kill().unwrap();
     killed.wait().unwrap();
     bed.insert_many(3, 100);
-    bed.does(&["cutover", "--after-id", "100"]);
+    bed.run_ok(&["cutover", "--after-id", "100"]);
     bed.insert_many(4, 100);
-    let mut worker = bed.streaming();
-    let (_, verdict) = bed.arrived();
-    assert_eq!(verdict.repeats, 0, "the events of the killed run are found in the topic");
-    bed.confirmed();
+    let mut worker = bed.start_streaming();
+    let (_, verdict) = bed.wait_delivered();
+    assert_eq!(verdict.duplicates, 0, "the events of the killed run are found in the topic");
+    bed.wait_confirmed();
     worker.stop();
-    assert!(bed.does(&["cutover", "--after-id", "100"]).stdout.starts_with("nothing to do"));
+    assert!(bed.run_ok(&["cutover", "--after-id", "100"]).stdout.starts_with("nothing to do"));
 }
 
 /// Returns the lines of a command's output.
@@ -621,14 +621,14 @@ fn lines(pipe: Option<impl Read>) -> impl Iterator<Item = String> {
 
 /// Opens a transaction in another session. Returns it with the text by which a command identifies
 /// it as a lock holder.
-fn in_transaction(bed: &Bed, statement: &str) -> (Client, String) {
+fn in_transaction(bed: &TestEnv, statement: &str) -> (Client, String) {
     let mut client = bed.connect();
     client.batch_execute(&format!("BEGIN; {statement}")).unwrap();
     let pid: i32 = client.query_one("SELECT pg_backend_pid()", &[]).unwrap().get(0);
     (client, format!("by PID {pid} (postgres, idle in transaction, open for "))
 }
 
-fn assert_events_are_reported_as_held(bed: &Bed) {
+fn assert_events_are_reported_as_held(bed: &TestEnv) {
     let status = bed.run(&["status"]);
     assert!(
         status.code == Some(6) && status.stdout.starts_with("LAGGING: new events are held"),
@@ -646,11 +646,11 @@ fn an_interrupted_handback_is_reported_until_it_is_finished() {
     handback.kill().unwrap();
     handback.wait().unwrap();
     worker.kill();
-    worker = bed.streaming();
+    worker = bed.start_streaming();
     assert_eq!(worker.logged("new events are held back until").len(), 1);
     pay_all(&mut bed, 1..11);
     assert_events_are_reported_as_held(&bed);
-    bed.does(&["handback"]);
+    bed.run_ok(&["handback"]);
     assert_eq!(count(&mut bed, "published_at IS NULL"), 10);
     assert!(bed.run(&["status"]).stdout.starts_with("FINE: pollers deliver the outbox"));
     bed.exempt(EVENTS, "the last events are left to pollers, and none is running");
@@ -660,19 +660,19 @@ fn an_interrupted_handback_is_reported_until_it_is_finished() {
 #[apply(test)]
 fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
     let mut bed = shop(poller::TABLES);
-    bed.does(&["cutover"]);
+    bed.run_ok(&["cutover"]);
     pay_all(&mut bed, 1..11);
-    let mut worker = bed.streaming();
-    bed.arrived();
+    let mut worker = bed.start_streaming();
+    bed.wait_delivered();
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     // Without a worker, the handback could not finish, so it does not start.
     let before = bed.inventory();
-    assert!(bed.does(&["handback", "--dry-run"]).stdout.contains("-- no worker is streaming"));
+    assert!(bed.run_ok(&["handback", "--dry-run"]).stdout.contains("-- no worker is streaming"));
     let alone = bed.run(&["handback", "--wait", "1"]);
     assert!(alone.code == Some(4) && alone.stderr.contains("needs a running worker"), "{alone:#?}");
     assert_eq!(bed.inventory(), before);
-    worker = bed.streaming();
+    worker = bed.start_streaming();
     worker.signal("STOP");
     let mut handback = worker::spawn(&bed.config, &["handback"]);
     let mut said = lines(handback.stdout.take());
@@ -687,8 +687,8 @@ fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
     assert_eq!(handback.wait().unwrap().code(), Some(4));
     let last = said.last().unwrap();
     assert!(last.contains("new events are held back") && last.contains("`outbox-tailer handback`"), "{last}");
-    bed.released();
-    bed.mistakes(&["drop"], &["has not finished", "outbox-tailer handback"]);
+    bed.wait_slot_released();
+    bed.assert_usage_error(&["drop"], &["has not finished", "outbox-tailer handback"]);
     assert_events_are_reported_as_held(&bed);
 
     // The next handback waits without a limit while events are held. Afterwards, --wait applies to
@@ -703,7 +703,7 @@ fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
     assert!(last.contains("position row could not be removed") && last.contains(&reads), "{last}");
     assert_eq!(handback.wait().unwrap().code(), Some(4));
     for command in ["init", "recover"] {
-        bed.mistakes(&[command], &["has not finished", "run `outbox-tailer handback`"]);
+        bed.assert_usage_error(&[command], &["has not finished", "run `outbox-tailer handback`"]);
     }
     eventually("nothing is lost", || {
         bed.run(&["status"]).stdout.starts_with("FINE: pollers deliver the outbox").then_some(())
@@ -718,9 +718,9 @@ fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
     }
     drop(reader);
     let pollers = pollers(&bed);
-    bed.does(&["handback"]);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (20, 0));
+    bed.run_ok(&["handback"]);
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (20, 0));
     pollers.into_iter().for_each(Poller::stop);
     worker.stop();
 }
@@ -730,7 +730,7 @@ fn after_a_handback_no_slot_is_reported_missing_and_only_cutover_creates_one() {
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
     bed.exempt(POSITIONS, "there are several slots, one after the other");
     wait_for_metric(&mut worker, "slot_wal_status{wal_status=\"reserved\"}", |reserved| reserved == 1.0);
-    bed.does(&["handback"]);
+    bed.run_ok(&["handback"]);
     wait_for_readyz(&mut worker, 503, "standby: the outbox was returned to the pollers");
     let all = wait_for_metric(&mut worker, "slot_retained_bytes", f64::is_nan);
     let told = all.iter().filter(|(name, value)| name.starts_with("slot_wal_status") && **value != 0.0);
@@ -745,29 +745,29 @@ fn after_a_handback_no_slot_is_reported_missing_and_only_cutover_creates_one() {
     let found = bed.run(&["check"]).stdout;
     assert!(!found.contains("--from-now"), "{found}");
     for arguments in [&["init"][..], &["init", "--from-now"], &["init", "--sample"], &["recover"]] {
-        bed.mistakes(arguments, &["handed back to the pollers", "`outbox-tailer cutover`"]);
+        bed.assert_usage_error(arguments, &["handed back to the pollers", "`outbox-tailer cutover`"]);
     }
     for command in ["prune", "accept-gap"] {
-        bed.mistakes(&[command], &["returned to the pollers"]);
+        bed.assert_usage_error(&[command], &["returned to the pollers"]);
     }
     // An operator recreates the slot manually anyway.
     let slot = bed.slot.clone();
     bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
     let drop = ["drop", "--give-up-undelivered", &slot];
-    bed.mistakes(&["init", "--adopt-slot", &slot], &[&format!("`outbox-tailer {}`", drop.join(" "))]);
-    bed.does(&drop);
-    bed.does(&["cutover"]);
-    worker.streams_again(2);
+    bed.assert_usage_error(&["init", "--adopt-slot", &slot], &[&format!("`outbox-tailer {}`", drop.join(" "))]);
+    bed.run_ok(&drop);
+    bed.run_ok(&["cutover"]);
+    worker.wait_for_session(2);
     pay_all(&mut bed, 1..4);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (9, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (9, 0));
 
     // Once their column is dropped, the pollers are assumed to be gone.
-    bed.does(&["handback"]);
+    bed.run_ok(&["handback"]);
     pollers.into_iter().for_each(Poller::stop);
     bed.sql("ALTER TABLE outbox_event DROP COLUMN published_at");
-    bed.does(&["init", "--from-now"]);
-    worker.streams_again(3);
+    bed.run_ok(&["init", "--from-now"]);
+    worker.wait_for_session(3);
     worker.stop();
 }
 
@@ -777,7 +777,7 @@ fn rerunning_a_cutover_does_not_move_the_cutover_lsn() {
                          FROM outbox_tailer.ownership JOIN outbox_tailer.position USING (slot)";
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
     let fence: String = bed.value(FENCE);
-    assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do: "));
+    assert!(bed.run_ok(&["cutover"]).stdout.starts_with("nothing to do: "));
     // A row that was reset to pending is not drained while a worker might have events in flight.
     bypassing_trigger(&mut bed, |bed| bed.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 1"));
     let ended = bed.run(&["cutover", "--drain"]);
@@ -786,20 +786,20 @@ fn rerunning_a_cutover_does_not_move_the_cutover_lsn() {
     bypassing_trigger(&mut bed, |bed| bed.sql(&format!("UPDATE outbox_event SET {STREAM_OWNED} WHERE order_id = 1")));
 
     bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
-    worker.refuses("fence");
+    worker.wait_for_refusal("fence");
     eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
     worker.stop();
-    bed.released();
-    bed.does(&["cutover", "--drain"]);
+    bed.wait_slot_released();
+    bed.run_ok(&["cutover", "--drain"]);
     let fence: String = bed.value(FENCE);
-    assert!(bed.does(&["cutover"]).stdout.starts_with("nothing to do except start the worker"));
+    assert!(bed.run_ok(&["cutover"]).stdout.starts_with("nothing to do except start the worker"));
     assert_eq!(bed.value::<String>(FENCE), fence);
-    worker = bed.streaming();
+    worker = bed.start_streaming();
     pay_all(&mut bed, 1..4);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (9, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (9, 0));
     worker.stop();
 
     // The slot cannot take over a table that it was created without.
@@ -807,7 +807,7 @@ fn rerunning_a_cutover_does_not_move_the_cutover_lsn() {
     let entry = |table| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
     bed.settings.outbox = ["outbox_event", "other_event"].map(entry).concat();
     bed.write_config();
-    bed.mistakes(&["cutover"], &["was created without table", "other_event"]);
+    bed.assert_usage_error(&["cutover"], &["was created without table", "other_event"]);
 }
 
 #[apply(test)]
@@ -840,54 +840,54 @@ fn a_drain_that_is_killed_is_finished_by_the_next() {
     let ended = drain.wait_with_output().unwrap();
     let said = String::from_utf8(ended.stdout).unwrap();
     assert!(ended.status.success() && said.contains("delivered 2500 events"), "{said}");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 26, 'x', '{}')");
-    let (_, verdict) = bed.arrived();
-    assert!(verdict.repeats > 0, "events that were not marked are published again");
+    let (_, verdict) = bed.wait_delivered();
+    assert!(verdict.duplicates > 0, "events that were not marked are published again");
     worker.stop();
 }
 
 #[apply(test)]
 fn an_event_that_bypassed_the_trigger_within_a_gap_is_recovered() {
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is created before the new position is stored");
-    bed.confirmed();
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is stored");
+    bed.wait_confirmed();
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     pay_all(&mut bed, 1..4);
     bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
     pay_all(&mut bed, 1..4);
     let advance = format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot);
     bed.sql(&advance);
-    bed.mistakes(&["accept-gap"], &["bypassed the cutover trigger", "outbox-tailer recover"]);
-    let recovered = bed.does(&["recover"]);
+    bed.assert_usage_error(&["accept-gap"], &["bypassed the cutover trigger", "outbox-tailer recover"]);
+    let recovered = bed.run_ok(&["recover"]);
     assert!(recovered.stdout.contains("published 9 events"), "{}", recovered.stdout);
     assert_eq!(count(&mut bed, "published_at IS NULL"), 0);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     pay_all(&mut bed, 1..4);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (15, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (15, 0));
     worker.stop();
 }
 
 #[apply(test)]
 fn events_in_the_slot_are_published_before_those_that_bypassed_the_trigger() {
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     pay_all(&mut bed, 1..4);
     bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
-    bed.mistakes(&["cutover", "--drain"], &["still holds 6 events", "start the worker"]);
+    bed.assert_usage_error(&["cutover", "--drain"], &["still holds 6 events", "start the worker"]);
     let mut worker = bed.start();
-    worker.refuses("fence");
+    worker.wait_for_refusal("fence");
     eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    bed.does(&["cutover", "--drain"]);
-    worker.streams_again(2);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (9, 0));
+    bed.run_ok(&["cutover", "--drain"]);
+    worker.wait_for_session(2);
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (9, 0));
     worker.stop();
 }
 
@@ -898,27 +898,27 @@ fn parked_events_are_not_handed_back() {
     let (mut bed, mut worker) = taken_over(bed);
     bed.topic.set("max.message.bytes", "100000");
     worker.stop();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let id = insert_large(&mut bed);
     let parked = "SELECT count(*) FROM outbox_tailer.set_aside";
     eventually("it is parked", || (bed.value::<i64>(parked) == 1).then_some(()));
     let told = bed.run(&["handback"]);
     assert!(told.code == Some(2) && told.stderr.contains("1 event is parked"), "{told:#?}");
-    bed.given_up.insert(id.clone());
-    bed.does(&["parked", "--give-up", &id]);
+    bed.skipped_ids.insert(id.clone());
+    bed.run_ok(&["parked", "--give-up", &id]);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_table_that_never_had_pollers_is_not_handed_back() {
     let mut bed = shop(poller::TABLES);
-    bed.does(&["cutover"]);
+    bed.run_ok(&["cutover"]);
     bed.sql("CREATE TABLE other_event (LIKE outbox_event INCLUDING ALL)");
     let entry = |table| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
     bed.settings.outbox = ["outbox_event", "other_event"].map(entry).concat();
     bed.write_config();
-    bed.does(&["init"]);
-    bed.mistakes(&["handback"], &["other_event never had pollers"]);
+    bed.run_ok(&["init"]);
+    bed.assert_usage_error(&["handback"], &["other_event never had pollers"]);
 }
 
 #[apply(test)]
@@ -930,17 +930,17 @@ fn an_outbox_that_routes_by_a_column_is_handed_back() {
         format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{}.{{event_type}}'\n", bed.topic.name);
     bed.exempt(EVENTS, "they are in topics of their own");
     bed.write_config();
-    bed.does(&["cutover"]);
-    let mut worker = bed.streaming();
+    bed.run_ok(&["cutover"]);
+    let mut worker = bed.start_streaming();
     pay_all(&mut bed, 1..21);
     bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) SELECT n, 9, 'OrderLost', '{}' FROM generate_series(1, 5) n");
-    bed.does(&["handback"]);
+    bed.run_ok(&["handback"]);
     assert_eq!(topics.each_ref().map(|topic| topic.count()), [20, 5]);
     assert_eq!(count(&mut bed, "published_at < '9000-01-01'"), 25, "all are marked as delivered");
     // New rows are poller-owned.
     pay_all(&mut bed, 1..4);
     assert_eq!(count(&mut bed, "published_at IS NULL"), 3);
-    worker.says("waiting: the outbox was returned to the pollers");
+    worker.wait_for_log("waiting: the outbox was returned to the pollers");
     assert_eq!(topics.each_ref().map(|topic| topic.count()), [20, 5]);
     worker.stop();
     topics.iter().for_each(Topic::delete);
@@ -950,20 +950,20 @@ fn an_outbox_that_routes_by_a_column_is_handed_back() {
 fn the_ownership_column_cannot_be_dropped_before_the_trigger() {
     const DROP: &str = "ALTER TABLE outbox_event DROP COLUMN published_at";
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    bed.confirmed();
+    bed.wait_confirmed();
     let refused = bed.client.batch_execute(DROP).unwrap_err();
     assert!(format!("{refused:?}").contains("~outbox_tailer"), "{refused:?}");
     bed.sql(&format!("{DROP} CASCADE"));
     bed.insert(4, 2);
-    let said = worker.refuses("columns");
+    let said = worker.wait_for_refusal("columns");
     assert!(said.contains("run `outbox-tailer cutover --for-good`"), "{said}");
     // The server may still be ending the worker's session.
     eventually("the cutover is made permanent", || {
         (bed.run(&["cutover", "--for-good"]).code == Some(0)).then_some(())
     });
-    worker.streams_again(2);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (5, 0));
+    worker.wait_for_session(2);
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (5, 0));
     worker.stop();
 }
 
@@ -978,7 +978,7 @@ fn rows_that_a_policy_hides_are_not_treated_as_delivered() {
          CREATE POLICY nothing ON outbox_event USING (false)"
     ));
     bed.log_in_as(&role);
-    bed.mistakes(&["cutover"], &["row-level security", "BYPASSRLS"]);
+    bed.assert_usage_error(&["cutover"], &["row-level security", "BYPASSRLS"]);
     bed.log_in_as("postgres");
     let mut cutover = worker::spawn(&bed.config, &["cutover"]);
     assert!(lines(cutover.stdout.take()).any(|line| line.starts_with("10 events are still to be delivered")));
@@ -986,7 +986,7 @@ fn rows_that_a_policy_hides_are_not_treated_as_delivered() {
     cutover.wait().unwrap();
     bed.sql(&format!("GRANT USAGE ON SCHEMA outbox_tailer TO {role}; GRANT ALL ON ALL TABLES IN SCHEMA outbox_tailer TO {role}"));
     bed.log_in_as(&role);
-    bed.mistakes(&["run"], &["row-level security"]);
+    bed.assert_usage_error(&["run"], &["row-level security"]);
 }
 
 #[apply(test)]
@@ -1014,9 +1014,9 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
          CREATE TRIGGER \"~~last\" BEFORE INSERT ON overwritten FOR EACH ROW EXECUTE FUNCTION overwrite()"
             .to_owned(),
     ];
-    let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), &tables.concat(), &[]);
+    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &tables.concat(), &[]);
     bed.sql(poller::TABLES);
-    let configure = |bed: &mut Bed, table: &str| {
+    let configure = |bed: &mut TestEnv, table: &str| {
         bed.settings.outbox = format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
         bed.write_config();
     };
@@ -1033,7 +1033,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
         ("overwritten", "\"~~last\" fires after the cutover trigger"),
     ] {
         configure(&mut bed, table);
-        bed.mistakes(&["cutover"], &[says, "cannot use the cutover trigger"]);
+        bed.assert_usage_error(&["cutover"], &[says, "cannot use the cutover trigger"]);
         if table != "without" {
             let found = bed.run(&["check", "--json"]).stdout;
             assert!(found.contains("\"unfenceable\""), "{table}: {found}");
@@ -1042,7 +1042,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
     configure(&mut bed, "outbox_event");
     bed.settings.postgres = "row_filter = true".to_owned();
     bed.write_config();
-    bed.mistakes(&["cutover"], &["postgres.row_filter", "take over the whole outbox"]);
+    bed.assert_usage_error(&["cutover"], &["postgres.row_filter", "take over the whole outbox"]);
     bed.settings.postgres.clear();
     bed.write_config();
     // An existing row shows that this constraint allows the trigger's value.
@@ -1051,14 +1051,14 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
          INSERT INTO sales_order VALUES (1);
          INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'x', '{}')",
     );
-    bed.does(&["cutover", "--dry-run"]);
+    bed.run_ok(&["cutover", "--dry-run"]);
     bed.sql("DELETE FROM outbox_event; ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_check");
     misplace_keys(&bed);
-    let plan = bed.does(&["cutover", "--dry-run"]);
+    let plan = bed.run_ok(&["cutover", "--dry-run"]);
     assert!(plan.stderr.contains("keys will move"), "{}", plan.stderr);
     bed.run(&["init"]);
-    bed.mistakes(&["cutover"], &["was created by init"]);
-    bed.mistakes(&["handback"], &["was never taken over"]);
+    bed.assert_usage_error(&["cutover"], &["was created by init"]);
+    bed.assert_usage_error(&["handback"], &["was never taken over"]);
 }
 
 #[apply(test)]
@@ -1067,18 +1067,18 @@ fn a_restored_outbox_keeps_its_cutover_state_and_can_be_handed_back() {
     // On the new server the table has a different OID, and the LSNs are lower.
     let old = Arc::new(Postgres::start(&["autovacuum=off"]));
     old.connect("postgres").batch_execute(ADVANCE_COUNTERS).unwrap();
-    let mut bed = Bed::with(old, servers::shared_kafka(), poller::TABLES, &[]);
+    let mut bed = TestEnv::with(old, servers::shared_kafka(), poller::TABLES, &[]);
     bed.exempt(EVENTS, "the test compares the topic with the table at the end");
     bed.exempt(POSITIONS, "the two servers have unrelated LSNs");
     bed.sql("INSERT INTO sales_order SELECT generate_series(1, 10)");
     pay_all(&mut bed, 1..11);
-    bed.does(&["cutover", "--drain"]);
-    let mut worker = bed.streaming();
+    bed.run_ok(&["cutover", "--drain"]);
+    let mut worker = bed.start_streaming();
     pay_all(&mut bed, 1..11);
     let record = "INSERT INTO outbox_tailer.not_streamed SELECT $1, 'outbox_event'::regclass, 'an id'";
     bed.client.execute(record, &[&bed.slot]).unwrap();
-    bed.does(&["handover", "--seal"]);
-    worker.refuses("sealed");
+    bed.run_ok(&["handover", "--seal"]);
+    worker.wait_for_refusal("sealed");
     worker.stop();
     let new = restored(&bed, "--create");
     let table = "SELECT 'outbox_event'::regclass::oid";
@@ -1087,20 +1087,20 @@ fn a_restored_outbox_keeps_its_cutover_state_and_can_be_handed_back() {
     assert_ne!(before, bed.value::<u32>(table));
 
     pay_all(&mut bed, 1..11);
-    bed.does(&["handover", "--accept"]);
+    bed.run_ok(&["handover", "--accept"]);
     let on_record =
         "SELECT count(*) FROM outbox_tailer.not_streamed WHERE table_oid = 'outbox_event'::regclass";
     assert_eq!((bed.topic.count(), bed.value::<i64>(on_record)), (30, 1));
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("ALTER TABLE outbox_event DISABLE TRIGGER \"~outbox_tailer\"");
     pay(&mut bed.client, 1);
     bed.sql("ALTER TABLE outbox_event ENABLE ALWAYS TRIGGER \"~outbox_tailer\"");
-    worker.refuses("fence");
+    worker.wait_for_refusal("fence");
     eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    bed.does(&["cutover", "--drain"]);
-    worker.streams_again(2);
+    bed.run_ok(&["cutover", "--drain"]);
+    worker.wait_for_session(2);
 
     worker.signal("STOP");
     let mut handback = worker::spawn(&bed.config, &["handback"]);
@@ -1116,7 +1116,7 @@ fn a_restored_outbox_keeps_its_cutover_state_and_can_be_handed_back() {
     let pollers = pollers(&bed);
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
-    assert_eq!(oracle::check(&committed, &messages).repeats, 0);
+    assert_eq!(oracle::check(&committed, &messages).duplicates, 0);
     pollers.into_iter().for_each(Poller::stop);
 }
 
@@ -1128,37 +1128,37 @@ const ADVANCE_COUNTERS: &str = "
 
 #[apply(test)]
 fn init_brings_an_older_schema_up_to_date() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     bed.sql(
         "DROP TABLE outbox_tailer.ownership; DELETE FROM outbox_tailer.schema_version WHERE version > 1;
          DELETE FROM outbox_tailer.migration WHERE version > 1",
     );
-    bed.mistakes(&["run"], &["has version 1", "run `outbox-tailer init`"]);
-    let ended = bed.does(&["init"]);
+    bed.assert_usage_error(&["run"], &["has version 1", "run `outbox-tailer init`"]);
+    let ended = bed.run_ok(&["init"]);
     assert!(ended.stdout.contains("created schema outbox_tailer, version 2"), "{}", ended.stdout);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 3);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 fn unpublished_events_are_not_handed_back_as_delivered() {
     let (mut bed, mut worker) = taken_over(eager(shop(poller::TABLES)));
-    bed.exempt(&[Rule::SlotBehindPosition], "the slot is advanced manually");
+    bed.exempt(&[Invariant::SlotBehindPosition], "the slot is advanced manually");
     watermark_passed(&mut bed);
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     pay_all(&mut bed, 1..4); // these fall into the gap
     bed.sql(&format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot));
-    bed.does(&["accept-gap"]);
-    bed.mistakes(&["handback"], &["3 unpublished events", "outbox-tailer backfill --not-streamed"]);
-    let mut worker = bed.streaming();
-    bed.does(&["backfill", "--not-streamed"]);
-    bed.does(&["handback"]);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (6, 0));
+    bed.run_ok(&["accept-gap"]);
+    bed.assert_usage_error(&["handback"], &["3 unpublished events", "outbox-tailer backfill --not-streamed"]);
+    let mut worker = bed.start_streaming();
+    bed.run_ok(&["backfill", "--not-streamed"]);
+    bed.run_ok(&["handback"]);
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (6, 0));
     worker.stop();
 }
 
@@ -1167,37 +1167,37 @@ fn cutover_after_id_works_after_a_handback() {
     let mut bed = shop(poller::TABLES);
     bed.exempt(EVENTS, "the position starts after the events that the cutover publishes");
     bed.exempt(POSITIONS, "there are two slots, one after the other");
-    bed.does(&["cutover"]);
-    let mut worker = bed.streaming();
-    bed.does(&["handback"]);
+    bed.run_ok(&["cutover"]);
+    let mut worker = bed.start_streaming();
+    bed.run_ok(&["handback"]);
     pay_all(&mut bed, 1..4);
-    bed.does(&["cutover", "--after-id", "0", "--id-column", "revision"]);
-    worker.streams_again(2);
+    bed.run_ok(&["cutover", "--after-id", "0", "--id-column", "revision"]);
+    worker.wait_for_session(2);
     pay_all(&mut bed, 1..4);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (6, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (6, 0));
     worker.stop();
 }
 
 #[apply(test)]
 fn events_interleaved_with_those_that_bypassed_the_trigger_are_recovered_in_order() {
     let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is created before the new position is stored");
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is stored");
     bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
     pay_all(&mut bed, 1..4);
     bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
-    worker.refuses("fence");
+    worker.wait_for_refusal("fence");
     eventually("the refusal is recorded", || {
         bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    bed.released();
-    bed.mistakes(&["cutover", "--drain"], &["are interleaved", "outbox-tailer recover"]);
-    let recovered = bed.does(&["recover"]);
+    bed.wait_slot_released();
+    bed.assert_usage_error(&["cutover", "--drain"], &["are interleaved", "outbox-tailer recover"]);
+    let recovered = bed.run_ok(&["recover"]);
     assert!(recovered.stdout.contains("published 9 events"), "{}", recovered.stdout);
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     pay_all(&mut bed, 1..4);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (15, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (15, 0));
     worker.stop();
 }
 
@@ -1209,10 +1209,10 @@ fn a_drain_marks_rows_with_fixed_length_ids() {
     );
     let mut bed = shop(&tables);
     pay_all(&mut bed, 1..4);
-    let ended = bed.does(&["cutover", "--drain"]);
+    let ended = bed.run_ok(&["cutover", "--drain"]);
     assert!(ended.stdout.contains("delivered 3 events on behalf"), "{}", ended.stdout);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (3, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (3, 0));
 }
 
 #[apply(test)]
@@ -1221,7 +1221,7 @@ fn cutover_works_with_a_custom_schema_and_ownership_column() {
                   CREATE TABLE sales.events (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, order_id bigint NOT NULL,
                                              payload jsonb, processed_at timestamptz);
                   INSERT INTO sales.events (order_id) VALUES (1)";
-    let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), tables, &[]);
+    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), tables, &[]);
     bed.settings.outbox = format!(
         "[[outbox]]\ntable = 'sales.events'\ntopic = {:?}\nid = 'id'\nkey = 'order_id'\nheaders = []\n",
         bed.topic.name
@@ -1242,7 +1242,7 @@ fn cutover_works_with_a_custom_schema_and_ownership_column() {
     let owner = bed.settings.url.clone();
     bed.log_in_as_tailer();
     let mut worker = bed.start();
-    worker.says("lacks the privilege to read the ownership column");
+    worker.wait_for_log("lacks the privilege to read the ownership column");
     bed.sql("UPDATE sales.events SET processed_at = now()");
     output.read_to_string(&mut said).unwrap();
     assert!(cutover.wait().unwrap().success(), "{said}");

@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use connectors::{Connector, Row};
 use records::{Difference, RecordIndex, Record};
 
-use crate::support::bed::unique;
+use crate::support::test_env::unique;
 use crate::support::debezium::{self, Connect};
 use crate::support::eventually;
-use crate::support::patience::out_of_time;
-use crate::support::patience::together;
+use crate::support::timeouts::fail_timed_out;
+use crate::support::timeouts::run_parallel;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker;
 
@@ -133,7 +133,7 @@ fn for_each_concurrently(pairs: &[Pair<'_>], run: &(dyn Fn(&Pair<'_>) -> Result<
             }
         }
     };
-    together([&some; CONCURRENCY]);
+    run_parallel([&some; CONCURRENCY]);
     failed.into_inner().unwrap()
 }
 
@@ -293,7 +293,7 @@ fn publish(mut command: Command, folder: &Path, brokers: &str, run: &str, last: 
         }
         count = found.len();
         if Instant::now() > deadline {
-            out_of_time(&format!("Debezium has not published {missing:?}, see {}", log.display()));
+            fail_timed_out(&format!("Debezium has not published {missing:?}, see {}", log.display()));
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::servers_fail::{wait_until_confirmed, wait_for_more_events};
-use crate::support::bed::{Bed, EVENTS, Load, Rule};
+use crate::support::test_env::{TestEnv, EVENTS, Load, Invariant};
 use crate::support::eventually;
 use crate::support::oracle;
 use crate::support::servers::{self, Kafka, Postgres};
@@ -59,10 +59,10 @@ fn the_worker_survives_a_full_postgresql_disk() {
     let settings = ["max_wal_size=32MB", "min_wal_size=32MB"];
     let server = Postgres::stopped_in(disk.path.clone(), "18", &settings);
     server.start_again();
-    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
-    bed.exempt(&[Rule::SlotForward], "a crash resets the slot to its last saved state");
+    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    bed.exempt(&[Invariant::SlotForward], "a crash resets the slot to its last saved state");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     wait_for_more_events(&bed, 100);
     disk.fill();
@@ -75,7 +75,7 @@ fn the_worker_survives_a_full_postgresql_disk() {
     bed.postgres.stop("immediate");
     bed.postgres.start_again();
     bed.client = bed.connect();
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     bed.insert(1, 10);
     wait_until_confirmed(&mut bed);
     assert!(worker.logged("refused: ").is_empty());
@@ -88,9 +88,9 @@ fn the_worker_survives_a_full_postgresql_disk() {
 fn the_worker_survives_a_full_kafka_disk() {
     let disk = Disk::new(64).unwrap();
     let kafka = Kafka::start(&[&format!("log.dirs={}/data", disk.path.display())]);
-    let mut bed = Bed::on(servers::shared_postgres(), Arc::new(kafka));
+    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::new(kafka));
     bed.init();
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     let before = bed.positions();
     disk.fill();
     bed.insert_many(1, 10_000);
@@ -108,16 +108,16 @@ fn the_worker_survives_a_full_kafka_disk() {
 #[unless(missing)]
 fn a_full_witness_disk_delays_only_the_confirmation() {
     let disk = Disk::new(1).unwrap();
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.witness = format!("kind = 'file'\nfile = '{}'", disk.path.join("witness.json").display());
     bed.write_config();
     bed.init();
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     disk.fill();
     bed.insert(1, 10);
-    bed.arrived();
+    bed.wait_delivered();
     let end = bed.committed().events.last().unwrap().end_lsn;
-    let said = worker.says("could not write witness file");
+    let said = worker.wait_for_log("could not write witness file");
     assert_eq!(said["ready"], false);
     assert!(bed.positions().0 < end, "the slot was confirmed before the witness was written");
     disk.free();
@@ -129,7 +129,7 @@ fn a_full_witness_disk_delays_only_the_confirmation() {
 #[apply(test)]
 #[unless(missing)]
 fn an_unwritable_log_has_no_effect() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "this test starts the worker and checks the events itself");
     bed.init();
     let full = || File::options().write(true).open("/dev/full").unwrap();
@@ -137,7 +137,7 @@ fn an_unwritable_log_has_no_effect() {
     bed.insert(1, 10);
     let committed = bed.committed();
     oracle::check(&committed, &bed.topic.wait_for(committed.ids()));
-    bed.confirmed();
+    bed.wait_confirmed();
     assert!(child.try_wait().unwrap().is_none(), "the worker has ended");
     let asked = Command::new("kill").args(["-s", "TERM", &child.id().to_string()]).status().unwrap();
     assert!(asked.success());

@@ -12,9 +12,9 @@ use postgres::{Client, NoTls};
 
 use crate::exactly_once::VISIBLE_LATER;
 use crate::servers_fail::wait_until_confirmed;
-use crate::support::bed::{Bed, OUTBOX, Rule};
+use crate::support::test_env::{TestEnv, OUTBOX, Invariant};
 use crate::support::servers::{self, Kafka};
-use crate::support::{eventually, number};
+use crate::support::{eventually, env_number};
 
 #[path = "../../examples/effect_once.rs"]
 mod effect_once;
@@ -51,7 +51,7 @@ struct Consumer {
 }
 
 impl Consumer {
-    fn start(bed: &mut Bed, example: &'static str) -> Self {
+    fn start(bed: &mut TestEnv, example: &'static str) -> Self {
         let database = format!("{}_reports", bed.database);
         bed.sql(&format!("CREATE DATABASE {database}"));
         let (url, log) = (bed.postgres.url(&database), bed.config.with_file_name("consumer.log"));
@@ -142,7 +142,7 @@ impl Orders {
         INSERT INTO outbox_event (order_id, revision, event_type, payload)
         SELECT order_id, revision, 'OrderPaid', jsonb_build_object('amount', $2::bigint) FROM grown";
 
-    fn start(bed: &Bed, random: &mut fastrand::Rng) -> Self {
+    fn start(bed: &TestEnv, random: &mut fastrand::Rng) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = |_| {
             let (stop, mut client, mut random) = (Arc::clone(&stop), bed.connect(), random.fork());
@@ -182,19 +182,19 @@ fn with_exactly_once_a_consumer_needs_no_ids() {
 }
 
 fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
-    let (kills, seed) = (number("OUTBOX_EFFECT_KILLS", 8), number("OUTBOX_SEED", fastrand::u64(..)));
+    let (kills, seed) = (env_number("OUTBOX_EFFECT_KILLS", 8), env_number("OUTBOX_SEED", fastrand::u64(..)));
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let tables = format!("{}; {OUTBOX}", Orders::TABLE);
-    let mut bed = Bed::with(servers::shared_postgres(), Arc::new(Kafka::start(&[])), &tables, &[]);
+    let mut bed = TestEnv::with(servers::shared_postgres(), Arc::new(Kafka::start(&[])), &tables, &[]);
     bed.settings.kafka = format!("delivery = '{delivery}'");
     bed.write_config();
     if delivery == "exactly_once" {
-        bed.exempt(&[Rule::PositionBehindTopic], VISIBLE_LATER);
+        bed.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
     }
     bed.init();
     let orders = Orders::start(&bed, &mut random);
-    let (mut worker, mut consumer) = (bed.streaming(), Consumer::start(&mut bed, example));
+    let (mut worker, mut consumer) = (bed.start_streaming(), Consumer::start(&mut bed, example));
     consumer.wait_for_progress();
     let mut victims = Vec::new();
     for _ in 0..kills {
@@ -232,9 +232,9 @@ fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
 
 #[apply(test)]
 fn the_consumer_logs_a_missing_or_late_revision() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let (mut worker, mut consumer) = (bed.streaming(), Consumer::start(&mut bed, ONCE));
+    let (mut worker, mut consumer) = (bed.start_streaming(), Consumer::start(&mut bed, ONCE));
     for revision in [1, 2, 5, 4] {
         bed.sql(&format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, {revision}, 'OrderPaid', '{{\"amount\": 1}}')"

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::quarantine::configure_on_poison;
-use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 
@@ -12,15 +12,15 @@ const TABLE: &str =
     revision bigserial, event_type text NOT NULL DEFAULT 'E', payload text, note text)";
 
 /// Returns a test environment whose outbox is in a database with this encoding.
-fn env_with_encoding(encoding: &str) -> Bed {
-    let mut bed = Bed::new();
+fn env_with_encoding(encoding: &str) -> TestEnv {
+    let mut bed = TestEnv::new();
     let database = format!("{}_{}", bed.database, encoding.to_lowercase());
     bed.sql(&format!(
         "CREATE DATABASE {database} ENCODING '{encoding}' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'"
     ));
     bed.database = database;
     bed.settings.url = bed.postgres.url(&bed.database);
-    bed.sessions.clone_from(&bed.settings.url);
+    bed.primary_url.clone_from(&bed.settings.url);
     bed.client = bed.connect();
     bed.sql(TABLE);
     bed.write_config();
@@ -31,7 +31,7 @@ fn env_with_encoding(encoding: &str) -> Bed {
 }
 
 /// Inserts an event. `text` and `note` are hexadecimal bytes in the database's encoding.
-fn insert(bed: &mut Bed, id: u8, text: &str, note: &str) -> String {
+fn insert(bed: &mut TestEnv, id: u8, text: &str, note: &str) -> String {
     let id = format!("00000000-0000-4000-8000-0000000000{id:02x}");
     let stored = |hex: &str| format!("convert_from('\\x{hex}', getdatabaseencoding())");
     bed.sql(&format!(
@@ -54,15 +54,15 @@ const ENCODINGS: [(&str, &str, &str, &str); 3] = [
 fn an_event_that_cannot_be_converted_to_utf8_halts_the_worker_and_can_be_skipped() {
     for (encoding, good, text, odd) in ENCODINGS {
         let mut bed = env_with_encoding(encoding);
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         let mut ids = vec![insert(&mut bed, 1, good, "")];
         let refused = insert(&mut bed, 2, odd, "");
         ids.push(insert(&mut bed, 3, good, ""));
-        let said = worker.refuses("poison");
+        let said = worker.wait_for_refusal("poison");
         for part in [&*refused, "\"payload\"", "UTF-8", &format!("outbox-tailer skip {refused}")] {
             assert!(said.contains(part), "{encoding}: {said}");
         }
-        bed.refusal_is_recorded();
+        bed.wait_refusal_recorded();
         let skipped = bed.run(&["skip", &refused]);
         assert_eq!(skipped.code, Some(0), "{encoding}: {}", skipped.stderr);
         let messages = bed.topic.wait_for_count(2);
@@ -76,7 +76,7 @@ fn an_event_that_cannot_be_converted_to_utf8_halts_the_worker_and_can_be_skipped
 fn unconvertible_bytes_in_an_unpublished_column_are_harmless() {
     for (encoding, good, text, odd) in ENCODINGS {
         let mut bed = env_with_encoding(encoding);
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         insert(&mut bed, 1, good, odd);
         insert(&mut bed, 2, good, good);
         let messages = bed.topic.wait_for_count(2);
@@ -101,38 +101,38 @@ fn peek_and_recover_name_the_event_that_cannot_be_converted_to_utf8() {
         let named = bed.run(&["recover", "--wait", "100"]);
         let hint = format!("add --skip {refused}");
         assert!(named.code == Some(3) && named.line().contains(&hint), "{encoding}: {named:?}");
-        bed.does(&["recover", "--wait", "100", "--skip", &refused]);
+        bed.run_ok(&["recover", "--wait", "100", "--skip", &refused]);
         let values: Vec<_> = bed.topic.wait_for_count(2).iter().map(|message| message.value()).collect();
         assert_eq!(values, [text, text], "{encoding}");
-        let mut worker = bed.streaming();
-        bed.does(&["backfill", "--wait", "100"]);
+        let mut worker = bed.start_streaming();
+        bed.run_ok(&["backfill", "--wait", "100"]);
         assert_eq!(bed.topic.wait_for_count(4).len(), 4, "{encoding}");
         worker.stop();
     }
 }
 
 /// Returns a test environment with text ids and the given `on_poison` setting.
-fn env_with_on_poison(encoding: &str, on_poison: &str) -> Bed {
+fn env_with_on_poison(encoding: &str, on_poison: &str) -> TestEnv {
     let mut bed = env_with_encoding(encoding);
     bed.sql("ALTER TABLE outbox_event ALTER event_id DROP DEFAULT, ALTER event_id TYPE text");
     configure_on_poison(&mut bed, on_poison);
-    bed.does(&["init", "--wait", "100"]);
+    bed.run_ok(&["init", "--wait", "100"]);
     bed
 }
 
 /// Inserts an event whose id, key, type and payload are given as hexadecimal bytes.
-fn insert_bytes(bed: &mut Bed, values: [&str; 4]) {
+fn insert_bytes(bed: &mut TestEnv, values: [&str; 4]) {
     let values = values.map(|hex| format!("convert_from('\\x{hex}', getdatabaseencoding())")).join(", ");
     bed.sql(&format!("INSERT INTO outbox_event (event_id, order_id, event_type, payload) VALUES ({values})"));
 }
 
 /// Returns the id and the key of each parked event, once there are `count` of them.
-fn parked(bed: &mut Bed, count: i64) -> Vec<String> {
+fn parked(bed: &mut TestEnv, count: i64) -> Vec<String> {
     let stored = "SELECT count(*) FROM outbox_tailer.set_aside WHERE way = 'parked'";
     eventually("the events are parked", || (bed.value::<i64>(stored) == count).then_some(()));
     let name =
         |event: Value| format!("{} {}", event["event_id"].as_str().unwrap(), event["key"].as_str().unwrap());
-    bed.does(&["parked", "--json"])
+    bed.run_ok(&["parked", "--json"])
         .stdout
         .lines()
         .map(|line| name(serde_json::from_str(line).unwrap()))
@@ -143,7 +143,7 @@ fn parked(bed: &mut Bed, count: i64) -> Vec<String> {
 fn parked_events_that_are_not_utf8_are_listed_stay_parked_and_can_be_given_up() {
     for encoding in ["SQL_ASCII", "WIN1252"] {
         let mut bed = env_with_on_poison(encoding, "park_key");
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         insert_bytes(&mut bed, ["31", "61", "45", "6381"]);
         assert_eq!(parked(&mut bed, 1), ["1 a"]);
         assert_eq!(bed.run(&["parked", "--retry", "--wait", "100"]).code, Some(3), "{encoding}");
@@ -158,7 +158,7 @@ fn parked_events_that_are_not_utf8_are_listed_stay_parked_and_can_be_given_up() 
         }
         assert_eq!(parked(&mut bed, 4), all, "{encoding}");
         for id in ["2", r"4\x81"] {
-            bed.does(&["parked", "--give-up", id, "--wait", "100"]);
+            bed.run_ok(&["parked", "--give-up", id, "--wait", "100"]);
         }
         assert_eq!(parked(&mut bed, 2), ["1 a", "3 c"], "{encoding}");
         assert_eq!(bed.topic.count(), 0, "{encoding}");
@@ -169,7 +169,7 @@ fn parked_events_that_are_not_utf8_are_listed_stay_parked_and_can_be_given_up() 
 #[apply(test)]
 fn a_dead_letter_has_exactly_the_bytes_of_its_row() {
     let mut bed = env_with_on_poison("SQL_ASCII", "dead_letter");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     // The key's own first byte equals the internal marker.
     insert_bytes(&mut bed, ["3181", "ff6181", "4581", "7881"]);
     let letter = Topic::at(&bed.brokers, &format!("{}.dead", bed.topic.name), 1).wait_for_count(1).remove(0);
@@ -186,12 +186,12 @@ fn a_dead_letter_has_exactly_the_bytes_of_its_row() {
 #[before_release]
 fn an_event_whose_key_is_not_utf8_can_be_skipped() {
     let mut bed = env_with_on_poison("WIN1252", "stop");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert_bytes(&mut bed, ["31", "6181", "45", "78"]);
     insert_bytes(&mut bed, ["32", "62", "45", "78"]);
-    assert!(worker.refuses("poison").contains("x81"));
-    bed.refusal_is_recorded();
-    bed.does(&["skip", "1"]);
+    assert!(worker.wait_for_refusal("poison").contains("x81"));
+    bed.wait_refusal_recorded();
+    bed.run_ok(&["skip", "1"]);
     assert_eq!(bed.topic.wait_for_count(1)[0].id(), "2");
     worker.stop();
 }
@@ -202,11 +202,11 @@ fn recover_gets_past_keys_and_ids_that_are_not_utf8() {
     for encoding in ["SQL_ASCII", "WIN1252"] {
         let mut bed = env_with_on_poison(encoding, "park_key");
         bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         insert_bytes(&mut bed, ["3181", "6181", "45", "78"]);
         assert_eq!(parked(&mut bed, 1), [r"1\x81 a\x81"]);
         worker.stop();
-        bed.released();
+        bed.wait_slot_released();
         bed.sql(&format!(
             "SELECT pg_drop_replication_slot('{}'); DELETE FROM outbox_tailer.watermark",
             bed.slot
@@ -216,7 +216,7 @@ fn recover_gets_past_keys_and_ids_that_are_not_utf8() {
         insert_bytes(&mut bed, ["3481", "64", "45", "78"]);
         insert_bytes(&mut bed, ["35", "65", "45", "7881"]);
         insert_bytes(&mut bed, ["36", "65", "45", "78"]);
-        bed.does(&["recover", "--wait", "100", "--skip", r"2\x81"]);
+        bed.run_ok(&["recover", "--wait", "100", "--skip", r"2\x81"]);
         assert_eq!(parked(&mut bed, 4), [r"1\x81 a\x81", r"4\x81 d", "5 e", "6 e"], "{encoding}");
         assert_eq!(bed.topic.read().iter().map(|message| message.id()).collect::<Vec<_>>(), ["3"]);
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::quarantine::configure_on_poison;
-use crate::support::bed::{Bed, EVENTS, Load, POSITIONS, Rule};
+use crate::support::test_env::{TestEnv, EVENTS, Load, POSITIONS, Invariant};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
@@ -16,47 +16,47 @@ use crate::support::worker::Worker;
 /// become visible.
 pub const VISIBLE_LATER: &str = "committed records become visible after a short delay";
 
-fn set_delivery(bed: &mut Bed, delivery: &str) {
+fn set_delivery(bed: &mut TestEnv, delivery: &str) {
     bed.settings.kafka = format!("delivery = '{delivery}'");
     bed.write_config();
 }
 
-fn new_env() -> Bed {
-    init_exactly_once(Bed::new())
+fn new_env() -> TestEnv {
+    init_exactly_once(TestEnv::new())
 }
 
-fn init_exactly_once(mut bed: Bed) -> Bed {
+fn init_exactly_once(mut bed: TestEnv) -> TestEnv {
     set_delivery(&mut bed, "exactly_once");
-    bed.exempt(&[Rule::PositionBehindTopic], VISIBLE_LATER);
+    bed.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
     bed.init();
     bed
 }
 
 /// Returns an environment with a small in-flight window, which forces a Kafka commit whenever it is
 /// full.
-fn with_small_transactions() -> Bed {
-    let mut bed = Bed::new();
+fn with_small_transactions() -> TestEnv {
+    let mut bed = TestEnv::new();
     bed.settings.worker = "window_events = 1000".to_owned();
     init_exactly_once(bed)
 }
 
 /// Waits until every event is in the topic and confirmed, and asserts that there are no duplicates.
-fn assert_delivered_once(bed: &mut Bed) {
-    let (messages, verdict) = bed.arrived();
-    assert_eq!(verdict.repeats, 0, "of {} messages", messages.len());
-    bed.confirmed();
+fn assert_delivered_once(bed: &mut TestEnv) {
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!(verdict.duplicates, 0, "of {} messages", messages.len());
+    bed.wait_confirmed();
 }
 
 /// The next worker skips the events that Kafka already has, although the position row is behind.
 #[apply(test)]
 fn a_kill_before_the_position_is_written_causes_no_duplicates() {
     let mut bed = new_env();
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     let mut other = bed.connect();
     let mut lock = other.transaction().unwrap();
     lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE").unwrap();
     bed.insert(1, 50);
-    bed.arrived();
+    bed.wait_delivered();
     worker.kill();
     let waiting = "FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()";
     bed.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"));
@@ -64,8 +64,8 @@ fn a_kill_before_the_position_is_written_causes_no_duplicates() {
         (bed.value::<i64>(&format!("SELECT count(*) {waiting}")) == 0).then_some(())
     });
     lock.rollback().unwrap();
-    let mut next = bed.streaming();
-    next.says("skipping events that are already published");
+    let mut next = bed.start_streaming();
+    next.wait_for_log("skipping events that are already published");
     bed.insert(1, 5);
     assert_delivered_once(&mut bed);
     next.stop();
@@ -76,13 +76,13 @@ fn kills_under_load_cause_no_duplicates() {
     let mut bed = new_env();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     for kill in 0..6_u64 {
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         let before = bed.topic.read().len();
         eventually("events flow", || (bed.topic.read().len() > before).then_some(()));
         std::thread::sleep(Duration::from_millis(kill * 37)); // varies the time of the kill
         worker.kill();
     }
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     load.stop();
     assert_delivered_once(&mut bed);
     worker.stop();
@@ -92,12 +92,12 @@ fn kills_under_load_cause_no_duplicates() {
 #[before_release]
 fn a_kill_during_a_large_transaction_causes_no_duplicates() {
     let mut bed = with_small_transactions();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert_many(1, 30_000);
     eventually("a part of it is committed in Kafka", || (bed.topic.count() > 0).then_some(()));
     worker.kill();
     assert!(bed.topic.read().len() < 30_000, "all events were published in one Kafka transaction");
-    let mut next = bed.streaming();
+    let mut next = bed.start_streaming();
     assert_delivered_once(&mut bed);
     next.stop();
 }
@@ -116,7 +116,7 @@ fn a_table_added_during_a_large_transaction_does_not_shift_event_positions() {
              SELECT {order}, n, 'Other', '{{}}' FROM generate_series(1, 1000) n"
         )
     };
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("BEGIN");
     for batch in 1..=20 {
         bed.insert_many(batch.into(), 1500);
@@ -129,8 +129,8 @@ fn a_table_added_during_a_large_transaction_does_not_shift_event_positions() {
     let table = |name: &str, topic: &str| format!("[[outbox]]\ntable = '{name}'\ntopic = '{topic}'\n");
     bed.settings.outbox = table("other_event", &others.name) + &table("outbox_event", &bed.topic.name);
     bed.write_config();
-    bed.does(&["init", "--from-now"]);
-    let mut next = bed.streaming();
+    bed.run_ok(&["init", "--from-now"]);
+    let mut next = bed.start_streaming();
     assert_delivered_once(&mut bed);
     bed.exempt(EVENTS, "from here on, some are in a topic of their own");
     bed.sql(&insert_other(21));
@@ -143,15 +143,15 @@ fn a_table_added_during_a_large_transaction_does_not_shift_event_positions() {
 #[apply(test)]
 fn a_replaced_worker_publishes_nothing_more() {
     let mut bed = new_env();
-    let mut first = bed.delivering(10);
+    let mut first = bed.start_and_deliver(10);
     bed.insert_many(1, 20_000);
     first.signal("STOP");
     bed.terminate("walsender");
-    let mut second = bed.streaming();
+    let mut second = bed.start_streaming();
     bed.insert(2, 10);
     assert_delivered_once(&mut bed);
     first.signal("CONT");
-    first.says("waiting: ");
+    first.wait_for_log("waiting: ");
     bed.insert(2, 10);
     assert_delivered_once(&mut bed);
     first.kill();
@@ -164,13 +164,13 @@ fn delivery_can_be_switched_back_and_forth_under_load() {
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     for delivery in ["exactly_once", "at_least_once", "exactly_once", "at_least_once", "exactly_once"] {
         set_delivery(&mut bed, delivery);
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         let before = bed.topic.read().len();
         eventually("events flow", || (bed.topic.read().len() > before + 20).then_some(()));
         worker.stop();
         assert!(worker.logged("refused: ").is_empty());
     }
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     load.stop();
     assert_delivered_once(&mut bed); // a clean stop causes no duplicates in either mode
     worker.stop();
@@ -181,7 +181,7 @@ fn exactly_once_requires_a_kafka_witness() {
     let mut bed = new_env();
     bed.settings.witness = "kind = 'none'".to_owned();
     bed.write_config();
-    bed.mistakes(&["run"], &["exactly_once", "witness.kind = \"kafka\""]);
+    bed.assert_usage_error(&["run"], &["exactly_once", "witness.kind = \"kafka\""]);
 }
 
 /// Copies a running server as a file system snapshot would, by freezing its processes during the
@@ -207,16 +207,16 @@ fn snapshot(server: &Postgres) -> Postgres {
 #[apply(test)]
 #[before_release]
 fn a_copy_that_lacks_the_last_event_halts_the_worker_and_no_event_is_skipped() {
-    let mut bed = init_exactly_once(Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka()));
+    let mut bed = init_exactly_once(TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka()));
     bed.exempt(POSITIONS, "the copy's positions are older");
     bed.exempt(EVENTS, "the copy lacks events");
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     let copy = snapshot(&bed.postgres);
     let mut other = bed.connect();
     let mut lock = other.transaction().unwrap();
     lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE").unwrap();
     bed.insert(1, 5);
-    bed.arrived();
+    bed.wait_delivered();
     worker.kill();
     drop(lock);
     bed.postgres.stop("immediate");
@@ -225,12 +225,12 @@ fn a_copy_that_lacks_the_last_event_halts_the_worker_and_no_event_is_skipped() {
     let before = bed.topic.read().len();
     bed.insert(3, 200);
     let mut worker = bed.start();
-    let said = worker.refuses("identity");
+    let said = worker.wait_for_refusal("identity");
     assert!(said.contains("last published event") || said.contains("the server's WAL ends"), "{said}");
     assert_eq!(bed.topic.read().len(), before);
     worker.kill();
-    bed.does(&["recover", "--accept-identity", "--wait", "60"]);
-    let mut worker = bed.streaming();
+    bed.run_ok(&["recover", "--accept-identity", "--wait", "60"]);
+    let mut worker = bed.start_streaming();
     eventually("the copy's own events are there", || {
         (bed.topic.read().iter().filter(|message| message.key() == "3").count() == 200).then_some(())
     });
@@ -243,16 +243,16 @@ fn a_parked_event_survives_a_kill_and_is_delivered_once() {
     let mut bed = crate::refusals::small_limit("");
     bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
     configure_on_poison(&mut bed, "park_key");
-    bed.exempt(&[Rule::PositionBehindTopic], "the position passes quarantined events");
+    bed.exempt(&[Invariant::PositionBehindTopic], "the position passes quarantined events");
     bed.init();
     bed.log_in_as_tailer();
-    let mut worker = bed.delivering(2);
+    let mut worker = bed.start_and_deliver(2);
     crate::refusals::insert_large(&mut bed);
     bed.insert(2, 3);
     bed.insert(1, 3);
     eventually("the other key continues", || (bed.topic.read().len() == 5).then_some(()));
     worker.kill();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.topic.set("max.message.bytes", "1000000");
     eventually("it is delivered", || {
         bed.run(&["parked", "--retry"]).stdout.contains("no events are parked or dead-lettered").then_some(())
@@ -267,15 +267,15 @@ fn a_parked_event_survives_a_kill_and_is_delivered_once() {
 #[apply(test)]
 #[before_release]
 fn an_open_transaction_ends_with_the_next_start() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     // The broker must not abort the transaction during the test.
     bed.settings.properties = "'transaction.timeout.ms' = 900000".to_owned();
     let mut bed = init_exactly_once(bed);
-    let mut worker: Worker = bed.delivering(1);
+    let mut worker: Worker = bed.start_and_deliver(1);
     bed.insert_many(1, 30_000);
     eventually("a part is there", || (bed.topic.read().len() > 1).then_some(()));
     worker.kill();
-    let mut next = bed.streaming();
+    let mut next = bed.start_streaming();
     assert_delivered_once(&mut bed);
     next.stop();
 }

@@ -9,10 +9,10 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::Value;
 
 use crate::prune::{prune, watermark_passed};
-use crate::support::bed::{Bed, EVENTS, POSITIONS, unique};
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS, unique};
 use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
-use crate::support::patience::together;
+use crate::support::timeouts::run_parallel;
 
 /// An outbox table and its `[[outbox]]` section.
 struct FormatCase {
@@ -158,7 +158,7 @@ impl FormatCase {
 
 /// A database with some of the format cases, whose topics share a unique prefix.
 struct FormatEnv {
-    bed: Bed,
+    bed: TestEnv,
     forms: Vec<&'static FormatCase>,
     prefix: String,
     rounds: i64,
@@ -168,7 +168,7 @@ impl FormatEnv {
     fn new(names: &[&str]) -> Self {
         let is_wanted = |form: &&FormatCase| names.is_empty() || names.contains(&form.name);
         let forms: Vec<&FormatCase> = CASES.iter().filter(is_wanted).collect();
-        let (mut bed, prefix) = (Bed::new(), unique());
+        let (mut bed, prefix) = (TestEnv::new(), unique());
         bed.exempt(EVENTS, "the events go to other topics");
         bed.exempt(POSITIONS, "the new slot is created before the new position is written");
         bed.sql(&forms.iter().map(|form| form.table()).collect::<String>());
@@ -209,17 +209,17 @@ impl FormatEnv {
     fn records(&self) -> Vec<(&'static FormatCase, Vec<(String, Message)>)> {
         let (brokers, prefix, rounds) = (&*self.bed.brokers, &*self.prefix, self.rounds);
         // Read concurrently, because a consumer spends most of its time waiting.
-        together(self.forms.iter().map(|form| move || (*form, form.records(brokers, prefix, rounds))))
+        run_parallel(self.forms.iter().map(|form| move || (*form, form.records(brokers, prefix, rounds))))
     }
 
     fn lose_slot(&mut self) {
-        self.bed.released();
+        self.bed.wait_slot_released();
         self.bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", self.bed.slot));
     }
 
     /// Runs `recover`, and returns how many events it published and how many it found in Kafka.
     fn recovers(&self) -> (usize, usize) {
-        let ended = self.bed.does(&["recover", "--wait", "100", "--json"]);
+        let ended = self.bed.run_ok(&["recover", "--wait", "100", "--json"]);
         assert!(!ended.stderr.contains("might already be in Kafka"), "{}", ended.stderr);
         let report: Value = serde_json::from_str(ended.stdout.lines().last().unwrap()).unwrap();
         let count = |name: &str| report[name].as_u64().unwrap().try_into().unwrap();
@@ -239,7 +239,7 @@ fn in_every_format_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same
     let mut site = FormatEnv::new(&[]);
     site.insert(); // never streamed, and the only events for some topics
     site.bed.init_with(&["--from-now"]);
-    let mut worker = site.bed.streaming();
+    let mut worker = site.bed.start_streaming();
     // Wait for a watermark. With it, recovery reads a topic from its beginning only if the record
     // timestamps come from a column.
     site.delivered();
@@ -252,10 +252,10 @@ fn in_every_format_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same
     site.lose_slot();
     assert_eq!(site.recovers().0, 0);
 
-    let mut worker = site.bed.streaming();
+    let mut worker = site.bed.start_streaming();
     site.insert();
     site.delivered();
-    site.bed.does(&["backfill", "--wait", "100"]);
+    site.bed.run_ok(&["backfill", "--wait", "100"]);
     for (form, records) in site.records() {
         let is_marked = |(name, _): &(String, Option<Vec<u8>>)| name == "backfill";
         let (again, once): (Vec<_>, Vec<_>) =
@@ -297,25 +297,25 @@ fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
     }
     poller.flush(Duration::from_secs(30)).unwrap();
     site.insert();
-    let plan = site.bed.does(&["cutover", "--dry-run"]).stderr;
+    let plan = site.bed.run_ok(&["cutover", "--dry-run"]).stderr;
     assert!(plan.contains("keys will move") && plan.contains(&topic), "{plan}");
     assert!(plan.contains(&format!("topic {}.router.Late1 does not exist", site.prefix)), "{plan}");
-    let ended = site.bed.does(&["cutover", "--drain", "--wait", "100"]);
+    let ended = site.bed.run_ok(&["cutover", "--drain", "--wait", "100"]);
     assert!(ended.stdout.contains(&format!("delivered {} events", site.round())), "{}", ended.stdout);
 
-    let mut worker = site.bed.streaming();
+    let mut worker = site.bed.start_streaming();
     site.insert();
     site.delivered();
     // Keys must keep their partitions across the handover, although the topic grows.
     Topic::at(&site.bed.brokers, &topic, PARTITIONS).grow(7);
-    site.bed.does(&["handover", "--seal", "--wait", "100"]);
-    worker.refuses("sealed");
+    site.bed.run_ok(&["handover", "--seal", "--wait", "100"]);
+    worker.wait_for_refusal("sealed");
     worker.stop();
     site.insert();
     site.lose_slot(); // a new server has no slot
-    let ended = site.bed.does(&["handover", "--accept", "--wait", "100"]);
+    let ended = site.bed.run_ok(&["handover", "--accept", "--wait", "100"]);
     assert!(ended.stdout.contains(&format!("published {} events", site.round())), "{}", ended.stdout);
-    let mut worker = site.bed.streaming();
+    let mut worker = site.bed.start_streaming();
     site.insert();
     site.delivered();
     worker.stop();
@@ -330,7 +330,7 @@ fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
 /// Java's `toString()` of a `bytea` id contains only its length.
 #[apply(test)]
 fn events_without_a_usable_id_in_kafka_are_republished_only_on_request() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "the records have no usable ids");
     bed.exempt(POSITIONS, "the new slot is created before the new position is written");
     bed.sql(
@@ -342,7 +342,7 @@ fn events_without_a_usable_id_in_kafka_are_republished_only_on_request() {
     );
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let insert =
         |id: i32, kind: &str| format!("INSERT INTO outbox VALUES ('\\x000{id}', 'k', 'v', '{kind}')");
     bed.sql(&insert(1, ""));
@@ -350,15 +350,15 @@ fn events_without_a_usable_id_in_kafka_are_republished_only_on_request() {
     let found = bed.run(&["check"]).stdout;
     assert!(found.contains("no_ids"), "check warns in advance: {found}");
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     bed.sql(&insert(2, ""));
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
-    bed.mistakes(
+    bed.assert_usage_error(
         &["recover"],
         &["table public.outbox cannot be looked up", "--repeat-unproven"],
     );
     assert_eq!(bed.topic.count(), 1);
-    bed.does(&["recover", "--wait", "100", "--repeat-unproven"]);
+    bed.run_ok(&["recover", "--wait", "100", "--repeat-unproven"]);
     let before = bed.topic.count();
     assert!((2..=3).contains(&before), "{before}: a watermark may have proven the first one");
 
@@ -368,6 +368,6 @@ fn events_without_a_usable_id_in_kafka_are_republished_only_on_request() {
     let ended = bed.run(&["recover", "--repeat-unproven"]);
     assert!(ended.code == Some(4) && ended.line().contains(".typo does not exist"), "{ended:?}");
     assert_eq!(bed.topic.count(), before, "the missing topic is detected before anything is published");
-    bed.does(&["recover", "--wait", "100", "--repeat-unproven", "--skip", "\\x0003"]);
+    bed.run_ok(&["recover", "--wait", "100", "--repeat-unproven", "--skip", "\\x0003"]);
     assert_eq!(bed.topic.count(), before + 2);
 }

@@ -5,10 +5,10 @@ use std::io::{BufRead, BufReader};
 
 use crate::check::{findings, apply_fixes, names};
 use crate::prune::{EAGER, prune, watermark_passed};
-use crate::support::bed::{Bed, EVENTS, OUTBOX, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, OUTBOX, POSITIONS};
 use crate::support::eventually;
 use crate::support::servers;
-use crate::support::worker::{self, Ended};
+use crate::support::worker::{self, CommandOutput};
 
 /// The names of all findings about privileges.
 const PRIVILEGE_FINDINGS: &[&str] =
@@ -16,8 +16,8 @@ const PRIVILEGE_FINDINGS: &[&str] =
 
 /// Returns a locked-down environment: the outbox is in its own schema, its owner is not a
 /// superuser, and TEMPORARY is revoked from PUBLIC.
-fn locked_down(columns: &str, topic: &[(&str, &str)]) -> Bed {
-    let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), OUTBOX, topic);
+fn locked_down(columns: &str, topic: &[(&str, &str)]) -> TestEnv {
+    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, topic);
     let (name, topic) = (bed.database.clone(), bed.topic.name.clone());
     bed.sql(&format!(
         "CREATE ROLE owner_{name}; CREATE SCHEMA \"The Shop\" AUTHORIZATION owner_{name};
@@ -32,7 +32,7 @@ fn locked_down(columns: &str, topic: &[(&str, &str)]) -> Bed {
 }
 
 /// Creates a role and makes later commands log in as that role.
-fn role(bed: &mut Bed, name: &str) -> String {
+fn role(bed: &mut TestEnv, name: &str) -> String {
     let role = format!("{name}_{}", bed.database);
     bed.sql(&format!("CREATE ROLE {role} LOGIN"));
     bed.log_in_as(&role);
@@ -40,7 +40,7 @@ fn role(bed: &mut Bed, name: &str) -> String {
 }
 
 /// Creates a role and applies the fixes that a single run of `check --for command` suggests.
-fn role_granted_for(bed: &mut Bed, name: &str, command: &str) -> String {
+fn role_granted_for(bed: &mut TestEnv, name: &str, command: &str) -> String {
     let role = role(bed, name);
     let found = findings(bed, &["--for", command]);
     let lacks = found.iter().find(|found| found["name"] == "privileges");
@@ -55,14 +55,14 @@ fn role_granted_for(bed: &mut Bed, name: &str, command: &str) -> String {
     role
 }
 
-fn does(bed: &Bed, arguments: &[&str], says: &str) -> Ended {
-    let ended = bed.does(arguments);
+fn does(bed: &TestEnv, arguments: &[&str], says: &str) -> CommandOutput {
+    let ended = bed.run_ok(arguments);
     assert!(ended.stdout.contains(says), "{arguments:?} does not say {says:?}: {ended:#?}");
     ended
 }
 
-fn drop_slot(bed: &mut Bed) {
-    bed.released();
+fn drop_slot(bed: &mut TestEnv) {
+    bed.wait_slot_released();
     let drop = format!("SELECT pg_drop_replication_slot('{}')", bed.slot);
     bed.sql(&drop);
 }
@@ -76,7 +76,7 @@ fn the_suggested_grants_suffice_to_set_up_publish_and_clean_up() {
     does(&bed, &["init", "--from-now", "--wait", "100"], "created replication slot");
 
     role_granted_for(&mut bed, "works", "run");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(2, 100);
     bed.topic.wait_for_count(100);
     watermark_passed(&mut bed);
@@ -92,24 +92,24 @@ fn the_suggested_grants_suffice_to_set_up_publish_and_clean_up() {
     let large = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                  VALUES (7, 1, 'x', to_jsonb(repeat('x', 20000))) RETURNING event_id::text";
     let id: String = bed.value(large);
-    worker.refuses("poison");
+    worker.wait_for_refusal("poison");
     role_granted_for(&mut bed, "skips", "skip");
     eventually("the refusal is on record", || (bed.run(&["skip", &id]).code == Some(0)).then_some(()));
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     worker.stop();
 
     // A worker that prunes needs additional privileges.
     bed.settings.outbox.insert_str(0, "[prune]\nretention = '1s'\n");
     bed.insert(3, 50);
     role_granted_for(&mut bed, "works_and_prunes", "run");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     watermark_passed(&mut bed);
     eventually("it prunes", || {
         (bed.value::<i64>("SELECT count(*) FROM outbox_event WHERE order_id = 3") == 0).then_some(())
     });
     worker.stop();
     bed.log_in_as(&maker);
-    bed.released();
+    bed.wait_slot_released();
     let slot = bed.slot.clone();
     does(&bed, &["drop", "--give-up-undelivered", &slot], "");
 }
@@ -136,11 +136,11 @@ fn the_suggested_grants_suffice_to_resume_after_a_gap() {
     bed.sql(&advance);
     role_granted_for(&mut bed, "accepts", "cutover");
     does(&bed, &["accept-gap"], "accepted");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 3);
     does(&bed, &["handover", "--seal"], "");
     worker.kill();
-    bed.released();
+    bed.wait_slot_released();
     does(&bed, &["handover", "--accept"], "");
 }
 
@@ -158,7 +158,7 @@ fn the_suggested_grants_suffice_for_cutover_and_handback() {
     does(&bed, &["recover"], "published 5 events");
     // This role is not the one that created the trigger.
     role_granted_for(&mut bed, "returns", "cutover");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     does(&bed, &["handback", "--wait", "100"], "");
     worker.stop();
 }
@@ -200,7 +200,7 @@ fn before_init_the_grants_for_afterwards_are_listed() {
     apply_fixes(&bed.postgres.url(&bed.database), &found, PRIVILEGE_FINDINGS);
     let worker = format!("works_{}", bed.database);
     bed.log_in_as(&worker);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     worker.stop();
 }
 

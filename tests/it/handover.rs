@@ -10,60 +10,60 @@ use crate::prune::{partitioned, watermark_passed};
 use crate::recover::{PARTITIONED, delete_records, stored};
 use crate::refusals::insert_large;
 use crate::quarantine::configure_on_poison;
-use crate::support::bed::{Bed, EVENTS, Load, OUTBOX, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, Load, OUTBOX, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle;
 use crate::support::servers::{self, Postgres};
-use crate::support::worker::{self, Ended, Worker};
+use crate::support::worker::{self, CommandOutput, Worker};
 
 /// Starts a worker and streams under load. The server will be replaced, so the test cannot keep an
 /// observer slot on it.
-fn streaming(version: &str, tables: &str) -> (Bed, Worker) {
+fn streaming(version: &str, tables: &str) -> (TestEnv, Worker) {
     // An auto-analyze after the seal would add a commit that the slot has not confirmed.
     let server = Postgres::start_version(version, &["autovacuum=off"]);
-    let mut bed = Bed::with(Arc::new(server), servers::shared_kafka(), tables, &[]);
+    let mut bed = TestEnv::with(Arc::new(server), servers::shared_kafka(), tables, &[]);
     bed.exempt(EVENTS, "the test compares the topic with the table at the end");
     bed.exempt(POSITIONS, "the two servers have unrelated LSNs");
     bed.settings.worker = "idle_interval_ms = 100".to_owned();
     bed.write_config();
     let made = bed.run(&["init"]);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(2));
     eventually("events flow", || (bed.topic.count() > 500).then_some(()));
     load.stop();
     (bed, worker)
 }
 
-fn hands_over(bed: &Bed, arguments: &[&str]) -> Ended {
-    bed.does(&[&["handover"], arguments].concat())
+fn hands_over(bed: &TestEnv, arguments: &[&str]) -> CommandOutput {
+    bed.run_ok(&[&["handover"], arguments].concat())
 }
 
-fn seals(bed: &Bed, worker: &mut Worker) {
+fn seals(bed: &TestEnv, worker: &mut Worker) {
     let sealed = hands_over(bed, &["--seal"]);
     assert!(sealed.stdout.contains("every event is published"), "{}", sealed.stdout);
-    assert!(worker.refuses("sealed").contains("handover --accept"));
+    assert!(worker.wait_for_refusal("sealed").contains("handover --accept"));
     bed.postgres.stop("fast");
 }
 
 /// Accepts the handover while the application is already writing to the new server, and checks that
 /// the worker resumes by itself.
-fn accept_and_resume(bed: &mut Bed, worker: &mut Worker, says: &str) {
+fn accept_and_resume(bed: &mut TestEnv, worker: &mut Worker, says: &str) {
     let (before, streams) = (bed.topic.count(), sessions_started(worker) + 1);
     let load = Load::start_writers(bed, 3..6, Duration::from_millis(2));
     let rows = "SELECT count(*) FROM outbox_event WHERE order_id >= 300";
     eventually("events are written", || (bed.value::<i64>(rows) > 100).then_some(()));
     let accepted = hands_over(bed, &["--accept"]);
     assert!(accepted.stdout.contains(says), "{}", accepted.stdout);
-    worker.streams_again(streams);
+    worker.wait_for_session(streams);
     let rows = bed.value::<i64>(rows);
     eventually("events flow", || (bed.topic.count() > before + rows + 100).then_some(()));
     load.stop();
     let mut committed = stored(bed);
-    committed.events.retain(|event| !bed.given_up.contains(&event.id));
+    committed.events.retain(|event| !bed.skipped_ids.contains(&event.id));
     let messages = bed.topic.wait_for(committed.ids());
     let verdict = oracle::check(&committed, &messages);
-    assert_eq!(verdict.repeats, 0);
+    assert_eq!(verdict.duplicates, 0);
     // The partitions are still recorded as fully streamed.
     let traced = "SELECT coalesce(bool_and((leaf->>'traced')::bool), true)
                   FROM outbox_tailer.position, jsonb_each(descriptor->'leaves') AS leaves(name, leaf)";
@@ -72,7 +72,7 @@ fn accept_and_resume(bed: &mut Bed, worker: &mut Worker, says: &str) {
 }
 
 /// Starts a new server and restores a `pg_dump` of the database into it.
-pub fn restored(bed: &Bed, options: &str) -> Postgres {
+pub fn restored(bed: &TestEnv, options: &str) -> Postgres {
     let new = Postgres::start(&[]);
     let script =
         format!("\"$0/pg_dump\" {options} -d \"$1\" | \"$0/psql\" -X -q -v ON_ERROR_STOP=1 -d \"$2\"");
@@ -100,7 +100,7 @@ fn a_logical_replica_is_accepted_once_its_subscription_is_disabled() {
     copy.batch_execute(&subscribe).unwrap();
     bed.insert(900, 5);
     hands_over(&bed, &["--seal"]);
-    worker.refuses("sealed");
+    worker.wait_for_refusal("sealed");
     worker.stop();
     let sealed = "SELECT FROM outbox_tailer.audit WHERE action = 'seal' AND detail->>'held' IS NOT NULL";
     eventually("the seal is copied", || (copy.query(sealed, &[]).unwrap().len() == 1).then_some(()));
@@ -110,7 +110,7 @@ fn a_logical_replica_is_accepted_once_its_subscription_is_disabled() {
     assert!(bed.run(&["check", "--json"]).stdout.contains("\"subscription\""));
     bed.sql("ALTER SUBSCRIPTION copy DISABLE"); // its server is gone
     let mut worker = bed.start();
-    worker.refuses("sealed");
+    worker.wait_for_refusal("sealed");
     accept_and_resume(&mut bed, &mut worker, "created replication slot ");
 }
 
@@ -149,22 +149,22 @@ fn a_restored_dump_of_15_resumes_with_a_new_slot() {
     let (mut bed, mut worker) = streaming("15", OUTBOX);
     let sealed = hands_over(&bed, &["--seal"]);
     assert!(sealed.stdout.contains("sealed replication slot"), "{}", sealed.stdout);
-    worker.refuses("sealed");
+    worker.wait_for_refusal("sealed");
     let new = restored(&bed, "--create");
     worker.stop();
     bed.move_to(Arc::new(new));
     let mut worker = bed.start();
-    worker.refuses("sealed");
+    worker.wait_for_refusal("sealed");
     // The topic no longer proves that these events were published. The seal does, as long as no row
     // is missing.
     delete_records(&bed, 1);
     let left: Vec<String> = bed.topic.read().iter().map(|message| message.id()).collect();
-    bed.given_up = stored(&mut bed).ids().filter(|id| !left.contains(id)).cloned().collect();
+    bed.skipped_ids = stored(&mut bed).ids().filter(|id| !left.contains(id)).cloned().collect();
     bed.sql(
         "CREATE TABLE taken AS SELECT * FROM outbox_event LIMIT 1;
          DELETE FROM outbox_event WHERE event_id = (SELECT event_id FROM taken)",
     );
-    bed.mistakes(&["handover", "--accept"], &["--repeat-unproven"]);
+    bed.assert_usage_error(&["handover", "--accept"], &["--repeat-unproven"]);
     bed.sql("INSERT INTO outbox_event SELECT * FROM taken; DROP TABLE taken");
     let dry = hands_over(&bed, &["--accept", "--dry-run"]);
     assert!(dry.stdout.contains("would publish 0 events"), "{}", dry.stdout);
@@ -175,12 +175,12 @@ fn a_restored_dump_of_15_resumes_with_a_new_slot() {
 fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     let (mut bed, mut worker) = streaming("18", OUTBOX);
     hands_over(&bed, &["--seal"]);
-    worker.refuses("sealed");
+    worker.wait_for_refusal("sealed");
     bed.insert(900, 5);
     let late = bed.run(&["handover", "--seal"]);
     assert_eq!(late.code, Some(2), "{late:#?}");
     assert!(late.line().contains("5 events were written"), "{}", late.line());
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     eventually("they are published", || {
         (bed.topic.read().iter().filter(|message| message.key() == "900").count() == 5).then_some(())
     });
@@ -196,7 +196,7 @@ fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     said.sort_unstable();
     assert!(said[0].starts_with("nothing to accept"), "{said:#?}");
     assert!(said[1].contains("holds every event written since the seal"), "{said:#?}");
-    worker.streams_again(3);
+    worker.wait_for_session(3);
 
     worker.signal("STOP");
     kill_before_seal_completes(&mut bed, |_| worker.signal("CONT"));
@@ -205,10 +205,10 @@ fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     let mistaken = bed.run(&["recover"]);
     assert!(mistaken.code == Some(3) && mistaken.line().contains("is being sealed"), "{mistaken:#?}");
     hands_over(&bed, &["--accept"]);
-    worker.streams_again(4);
+    worker.wait_for_session(4);
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
-    assert_eq!(oracle::check(&committed, &messages).repeats, 0);
+    assert_eq!(oracle::check(&committed, &messages).duplicates, 0);
     worker.stop();
 }
 
@@ -230,21 +230,21 @@ fn an_incomplete_seal_is_refused_on_another_server() {
     });
     let (old, new) = (bed.postgres.clone(), Arc::new(restored(&bed, "--create")));
     bed.move_to(new.clone());
-    bed.mistakes(
+    bed.assert_usage_error(
         &["handover", "--accept"],
         &["is incomplete", "`outbox-tailer handover --seal`"],
     );
     let recovered = bed.run(&["recover", "--accept-identity"]);
     assert!(recovered.stdout.contains("published 1 event "), "{recovered:#?}");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
 
     bed.move_to(old);
-    bed.mistakes(&["handover", "--accept"], &["already handed over to the server with system identifier"]);
+    bed.assert_usage_error(&["handover", "--accept"], &["already handed over to the server with system identifier"]);
     bed.move_to(new);
     bed.insert(900, 5);
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
-    assert_eq!(oracle::check(&committed, &messages).repeats, 0);
+    assert_eq!(oracle::check(&committed, &messages).duplicates, 0);
     worker.stop();
 }
 
@@ -254,16 +254,16 @@ fn sealing_records_the_rows_that_were_never_streamed() {
     let mut bed = partitioned();
     bed.exempt(POSITIONS, "a seal confirms its own last commit");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 5);
-    bed.arrived();
+    bed.wait_delivered();
     bed.sql("CREATE TABLE old (LIKE outbox_event INCLUDING ALL)");
     let event = "INSERT INTO old (order_id, revision, event_type, payload, at) VALUES (8, 1, 'Never', '{}', '2019-06-01')
                  RETURNING event_id::text";
     let id: String = bed.value(event);
     bed.sql("ALTER TABLE outbox_event ATTACH PARTITION old FOR VALUES FROM ('2019-01-01') TO ('2020-01-01')");
     watermark_passed(&mut bed);
-    worker.says("new partitions");
+    worker.wait_for_log("new partitions");
     hands_over(&bed, &["--seal"]);
     assert_eq!(bed.value::<Vec<String>>("SELECT array_agg(event_id) FROM outbox_tailer.not_streamed"), [id]);
     worker.stop();
@@ -271,7 +271,7 @@ fn sealing_records_the_rows_that_were_never_streamed() {
 
 /// Kills `handover --seal` before its last step. `deliver` must advance the position to the LSN
 /// that the command waits for.
-fn kill_before_seal_completes(bed: &mut Bed, deliver: impl FnOnce(&Bed)) {
+fn kill_before_seal_completes(bed: &mut TestEnv, deliver: impl FnOnce(&TestEnv)) {
     let mut sealing = worker::spawn(&bed.config, &["handover", "--seal"]);
     let mut notes = BufReader::new(sealing.stderr.take().unwrap()).lines().map_while(Result::ok);
     assert!(notes.any(|note| note.contains("waiting for the worker to publish")));
@@ -285,15 +285,15 @@ fn kill_before_seal_completes(bed: &mut Bed, deliver: impl FnOnce(&Bed)) {
 
 /// Checks that parked events, which are stored in the database, move to the new server and are
 /// delivered there.
-fn parked_events_survive(moved: impl FnOnce(&Bed) -> Postgres) {
+fn parked_events_survive(moved: impl FnOnce(&TestEnv) -> Postgres) {
     let server = Arc::new(Postgres::start(&["autovacuum=off"]));
     let limit = [("max.message.bytes", "100000")];
-    let mut bed = Bed::with(server, servers::shared_kafka(), OUTBOX, &limit);
+    let mut bed = TestEnv::with(server, servers::shared_kafka(), OUTBOX, &limit);
     bed.exempt(EVENTS, "the test compares the topic with the table at the end");
     bed.exempt(POSITIONS, "the two servers have unrelated LSNs");
     configure_on_poison(&mut bed, "park_key");
     assert_eq!(bed.run(&["init"]).code, Some(0));
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 5);
     let id = insert_large(&mut bed);
     bed.insert(2, 3);
@@ -302,12 +302,12 @@ fn parked_events_survive(moved: impl FnOnce(&Bed) -> Postgres) {
     });
     let sealed = hands_over(&bed, &["--seal"]);
     assert!(sealed.stdout.contains("every event is published"), "{}", sealed.stdout);
-    worker.refuses("sealed");
+    worker.wait_for_refusal("sealed");
     worker.stop();
     let new = moved(&bed);
     bed.move_to(Arc::new(new));
     hands_over(&bed, &["--accept"]);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let listed = bed.run(&["parked", "--json"]).stdout;
     assert!(listed.lines().count() == 4 && listed.contains(&id), "{listed}");
     bed.insert(2, 1); // parked behind the others
@@ -317,7 +317,7 @@ fn parked_events_survive(moved: impl FnOnce(&Bed) -> Postgres) {
     });
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
-    assert_eq!(oracle::check(&committed, &messages).repeats, 0);
+    assert_eq!(oracle::check(&committed, &messages).duplicates, 0);
     worker.stop();
 }
 

@@ -2,11 +2,11 @@
 //! next message, so that the kill happens exactly at that point.
 
 use crate::servers_fail::{wait_until_confirmed, wait_until_sent};
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::eventually;
 use crate::support::proxy::Fault::{Cut, Hold};
 use crate::support::proxy::Proxy;
-use crate::support::proxy::Way::{ToClient, ToServer};
+use crate::support::proxy::Direction::{ToClient, ToServer};
 use crate::support::servers;
 use crate::support::worker::Worker;
 
@@ -16,7 +16,7 @@ pub const SQL: &str = "lock_timeout";
 pub const STREAM: &str = "replication\0database";
 
 /// Routes the worker's PostgreSQL connections, but not the test's, through a proxy.
-pub fn postgres_through_a_proxy(bed: &mut Bed) -> Proxy {
+pub fn postgres_through_a_proxy(bed: &mut TestEnv) -> Proxy {
     let proxy = Proxy::start(bed.postgres.port);
     let (from, to) = (format!(":{}/", bed.postgres.port), format!(":{}/", proxy.port));
     bed.settings.url = bed.settings.url.replace(&from, &to);
@@ -28,44 +28,44 @@ pub fn postgres_through_a_proxy(bed: &mut Bed) -> Proxy {
 }
 
 /// Routes the worker's Kafka connections, but not the test's, through a proxy.
-pub fn kafka_through_a_proxy() -> (Bed, Proxy) {
+pub fn kafka_through_a_proxy() -> (TestEnv, Proxy) {
     let (kafka, proxy) = servers::shared_kafka_through_a_proxy();
-    let mut bed = Bed::on(servers::shared_postgres(), kafka);
+    let mut bed = TestEnv::on(servers::shared_postgres(), kafka);
     bed.init();
     bed.brokers = format!("127.0.0.1:{}", proxy.port);
     bed.write_config();
     (bed, proxy)
 }
 
-pub fn insert_with_payload(bed: &mut Bed, key: i64, text: &str) {
+pub fn insert_with_payload(bed: &mut TestEnv, key: i64, text: &str) {
     let sql = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                VALUES ($1, (SELECT coalesce(max(revision), 0) + 1 FROM outbox_event WHERE order_id = $1), 'OrderPaid', to_jsonb($2::text))";
     bed.client.execute(sql, &[&key, &text]).unwrap();
 }
 
 /// Starts a worker, and waits until it has published and confirmed ten events.
-fn delivering(bed: &mut Bed) -> Worker {
-    bed.delivering(10)
+fn delivering(bed: &mut TestEnv) -> Worker {
+    bed.start_and_deliver(10)
 }
 
 /// Kills the worker and discards the bytes that the proxy holds. Asserts that the next worker
 /// publishes `repeats` duplicates.
-fn kill_and_restart(bed: &mut Bed, proxy: &Proxy, worker: &mut Worker, repeats: usize) {
+fn kill_and_restart(bed: &mut TestEnv, proxy: &Proxy, worker: &mut Worker, repeats: usize) {
     worker.kill();
     proxy.cut_all();
     proxy.heal();
-    let mut next = bed.streaming();
+    let mut next = bed.start_streaming();
     bed.insert(2, 1);
     assert_eq!(wait_until_confirmed(bed), repeats);
     next.stop();
 }
 
 /// Returns bytes of the statement that moves the position: the slot name, followed by the length of the epoch.
-fn position_write(bed: &Bed) -> String {
+fn position_write(bed: &TestEnv) -> String {
     format!("{}\0\0\0\x08", bed.slot)
 }
 
-fn last_end(bed: &mut Bed) -> u64 {
+fn last_end(bed: &mut TestEnv) -> u64 {
     bed.committed().events.last().unwrap().end_lsn
 }
 
@@ -73,10 +73,10 @@ fn last_end(bed: &mut Bed) -> u64 {
 fn a_kill_before_the_append_causes_no_duplicates() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let mut worker = delivering(&mut bed);
-    proxy.spoil("", Hold(ToServer));
+    proxy.inject_fault("", Hold(ToServer));
     bed.insert(1, 100);
     wait_until_sent(&mut bed);
-    proxy.happened(1);
+    proxy.wait_for_faults(1);
     assert_eq!(bed.topic.count(), 10);
     kill_and_restart(&mut bed, &proxy, &mut worker, 0);
 }
@@ -85,10 +85,10 @@ fn a_kill_before_the_append_causes_no_duplicates() {
 fn a_kill_between_the_append_and_its_acknowledgement_duplicates_that_event() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let mut worker = delivering(&mut bed);
-    proxy.when(ToServer, "a marked event", Hold(ToClient));
+    proxy.inject_on(ToServer, "a marked event", Hold(ToClient));
     insert_with_payload(&mut bed, 1, "a marked event");
     bed.topic.wait_for_count(11);
-    proxy.happened(1);
+    proxy.wait_for_faults(1);
     assert!(bed.positions().1 < last_end(&mut bed));
     kill_and_restart(&mut bed, &proxy, &mut worker, 1);
 }
@@ -97,21 +97,21 @@ fn a_kill_between_the_append_and_its_acknowledgement_duplicates_that_event() {
 #[apply(test)]
 fn a_kill_after_some_acknowledgements_of_a_transaction_duplicates_all_of_it() {
     let (mut bed, proxy) = kafka_through_a_proxy();
-    let mut worker = bed.streaming();
-    proxy.when(ToServer, "a marked event", Hold(ToClient));
+    let mut worker = bed.start_streaming();
+    proxy.inject_on(ToServer, "a marked event", Hold(ToClient));
     bed.sql("BEGIN");
     bed.insert(1, 1);
     insert_with_payload(&mut bed, 2, "a marked event");
     bed.sql("COMMIT");
     bed.topic.wait_for_count(2);
-    proxy.happened(1);
+    proxy.wait_for_faults(1);
     assert!(bed.positions().1 < last_end(&mut bed));
     kill_and_restart(&mut bed, &proxy, &mut worker, 2);
 }
 
 #[apply(test)]
 fn a_kill_before_the_position_is_written_duplicates_the_acknowledged_events() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let mut worker = delivering(&mut bed);
     let mut other = bed.connect();
@@ -120,7 +120,7 @@ fn a_kill_before_the_position_is_written_duplicates_the_acknowledged_events() {
     // that has one.
     lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE").unwrap();
     bed.insert(1, 50);
-    bed.arrived();
+    bed.wait_delivered();
     let waiting = "FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()";
     let waits = format!("SELECT count(*) {waiting}");
     eventually("the write waits for the lock", || (bed.value::<i64>(&waits) == 1).then_some(()));
@@ -130,35 +130,35 @@ fn a_kill_before_the_position_is_written_duplicates_the_acknowledged_events() {
     bed.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"));
     eventually("the write is cancelled", || (bed.value::<i64>(&waits) == 0).then_some(()));
     lock.rollback().unwrap();
-    let mut next = bed.streaming();
+    let mut next = bed.start_streaming();
     assert_eq!(wait_until_confirmed(&mut bed), 50);
     next.stop();
 }
 
 #[apply(test)]
 fn a_kill_while_the_position_write_is_in_transit_duplicates_its_events() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
     let mut worker = delivering(&mut bed);
-    proxy.when(ToServer, &position_write(&bed), Hold(ToServer));
+    proxy.inject_on(ToServer, &position_write(&bed), Hold(ToServer));
     bed.insert(1, 10);
-    bed.arrived();
-    proxy.happened(1);
+    bed.wait_delivered();
+    proxy.wait_for_faults(1);
     kill_and_restart(&mut bed, &proxy, &mut worker, 10);
 }
 
 #[apply(test)]
 fn a_kill_before_the_position_write_is_answered_causes_no_duplicates() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
     let mut worker = delivering(&mut bed);
-    proxy.when(ToServer, &position_write(&bed), Hold(ToClient));
+    proxy.inject_on(ToServer, &position_write(&bed), Hold(ToClient));
     bed.insert(1, 10);
     let end = last_end(&mut bed);
     eventually("the position is written", || (bed.positions().1 >= end).then_some(()));
-    proxy.happened(1);
+    proxy.wait_for_faults(1);
     assert!(bed.positions().0 < end, "the slot was confirmed before the worker saw the result of the write");
     kill_and_restart(&mut bed, &proxy, &mut worker, 0);
 }
@@ -174,41 +174,41 @@ fn a_position_write_whose_response_is_cut_off_causes_no_duplicates() {
 }
 
 fn position_write_cut_off(cut: crate::support::proxy::Fault, repeats: usize) {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
     let mut worker = delivering(&mut bed);
-    proxy.when(ToServer, &position_write(&bed), cut);
+    proxy.inject_on(ToServer, &position_write(&bed), cut);
     bed.insert(1, 10);
-    proxy.happened(1);
-    worker.streams_again(2);
+    proxy.wait_for_faults(1);
+    worker.wait_for_session(2);
     assert_eq!(wait_until_confirmed(&mut bed), repeats);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_kill_between_the_position_write_and_the_confirmation_causes_no_duplicates() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
     let mut worker = delivering(&mut bed);
-    proxy.spoil(STREAM, Hold(ToServer));
+    proxy.inject_fault(STREAM, Hold(ToServer));
     bed.insert(1, 10);
     let end = last_end(&mut bed);
     eventually("the position is written", || (bed.positions().1 >= end).then_some(()));
-    proxy.happened(1);
+    proxy.wait_for_faults(1);
     assert!(bed.positions().0 < end);
     kill_and_restart(&mut bed, &proxy, &mut worker, 0);
 }
 
 #[apply(test)]
 fn a_kill_after_the_confirmation_causes_no_duplicates() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     for _ in 0..2 {
         delivering(&mut bed).kill();
     }
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 1);
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();

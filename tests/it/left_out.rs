@@ -3,11 +3,11 @@
 use serde_json::Value;
 
 use crate::quoting::{insert, text_outbox};
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::eventually;
 use crate::support::worker::Worker;
 
-fn json(bed: &Bed, command: &str) -> Value {
+fn json(bed: &TestEnv, command: &str) -> Value {
     serde_json::from_str(&bed.run(&[command, "--json"]).stdout).unwrap()
 }
 
@@ -27,14 +27,14 @@ fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
     let rows: i64 = bed.value("SELECT count(*) FROM outbox_event");
     bed.settings.outbox += &format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\n", bed.topic.name);
     bed.write_config();
-    let added = bed.does(&["init", "--from-now"]).stdout;
+    let added = bed.run_ok(&["init", "--from-now"]).stdout;
     assert!(
         added.contains(&format!("{rows} rows that are already in the outbox table will not be published")),
         "{added}"
     );
     assert_eq!(bed.run(&["check"]).code, before.code);
 
-    let is_reported = |bed: &Bed, events: i64, is_exact: bool| {
+    let is_reported = |bed: &TestEnv, events: i64, is_exact: bool| {
         let status =
             eventually("PostgreSQL answers", || Some(json(bed, "status")).filter(|s| s["slot"].is_object()));
         assert_eq!(status["not_streamed_events"], events, "{status:#}");
@@ -51,11 +51,11 @@ fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
     // The worker's documented grants do not include the table.
     let role = bed.log_in_as_tailer();
     is_reported(&bed, rows, false);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     wait_for_metric(&mut worker, &format!("not_streamed_events {rows}.0"));
 
     bed.log_in_as("postgres");
-    bed.does(&["backfill", "--not-streamed"]);
+    bed.run_ok(&["backfill", "--not-streamed"]);
     is_reported(&bed, 0, true);
     bed.log_in_as(&role);
     is_reported(&bed, 0, false);
@@ -73,7 +73,7 @@ fn a_payload_that_cannot_be_expanded_keeps_its_bytes_and_is_reported() {
         ("no_schema", "{\"a\":[1,\"b\"]}".to_owned(), "mixes types"),
     ];
     let mut bed = text_outbox("payload_format = 'expanded'");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert(&mut bed, "at_the_limit", "k", &nested(1000));
     insert(&mut bed, "text", "k", "no object");
     cases.iter().for_each(|(id, payload, _)| insert(&mut bed, id, "k", payload));
@@ -85,13 +85,13 @@ fn a_payload_that_cannot_be_expanded_keeps_its_bytes_and_is_reported() {
     assert!(worker.get("/metrics").1.contains("unexpanded_payloads_total"));
     for (reason, _, why) in &cases {
         wait_for_metric(&mut worker, &format!("unexpanded_payloads_total{{reason=\"{reason}\"}} 1"));
-        let line = worker.says(&format!("the payload of event {reason} of public.texts"));
+        let line = worker.wait_for_log(&format!("the payload of event {reason} of public.texts"));
         assert!(line["level"] == "WARN" && line["message"].as_str().unwrap().contains(why), "{line}");
     }
     eventually("status shows them", || {
         bed.run(&["status"]).stdout.contains("4 payloads were published as a string").then_some(())
     });
-    let backfill = bed.does(&["backfill", "--id", "too_deep"]);
+    let backfill = bed.run_ok(&["backfill", "--id", "too_deep"]);
     assert!(backfill.stderr.contains("nested too deeply"), "{backfill:#?}");
     worker.stop();
 }

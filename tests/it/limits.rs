@@ -3,12 +3,12 @@
 
 use std::io::{BufRead as _, BufReader};
 
-use crate::support::bed::{Bed, POSITIONS};
+use crate::support::test_env::{TestEnv, POSITIONS};
 use crate::support::servers;
 use crate::support::worker;
 
 /// Makes the worker log in as a new role that has these settings.
-fn with_settings(bed: &mut Bed, settings: &[(&str, &str)]) {
+fn with_settings(bed: &mut TestEnv, settings: &[(&str, &str)]) {
     let role = format!("limited_{}", bed.database);
     bed.sql(&format!("CREATE ROLE {role} SUPERUSER LOGIN"));
     for (name, value) in settings {
@@ -19,7 +19,7 @@ fn with_settings(bed: &mut Bed, settings: &[(&str, &str)]) {
 
 #[apply(test)]
 fn a_slot_is_created_despite_the_timeouts_of_the_role() {
-    let mut bed = Bed::on(servers::calm_postgres(), servers::shared_kafka());
+    let mut bed = TestEnv::on(servers::short_transaction_postgres(), servers::shared_kafka());
     let short = "'100ms'";
     with_settings(
         &mut bed,
@@ -48,7 +48,7 @@ fn a_slot_is_created_despite_the_timeouts_of_the_role() {
 
 #[apply(test)]
 fn a_transaction_that_takes_longer_than_the_limit_is_published_once() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     with_settings(&mut bed, &[("transaction_timeout", "'1s'")]);
     bed.init();
     // Publish one event at a time with a delay. The transaction exceeds the socket buffers, so
@@ -58,14 +58,14 @@ fn a_transaction_that_takes_longer_than_the_limit_is_published_once() {
     // Timeouts in the URL's options are overridden too.
     bed.settings.url.push_str("?options=-c%20transaction_timeout%3D1s%20-c%20statement_timeout%3D1s");
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          SELECT 1, n, 'OrderPaid', to_jsonb(repeat('x', 40000)) FROM generate_series(1, 500) n",
     );
     bed.insert(2, 1);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (501, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (501, 0));
     assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
     worker.stop();
 }
@@ -77,7 +77,7 @@ const SETTING_DEPENDENT_TABLE: &str = "CREATE TABLE outbox_event (
 
 #[apply(test)]
 fn what_is_published_does_not_depend_on_settings() {
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), SETTING_DEPENDENT_TABLE, &[]);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), SETTING_DEPENDENT_TABLE, &[]);
     let columns = ["at", "took", "amount", "ratio", "bytes", "source", "kind"];
     let headers = columns.map(|column| format!("{{ name = '{column}', column = '{column}' }}")).join(", ");
     bed.settings.outbox = format!(
@@ -102,8 +102,8 @@ fn what_is_published_does_not_depend_on_settings() {
         ],
     );
     bed.init();
-    let mut worker = bed.streaming();
-    let write = |bed: &mut Bed, revision: i32| {
+    let mut worker = bed.start_streaming();
+    let write = |bed: &mut TestEnv, revision: i32| {
         bed.sql(&format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, at, took, amount, ratio, bytes, source, kind)
              VALUES (1, {revision}, 'Told', '2026-03-01 12:00+00', '1 day 2 hours', 1234.5, 1.0 / 3, ARRAY['\\x00ff'::bytea],
@@ -111,16 +111,16 @@ fn what_is_published_does_not_depend_on_settings() {
         ));
     };
     write(&mut bed, 1);
-    bed.arrived();
+    bed.wait_delivered();
     // Rows read from the table must have the same text as streamed rows.
-    bed.does(&["backfill", "--table", "outbox_event"]);
+    bed.run_ok(&["backfill", "--table", "outbox_event"]);
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     write(&mut bed, 2);
     let drop = format!("SELECT pg_drop_replication_slot('{}')", bed.slot);
     bed.sql(&drop);
     bed.exempt(POSITIONS, "recover replaces the slot");
-    bed.does(&["recover"]);
+    bed.run_ok(&["recover"]);
     let by_default = [
         "2026-03-01 12:00:00+00",
         "1 day 02:00:00",
@@ -139,14 +139,14 @@ fn what_is_published_does_not_depend_on_settings() {
 
 #[apply(test)]
 fn a_publication_of_any_name_is_streamed() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.publication = r#"Größe\n, "one", 'two' -- 名"#.to_owned();
-    bed.observed.clone_from(&bed.publication);
+    bed.observer_publication.clone_from(&bed.publication);
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 2);
-    assert_eq!(bed.arrived().0.len(), 2);
+    assert_eq!(bed.wait_delivered().0.len(), 2);
     worker.stop();
     let peeked = bed.run(&["peek"]);
     assert_eq!(peeked.code, Some(0), "{peeked:#?}");

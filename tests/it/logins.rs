@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use crate::usage_errors::TestCa;
 use crate::servers_fail::wait_until_confirmed;
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, ROOT};
@@ -101,8 +101,8 @@ echo "$(encode '{"alg":"none"}').$(encode "{\"sub\":\"tailer\",\"iat\":$now,\"ex
 "#;
 
 impl AuthenticatingBroker {
-    fn bed(&self, port: u16, protocol: &str, properties: &str) -> Bed {
-        let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&self.kafka));
+    fn bed(&self, port: u16, protocol: &str, properties: &str) -> TestEnv {
+        let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&self.kafka));
         bed.settings.properties = format!("'security.protocol' = '{protocol}'\n{properties}");
         bed.settings.witness = format!("topic = '{}'", witness(&bed));
         bed.brokers = format!("127.0.0.1:{port}");
@@ -116,17 +116,17 @@ impl AuthenticatingBroker {
     }
 }
 
-fn witness(bed: &Bed) -> String {
+fn witness(bed: &TestEnv) -> String {
     format!("witness.{}", bed.database)
 }
 
 /// Exercises every Kafka client: `init` creates the witness topic, a worker publishes and writes
 /// the witness record, the next worker reads it, and `check` inspects the cluster.
-fn assert_all_clients_authenticate(bed: &mut Bed) {
+fn assert_all_clients_authenticate(bed: &mut TestEnv) {
     bed.write_config();
     bed.init();
     for _ in 0..2 {
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         bed.insert(1, 10);
         wait_until_confirmed(bed);
         worker.stop();
@@ -204,11 +204,11 @@ fn every_client_fetches_tokens_from_an_oidc_server() {
         assert_all_clients_authenticate(&mut bed);
     } else {
         bed.write_config();
-        bed.mistakes(&["init"], &["--features oidc", "kafka.oauth_token_command"]);
+        bed.assert_usage_error(&["init"], &["--features oidc", "kafka.oauth_token_command"]);
     }
 }
 
-fn create_witness_topic(bed: &Bed) -> Topic {
+fn create_witness_topic(bed: &TestEnv) -> Topic {
     Topic::create(&bed.kafka.brokers(), &witness(bed), 1, &[("cleanup.policy", "compact")])
 }
 
@@ -226,7 +226,7 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
     assert_all_clients_authenticate(&mut bed);
     // The broker closes the connection when a token expires, so the next token must be there before
     // that.
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let count = || std::fs::read_to_string(&runs).unwrap().lines().count();
     let before = count();
     eventually("the token was refreshed", || {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::check::{findings, names};
 use crate::prune::{calm, prune, stored, watermark_passed};
 use crate::quarantine::configure_on_poison;
-use crate::support::bed::{Bed, EVENTS, unique};
+use crate::support::test_env::{TestEnv, EVENTS, unique};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::worker::Worker;
@@ -14,13 +14,13 @@ use crate::support::worker::Worker;
 const LOST: &str = "has lost events that Kafka had acknowledged";
 
 /// Returns a worker that has delivered five events, which `prune` would delete.
-fn delivered(kafka: &str) -> (Bed, Worker) {
+fn delivered(kafka: &str) -> (TestEnv, Worker) {
     let mut bed = calm();
     bed.exempt(EVENTS, "the topic is deleted");
     kafka.clone_into(&mut bed.settings.kafka);
     bed.write_config();
     bed.init();
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     bed.insert(1, 5);
     bed.topic.wait_for_count(5);
     watermark_passed(&mut bed);
@@ -33,16 +33,16 @@ fn delete(topic: &Topic) {
     eventually("the topic is deleted", || (!topic.exists()).then_some(()));
 }
 
-fn recreate(bed: &mut Bed, partitions: i32) {
+fn recreate(bed: &mut TestEnv, partitions: i32) {
     delete(&bed.topic);
     bed.topic = Topic::create(&bed.topic.brokers, &bed.topic.name, partitions, &[]);
 }
 
-fn status(bed: &Bed) -> Value {
+fn status(bed: &TestEnv) -> Value {
     serde_json::from_str(&bed.run(&["status", "--json"]).stdout).unwrap()
 }
 
-fn assert_rows_are_kept(bed: &mut Bed) {
+fn assert_rows_are_kept(bed: &mut TestEnv) {
     let before = stored(bed);
     let pruned = prune(bed, &[]).stdout;
     assert_eq!(stored(bed), before, "{pruned}");
@@ -56,29 +56,29 @@ fn assert_rows_are_kept(bed: &mut Bed) {
 fn a_topic_recreated_under_the_worker_keeps_its_rows_until_the_loss_is_accepted() {
     let (mut bed, mut worker) = delivered("");
     let name = bed.topic.name.clone();
-    bed.mistakes(&["init", "--accept-lost-topic", &name], &["is not known to have lost events"]);
+    bed.assert_usage_error(&["init", "--accept-lost-topic", &name], &["is not known to have lost events"]);
     recreate(&mut bed, 6);
     // The new topic outgrows the old one at once, so only the offsets of the acknowledgements show the loss.
     bed.insert(1, 20);
     bed.topic.wait_for_count(20);
-    assert_eq!(worker.says(LOST)["topic"], name);
+    assert_eq!(worker.wait_for_log(LOST)["topic"], name);
     watermark_passed(&mut bed);
     assert_rows_are_kept(&mut bed);
     assert!(names(&findings(&bed, &[])).contains(&"topic_lost_events"));
     worker.kill();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let has_lost = |worker: &mut Worker, count: u8| {
         let line = format!("outbox_tailer_lost_topics {count}");
         eventually(&line, || worker.get("/metrics").1.contains(&line).then_some(()));
     };
     has_lost(&mut worker, 1);
 
-    bed.does(&["backfill"]);
+    bed.run_ok(&["backfill"]);
     let rows = stored(&mut bed);
     bed.topic.wait_for(&rows);
-    bed.does(&["init", "--accept-lost-topic", &name, "--dry-run"]);
+    bed.run_ok(&["init", "--accept-lost-topic", &name, "--dry-run"]);
     assert_rows_are_kept(&mut bed);
-    bed.does(&["init", "--accept-lost-topic", &name]);
+    bed.run_ok(&["init", "--accept-lost-topic", &name]);
     has_lost(&mut worker, 0);
     assert_eq!(status(&bed)["lost_topics"], json!([]));
     prune(&bed, &[]);
@@ -94,8 +94,8 @@ fn a_topic_recreated_while_no_worker_runs_is_found_by_prune_and_by_the_next_work
     assert_rows_are_kept(&mut bed);
     recreate(&mut bed, 6);
     assert_rows_are_kept(&mut bed);
-    let mut worker = bed.streaming();
-    worker.says(LOST); // without a new event
+    let mut worker = bed.start_streaming();
+    worker.wait_for_log(LOST); // without a new event
     bed.insert(1, 20);
     watermark_passed(&mut bed);
     assert_rows_are_kept(&mut bed);
@@ -115,7 +115,7 @@ fn a_loss_that_is_accepted_before_the_worker_notices_it_stays_accepted() {
         ended.stderr.contains("nothing was accepted").then_some(())
     });
     worker.signal("CONT");
-    bed.does(&["init", "--accept-lost-topic", &name, "--wait", "120"]);
+    bed.run_ok(&["init", "--accept-lost-topic", &name, "--wait", "120"]);
     // At the latest, these acknowledgements show the loss to the worker.
     bed.insert(1, 20);
     bed.topic.wait_for_count(20);
@@ -126,10 +126,10 @@ fn a_loss_that_is_accepted_before_the_worker_notices_it_stays_accepted() {
 
     // The next loss is a new one, and without a worker there is nothing to wait for.
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     recreate(&mut bed, 6);
     assert_eq!(status(&bed)["lost_topics"], json!([name]));
-    bed.does(&["init", "--accept-lost-topic", &name, "--wait", "1"]);
+    bed.run_ok(&["init", "--accept-lost-topic", &name, "--wait", "1"]);
     assert_eq!(status(&bed)["lost_topics"], json!([]));
 }
 
@@ -139,7 +139,7 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     bed.exempt(EVENTS, "the dead letters are lost");
     configure_on_poison(&mut bed, "dead_letter");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 5);
     bed.sql(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
@@ -153,22 +153,22 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     let _letters = Topic::create(&bed.brokers, &name, 1, &[]);
 
     let advice = "their outbox rows are the last copy";
-    worker.says(advice);
+    worker.wait_for_log(advice);
     for said in [prune(&bed, &[]).stdout, bed.run(&["status"]).stdout, bed.run(&["check"]).stdout] {
         assert!(said.contains("last copy") && !said.contains("republish the events"), "{said}");
     }
     assert_eq!(stored(&mut bed).len(), 7);
 
-    let dry = bed.does(&["backfill", "--dry-run"]).stdout;
+    let dry = bed.run_ok(&["backfill", "--dry-run"]).stdout;
     assert!(dry.starts_with("would publish 5 events\nomitted 2: dead letters"), "{dry}");
-    assert_eq!(bed.does(&["backfill", "--dry-run", "--key", "1"]).stdout, "would publish 5 events\n");
-    let real = bed.does(&["backfill"]).stdout;
+    assert_eq!(bed.run_ok(&["backfill", "--dry-run", "--key", "1"]).stdout, "would publish 5 events\n");
+    let real = bed.run_ok(&["backfill"]).stdout;
     assert!(real.starts_with("published 5 ") && real.contains("except for the omitted rows"), "{real}");
     assert!(real.contains("\nomitted 2: dead letters"), "{real}");
     for (arguments, key) in
         [(&["backfill", "--json"][..], "published"), (&["backfill", "--json", "--dry-run"], "events")]
     {
-        let report: Value = serde_json::from_str(&bed.does(arguments).stdout).unwrap();
+        let report: Value = serde_json::from_str(&bed.run_ok(arguments).stdout).unwrap();
         assert!(report[key] == 5 && report["omitted"]["dead_letter"] == 2, "{report}");
     }
 
@@ -179,7 +179,7 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     );
     assert_eq!(found, 2);
     for dry_run in [&["--dry-run"][..], &[]] {
-        let said = bed.does(&[&["init", "--accept-lost-topic", &name], dry_run].concat()).stdout;
+        let said = bed.run_ok(&[&["init", "--accept-lost-topic", &name], dry_run].concat()).stdout;
         assert!(said.contains("rows of its dead letters, which are the last copy"), "{said}");
     }
     prune(&bed, &[]);
@@ -195,7 +195,7 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
          ALTER TABLE outbox_event ALTER order_id DROP NOT NULL;
          INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (NULL, 1, 'OrderPaid', '{{}}')"
     ));
-    let dry = bed.does(&["backfill", "--dry-run"]).stdout;
+    let dry = bed.run_ok(&["backfill", "--dry-run"]).stdout;
     assert!(
         dry.starts_with("would publish 0 events\nomitted 1: skipped") && dry.contains("\nomitted 1: the id or the key"),
         "{dry}"
@@ -208,10 +208,10 @@ fn accepting_fewer_partitions_does_not_accept_the_lost_events() {
     let (mut bed, mut worker) = delivered("delivery = 'exactly_once'");
     worker.stop();
     recreate(&mut bed, 1);
-    bed.released();
-    bed.does(&["init", "--accept-kafka"]);
-    let mut worker = bed.streaming();
-    worker.says(LOST);
+    bed.wait_slot_released();
+    bed.run_ok(&["init", "--accept-kafka"]);
+    let mut worker = bed.start_streaming();
+    worker.wait_for_log(LOST);
     assert_rows_are_kept(&mut bed);
     worker.stop();
 }
@@ -234,11 +234,11 @@ fn an_open_transaction_of_another_producer_is_not_a_loss() {
         other.send(BaseRecord::<(), str>::to(&bed.topic.name).partition(partition).payload("open")).unwrap();
     }
     other.flush(limit).unwrap();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 5);
     watermark_passed(&mut bed);
     worker.stop();
-    let mut worker = bed.streaming(); // polls the offsets at once
+    let mut worker = bed.start_streaming(); // polls the offsets at once
     watermark_passed(&mut bed);
     assert_eq!(status(&bed)["lost_topics"], json!([]));
     prune(&bed, &[]);
@@ -249,7 +249,7 @@ fn an_open_transaction_of_another_producer_is_not_a_loss() {
 
 #[apply(test)]
 fn a_witness_topic_that_expires_or_is_deleted_is_reported() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let policy = [("cleanup.policy", "compact,delete")];
     let witness = Topic::create(&bed.topic.brokers, &unique(), 1, &policy);
     bed.settings.witness = format!("topic = '{}'", witness.name);
@@ -262,7 +262,7 @@ fn a_witness_topic_that_expires_or_is_deleted_is_reported() {
     let ended = bed.run(&["status"]);
     let first = ended.stdout.lines().next().unwrap();
     assert!(ended.code == Some(4) && first.contains(&format!("{} does not exist", witness.name)), "{ended:#?}");
-    bed.does(&["init"]);
+    bed.run_ok(&["init"]);
     eventually("status is fine again", || (bed.run(&["status"]).code == Some(0)).then_some(()));
     witness.delete();
 }

@@ -132,7 +132,7 @@ use libtest_mimic::{Arguments, Completion, Trial};
 
 fn main() {
     effects::consume_if_asked();
-    support::panics::remember();
+    support::panics::install_hook();
     let mut arguments = Arguments::from_args();
     // More threads than cores, because a test spends much of its time waiting.
     arguments.test_threads.get_or_insert(9);
@@ -178,7 +178,7 @@ fn main() {
     support::servers::stop_shared();
     print_slowest();
     if [&beside_others].into_iter().chain(&alone).any(libtest_mimic::Conclusion::has_failed) {
-        support::panics::tell();
+        support::panics::print_summary();
     }
     beside_others.exit_if_failed();
     alone.unwrap_or(beside_others).exit();
@@ -204,11 +204,11 @@ fn trial(test: &'static Test, is_parallel: bool) -> Trial {
     let of = name.clone();
     Trial::ignorable_test(name, move || {
         let began = Instant::now();
-        support::patience::was_late(); // clears the flag of the previous test
+        support::timeouts::take_timed_out(); // clears the flag of the previous test
         let ended = catch_unwind(test.run);
         DURATIONS.lock().unwrap().push((began.elapsed(), of));
         if let Err(why) = ended {
-            if !(is_parallel && support::patience::was_late() && try_again(test)) {
+            if !(is_parallel && support::timeouts::take_timed_out() && try_again(test)) {
                 resume_unwind(why);
             }
             return Ok(Completion::ignored_with(

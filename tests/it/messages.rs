@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use outbox_tailer::core::router::partition;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
-use crate::support::bed::{Bed, EVENTS};
+use crate::support::test_env::{TestEnv, EVENTS};
 use crate::support::oracle::{self, Message, Topic};
 use crate::support::servers::{shared_kafka, shared_postgres};
 use crate::support::worker::Worker;
@@ -21,8 +21,8 @@ fn case_table(payload: &str) -> String {
 
 /// Returns a test environment with these tables and `[[outbox]]` sections, in which TOPIC is
 /// replaced by the test's topic.
-fn env_with(tables: &str, outbox: &str, topic_settings: &[(&str, &str)]) -> Bed {
-    let mut bed = Bed::with(shared_postgres(), shared_kafka(), tables, topic_settings);
+fn env_with(tables: &str, outbox: &str, topic_settings: &[(&str, &str)]) -> TestEnv {
+    let mut bed = TestEnv::with(shared_postgres(), shared_kafka(), tables, topic_settings);
     bed.settings.outbox = outbox.replace("TOPIC", &bed.topic.name);
     bed.write_config();
     bed
@@ -36,18 +36,18 @@ key = 'order_id'
 headers = [{ name = 'eventType', column = 'event_type' }]
 ";
 
-fn case_env(payload: &str) -> (Bed, Worker) {
+fn case_env(payload: &str) -> (TestEnv, Worker) {
     started(env_with(&case_table(payload), CASE_OUTBOX, &[]))
 }
 
-fn started(mut bed: Bed) -> (Bed, Worker) {
+fn started(mut bed: TestEnv) -> (TestEnv, Worker) {
     bed.init();
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     (bed, worker)
 }
 
 /// Inserts one row of the case table for each payload, in one transaction.
-fn insert_payloads(bed: &mut Bed, payloads: &[&str]) {
+fn insert_payloads(bed: &mut TestEnv, payloads: &[&str]) {
     let row = |payload: &&str| {
         format!("INSERT INTO outbox_event (order_id, payload) VALUES ('k', $j${payload}$j$)")
     };
@@ -57,9 +57,9 @@ fn insert_payloads(bed: &mut Bed, payloads: &[&str]) {
 
 /// Waits for all committed events, and compares each record with the text of its row. Returns the
 /// records in id order.
-fn verbatim(bed: &mut Bed) -> Vec<Message> {
-    let (mut messages, verdict) = bed.arrived();
-    assert_eq!(verdict.repeats, 0);
+fn verbatim(bed: &mut TestEnv) -> Vec<Message> {
+    let (mut messages, verdict) = bed.wait_delivered();
+    assert_eq!(verdict.duplicates, 0);
     let sql = "SELECT id::text, order_id::text, payload::text, event_type::text FROM outbox_event";
     let rows = bed.client.query(sql, &[]).unwrap();
     assert_eq!(messages.len(), rows.len());
@@ -108,14 +108,14 @@ fn now_ms() -> i64 {
 
 #[apply(test)]
 fn an_order_event_has_exactly_these_bytes() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     for key in [1, 2, 3, 42, 1_000_000_007, i64::MAX] {
         bed.insert(key, 2);
     }
-    let (messages, verdict) = bed.arrived();
-    assert_eq!(verdict.repeats, 0);
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!(verdict.duplicates, 0);
     let sql =
         "SELECT event_id::text, order_id::text, revision::text, event_type, payload::text FROM outbox_event";
     let rows = bed.client.query(sql, &[]).unwrap();
@@ -155,7 +155,7 @@ fn the_timestamp_is_the_time_of_producing_or_of_the_commit() {
     let after = now_ms();
     crate::support::eventually("the clock has moved on", || (now_ms() > after + 5).then_some(()));
     let started = now_ms();
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     let messages = bed.topic.wait_for_count(2);
     let timestamp = |key: &str| messages.iter().find(|m| m.key() == key).unwrap().timestamp_ms.unwrap();
     assert!((started..=now_ms()).contains(&timestamp("p")), "{} from {started}", timestamp("p"));
@@ -177,7 +177,7 @@ fn the_example_of_debeziums_documentation_has_the_same_bytes() {
     let written = r#"{"id":1,"lineItems":[{"id":1,"item":"Debezium in Action","status":"ENTERED","quantity":2,"totalPrice":39.98},
         {"id":2,"item":"Debezium for Dummies","status":"ENTERED","quantity":1,"totalPrice":29.99}],"orderDate":"2019-01-31T12:13:01","customerId":123}"#;
     bed.sql(&format!("INSERT INTO outbox VALUES ('4d47e190-0402-4048-bc2c-89dd54343cdc', 'order', '1', 'OrderCreated', '{written}')"));
-    let (messages, _) = bed.arrived();
+    let (messages, _) = bed.wait_delivered();
     let [message] = messages.try_into().unwrap();
     assert_eq!(message.key.as_deref(), Some(&b"1"[..]));
     assert_eq!(message.value.as_deref(), Some(VALUE.as_bytes()));
@@ -286,7 +286,7 @@ fn batches_stay_below_the_topics_limit() {
     );
     // This also checks the order within each key.
     assert_eq!(verbatim(&mut bed).len(), 5000);
-    bed.confirmed();
+    bed.wait_confirmed();
     stop_and_assert_no_warnings(worker);
 }
 
@@ -362,7 +362,7 @@ fn keys_of_every_type_are_the_servers_text() {
     for (n, (_, literal, key)) in cases.iter().enumerate() {
         let id: String =
             bed.value(&format!("INSERT INTO {} (order_id) VALUES ({literal}) RETURNING id::text", name(n)));
-        let (messages, _) = bed.arrived();
+        let (messages, _) = bed.wait_delivered();
         let message = messages.iter().find(|m| m.id() == id).unwrap();
         assert_eq!(message.key.as_deref(), Some(key.as_bytes()));
         assert_eq!(message.partition, partition(key.as_bytes(), 6));
@@ -384,10 +384,10 @@ fn an_empty_key_is_a_key_and_a_null_key_halts_the_worker() {
     };
     assert_eq!(partitions_of(b""), BTreeSet::from([partition(b"", 6)]));
     assert_eq!(partitions_of(b"a"), BTreeSet::from([partition(b"a", 6)]));
-    bed.confirmed();
+    bed.wait_confirmed();
     let id: String = bed.value("INSERT INTO outbox_event (order_id) VALUES (NULL) RETURNING id::text");
     bed.sql("INSERT INTO outbox_event (order_id) VALUES ('after')");
-    let said = worker.refuses("poison");
+    let said = worker.wait_for_refusal("poison");
     assert!(said.contains("key is NULL") && said.contains(&format!("skip {id}")), "{said}");
     assert_eq!(bed.topic.read().len(), 100);
     let refused = bed.committed().events.into_iter().find(|event| event.id == id).unwrap();
@@ -407,7 +407,7 @@ headers = [{ name = 'traceId', column = 'trace_id' }, { name = 'eventType', colu
 ";
     let (mut bed, worker) = started(env_with(&table, outbox, &[]));
     bed.sql("INSERT INTO outbox_event (order_id, trace_id) VALUES ('k', NULL), ('k', ''), ('k', 't-1')");
-    let (messages, _) = bed.arrived();
+    let (messages, _) = bed.wait_delivered();
     for (id, trace) in [("1", None), ("2", Some("")), ("3", Some("t-1"))] {
         let header =
             |name: &str, value: Option<&str>| (name.to_owned(), value.map(|v| v.as_bytes().to_vec()));
@@ -454,14 +454,14 @@ fn times_in_headers_do_not_depend_on_the_time_zone() {
     for zone in zones {
         let database = bed.database.clone();
         bed.sql(&format!("ALTER DATABASE {database} SET TimeZone = '{zone}'; ALTER DATABASE {database} SET DateStyle = 'German'"));
-        let worker = bed.streaming();
+        let worker = bed.start_streaming();
         bed.sql(
             "INSERT INTO outbox_event (order_id, created_at) VALUES ('k', '2019-03-24 20:52:59+00'),
                ('k', '2019-03-24 20:52:59.123456+00'), ('k', '1900-01-01 12:00:00 Europe/Amsterdam')",
         );
-        bed.arrived();
+        bed.wait_delivered();
         stop_and_assert_no_warnings(worker);
-        bed.released();
+        bed.wait_slot_released();
     }
     let messages = bed.topic.wait_for_count(12);
     for message in messages {
@@ -488,9 +488,9 @@ payload = 'données'
 headers = [{ name = 'eventType', column = '類型' }]
 ";
     let mut bed = env_with(table, outbox, &[]);
-    let init = bed.does(&["init", "--wait", "100"]);
+    let init = bed.run_ok(&["init", "--wait", "100"]);
     assert!(init.stdout.contains("commande_événement_表🎉"), "{}", init.stdout);
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     bed.sql(r#"INSERT INTO "commande_événement_表🎉" ("clé", "données") VALUES ('é', '{"ü": "表"}')"#);
     let [message] = bed.topic.wait_for_count(1).try_into().unwrap();
     assert_eq!((message.key(), message.value()), ("é".to_owned(), r#"{"ü": "表"}"#.to_owned()));
@@ -512,12 +512,12 @@ headers = []
     for publication in ["a\"b", "x'; DROP TABLE t; --"] {
         let mut bed = env_with(table, outbox, &[]);
         bed.publication = publication.to_owned();
-        bed.observed = publication.to_owned();
+        bed.observer_publication = publication.to_owned();
         bed.write_config();
         let database = bed.database.clone();
         bed.sql(&format!("ALTER DATABASE {database} SET standard_conforming_strings = off"));
         bed.init();
-        let worker = bed.streaming();
+        let worker = bed.start_streaming();
         bed.sql(r#"INSERT INTO "out\box" ("'quoted'", "pay""load") VALUES ('k\''s', '{"a": "\\"}')"#);
         let [message] = bed.topic.wait_for_count(1).try_into().unwrap();
         assert_eq!((message.key(), message.value()), (r"k\'s".to_owned(), r#"{"a": "\\"}"#.to_owned()));
@@ -550,11 +550,11 @@ fn the_same_table_in_two_schemas_is_distinguished() {
     bed.sql(&format!(
         "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish_via_partition_root = true)"
     ));
-    bed.does(&["init", "--wait", "100"]);
-    bed.observed = format!("{publication}_tenant2");
-    let observe = format!("CREATE PUBLICATION {} FOR TABLE tenant2.outbox_event", bed.observed);
+    bed.run_ok(&["init", "--wait", "100"]);
+    bed.observer_publication = format!("{publication}_tenant2");
+    let observe = format!("CREATE PUBLICATION {} FOR TABLE tenant2.outbox_event", bed.observer_publication);
     bed.sql(&observe);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql(
         "INSERT INTO outbox_event (order_id) SELECT 'public' FROM generate_series(1, 10);
          INSERT INTO tenant2.outbox_event (order_id) SELECT 'tenant2' FROM generate_series(1, 10)",
@@ -674,12 +674,12 @@ fn a_renamed_column_is_found_under_both_names() {
     bed.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', '1')");
     bed.sql("ALTER TABLE outbox_event RENAME payload TO body");
     bed.sql("INSERT INTO outbox_event (order_id, body) VALUES ('k', '2')");
-    let worker = bed.streaming();
-    bed.arrived();
+    let worker = bed.start_streaming();
+    bed.wait_delivered();
     // Rename the column again while the worker runs.
     bed.sql("ALTER TABLE outbox_event RENAME body TO payload");
     bed.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', '3')");
-    let (messages, _) = bed.arrived();
+    let (messages, _) = bed.wait_delivered();
     let by_id: BTreeMap<String, String> = messages.iter().map(|m| (m.id(), m.value())).collect();
     assert_eq!(by_id.into_values().collect::<Vec<_>>(), ["1", "2", "3"]);
     stop_and_assert_no_warnings(worker);

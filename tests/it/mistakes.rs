@@ -6,19 +6,19 @@ use std::sync::Arc;
 
 use postgres::NoTls;
 
-use crate::support::bed::{Bed, EVENTS, OUTBOX};
+use crate::support::test_env::{TestEnv, EVENTS, OUTBOX};
 use crate::support::eventually;
 use crate::support::interceptor::Interceptor;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres, shared_kafka};
-use crate::support::worker::{Ended, run_in};
+use crate::support::worker::{CommandOutput, run_in};
 
 #[apply(test)]
 #[before_release]
 fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wrong() {
     let server = Postgres::start(&["wal_level=replica", "max_wal_senders=0", "max_replication_slots=0"]);
-    let mut bed = Bed::on(Arc::new(server), shared_kafka());
-    bed.mistakes(
+    let mut bed = TestEnv::on(Arc::new(server), shared_kafka());
+    bed.assert_usage_error(
         &["init"],
         &[
             "wal_level is replica",
@@ -28,27 +28,27 @@ fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wron
         ],
     );
     // Fix the settings one at a time, as an operator would.
-    let fix = |bed: &mut Bed, setting: &str| {
+    let fix = |bed: &mut TestEnv, setting: &str| {
         bed.sql(&format!("ALTER SYSTEM SET {setting}"));
         bed.postgres.stop("fast");
         bed.postgres.start_again();
         bed.client = bed.connect();
     };
     fix(&mut bed, "max_replication_slots = 5");
-    let ended = bed.mistakes(&["init"], &["wal_level is replica", "max_wal_senders is 0"]);
+    let ended = bed.assert_usage_error(&["init"], &["wal_level is replica", "max_wal_senders is 0"]);
     assert!(!ended.line().contains("max_replication_slots"), "{}", ended.line());
     fix(&mut bed, "max_wal_senders = 5");
-    let ended = bed.mistakes(&["init"], &["wal_level is replica"]);
+    let ended = bed.assert_usage_error(&["init"], &["wal_level is replica"]);
     assert!(!ended.line().contains("max_"), "{}", ended.line());
     fix(&mut bed, "wal_level = logical");
     fix(&mut bed, "max_replication_slots = 1");
-    bed.mistakes(&["init"], &["max_replication_slots is 1, and 0 slots"]);
+    bed.assert_usage_error(&["init"], &["max_replication_slots is 1, and 0 slots"]);
     fix(&mut bed, "max_replication_slots = 2");
     assert_eq!(bed.run(&["init"]).code, Some(0));
 }
 
 /// Creates a role, configures the program to log in with it, and returns its name.
-fn role(bed: &mut Bed, attributes: &str) -> String {
+fn role(bed: &mut TestEnv, attributes: &str) -> String {
     let name = format!("r_{}", bed.database);
     bed.sql(&format!("CREATE ROLE {name} LOGIN {attributes}"));
     bed.log_in_as(&name);
@@ -57,48 +57,48 @@ fn role(bed: &mut Bed, attributes: &str) -> String {
 
 #[apply(test)]
 fn a_role_without_replication_is_named() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     role(&mut bed, "NOREPLICATION");
-    bed.mistakes(&["init"], &["REPLICATION", "SQLSTATE 42501"]);
+    bed.assert_usage_error(&["init"], &["REPLICATION", "SQLSTATE 42501"]);
 }
 
 #[apply(test)]
 fn a_privilege_error_suggests_the_check_command() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     role(&mut bed, "REPLICATION");
-    bed.mistakes(&["run"], &["permission denied for schema outbox_tailer", "check --for"]);
+    bed.assert_usage_error(&["run"], &["permission denied for schema outbox_tailer", "check --for"]);
     let name = format!("r_{}", bed.database);
     bed.sql(&format!("GRANT USAGE ON SCHEMA outbox_tailer TO {name}; GRANT SELECT ON outbox_tailer.schema_version TO {name}"));
-    bed.mistakes(&["run"], &["permission denied for table position", "check --for"]);
+    bed.assert_usage_error(&["run"], &["permission denied for table position", "check --for"]);
 }
 
 #[apply(test)]
 fn a_missing_database_is_named() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.url = bed.postgres.url("no_such_database");
     bed.write_config();
     for command in ["init", "run"] {
-        bed.mistakes(&[command], &["\"no_such_database\" does not exist"]);
+        bed.assert_usage_error(&[command], &["\"no_such_database\" does not exist"]);
     }
 }
 
 #[apply(test)]
 fn run_before_init_says_so() {
-    let mut bed = Bed::new();
-    bed.mistakes(&["run"], &["outbox_tailer", "outbox-tailer init"]);
+    let mut bed = TestEnv::new();
+    bed.assert_usage_error(&["run"], &["outbox_tailer", "outbox-tailer init"]);
     bed.init();
     // Use another slot in the same database.
     bed.slot = format!("other_{}", bed.database);
     bed.write_config();
     let slot = bed.slot.clone();
-    bed.mistakes(&["run"], &[&slot, "run `outbox-tailer init`"]);
-    bed.mistakes(&["skip", "1"], &[&slot, "run `outbox-tailer init`"]);
+    bed.assert_usage_error(&["run"], &[&slot, "run `outbox-tailer init`"]);
+    bed.assert_usage_error(&["skip", "1"], &[&slot, "run `outbox-tailer init`"]);
 }
 
 #[apply(test)]
 fn a_dropped_publication_is_a_refusal_even_at_the_first_start() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let publication = bed.publication.clone();
     bed.sql(&format!("DROP PUBLICATION {publication}"));
@@ -112,53 +112,53 @@ fn a_dropped_publication_is_a_refusal_even_at_the_first_start() {
 }
 
 /// Configures one `[[outbox]]` section for `table`, with extra lines of TOML.
-fn outbox(bed: &mut Bed, table: &str, lines: &str) {
+fn outbox(bed: &mut TestEnv, table: &str, lines: &str) {
     bed.settings.outbox = format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n{lines}\n", bed.topic.name);
     bed.write_config();
 }
 
 #[apply(test)]
 fn after_init_a_mistyped_table_is_not_reported_as_a_publication_change() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     outbox(&mut bed, "public.outbox_events", "");
-    bed.mistakes(&["run"], &["table public.outbox_events is configured in [[outbox]] but does not exist"]);
+    bed.assert_usage_error(&["run"], &["table public.outbox_events is configured in [[outbox]] but does not exist"]);
 }
 
 #[apply(test)]
 fn bad_outbox_tables_are_named() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     outbox(&mut bed, "public.outbox_events", "");
-    bed.mistakes(&["init"], &["table public.outbox_events does not exist"]);
+    bed.assert_usage_error(&["init"], &["table public.outbox_events does not exist"]);
     outbox(&mut bed, "public.outbox_event", "key = 'orderid'");
-    bed.mistakes(&["init"], &["table public.outbox_event has no column \"orderid\"", "order_id"]);
+    bed.assert_usage_error(&["init"], &["table public.outbox_event has no column \"orderid\"", "order_id"]);
     outbox(&mut bed, "public.outbox_event", "headers = [{ name = 'x', column = ['a', 'b'] }]");
-    bed.mistakes(&["init"], &["no column \"a\" or \"b\""]);
+    bed.assert_usage_error(&["init"], &["no column \"a\" or \"b\""]);
     outbox(&mut bed, "public.outbox_event", "timestamp_column = 'event_type'");
     let why = "column event_type of table public.outbox_event cannot be used as the record timestamp";
-    bed.mistakes(&["init"], &[why]);
+    bed.assert_usage_error(&["init"], &[why]);
     let found = bed.run(&["check"]);
     assert!(found.code == Some(3) && found.stdout.contains(why), "{found:#?}");
     bed.sql("CREATE VIEW outbox_view AS SELECT * FROM outbox_event");
     outbox(&mut bed, "public.outbox_view", "");
-    bed.mistakes(&["init"], &["public.outbox_view"]);
+    bed.assert_usage_error(&["init"], &["public.outbox_view"]);
     outbox(&mut bed, "public.outbox_event", "");
     bed.sql("CREATE TABLE outbox_child () INHERITS (outbox_event)");
-    bed.mistakes(&["init"], &["public.outbox_event", "child tables (INHERITS)"]);
+    bed.assert_usage_error(&["init"], &["public.outbox_event", "child tables (INHERITS)"]);
     bed.sql("DROP TABLE outbox_child; ALTER TABLE outbox_event ADD g text GENERATED ALWAYS AS ('x') STORED");
     outbox(&mut bed, "public.outbox_event", "headers = [{ name = 'g', column = 'g' }]");
-    bed.mistakes(&["init"], &["no column \"g\""]);
+    bed.assert_usage_error(&["init"], &["no column \"g\""]);
     bed.sql("ALTER TABLE outbox_event SET UNLOGGED");
     outbox(&mut bed, "public.outbox_event", "");
-    bed.mistakes(&["init"], &["public.outbox_event", "logged"]);
+    bed.assert_usage_error(&["init"], &["public.outbox_event", "logged"]);
 }
 
 #[apply(test)]
 fn an_error_about_a_preset_column_names_the_preset_and_the_overriding_key() {
-    let mut bed = Bed::new();
-    let assert_reported = |bed: &mut Bed, commands: &[&str], says: &[&str]| {
+    let mut bed = TestEnv::new();
+    let assert_reported = |bed: &mut TestEnv, commands: &[&str], says: &[&str]| {
         for command in commands {
-            bed.mistakes(&[command], says);
+            bed.assert_usage_error(&[command], says);
         }
         let check = bed.run(&["check"]);
         assert!(check.code == Some(3) && says.iter().all(|text| check.stdout.contains(text)), "{check:#?}");
@@ -168,7 +168,7 @@ fn an_error_about_a_preset_column_names_the_preset_and_the_overriding_key() {
 
 // The user wrote this name, so the preset is not to blame, although it has the same one.
     outbox(&mut bed, "public.outbox_event", "key = 'order_id'");
-    assert!(!bed.mistakes(&["init"], &["\"order_id\""]).line().contains("preset"));
+    assert!(!bed.assert_usage_error(&["init"], &["\"order_id\""]).line().contains("preset"));
 
     bed.sql("ALTER TABLE outbox_event RENAME customer_id TO order_id; ALTER TABLE outbox_event ADD timestamp text");
     bed.init();
@@ -182,21 +182,21 @@ fn an_error_about_a_preset_column_names_the_preset_and_the_overriding_key() {
 
 #[apply(test)]
 fn a_preset_column_that_is_missing_only_in_the_wal_names_the_preset() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "the only event cannot be published");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql(
         "BEGIN; ALTER TABLE outbox_event RENAME order_id TO customer_id;
          INSERT INTO outbox_event (customer_id, revision, event_type, payload) VALUES (1, 1, 'x', '{}');
          ALTER TABLE outbox_event RENAME customer_id TO order_id; COMMIT",
     );
-    let refusal = worker.refuses("columns");
+    let refusal = worker.wait_for_refusal("columns");
     assert!(refusal.contains("default preset \"order\"") && refusal.contains("key = "), "{refusal}");
 }
 #[apply(test)]
 fn bad_configuration_is_rejected_before_any_connection() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let good = bed.settings.clone();
     let mut cases: Vec<(&str, &str, &[&str])> = vec![
         ("postgres", "publicaton = 'x'", &["publicaton", "did you mean `publication`"]),
@@ -250,7 +250,7 @@ fn bad_configuration_is_rejected_before_any_connection() {
         }
         bed.settings = settings;
         bed.write_config();
-        bed.mistakes(&["init"], says);
+        bed.assert_usage_error(&["init"], says);
     }
     bed.settings = good;
     bed.write_config();
@@ -258,47 +258,47 @@ fn bad_configuration_is_rejected_before_any_connection() {
     bed.init();
     bed.settings.properties = "'no.such.property' = 1".to_owned();
     bed.write_config();
-    bed.mistakes(&["run"], &["no.such.property"]);
+    bed.assert_usage_error(&["run"], &["no.such.property"]);
     std::fs::write(&bed.config, "[postgres\nurl = 1").unwrap();
     let place = format!("{}, line 1", bed.config.display());
-    bed.mistakes(&["init"], &[&place]);
+    bed.assert_usage_error(&["init"], &[&place]);
     bed.config = PathBuf::from("/no/such/file.toml");
-    bed.mistakes(&["init"], &["/no/such/file.toml"]);
+    bed.assert_usage_error(&["init"], &["/no/such/file.toml"]);
 }
 
 #[apply(test)]
 fn an_invalid_topic_is_rejected_by_name() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let long = "t".repeat(250);
     for topic in ["bad topic", "a/b", "créé", "..", "", &long] {
         bed.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n");
         bed.write_config();
-        bed.mistakes(&["init"], &[&format!("topic {topic:?} is not a valid Kafka topic name")]);
-        bed.mistakes(&["run"], &["is not a valid Kafka topic name"]);
+        bed.assert_usage_error(&["init"], &[&format!("topic {topic:?} is not a valid Kafka topic name")]);
+        bed.assert_usage_error(&["run"], &["is not a valid Kafka topic name"]);
     }
 }
 
 #[apply(test)]
 fn slot_names_follow_the_servers_rule() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let good = bed.slot.clone();
     let a64 = "a".repeat(64);
     let b64 = format!("{}b", "a".repeat(63));
     for slot in ["MySlot", "orders-cdc", &a64, &b64, ""] {
         bed.slot = slot.to_owned();
         bed.write_config();
-        bed.mistakes(&["init"], &["postgres.slot", "1 to 63 characters"]);
+        bed.assert_usage_error(&["init"], &["postgres.slot", "1 to 63 characters"]);
     }
     // The flag is validated too.
     bed.slot = good;
     bed.write_config();
-    bed.mistakes(&["--slot", "MySlot", "init"], &["MySlot", "1 to 63 characters"]);
+    bed.assert_usage_error(&["--slot", "MySlot", "init"], &["MySlot", "1 to 63 characters"]);
     bed.slot = bed.database.replace(|c: char| !c.is_ascii_digit(), "");
     bed.write_config();
     bed.init();
     bed.insert(1, 1);
-    let _worker = bed.streaming();
-    bed.arrived();
+    let _worker = bed.start_streaming();
+    bed.wait_delivered();
 }
 
 #[apply(test)]
@@ -308,8 +308,8 @@ fn only_exact_names_are_used() {
         OUTBOX.replace("outbox_event (", "a_b.outbox_event ("),
         OUTBOX.replace("outbox_event (", "axb.outbox_event (")
     );
-    let mut bed = Bed::with(servers::shared_postgres(), shared_kafka(), &tables, &[]);
-    let of_sibling = |bed: &mut Bed| {
+    let mut bed = TestEnv::with(servers::shared_postgres(), shared_kafka(), &tables, &[]);
+    let of_sibling = |bed: &mut TestEnv| {
         let slot = format!("{}x1yx", bed.database.replace('_', "z"));
         let state = "SELECT s.slot_name || ' ' || s.restart_lsn || ' ' || s.confirmed_flush_lsn || ' ' || p::text
                      FROM pg_replication_slots s JOIN outbox_tailer.position p ON p.slot = s.slot_name WHERE s.slot_name = $1";
@@ -330,7 +330,7 @@ fn only_exact_names_are_used() {
     outbox(&mut bed, "a_b.outbox_event", "");
     let init = bed.run(&["init", "--wait", "100"]);
     assert_eq!(init.code, Some(0), "{}", init.stderr);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let insert = |schema: &str, key: i64| {
         format!(
             "INSERT INTO {schema}.outbox_event (order_id, revision, event_type, payload) VALUES ({key}, 1, 'x', '{{}}')"
@@ -349,7 +349,7 @@ fn only_exact_names_are_used() {
 
 #[apply(test)]
 fn flags_override_the_environment_which_overrides_the_file() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let (url, slot, publication) = (bed.settings.url.clone(), bed.slot.clone(), bed.publication.clone());
     let config = bed.config.to_str().unwrap().to_owned();
     let outbox = format!("[{{ table = 'outbox_event', topic = '{}' }}]", bed.topic.name);
@@ -362,7 +362,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
         ("OUTBOX_TAILER_OUTBOX", &outbox),
         ("OUTBOX_TAILER_WORKER_WINDOW_EVENTS", "100"),
     ];
-    let works = |ended: Ended| assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    let works = |ended: CommandOutput| assert_eq!(ended.code, Some(0), "{}", ended.stderr);
     // (a) The environment alone is enough.
     works(run_in(&all, &["init", "--wait", "100"]));
     // (b) The environment overrides the file, and a flag overrides both.
@@ -406,7 +406,7 @@ fn percent_encoded(text: &str) -> String {
     text.bytes().map(|b| format!("%{b:02X}")).collect()
 }
 
-fn owner_with_password(bed: &mut Bed, password: &str) -> String {
+fn owner_with_password(bed: &mut TestEnv, password: &str) -> String {
     let name = format!("app_{}", bed.database);
     let create =
         "SELECT format('CREATE ROLE %I LOGIN SUPERUSER REPLICATION PASSWORD %L', $1::text, $2::text)";
@@ -419,7 +419,7 @@ fn owner_with_password(bed: &mut Bed, password: &str) -> String {
 fn passwords_of_any_characters_log_in() {
     let server = server_with_passwords("18", &[]);
     server.start_again();
-    let mut bed = Bed::on(Arc::new(server), shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), shared_kafka());
     let user = owner_with_password(&mut bed, PASSWORD);
     let (port, database) = (bed.postgres.port, bed.database.clone());
     let file = bed.config.with_file_name("password");
@@ -445,7 +445,7 @@ fn passwords_of_any_characters_log_in() {
         let ended = bed.run(&["init"]);
         assert_eq!(ended.code, Some(0), "{settings}: {}", ended.stderr);
         // This tests both connections: replication for streaming, and SQL for the position row.
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         bed.insert(1, 1);
         bed.topic.wait_for_count(1);
         worker.stop();
@@ -464,14 +464,14 @@ fn passwords_of_any_characters_log_in() {
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
 
     // A missing or wrong password is rejected.
-    bed.mistakes(&["init"], &["password", "127.0.0.1"]);
+    bed.assert_usage_error(&["init"], &["password", "127.0.0.1"]);
     for (settings, says) in
         [("password = 'wrong'", "password authentication failed"), ("password_file = '/no/file'", "/no/file")]
     {
         bed.settings.postgres = settings.to_owned();
         bed.write_config();
-        bed.mistakes(&["init"], &[says]);
-        bed.mistakes(&["run"], &[says]);
+        bed.assert_usage_error(&["init"], &[says]);
+        bed.assert_usage_error(&["run"], &[says]);
     }
 }
 
@@ -480,7 +480,7 @@ fn no_secret_is_printed() {
     const SECRETS: [&str; 2] = ["S3cr3t%40x", "S3cr3t@x"];
     let server = server_with_passwords("18", &[]);
     server.start_again();
-    let mut bed = Bed::on(Arc::new(server), shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), shared_kafka());
     let user = owner_with_password(&mut bed, SECRETS[1]);
     let url =
         |port: u16, database: &str| format!("postgres://{user}:{}@127.0.0.1:{port}/{database}", SECRETS[0]);
@@ -488,7 +488,7 @@ fn no_secret_is_printed() {
     let hides = |what: &str, printed: &str| {
         assert!(!SECRETS.iter().any(|secret| printed.contains(secret)), "{what}: {printed}");
     };
-    let runs = |bed: &mut Bed, what: &str, code: i32, arguments: &[&str]| {
+    let runs = |bed: &mut TestEnv, what: &str, code: i32, arguments: &[&str]| {
         bed.write_config();
         for log in ["info", "trace"] {
             let ended = bed.run(&[&["--log", log], arguments].concat());
@@ -512,7 +512,7 @@ fn no_secret_is_printed() {
     runs(&mut bed, "a password of another type", 2, &["init"]);
     bed.settings.postgres = "password = 2718281828".to_owned();
     bed.write_config();
-    assert!(!bed.mistakes(&["init"], &["password"]).line().contains("2718281828"));
+    assert!(!bed.assert_usage_error(&["init"], &["password"]).line().contains("2718281828"));
     bed.settings.postgres = format!("password = '{}", SECRETS[1]);
     runs(&mut bed, "a password whose quote is open", 2, &["init"]);
     bed.settings.postgres.clear();
@@ -528,7 +528,7 @@ fn no_secret_is_printed() {
 
     // Check the log of a worker that streams, and of one that fails SASL authentication.
     let mut worker = bed.start_with(&["--log", "trace"]);
-    worker.streams();
+    worker.wait_until_streaming();
     bed.insert(1, 1);
     bed.topic.wait_for_count(1);
     worker.stop();
@@ -537,22 +537,22 @@ fn no_secret_is_printed() {
     bed.settings.properties = "'security.protocol' = 'SASL_PLAINTEXT'\n'sasl.mechanisms' = 'PLAIN'\n'sasl.username' = 'u'\ndebug = 'security,broker'".to_owned();
     bed.write_config();
     let mut worker = bed.start_with(&["--log", "trace"]);
-    worker.says("waiting: no answer from Kafka");
+    worker.wait_for_log("waiting: no answer from Kafka");
     worker.stop();
     hides("a worker without access to Kafka", &format!("{:?}", worker.log()));
 }
 
 #[apply(test)]
 fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let (slot, database) = (bed.slot.clone(), bed.database.clone());
-    let refuses = |bed: &mut Bed, says: &str| {
+    let refuses = |bed: &mut TestEnv, says: &str| {
         for arguments in [&["init"][..], &["init", "--adopt-slot", &slot], &["init", "--start-over"]] {
-            bed.mistakes(arguments, &[&format!("slot {slot}"), says]);
+            bed.assert_usage_error(arguments, &[&format!("slot {slot}"), says]);
         }
-        bed.mistakes(&["run"], &["init"]);
+        bed.assert_usage_error(&["run"], &["init"]);
     };
-    let drop_slot = |bed: &mut Bed| bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
+    let drop_slot = |bed: &mut TestEnv| bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
 
     bed.sql(&format!("SELECT pg_create_physical_replication_slot('{slot}')"));
     refuses(&mut bed, "physical");
@@ -575,7 +575,7 @@ fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
         ))
         .then_some(())
     });
-    let other = Bed::new();
+    let other = TestEnv::new();
     other
         .connect()
         .batch_execute(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"))
@@ -584,7 +584,7 @@ fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
         &mut bed,
         &format!("belongs to database {}, not {database}", other.database),
     );
-    bed.mistakes(&["init"], &[&format!("connect to database {}", other.database)]);
+    bed.assert_usage_error(&["init"], &[&format!("connect to database {}", other.database)]);
     drop(other); // this also drops its slots
 
     // After `init`, the slot is replaced with a physical one.
@@ -642,11 +642,11 @@ pub fn server_with_tls(authority: &TestCa) -> Postgres {
 fn tls_modes_mean_what_they_mean_in_libpq() {
     let folder = servers::folder("certificates");
     let (right, wrong) = (TestCa::new(&folder, "right"), TestCa::new(&folder, "wrong"));
-    let mut bed = Bed::on(Arc::new(server_with_tls(&right)), shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server_with_tls(&right)), shared_kafka());
     bed.settings.observe = "listen = 'off'".to_owned(); // the monitoring session would connect at an unpredictable time
     let user = owner_with_password(&mut bed, PASSWORD);
     let (port, database) = (bed.postgres.port, bed.database.clone());
-    let set = |bed: &mut Bed, mode: &str, ca: Option<&TestCa>, host: &str| {
+    let set = |bed: &mut TestEnv, mode: &str, ca: Option<&TestCa>, host: &str| {
         bed.settings.url =
             format!("postgres://{user}:{}@{host}:{port}/{database}", percent_encoded(PASSWORD));
         let ca = ca.map_or(String::new(), |ca| format!("tls_ca_file = '{}'", ca.file.display()));
@@ -677,7 +677,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
             let ended = bed.run(&["init"]);
             assert_eq!(ended.code, Some(0), "{mode} {host}: {ended:#?}");
         } else {
-            bed.mistakes(&["init"], &[host, "certificate"]);
+            bed.assert_usage_error(&["init"], &[host, "certificate"]);
         }
     }
     // Both sessions of a running worker obey the same setting.
@@ -688,7 +688,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
         ("verify-full", right, true),
     ] {
         set(&mut bed, mode, ca, "localhost");
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         let sql = format!(
             "SELECT a.backend_type || ' ' || s.ssl FROM pg_stat_ssl s JOIN pg_stat_activity a USING (pid) WHERE a.usename = '{user}' ORDER BY 1"
         );
@@ -728,7 +728,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
 fn scram_is_bound_to_the_tls_channel() {
     let folder = servers::folder("certificates");
     let (right, wrong) = (TestCa::new(&folder, "right"), TestCa::new(&folder, "wrong"));
-    let mut bed = Bed::on(Arc::new(server_with_tls(&right)), shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server_with_tls(&right)), shared_kafka());
     let user = owner_with_password(&mut bed, PASSWORD);
     let database = bed.database.clone();
     // With a fixed buffer size the program connects once. Otherwise a slow response makes it
@@ -737,8 +737,8 @@ fn scram_is_bound_to_the_tls_channel() {
     let mut intercepted = |user: &str, connection| {
         let interceptor = Interceptor {
             server_port: bed.postgres.port,
-            authority: std::fs::read_to_string(&right.file).unwrap(),
-            shown: wrong.certify("localhost"),
+            ca_certificate: std::fs::read_to_string(&right.file).unwrap(),
+            presented: wrong.certify("localhost"),
             connection,
         };
         let port = interceptor.start();
@@ -763,7 +763,7 @@ fn scram_is_bound_to_the_tls_channel() {
 
 #[apply(test)]
 fn a_missing_topic_is_waited_for() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let name = format!("late-{}", bed.database);
     bed.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{name}'\n");
@@ -772,7 +772,7 @@ fn a_missing_topic_is_waited_for() {
     bed.insert(1, 5);
     let before = bed.positions();
     let mut worker = bed.start();
-    let line = worker.says(&format!("waiting: topic {name} does not exist"));
+    let line = worker.wait_for_log(&format!("waiting: topic {name} does not exist"));
     assert_eq!(line["ready"], false);
     // The worker retries, but does not log each attempt.
     let connections = "SELECT sessions FROM pg_stat_database WHERE datname = current_database()";
@@ -784,47 +784,47 @@ fn a_missing_topic_is_waited_for() {
         assert!(logged < 5, "logged {logged} times"); // a slow broker adds lines with a different cause
     assert_eq!(bed.positions(), before);
     bed.topic = Topic::create(&bed.kafka.brokers(), &name, 6, &[]);
-    worker.streams();
-    assert_eq!(bed.arrived().1.repeats, 0);
-    bed.confirmed();
+    worker.wait_until_streaming();
+    assert_eq!(bed.wait_delivered().1.duplicates, 0);
+    bed.wait_confirmed();
 }
 
 #[apply(test)]
 fn an_unreachable_server_is_waited_for() {
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), shared_kafka());
     bed.init();
     bed.postgres.stop("fast");
     let ended = bed.run(&["init"]);
     assert_eq!(ended.code, Some(4), "{ended:#?}");
     assert!(ended.line().contains(&format!("127.0.0.1:{}", bed.postgres.port)), "{}", ended.line());
     let mut worker = bed.start();
-    let line = worker.says("waiting: ");
+    let line = worker.wait_for_log("waiting: ");
     assert_eq!(line["ready"], false);
     assert!(
         line["message"].as_str().unwrap().contains(&format!("127.0.0.1:{}", bed.postgres.port)),
         "{line}"
     );
     bed.postgres.start_again();
-    worker.streams();
+    worker.wait_until_streaming();
     bed.client = postgres::Client::connect(&bed.postgres.url(&bed.database), NoTls).unwrap();
     bed.insert(1, 1);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 fn an_unreachable_broker_is_waited_for() {
     let kafka = Arc::new(Kafka::start(&[]));
-    let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&kafka));
+    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&kafka));
     bed.init();
     bed.insert(1, 1);
     kafka.stop("TERM");
     let mut worker = bed.start();
-    let line = worker.says("waiting: ");
+    let line = worker.wait_for_log("waiting: ");
     assert_eq!(line["ready"], false);
     assert!(line["message"].as_str().unwrap().contains(&kafka.brokers()), "{line}");
     kafka.start_again();
-    worker.streams();
-    assert_eq!(bed.arrived().1.repeats, 0);
+    worker.wait_until_streaming();
+    assert_eq!(bed.wait_delivered().1.duplicates, 0);
     worker.stop();
 }

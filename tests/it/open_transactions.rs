@@ -10,13 +10,13 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
 use crate::recover::delete_records;
-use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::{eventually, worker};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn environment(delivery: &str) -> Bed {
-    let mut bed = Bed::new();
+fn environment(delivery: &str) -> TestEnv {
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "another producer writes to the topic");
     bed.exempt(POSITIONS, "the slot is dropped");
     bed.settings.kafka = format!("delivery = '{delivery}'");
@@ -26,7 +26,7 @@ fn environment(delivery: &str) -> Bed {
 }
 
 /// Writes a record with the key 1 and this id to every partition, and leaves the transaction open.
-fn open_transaction(bed: &Bed, transactional_id: &str, event_id: &str) -> BaseProducer {
+fn open_transaction(bed: &TestEnv, transactional_id: &str, event_id: &str) -> BaseProducer {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", &bed.topic.brokers).set("transactional.id", transactional_id);
     let producer: BaseProducer = config.set("transaction.timeout.ms", "900000").create().unwrap();
@@ -43,12 +43,12 @@ fn open_transaction(bed: &Bed, transactional_id: &str, event_id: &str) -> BasePr
 }
 
 /// Publishes 10 events, inserts 5 more and drops the slot.
-fn publish_and_drop_slot(bed: &mut Bed) {
-    let mut worker = bed.streaming();
+fn publish_and_drop_slot(bed: &mut TestEnv) {
+    let mut worker = bed.start_streaming();
     bed.insert(1, 10);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     bed.insert(1, 5);
     // Without a watermark, only the topic shows what was published.
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}'); DELETE FROM outbox_tailer.watermark", bed.slot));
@@ -63,7 +63,7 @@ fn recover_waits_for_the_transaction_of_another_producer() {
     assert_eq!(ended.code, Some(4), "{ended:#?}");
     assert!(ended.stderr.contains("an open Kafka transaction hides the records from offset 0"), "{ended:#?}");
     assert_eq!(bed.inventory(), inventory);
-    assert!(bed.does(&["recover", "--dry-run"]).stderr.contains("hidden events are counted as missing"));
+    assert!(bed.run_ok(&["recover", "--dry-run"]).stderr.contains("hidden events are counted as missing"));
 
     let mut waiting = worker::spawn(&bed.config, &["recover", "--wait", "100"]);
     let mut notes = std::io::BufRead::lines(std::io::BufReader::new(waiting.stderr.take().unwrap()));
@@ -81,7 +81,7 @@ fn recover_aborts_the_transaction_of_a_killed_worker() {
     let system: String = bed.value("SELECT system_identifier::text FROM pg_control_system()");
     let next: String = bed.value("SELECT event_id::text FROM outbox_event WHERE revision = 11");
     let killed = open_transaction(&bed, &transactional_id(&system, &bed.slot), &next);
-    let ended = bed.does(&["recover", "--wait", "100"]);
+    let ended = bed.run_ok(&["recover", "--wait", "100"]);
     assert!(ended.stdout.contains("published 5 events"), "{ended:#?}");
     assert!(killed.commit_transaction(TIMEOUT).is_err());
     assert_eq!(bed.topic.wait_for_count(15).len(), 15);
@@ -93,14 +93,14 @@ fn with_at_least_once_recover_reports_the_transaction_and_continues() {
     let mut bed = environment("at_least_once");
     let other = open_transaction(&bed, &bed.database, "other");
     publish_and_drop_slot(&mut bed);
-    let ended = bed.does(&["recover", "--wait", "5"]);
+    let ended = bed.run_ok(&["recover", "--wait", "5"]);
     assert!(ended.stderr.contains("hidden events are published again"), "{ended:#?}");
     other.abort_transaction(TIMEOUT).unwrap();
 }
 
 #[apply(test)]
 fn a_reader_continues_at_the_oldest_record_that_retention_has_left() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     // One small batch per fetch, and no prefetching.
     bed.settings.properties = "'queued.min.messages' = 1\n'fetch.message.max.bytes' = 1".to_owned();
     bed.write_config();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::servers_fail::{wait_until_confirmed, wait_for_more_events};
-use crate::support::bed::{Bed, Load, Rule};
+use crate::support::test_env::{TestEnv, Load, Invariant};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
@@ -19,16 +19,16 @@ const LARGE: &str = "INSERT INTO outbox_event (order_id, revision, event_type, p
 #[apply(test)]
 #[before_release]
 fn other_binaries_of_the_same_major_version_lose_nothing() {
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     for (version, session) in [("18.4", 2), ("18", 3)] {
         wait_for_more_events(&bed, 200);
         bed.postgres.stop("fast");
         Arc::get_mut(&mut bed.postgres).expect("the server is not shared").version = version.to_owned();
         bed.postgres.start_again();
-        worker.streams_again(session);
+        worker.wait_for_session(session);
     }
     wait_for_more_events(&bed, 200);
     load.stop();
@@ -40,9 +40,9 @@ fn other_binaries_of_the_same_major_version_lose_nothing() {
 
 #[apply(test)]
 fn rewrites_and_new_indexes_of_the_outbox_under_load_disturb_nothing() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     for statement in [
         LARGE,
@@ -71,9 +71,9 @@ fn rewrites_and_new_indexes_of_the_outbox_under_load_disturb_nothing() {
 #[apply(test)]
 #[before_release]
 fn swapping_files_as_pg_repack_does_is_not_a_table_change() {
-    let mut bed = Bed::on(Arc::new(Postgres::start(&["autovacuum=off"])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&["autovacuum=off"])), servers::shared_kafka());
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 100);
     bed.sql(LARGE);
     bed.sql("CREATE TABLE copy (LIKE outbox_event); INSERT INTO copy SELECT * FROM outbox_event");
@@ -94,23 +94,23 @@ fn swapping_files_as_pg_repack_does_is_not_a_table_change() {
 }
 
 /// Returns an environment with a running worker that has delivered some events.
-fn delivering() -> (Bed, Worker) {
-    let mut bed = Bed::new();
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is created before the new position is written");
+fn delivering() -> (TestEnv, Worker) {
+    let mut bed = TestEnv::new();
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is written");
     // When events stop arriving, the worker notices the change only through other WAL, so check
     // that often.
     bed.settings.worker = "idle_interval_ms = 100".to_owned();
     bed.write_config();
-    bed.observe_apart();
+    bed.use_separate_publication();
     bed.init();
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     (1..5).for_each(|key| bed.insert(key, 5));
-    bed.arrived();
+    bed.wait_delivered();
     (bed, worker)
 }
 
 /// Runs every SQL statement and command that the message has in backticks, in order.
-fn follow(bed: &mut Bed, said: &str) {
+fn follow(bed: &mut TestEnv, said: &str) {
     let steps: Vec<&str> = said.split('`').skip(1).step_by(2).collect();
     assert!(steps.last().is_some_and(|step| *step == "outbox-tailer recover"), "{said}");
     for step in steps {
@@ -123,7 +123,7 @@ fn follow(bed: &mut Bed, said: &str) {
     }
 }
 
-fn noise(bed: &mut Bed) {
+fn noise(bed: &mut TestEnv) {
     bed.sql("CREATE TABLE IF NOT EXISTS noise (t text); INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 2000)");
 }
 
@@ -134,15 +134,15 @@ fn following_the_hint_resumes_after_the_outbox_is_replaced_by_a_copy() {
     bed.sql(
         "CREATE TABLE fresh (LIKE outbox_event INCLUDING ALL); INSERT INTO fresh SELECT * FROM outbox_event",
     );
-    bed.sql(&format!("ALTER PUBLICATION {} ADD TABLE fresh", bed.observed.clone()));
+    bed.sql(&format!("ALTER PUBLICATION {} ADD TABLE fresh", bed.observer_publication.clone()));
     bed.sql(
         "BEGIN; ALTER TABLE outbox_event RENAME TO old; ALTER TABLE fresh RENAME TO outbox_event; COMMIT",
     );
     bed.insert(1, 5);
     noise(&mut bed);
-    let said = worker.refuses("publication");
+    let said = worker.wait_for_refusal("publication");
     follow(&mut bed, &said);
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     bed.insert(1, 5);
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
@@ -152,20 +152,20 @@ fn following_the_hint_resumes_after_the_outbox_is_replaced_by_a_copy() {
 fn following_the_hint_resumes_after_the_outbox_is_renamed() {
     let (mut bed, mut worker) = delivering();
     bed.sql("ALTER TABLE outbox_event RENAME TO events");
-    let insert = |bed: &mut Bed, revision: i64| {
+    let insert = |bed: &mut TestEnv, revision: i64| {
         bed.sql(&format!("INSERT INTO events (order_id, revision, event_type, payload) VALUES (1, {revision}, 'OrderPaid', '{{}}')"));
     };
     insert(&mut bed, 6);
     noise(&mut bed);
-    let said = worker.refuses("publication");
+    let said = worker.wait_for_refusal("publication");
     assert!(said.contains("its new name in"), "{said}");
     worker.stop();
     bed.settings.outbox = format!("[[outbox]]\ntable = 'public.events'\ntopic = {:?}", bed.topic.name);
     bed.write_config();
     let mut worker = bed.start();
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
     follow(&mut bed, &said);
-    worker.streams();
+    worker.wait_until_streaming();
     insert(&mut bed, 7);
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
@@ -186,7 +186,7 @@ fn an_outbox_renamed_while_no_worker_runs_is_recognized_as_the_same_table() {
     assert!(ended.stderr.contains("run `outbox-tailer recover`"), "{}", ended.stderr);
     assert_eq!(bed.inventory(), before);
     follow(&mut bed, &ended.stderr);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
 }
@@ -208,7 +208,7 @@ fn following_the_hint_resumes_after_a_publication_change() {
         eventually("it refuses", || (refusals().len() == session - 1).then_some(()));
         let said = refusals().pop().unwrap()["message"].as_str().unwrap().to_owned();
         follow(&mut bed, &said);
-        worker.streams_again(session);
+        worker.wait_for_session(session);
         bed.insert(1, 5);
         assert_eq!(wait_until_confirmed(&mut bed), 0);
     }
@@ -222,11 +222,11 @@ fn following_the_hint_resumes_after_the_key_column_is_dropped() {
         "ALTER TABLE outbox_event ADD aggregateid bigint; UPDATE outbox_event SET aggregateid = order_id",
     );
     bed.sql("ALTER TABLE outbox_event DROP order_id");
-    let insert = |bed: &mut Bed, payload: &str, revision: i64| {
+    let insert = |bed: &mut TestEnv, payload: &str, revision: i64| {
         bed.sql(&format!("INSERT INTO outbox_event (aggregateid, revision, event_type, {payload}) VALUES (1, {revision}, 'OrderPaid', '{{}}')"));
     };
     insert(&mut bed, "payload", 6);
-    let said = worker.refuses("columns");
+    let said = worker.wait_for_refusal("columns");
     assert!(said.contains("no column \"order_id\"") && said.contains("in [[outbox]]"), "{said}");
     worker.stop();
     bed.settings.outbox = format!(
@@ -234,7 +234,7 @@ fn following_the_hint_resumes_after_the_key_column_is_dropped() {
         bed.topic.name
     );
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert(&mut bed, "payload", 7);
     assert_eq!(wait_until_confirmed(&mut bed), 0);
 
@@ -242,12 +242,12 @@ fn following_the_hint_resumes_after_the_key_column_is_dropped() {
     // permanently, so they need `recover`.
     bed.sql("ALTER TABLE outbox_event RENAME payload TO body");
     insert(&mut bed, "body", 8);
-    let said = worker.refuses("columns");
+    let said = worker.wait_for_refusal("columns");
     bed.sql("ALTER TABLE outbox_event RENAME body TO payload");
     insert(&mut bed, "payload", 9);
-    bed.refusal_is_recorded();
+    bed.wait_refusal_recorded();
     follow(&mut bed, &said);
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     insert(&mut bed, "payload", 10);
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();

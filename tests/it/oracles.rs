@@ -3,15 +3,15 @@
 
 use std::panic::AssertUnwindSafe;
 
-use crate::support::bed::{Bed, EVENTS};
+use crate::support::test_env::{TestEnv, EVENTS};
 use crate::support::oracle::{self, Committed, Event, Message};
 use crate::support::poller::{self, Poller};
 use crate::support::tally::{Counts, NUMBERED, Tally};
-use crate::support::{eventually, panics, patience, servers};
+use crate::support::{eventually, panics, timeouts, servers};
 
 #[apply(test)]
 fn the_reference_poller_publishes_each_event_once_and_in_order() {
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), poller::TABLES, &[]);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), poller::TABLES, &[]);
     bed.sql("INSERT INTO sales_order SELECT generate_series(0, 2)");
     bed.sql(&format!(
         "INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload)
@@ -25,7 +25,7 @@ fn the_reference_poller_publishes_each_event_once_and_in_order() {
     let mut tally = Tally::new(100, KEYS);
     for message in bed.topic.read() {
         let revision = message.header("revision").unwrap();
-        tally.take(message.partition, message.id().as_bytes(), message.key().as_bytes(), revision.as_bytes());
+        tally.record(message.partition, message.id().as_bytes(), message.key().as_bytes(), revision.as_bytes());
     }
     check(tally.counts(), Counts::default(), true);
 }
@@ -33,9 +33,9 @@ fn the_reference_poller_publishes_each_event_once_and_in_order() {
 #[apply(test)]
 fn a_timed_out_test_is_retried_unless_an_event_was_lost() {
     for (loses, is_judged) in [(false, true), (true, true), (true, false)] {
-        let mut bed = Bed::new();
+        let mut bed = TestEnv::new();
         bed.init();
-        bed.delivering(3).stop();
+        bed.start_and_deliver(3).stop();
         if loses {
             bed.insert(1, 1);
             bed.sql("UPDATE outbox_tailer.position SET confirmed_lsn = pg_current_wal_lsn()");
@@ -45,10 +45,10 @@ fn a_timed_out_test_is_retried_unless_an_event_was_lost() {
         }
         let ends = AssertUnwindSafe(|| {
             let _bed = bed;
-            patience::out_of_time("the machine is busy")
+            timeouts::fail_timed_out("the machine is busy")
         });
-        assert!(panics::on_purpose(ends));
-        assert_eq!(patience::was_late(), !loses);
+        assert!(panics::expect_panic(ends));
+        assert_eq!(timeouts::take_timed_out(), !loses);
     }
 }
 
@@ -67,9 +67,9 @@ fn verdict(topic: &[(i32, &str)]) -> ([String; 4], usize) {
         headers: vec![("id".to_owned(), Some(id.as_bytes().to_vec()))],
         timestamp_ms: None,
     };
-    let found = oracle::judge(&committed, &topic.iter().enumerate().map(message).collect::<Vec<_>>());
-    let lists = [found.lost, found.skipped, found.inverted, found.invented];
-    (lists.map(|ids| ids.join(" ")), found.repeats)
+    let found = oracle::compare(&committed, &topic.iter().enumerate().map(message).collect::<Vec<_>>());
+    let lists = [found.lost, found.skipped, found.inverted, found.spurious];
+    (lists.map(|ids| ids.join(" ")), found.duplicates)
 }
 
 #[apply(test)]
@@ -114,12 +114,12 @@ fn tally(events: u64, numbers: &[u64]) -> Counts {
 fn take(tally: &mut Tally, partition: i32, n: u64) {
     let id = format!("00000000-0000-0000-0000-{n:012x}");
     let (key, revision) = ((n % KEYS).to_string(), (n / KEYS + 1).to_string());
-    tally.take(partition, id.as_bytes(), key.as_bytes(), revision.as_bytes());
+    tally.record(partition, id.as_bytes(), key.as_bytes(), revision.as_bytes());
 }
 
 fn check(counts: Counts, expected: Counts, kept: bool) {
     assert_eq!(counts, expected);
-    assert_eq!(counts.kept_the_promise(), kept);
+    assert_eq!(counts.meets_guarantees(), kept);
 }
 
 #[apply(test)]
@@ -136,7 +136,7 @@ fn the_tally_detects_a_missing_event() {
 #[apply(test)]
 fn the_tally_allows_and_counts_duplicates() {
     // As after a crash, the latest events are duplicated before new ones follow.
-    check(tally(7, &[0, 1, 2, 3, 0, 3, 4, 5, 6]), Counts { repeats: 2, ..Counts::default() }, true);
+    check(tally(7, &[0, 1, 2, 3, 0, 3, 4, 5, 6]), Counts { duplicates: 2, ..Counts::default() }, true);
 }
 
 #[apply(test)]
@@ -165,8 +165,8 @@ fn the_tally_detects_spurious_messages() {
         (id, b"0", b"2"),
         (id, b"", b"1"),
     ] {
-        assert_eq!(tally.take(0, id, key, revision), None);
+        assert_eq!(tally.record(0, id, key, revision), None);
     }
-    assert_eq!(tally.take(0, id, b"0", b"1"), Some(0));
-    check(tally.counts(), Counts { foreign: 6, ..Counts::default() }, false);
+    assert_eq!(tally.record(0, id, b"0", b"1"), Some(0));
+    check(tally.counts(), Counts { spurious: 6, ..Counts::default() }, false);
 }

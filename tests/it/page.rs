@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::kills::kafka_through_a_proxy;
 use crate::quoting::{ODD_KEY, insert, insert_too_large, text_outbox};
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::eventually;
 use crate::support::servers::{self, ROOT};
 
@@ -76,14 +76,14 @@ fn dom(url: &str) -> String {
 fn the_page_shows_state_positions_and_events_and_no_payload() {
     // Use a dedicated server, because the WAL of a shared one never stops advancing.
     let server = servers::Postgres::start(&["autovacuum=off"]);
-    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let event = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                  VALUES (4711, 1, 'OrderPaid', '{\"card\": \"not for your eyes\"}') RETURNING event_id::text";
     let id: String = bed.value(event);
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     let url = format!("http://{}/", worker.address());
     // A position may advance between the page's request and the test's.
     let page = eventually("the page shows the worker's positions", || {
@@ -171,11 +171,11 @@ fn the_page_shows_that_the_worker_has_stopped_responding() {
 #[apply(test)]
 #[unless(missing)]
 fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
-    let mut bed = Bed::with_a_slot_to_lose();
+    let mut bed = TestEnv::with_small_wal_limit();
     bed.init();
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
     let mut worker = bed.start();
-    worker.refuses("gap");
+    worker.wait_for_refusal("gap");
     let status = eventually("the worker has sampled the slot", || {
         let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
         (status["slot_sample"]["wal_status"] == "missing").then_some(status)
@@ -196,11 +196,11 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
 #[unless(missing)]
 fn row_data_becomes_no_command_on_the_page_and_does_not_mirror_it() {
     let mut bed = text_outbox("");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert(&mut bed, "1", ODD_KEY, "{}");
     bed.topic.wait_for_count(1);
     insert_too_large(&mut bed, "x; echo INJECTED", ODD_KEY);
-    worker.refuses("poison");
+    worker.wait_for_refusal("poison");
     let page = dom(&format!("http://{}/", worker.address()));
     let only = "<li class=\"\"><code class=\"\">outbox-tailer skip 'x; echo INJECTED'</code></li>";
     assert!(page.contains(&format!("<ul id=\"commands\">{only}</ul>")), "{page}");
@@ -214,7 +214,7 @@ fn row_data_becomes_no_command_on_the_page_and_does_not_mirror_it() {
 #[unless(missing)]
 fn an_event_that_kafka_has_not_acknowledged_is_marked_as_such() {
     let (mut bed, proxy) = kafka_through_a_proxy();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let url = format!("http://{}/", worker.address());
     bed.insert(1, 1);
     let shows = |text: &str| eventually(text, || dom(&url).contains(&format!(">{text}</td>")).then_some(()));

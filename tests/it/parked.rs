@@ -8,7 +8,7 @@ use outbox_tailer::core::router::partition;
 use crate::quoting::{insert, insert_too_large, text_outbox};
 use crate::refusals::{insert_large, small_limit};
 use crate::quarantine::configure_on_poison;
-use crate::support::bed::{Bed, EVENTS};
+use crate::support::test_env::{TestEnv, EVENTS};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, POLICY_VIOLATION};
 use crate::support::servers::free_port;
@@ -16,14 +16,14 @@ use crate::support::worker::Worker;
 
 const MIB: u64 = 1 << 20;
 
-fn start(bed: &mut Bed) -> Worker {
+fn start(bed: &mut TestEnv) -> Worker {
     configure_on_poison(bed, "park_key");
     bed.init();
     bed.log_in_as_tailer();
-    bed.delivering(2)
+    bed.start_and_deliver(2)
 }
 
-fn wait_for_parked(bed: &mut Bed, events: i64) {
+fn wait_for_parked(bed: &mut TestEnv, events: i64) {
     let sql = format!(
         "SELECT count(*) FROM outbox_tailer.set_aside WHERE way = 'parked' AND slot = '{}'",
         bed.slot
@@ -32,12 +32,12 @@ fn wait_for_parked(bed: &mut Bed, events: i64) {
 }
 
 /// Raises the topic's limit and retries. The broker may apply the new limit a moment after it was set.
-fn retry_all(bed: &Bed) {
+fn retry_all(bed: &TestEnv) {
     bed.topic.set("max.message.bytes", "3000000");
     eventually("the retry succeeds", || (bed.run(&["parked", "--retry"]).code == Some(0)).then_some(()));
 }
 
-fn insert_2_mb_rows(bed: &mut Bed, rows: i64) {
+fn insert_2_mb_rows(bed: &mut TestEnv, rows: i64) {
     bed.sql(&format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          SELECT 2, n, 'Large', to_jsonb(repeat('x', 2000000)) FROM generate_series(1, {rows}) n"
@@ -73,15 +73,15 @@ fn rows_that_a_killed_worker_has_staged_are_invisible_and_parked_once() {
     bed.insert(2, 50);
     let all = "SELECT count(*) FROM outbox_tailer.set_aside";
     eventually("rows are staged", || (bed.value::<i64>(all) > 0).then_some(()));
-    assert_eq!(bed.does(&["parked"]).stdout, "no events are parked or dead-lettered\n");
+    assert_eq!(bed.run_ok(&["parked"]).stdout, "no events are parked or dead-lettered\n");
     worker.kill();
     bed.terminate("client backend");
     lock.rollback().unwrap();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     wait_for_parked(&mut bed, 51);
     assert_eq!(bed.value::<i64>(all), 51);
     retry_all(&bed);
-    assert_eq!(bed.arrived().1.repeats, 0);
+    assert_eq!(bed.wait_delivered().1.duplicates, 0);
     worker.stop();
 }
 
@@ -113,15 +113,15 @@ fn decoding_stops_when_unwritten_parked_rows_fill_the_window() {
     lock.rollback().unwrap();
     wait_for_parked(&mut bed, 101);
     retry_all(&bed);
-    assert_eq!(bed.arrived().1.repeats, 0);
+    assert_eq!(bed.wait_delivered().1.duplicates, 0);
     worker.stop();
 }
 
 /// Parks event 1, alters the table, and restarts the worker with the new columns as headers.
-fn parked_before(change: &str, headers: &[&str]) -> (Bed, Worker) {
+fn parked_before(change: &str, headers: &[&str]) -> (TestEnv, Worker) {
     let mut bed = text_outbox("on_poison = 'park_key'");
     bed.log_in_as_tailer();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert_too_large(&mut bed, "1", "a");
     wait_for_parked(&mut bed, 1);
     worker.stop();
@@ -130,7 +130,7 @@ fn parked_before(change: &str, headers: &[&str]) -> (Bed, Worker) {
         headers.iter().map(|name| format!("{{ name = '{name}', column = '{name}' }}")).collect();
     bed.settings.outbox += &format!("headers = [{}]\n", headers.join(", "));
     bed.write_config();
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     (bed, worker)
 }
 
@@ -161,7 +161,7 @@ fn only_its_key_stays_parked(change: &str) {
     worker.stop();
     bed.settings.outbox += "missing_columns = 'ignore'\n";
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     retry_all(&bed);
     bed.topic.wait_for_count(2);
     worker.stop();
@@ -184,7 +184,7 @@ fn an_event_just_below_the_limit_of_the_client_stays_parked_and_other_keys_conti
     let mut bed = text_outbox("on_poison = 'park_key'\nheaders = []");
     bed.settings.properties = "'compression.type' = 'lz4'".to_owned();
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert(&mut bed, "1", "a", &"x".repeat(CLIENT_LIMIT - 14));
     wait_for_parked(&mut bed, 1);
     let retried = bed.run(&["parked", "--retry", "--wait", "50"]);
@@ -194,7 +194,7 @@ fn an_event_just_below_the_limit_of_the_client_stays_parked_and_other_keys_conti
     worker.stop();
 }
 
-fn exactly_once() -> (Bed, Worker) {
+fn exactly_once() -> (TestEnv, Worker) {
     let mut bed = small_limit("");
     bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
     let worker = start(&mut bed);
@@ -217,7 +217,7 @@ fn a_kill_during_an_exactly_once_retry_duplicates_nothing() {
          CREATE TRIGGER wait BEFORE DELETE ON outbox_tailer.set_aside FOR EACH ROW WHEN (OLD.ordinal = 25) EXECUTE FUNCTION wait();
          SELECT pg_advisory_lock(1)",
     );
-    bed.given_up.extend([first.clone(), last.clone()]);
+    bed.skipped_ids.extend([first.clone(), last.clone()]);
     bed.log_in_as("postgres");
     bed.run(&["parked", "--give-up", &first, "--wait", "0"]);
     let waiting = "FROM pg_stat_activity WHERE wait_event = 'advisory' AND datname = current_database()";
@@ -226,10 +226,10 @@ fn a_kill_during_an_exactly_once_retry_duplicates_nothing() {
     });
     worker.kill();
     bed.sql(&format!("SELECT pg_terminate_backend(pid, 100000) {waiting}; SELECT pg_advisory_unlock(1)"));
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     wait_for_parked(&mut bed, 1);
-    bed.does(&["parked", "--give-up", &last, "--wait", "100"]);
-    assert_eq!(bed.others_arrived().1.repeats, 0);
+    bed.run_ok(&["parked", "--give-up", &last, "--wait", "100"]);
+    assert_eq!(bed.wait_delivered_except_skipped().1.duplicates, 0);
     worker.stop();
 }
 
@@ -249,15 +249,15 @@ fn an_exactly_once_retry_that_the_database_has_lost_is_not_repeated() {
     worker.stop();
     bed.sql("INSERT INTO outbox_tailer.set_aside OVERRIDING SYSTEM VALUE TABLE standby");
     bed.insert(3, 2);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     wait_for_parked(&mut bed, 17);
     retry_all(&bed);
-    assert_eq!(bed.arrived().1.repeats, 0);
+    assert_eq!(bed.wait_delivered().1.duplicates, 0);
     worker.stop();
 }
 
 /// Starts a retry of key 2, whose partition answers with `error` while the returned flag is set.
-fn failing_retry(error: i16) -> (Bed, Worker, Arc<AtomicBool>) {
+fn failing_retry(error: i16) -> (TestEnv, Worker, Arc<AtomicBool>) {
     let mut bed = small_limit("");
     let proxy = KafkaProxy::start(&bed.brokers);
     bed.brokers = proxy.brokers();
@@ -279,7 +279,7 @@ fn failing_retry(error: i16) -> (Bed, Worker, Arc<AtomicBool>) {
     bed.log_in_as("postgres");
     let first: String = bed.value("SELECT event_id FROM outbox_tailer.set_aside ORDER BY id LIMIT 1");
     bed.run(&["parked", "--give-up", &first, "--wait", "0"]);
-    bed.given_up.insert(first);
+    bed.skipped_ids.insert(first);
     (bed, worker, fails)
 }
 
@@ -303,22 +303,22 @@ fn a_retry_that_waits_for_kafka_is_not_ready_keeps_its_stream_and_stops_on_sigte
     );
     worker.stop();
     fails.store(false, Ordering::Relaxed);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     wait_for_parked(&mut bed, 0);
-    bed.others_arrived();
+    bed.wait_delivered_except_skipped();
     worker.stop();
 }
 
 fn a_failed_retry_does_not_halt_the_stream(error: i16, reason: &str) {
     let (mut bed, mut worker, fails) = failing_retry(error);
-    worker.says("still parked");
-    let listed = bed.does(&["parked"]).stdout;
+    worker.wait_for_log("still parked");
+    let listed = bed.run_ok(&["parked"]).stdout;
     assert!(listed.starts_with("3 parked") && listed.contains(reason), "{listed}");
     bed.insert(1, 1);
     bed.topic.wait_for_count(3);
     fails.store(false, Ordering::Relaxed);
     retry_all(&bed);
-    bed.others_arrived();
+    bed.wait_delivered_except_skipped();
     worker.stop();
 }
 
@@ -337,14 +337,14 @@ fn a_key_whose_partition_has_no_leader_stays_parked_and_other_keys_continue() {
 #[apply(test)]
 fn an_id_with_a_newline_is_listed_differently_from_one_with_a_backslash() {
     let mut bed = text_outbox("on_poison = 'park_key'");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert_too_large(&mut bed, "a\nb", "1");
     insert_too_large(&mut bed, r"a\nb", "2");
     wait_for_parked(&mut bed, 2);
-    let listed = bed.does(&["parked"]).stdout;
+    let listed = bed.run_ok(&["parked"]).stdout;
     assert!(listed.contains(r"$'a\012b' of public.texts, key 1"), "{listed}");
     assert!(listed.contains(r" 'a\nb' of public.texts, key 2"), "{listed}");
-    let left = bed.does(&["parked", "--give-up", "a\nb", "--wait", "100"]).stdout;
+    let left = bed.run_ok(&["parked", "--give-up", "a\nb", "--wait", "100"]).stdout;
     assert!(left.starts_with("1 parked") && left.contains("key 2"), "{left}");
     worker.stop();
 }

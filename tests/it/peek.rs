@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::bed::{Bed, Load, OUTBOX};
+use crate::support::test_env::{TestEnv, Load, OUTBOX};
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::servers::{self, Postgres, free_port};
-use crate::support::worker::{self, Ended};
+use crate::support::worker::{self, CommandOutput};
 
 /// Counts the temporary slot copies that `peek` has created in this database.
 const COPIES: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '^outbox_tailer_peek_' AND database = current_database()";
 
-fn peek(bed: &Bed, arguments: &[&str]) -> Vec<Value> {
+fn peek(bed: &TestEnv, arguments: &[&str]) -> Vec<Value> {
     let ended = eventually("Kafka answers in time", || {
         let ended = bed.run(&[&["peek", "--json"], arguments].concat());
         (!ended.stderr.contains("no answer from Kafka")).then_some(ended)
@@ -24,7 +24,7 @@ fn peek(bed: &Bed, arguments: &[&str]) -> Vec<Value> {
     messages(&ended)
 }
 
-fn messages(ended: &Ended) -> Vec<Value> {
+fn messages(ended: &CommandOutput) -> Vec<Value> {
     ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
@@ -47,7 +47,7 @@ fn assert_published(shown: &[Value], published: &[Message]) {
 
 #[apply(test)]
 fn peek_shows_the_records_that_are_then_published() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     for key in [1, 2, i64::MAX] {
         bed.insert(key, 3);
@@ -72,40 +72,40 @@ fn peek_shows_the_records_that_are_then_published() {
     let committed = bed.committed();
     let ids: Vec<&str> = shown.iter().map(|m| m["id"].as_str().unwrap()).collect();
     assert!(committed.ids().eq(ids), "in the order of the commits");
-    let mut worker = bed.streaming();
-    let (published, _) = bed.arrived();
+    let mut worker = bed.start_streaming();
+    let (published, _) = bed.wait_delivered();
     assert_published(&shown, &published);
     worker.stop();
 }
 
 #[apply(test)]
 fn peek_does_not_disturb_a_running_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     for _ in 0..5 {
         peek(&bed, &["--limit", "3"]);
     }
     load.stop();
-    let (_, verdict) = bed.arrived();
-    assert_eq!((verdict.repeats, worker.logged("streaming").len()), (0, 1), "the stream was disturbed");
+    let (_, verdict) = bed.wait_delivered();
+    assert_eq!((verdict.duplicates, worker.logged("streaming").len()), (0, 1), "the stream was disturbed");
     worker.stop();
 }
 
 #[apply(test)]
 fn peek_shows_the_events_that_a_suspended_worker_has_not_confirmed() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 2);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.signal("STOP");
     bed.insert(1, 3);
     let shown = peek(&bed, &[]);
     worker.signal("CONT");
-    let (published, verdict) = bed.arrived();
-    assert_eq!(verdict.repeats, 0);
+    let (published, verdict) = bed.wait_delivered();
+    assert_eq!(verdict.duplicates, 0);
     let revision = |m: &Message| m.header("revision").unwrap().parse::<i32>().unwrap();
     let new: Vec<Message> = published.into_iter().filter(|m| revision(m) > 2).collect();
     assert_published(&shown, &new);
@@ -114,7 +114,7 @@ fn peek_shows_the_events_that_a_suspended_worker_has_not_confirmed() {
 
 #[apply(test)]
 fn peek_reports_that_no_records_are_pending() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     assert_eq!(peek(&bed, &[]), [] as [Value; 0]);
     // The WAL of other tables produces no records.
@@ -126,7 +126,7 @@ fn peek_reports_that_no_records_are_pending() {
 
 #[apply(test)]
 fn peek_filters_by_key_and_respects_the_limit() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     for _ in 0..3 {
         bed.insert(1, 4);
@@ -144,7 +144,7 @@ fn peek_filters_by_key_and_respects_the_limit() {
 #[apply(test)]
 fn peek_stops_at_an_unpublishable_event() {
     let limit = [("max.message.bytes", "10000")];
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
     bed.init();
     bed.insert(1, 2);
     bed.sql(
@@ -159,7 +159,7 @@ fn peek_stops_at_an_unpublishable_event() {
 
 #[apply(test)]
 fn peek_shows_pending_events_despite_a_refusal() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     bed.insert(1, 2);
     let publication = bed.publication.clone();
@@ -173,9 +173,9 @@ fn peek_shows_pending_events_despite_a_refusal() {
 
 #[apply(test)]
 fn peek_works_without_kafka_once_the_partition_counts_are_recorded() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    bed.streaming().stop();
+    bed.start_streaming().stop();
     bed.insert(1, 3);
     let shown = peek(&bed, &[]);
     bed.brokers = format!("127.0.0.1:{}", free_port());
@@ -187,21 +187,21 @@ fn peek_works_without_kafka_once_the_partition_counts_are_recorded() {
 
 #[apply(test)]
 fn peek_resolves_the_partitions_of_a_topic_without_events() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.sql(&format!("ALTER TABLE outbox_event ADD topic text DEFAULT '{}'", bed.topic.name));
     bed.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n".to_owned();
     bed.write_config();
     bed.init();
     (1..9).for_each(|key| bed.insert(key, 1));
     let shown = peek(&bed, &[]);
-    let mut worker = bed.streaming();
-    assert_published(&shown, &bed.arrived().0);
+    let mut worker = bed.start_streaming();
+    assert_published(&shown, &bed.wait_delivered().0);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_killed_peek_leaves_no_slot_behind() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     bed.insert_many(1, 5000);
     // SIGINT is not tested, because background processes of a script ignore it.
@@ -220,7 +220,7 @@ fn a_killed_peek_leaves_no_slot_behind() {
 fn peek_reports_that_no_slot_is_free() {
     // The worker's slot and the test's own slot use both.
     let server = Postgres::start(&["max_replication_slots=2"]);
-    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
     bed.init();
     let ended = bed.run(&["peek"]);
     assert_eq!((ended.code, ended.stdout.as_str()), (Some(4), ""), "{ended:#?}");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use outbox_tailer::core::router::partition;
 
 use crate::exactly_once::VISIBLE_LATER;
-use crate::support::bed::{Bed, EVENTS, Load, Rule, unique};
+use crate::support::test_env::{TestEnv, EVENTS, Load, Invariant, unique};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{
     Action, DUPLICATE_SEQUENCE_NUMBER, END_TXN, KafkaProxy, NOT_LEADER_OR_FOLLOWER, UNKNOWN_PRODUCER_ID,
@@ -38,12 +38,12 @@ impl Flag {
     }
 }
 
-fn behind_proxy(mut bed: Bed, exactly_once: bool) -> (Bed, KafkaProxy) {
+fn behind_proxy(mut bed: TestEnv, exactly_once: bool) -> (TestEnv, KafkaProxy) {
     let proxy = KafkaProxy::start(&bed.kafka.brokers());
     bed.brokers = proxy.brokers();
     if exactly_once {
         bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
-        bed.exempt(&[Rule::PositionBehindTopic], VISIBLE_LATER);
+        bed.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
     }
     bed.write_config();
     bed.init();
@@ -58,7 +58,7 @@ fn wait_for_in_flight(worker: &mut Worker, events: u32) {
 /// Answers the next batch of key 1 with a retriable error, after three more events of that key have reached the worker.
 /// With `other_key`, a broker first rejects that key's batch as coming from an unknown producer, which bumps the epoch.
 fn reject_first_of_two_batches(
-    bed: &mut Bed,
+    bed: &mut TestEnv,
     proxy: &KafkaProxy,
     worker: &mut Worker,
     other_key: Option<i64>,
@@ -89,9 +89,9 @@ fn reject_first_of_two_batches(
 
 #[apply(test)]
 fn a_retriable_error_in_a_recreated_topic_loses_and_reorders_nothing() {
-    let (mut bed, proxy) = behind_proxy(Bed::new(), false);
+    let (mut bed, proxy) = behind_proxy(TestEnv::new(), false);
     bed.exempt(EVENTS, "the first event is deleted with its topic");
-    let mut worker = bed.delivering(1);
+    let mut worker = bed.start_and_deliver(1);
     bed.topic.delete();
     eventually("the topic is gone", || (!bed.topic.exists()).then_some(()));
     bed.topic = Topic::create(&bed.topic.brokers, &bed.topic.name, 6, &[]);
@@ -108,10 +108,10 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
     let expiry = ["producer.id.expiration.ms=1", "producer.id.expiration.check.interval.ms=10"];
     let cluster = Kafka::cluster(&expiry);
     for (in_flight, bumps_epoch) in [(5, false), (1, true), (2, true)] {
-        let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&cluster[0]));
+        let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&cluster[0]));
         bed.settings.properties = format!("'max.in.flight' = {in_flight}");
         let (mut bed, proxy) = behind_proxy(bed, false);
-        let mut worker = bed.delivering(1);
+        let mut worker = bed.start_and_deliver(1);
         let other_key = bumps_epoch.then(|| {
             let led = || cluster.iter().filter_map(|broker| oracle::led_by(&bed.topic, broker.port));
             let colocated =
@@ -132,7 +132,7 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
 fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answered() {
     let small = "'batch.size' = 2000\n'batch.num.messages' = 3";
     for (properties, exactly_once) in [("", false), (small, false), ("'linger.ms' = 2", false), ("", true)] {
-        let mut bed = Bed::new();
+        let mut bed = TestEnv::new();
         properties.clone_into(&mut bed.settings.properties);
         let (mut bed, proxy) = behind_proxy(bed, exactly_once);
         let (topic, merged) = (bed.topic.name.clone(), Arc::new(AtomicU32::new(0)));
@@ -143,12 +143,12 @@ fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answe
             Action::Forward
         });
         proxy.set_round_trip(Duration::from_millis(5));
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         let load = Load::start(&bed, 2, Duration::from_millis(1));
         bed.insert_many(1, 500);
         eventually("batches of several records flow", || (merged.load(SeqCst) >= 30).then_some(()));
         load.stop();
-        assert_eq!(bed.arrived().1.repeats, 0);
+        assert_eq!(bed.wait_delivered().1.duplicates, 0);
         assert_eq!(proxy.overlaps(), 0, "{properties}");
         worker.stop();
     }
@@ -158,25 +158,25 @@ fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answe
 #[apply(test)]
 fn a_report_without_an_offset_is_not_an_acknowledgement() {
     for exactly_once in [false, true] {
-        let (mut bed, proxy) = behind_proxy(Bed::new(), exactly_once);
-        let mut worker = bed.delivering(1);
+        let (mut bed, proxy) = behind_proxy(TestEnv::new(), exactly_once);
+        let mut worker = bed.start_and_deliver(1);
         let (topic, answered) = (bed.topic.name.clone(), Flag::default());
         proxy.set_rule(move |request| match request.batch_for(&topic) {
             Some(_) if answered.raise() => Action::Reject(DUPLICATE_SEQUENCE_NUMBER),
             _ => Action::Forward,
         });
         bed.insert(1, 3);
-        bed.confirmed();
-        bed.arrived();
-        worker.says("without an offset");
+        bed.wait_confirmed();
+        bed.wait_delivered();
+        worker.wait_for_log("without an offset");
         worker.stop();
     }
 }
 
 #[apply(test)]
 fn the_witness_record_is_sent_after_the_events_of_its_transaction_are_acknowledged() {
-    let (mut bed, proxy) = behind_proxy(Bed::new(), true);
-    let mut worker = bed.delivering(1);
+    let (mut bed, proxy) = behind_proxy(TestEnv::new(), true);
+    let mut worker = bed.start_and_deliver(1);
     let (topic, attempts, early) = (bed.topic.name.clone(), AtomicU32::new(0), Flag::default());
     let seen_early = early.clone();
     proxy.set_rule(move |request| {
@@ -189,7 +189,7 @@ fn the_witness_record_is_sent_after_the_events_of_its_transaction_are_acknowledg
         }
     });
     bed.insert(1, 1);
-    bed.arrived();
+    bed.wait_delivered();
     assert!(!early.is_raised(), "the witness record was sent while its event was being retried");
     worker.stop();
 }
@@ -223,18 +223,18 @@ fn deliver_end_txn_late(proxy: &KafkaProxy, topic: &str, delivered: &Flag) -> Ar
 
 #[apply(test)]
 fn a_late_end_txn_is_fenced_and_neither_loses_nor_duplicates() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.properties = "'batch.num.messages' = 1".to_owned();
     let (mut bed, proxy) = behind_proxy(bed, true);
-    let mut worker = bed.delivering(1);
+    let mut worker = bed.start_and_deliver(1);
     let delivered = Flag::default();
     let epochs = deliver_end_txn_late(&proxy, &bed.topic.name, &delivered);
     bed.insert(1, 1);
-    bed.arrived();
+    bed.wait_delivered();
     bed.insert(1, 3);
     delivered.wait("the late EndTxn arrives");
-    assert_eq!(bed.arrived().1.repeats, 0);
-    bed.confirmed();
+    assert_eq!(bed.wait_delivered().1.duplicates, 0);
+    bed.wait_confirmed();
     let epochs = epochs.lock().unwrap().clone();
     assert!(epochs[1] > epochs[0], "the epoch of the repeated EndTxn was used again: {epochs:?}");
     worker.stop();
@@ -242,17 +242,17 @@ fn a_late_end_txn_is_fenced_and_neither_loses_nor_duplicates() {
 
 #[apply(test)]
 fn a_backfill_continues_with_a_new_epoch_after_a_repeated_end_txn() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.worker = "window_events = 2\nidle_interval_ms = 200".to_owned();
     bed.exempt(EVENTS, "the events come from a backfill");
     let (mut bed, _) = behind_proxy(bed, true);
-    let mut worker = bed.delivering(50);
+    let mut worker = bed.start_and_deliver(50);
     // Only the backfill connects through this second proxy.
     let (proxy, delivered) = (KafkaProxy::start(&bed.kafka.brokers()), Flag::default());
     bed.brokers = proxy.brokers();
     bed.write_config();
     let epochs = deliver_end_txn_late(&proxy, &bed.topic.name, &delivered);
-    bed.does(&["backfill", "--key", "1", "--again"]);
+    bed.run_ok(&["backfill", "--key", "1", "--again"]);
     assert!(delivered.is_raised());
     assert_eq!(bed.topic.wait_for_count(100).len(), 100);
     let epochs = epochs.lock().unwrap();
@@ -262,7 +262,7 @@ fn a_backfill_continues_with_a_new_epoch_after_a_repeated_end_txn() {
 
 #[apply(test)]
 fn a_topic_from_a_column_gets_batches_within_its_own_size_limit() {
-    let (mut bed, prefix) = (Bed::new(), unique());
+    let (mut bed, prefix) = (TestEnv::new(), unique());
     let topic = Topic::create(
         &bed.topic.brokers,
         &format!("{prefix}.OrderPaid"),
@@ -275,11 +275,11 @@ fn a_topic_from_a_column_gets_batches_within_its_own_size_limit() {
     bed.write_config();
     bed.init();
     bed.insert_many(1, 5000);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     eventually("the events arrive", || {
         assert!(worker.logged("rejected a record batch").is_empty(), "{:#?}", worker.log());
         (topic.count() >= 5000).then_some(())
     });
-    assert_eq!(oracle::check(&bed.committed(), &topic.read()).repeats, 0);
+    assert_eq!(oracle::check(&bed.committed(), &topic.read()).duplicates, 0);
     worker.stop();
 }

@@ -5,35 +5,35 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::backfill::{commit_times, measured};
-use crate::support::bed::{Bed, EVENTS, OUTBOX, POSITIONS, Rule};
-use crate::support::patience::in_time;
+use crate::support::test_env::{TestEnv, EVENTS, OUTBOX, POSITIONS, Invariant};
+use crate::support::timeouts::assert_within;
 use crate::support::servers::{self, Postgres};
-use crate::support::worker::{Ended, Worker};
+use crate::support::worker::{CommandOutput, Worker};
 use crate::support::{eventually, within};
 
 /// Worker settings that record a watermark with every position update, and follow unrelated WAL
 /// immediately.
 pub const EAGER: &str = "watermark_interval_ms = 0\nidle_interval_ms = 20";
 
-pub fn eager(mut bed: Bed) -> Bed {
+pub fn eager(mut bed: TestEnv) -> TestEnv {
     bed.settings.worker = EAGER.to_owned();
     bed.write_config();
     bed
 }
 
 /// Returns an environment with [`EAGER`] settings, on a server without long-running transactions.
-pub fn calm() -> Bed {
-    eager(Bed::on(servers::calm_postgres(), servers::shared_kafka()))
+pub fn calm() -> TestEnv {
+    eager(TestEnv::on(servers::short_transaction_postgres(), servers::shared_kafka()))
 }
 
 /// Waits until the slot has confirmed a watermark that is newer than now. No transaction may be open.
-pub fn watermark_passed(bed: &mut Bed) {
+pub fn watermark_passed(bed: &mut TestEnv) {
     let next: i64 = bed.value("SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint");
     watermark_after(bed, &format!("pg_snapshot_xmin(w.snapshot)::text::bigint >= {next}"));
 }
 
 /// Waits until the slot has confirmed a watermark `w` that matches an SQL condition.
-fn watermark_after(bed: &mut Bed, condition: &str) {
+fn watermark_after(bed: &mut TestEnv, condition: &str) {
     let passed = format!(
         "SELECT EXISTS (SELECT FROM outbox_tailer.watermark w JOIN pg_replication_slots s ON s.slot_name = w.slot
          WHERE w.slot = '{}' AND w.lsn <= s.confirmed_flush_lsn AND {condition})",
@@ -46,36 +46,36 @@ fn watermark_after(bed: &mut Bed, condition: &str) {
     });
 }
 
-pub fn prune(bed: &Bed, arguments: &[&str]) -> Ended {
+pub fn prune(bed: &TestEnv, arguments: &[&str]) -> CommandOutput {
     let ended = bed.run(&[&["prune", "--retention", "0s", "--pause-ms", "0"], arguments].concat());
     assert_eq!(ended.code, Some(0), "{arguments:?}: {}{}", ended.stdout, ended.stderr);
     ended
 }
 
-pub fn refused(bed: &Bed, says: &str) {
+pub fn refused(bed: &TestEnv, says: &str) {
     let ended = bed.run(&["prune", "--retention", "0s"]);
     assert_eq!(ended.code, Some(3), "{ended:#?}");
     assert!(ended.stderr.contains(says), "{says:?} is not in {}", ended.stderr);
 }
 
-pub fn stored(bed: &mut Bed) -> BTreeSet<String> {
+pub fn stored(bed: &mut TestEnv) -> BTreeSet<String> {
     let rows = bed.client.query("SELECT event_id::text FROM outbox_event", &[]).unwrap();
     rows.iter().map(|row| row.get(0)).collect()
 }
 
 /// Returns the ids of a key's rows.
-fn of_key(bed: &mut Bed, key: i64) -> BTreeSet<String> {
+fn of_key(bed: &mut TestEnv, key: i64) -> BTreeSet<String> {
     let rows =
         bed.client.query("SELECT event_id::text FROM outbox_event WHERE order_id = $1", &[&key]).unwrap();
     rows.iter().map(|row| row.get(0)).collect()
 }
 
 /// Starts a worker, publishes `events` events of key 1, and waits for a watermark after them.
-fn delivered(bed: &mut Bed, events: i64) -> Worker {
+fn delivered(bed: &mut TestEnv, events: i64) -> Worker {
     bed.init();
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     bed.insert(1, events);
-    bed.arrived();
+    bed.wait_delivered();
     watermark_passed(bed);
     worker
 }
@@ -108,8 +108,8 @@ fn delivered_events_are_deleted_and_others_are_kept() {
     assert_eq!(audited, [300, 700]);
     assert!(prune(&bed, &[]).stdout.starts_with("deleted 0 delivered events"));
 
-    let mut worker = bed.streaming();
-    bed.arrived();
+    let mut worker = bed.start_streaming();
+    bed.wait_delivered();
     watermark_passed(&mut bed);
     prune(&bed, &[]);
     assert!(stored(&mut bed).is_empty());
@@ -121,7 +121,7 @@ fn the_retention_counts_from_the_watermark_and_a_wrong_clock_deletes_nothing() {
     let mut bed = calm();
     let mut worker = delivered(&mut bed, 5);
     worker.stop();
-    let keeps = |bed: &mut Bed, retention: &str| {
+    let keeps = |bed: &mut TestEnv, retention: &str| {
         let ended = bed.run(&["prune", "--retention", retention]);
         assert_eq!(ended.code, Some(0), "{}", ended.stderr);
         for text in ["nothing to delete", "counts from the first watermark"] {
@@ -166,9 +166,9 @@ fn rows_that_were_never_streamed_are_kept_after_updates_and_rewrites() {
     bed.insert(7, 20);
     let before_the_slot = of_key(&mut bed, 7);
     bed.init_with(&["--from-now"]);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 20);
-    bed.arrived();
+    bed.wait_delivered();
     // Give the old rows new xmins.
     bed.sql("UPDATE outbox_event SET event_type = 'Corrected' WHERE revision % 2 = 0");
     bed.sql("ALTER TABLE outbox_event ADD COLUMN noise double precision DEFAULT random()");
@@ -183,18 +183,18 @@ fn rows_that_were_never_streamed_are_kept_after_updates_and_rewrites() {
 #[apply(test)]
 fn a_skipped_event_is_kept() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
-    let mut bed = eager(Bed::with(servers::calm_postgres(), servers::shared_kafka(), &table, &[]));
+    let mut bed = eager(TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &table, &[]));
     let mut worker = delivered(&mut bed, 5);
     let id: String = bed.value(
         "INSERT INTO outbox_event (revision, event_type, payload) VALUES (1, 'OrderPaid', '{}') RETURNING event_id::text",
     );
-    worker.refuses("poison");
+    worker.wait_for_refusal("poison");
     // Events before the unpublishable one are still published and pruned.
     prune(&bed, &[]);
     assert_eq!(stored(&mut bed), BTreeSet::from([id.clone()]));
     eventually("the refusal is recorded", || (bed.run(&["skip", &id]).code == Some(0)).then_some(()));
-    bed.given_up.insert(id.clone());
-    worker.streams_again(2);
+    bed.skipped_ids.insert(id.clone());
+    worker.wait_for_session(2);
     bed.insert(1, 5);
     watermark_passed(&mut bed);
     prune(&bed, &[]);
@@ -232,12 +232,12 @@ fn a_changed_type_of_the_id_column_is_refused() {
         "event_id uuid PRIMARY KEY DEFAULT gen_random_uuid()",
         "event_id text PRIMARY KEY DEFAULT upper(gen_random_uuid()::text)",
     );
-    let mut bed = eager(Bed::with(servers::calm_postgres(), servers::shared_kafka(), &table, &[]));
+    let mut bed = eager(TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &table, &[]));
     bed.insert(7, 3);
     bed.init_with(&["--from-now"]);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 3);
-    bed.arrived();
+    bed.wait_delivered();
     bed.sql(
         "ALTER TABLE outbox_event ALTER event_id DROP DEFAULT, ALTER event_id TYPE uuid USING event_id::uuid",
     );
@@ -245,7 +245,7 @@ fn a_changed_type_of_the_id_column_is_refused() {
     refused(&bed, "now has type uuid");
     assert_eq!(stored(&mut bed).len(), 6);
     worker.stop();
-    bed.exempt(&[Rule::Topic, Rule::PositionBehindTopic], "the ids have a different text format now");
+    bed.exempt(&[Invariant::Topic, Invariant::PositionBehindTopic], "the ids have a different text format now");
 }
 
 #[apply(test)]
@@ -259,7 +259,7 @@ fn rows_that_another_slot_has_not_delivered_are_kept() {
     let made = bed.run(&arguments);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
     bed.insert(2, 5);
-    bed.arrived();
+    bed.wait_delivered();
     watermark_passed(&mut bed);
     let second = of_key(&mut bed, 2);
     let first = of_key(&mut bed, 1);
@@ -307,7 +307,7 @@ const PARTITIONED: &str = "CREATE TABLE outbox_event (
   CREATE TABLE past PARTITION OF outbox_event FOR VALUES FROM ('2020-01-01') TO ('2021-01-01');
   CREATE TABLE present PARTITION OF outbox_event FOR VALUES FROM ('2021-01-01') TO (MAXVALUE)";
 
-fn insert_past(bed: &mut Bed, from: i64, at: &str) {
+fn insert_past(bed: &mut TestEnv, from: i64, at: &str) {
     let sql = format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload, at)
          SELECT 9, {from} + n, 'OrderPaid', '{{}}', '{at}' FROM generate_series(1, 5) n"
@@ -315,8 +315,8 @@ fn insert_past(bed: &mut Bed, from: i64, at: &str) {
     bed.sql(&sql);
 }
 
-pub fn partitioned() -> Bed {
-    eager(Bed::with(servers::calm_postgres(), servers::shared_kafka(), PARTITIONED, &[]))
+pub fn partitioned() -> TestEnv {
+    eager(TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), PARTITIONED, &[]))
 }
 
 #[apply(test)]
@@ -329,10 +329,10 @@ fn a_partition_that_was_attached_with_rows_is_left_alone() {
     // A partition that is empty when the worker first sees it can be pruned.
     bed.sql("CREATE TABLE early PARTITION OF outbox_event FOR VALUES FROM ('2018-01-01') TO ('2019-01-01')");
     watermark_passed(&mut bed);
-    worker.says("new partitions");
+    worker.wait_for_log("new partitions");
     insert_past(&mut bed, 0, "2019-07-01"); // streamed, but indistinguishable from the attached row
     insert_past(&mut bed, 5, "2018-07-01");
-    bed.arrived();
+    bed.wait_delivered();
     watermark_passed(&mut bed);
     let ended = prune(&bed, &[]);
     assert!(
@@ -350,7 +350,7 @@ fn an_expired_partition_is_dropped() {
     let mut bed = partitioned();
     let mut worker = delivered(&mut bed, 5);
     insert_past(&mut bed, 0, "2020-06-01");
-    bed.arrived();
+    bed.wait_delivered();
     watermark_passed(&mut bed);
     worker.stop();
     // The partition is kept while any of its rows is undelivered.
@@ -359,8 +359,8 @@ fn an_expired_partition_is_dropped() {
     let ended = prune(&bed, &[]);
     assert!(ended.stdout.starts_with("deleted 10 delivered events") && bed.value::<bool>(there), "{}", ended.stdout);
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM past"), 5);
-    let mut worker = bed.streaming();
-    bed.arrived();
+    let mut worker = bed.start_streaming();
+    bed.wait_delivered();
     watermark_passed(&mut bed);
     let dry = prune(&bed, &["--dry-run"]);
     assert!(dry.stdout.contains("would drop 1 partition: public.past"), "{}", dry.stdout);
@@ -376,7 +376,7 @@ fn an_expired_partition_is_dropped() {
     assert!(!bed.value::<bool>(there));
     assert!(bed.value::<bool>("SELECT to_regclass('present') IS NOT NULL"), "writers need it");
     bed.insert(1, 5);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }
 
@@ -388,7 +388,7 @@ fn transaction_ids_after_a_wraparound_are_not_treated_as_old() {
     for next in [60_000, 120_000, 131_071] {
         server.skip_transactions(next * 32_768);
     }
-    let mut bed = eager(Bed::on(server, servers::shared_kafka()));
+    let mut bed = eager(TestEnv::on(server, servers::shared_kafka()));
     let mut worker = delivered(&mut bed, 3);
     let last = 1_i64 << 32;
     let next = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint";
@@ -398,7 +398,7 @@ fn transaction_ids_after_a_wraparound_are_not_treated_as_old() {
     bed.sql("RESET synchronous_commit");
     assert!(bed.value::<i64>(next) > last);
     bed.insert(2, 3);
-    bed.arrived();
+    bed.wait_delivered();
     watermark_passed(&mut bed);
     worker.stop();
     bed.insert(3, 3); // not published
@@ -420,7 +420,7 @@ fn locked_rows_are_left_for_the_next_pass() {
     let began = Instant::now();
     let ended = prune(&bed, &[]);
     assert!(ended.stdout.contains("some rows were locked by other sessions"), "{}", ended.stdout);
-    in_time(began.elapsed(), Duration::from_secs(100));
+    assert_within(began.elapsed(), Duration::from_secs(100));
     worker.stop(); // no newer watermark
     // A row that is updated while prune waits for it is checked again.
     let mut writer = bed.connect();
@@ -449,7 +449,7 @@ fn the_worker_prunes_in_the_background() {
     bed.settings.worker.push_str("\n[prune]\nretention = '0s'");
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     for round in 1..=3 {
         bed.insert(round, 50);
         eventually("every delivered row is deleted", || {
@@ -457,8 +457,8 @@ fn the_worker_prunes_in_the_background() {
             stored(&mut bed).is_empty().then_some(())
         });
     }
-    bed.arrived();
-    worker.says("pruned delivered events");
+    bed.wait_delivered();
+    worker.wait_for_log("pruned delivered events");
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM outbox_tailer.audit WHERE action = 'prune'"), 0);
     worker.stop();
 }
@@ -470,13 +470,13 @@ fn the_least_privileges_are_enough() {
     bed.init();
     let name = bed.log_in_as_tailer();
     bed.sql(&format!("REVOKE ALL ON outbox_tailer.watermark FROM {name}"));
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 5);
-    bed.arrived();
-    worker.says("`outbox-tailer prune` will find nothing to delete");
+    bed.wait_delivered();
+    worker.wait_for_log("`outbox-tailer prune` will find nothing to delete");
     worker.stop();
     bed.sql(&format!("GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {name}"));
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     watermark_passed(&mut bed);
     let denied = bed.run(&["prune", "--retention", "0s"]);
     assert_eq!(denied.code, Some(2), "{}", denied.stderr);
@@ -493,9 +493,9 @@ fn the_least_privileges_are_enough() {
 #[before_release]
 fn a_large_outbox_is_pruned_in_little_memory_and_leaves_writers_alone() {
     let mut bed = calm();
-    let rows = bed.more_than_memory();
+    let rows = bed.rows_exceeding_memory();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert_in_transactions(1, rows, 1000);
     let sent = || (bed.topic.count() >= rows).then_some(());
     within(Duration::from_secs(600), "all is published", &mut { sent });
@@ -518,7 +518,7 @@ fn a_large_outbox_is_pruned_in_little_memory_and_leaves_writers_alone() {
 #[before_release]
 fn postgresql_14_prunes_too() {
     let server = Postgres::start_version("14", &[]);
-    let mut bed = eager(Bed::on(Arc::new(server), servers::shared_kafka()));
+    let mut bed = eager(TestEnv::on(Arc::new(server), servers::shared_kafka()));
     let mut worker = delivered(&mut bed, 50);
     worker.stop();
     bed.insert(2, 5);

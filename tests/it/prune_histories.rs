@@ -12,8 +12,8 @@ use fastrand::Rng;
 use postgres::Client;
 
 use crate::prune::{EAGER, watermark_passed};
-use crate::support::bed::{Bed, EVENTS, POSITIONS};
-use crate::support::number;
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
+use crate::support::env_number;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::{self, Worker};
 use crate::support::{Defer, eventually};
@@ -27,9 +27,9 @@ const PARTS: u64 = 3;
 
 #[apply(test)]
 fn a_row_is_deleted_only_if_its_event_is_in_the_topic() {
-    let histories = number("OUTBOX_PRUNE_HISTORIES", 2);
+    let histories = env_number("OUTBOX_PRUNE_HISTORIES", 2);
     let server = Arc::new(Postgres::start(&["autovacuum=off"]));
-    let first = number("OUTBOX_SEED", fastrand::u64(..));
+    let first = env_number("OUTBOX_SEED", fastrand::u64(..));
     eprintln!("OUTBOX_SEED={first}");
     for n in 0..histories {
         let seed = first.wrapping_add(n);
@@ -49,7 +49,7 @@ struct OpenTransaction {
 }
 
 struct History {
-    bed: Bed,
+    bed: TestEnv,
     random: Rng,
     seed: u64,
     is_partitioned: bool,
@@ -81,7 +81,7 @@ impl History {
                 ));
             }
         }
-        let mut bed = Bed::with(server, servers::shared_kafka(), &table, &[]);
+        let mut bed = TestEnv::with(server, servers::shared_kafka(), &table, &[]);
         bed.exempt(EVENTS, "gaps are accepted, and events skipped");
         bed.exempt(POSITIONS, "the slot is moved manually");
         bed.settings.worker = EAGER.to_owned();
@@ -306,7 +306,7 @@ impl History {
     fn let_the_worker_run(&mut self) {
         if self.worker.is_none() {
             let mut worker = self.bed.start();
-            worker.says("outbox-tailer is starting"); // it handles stop signals from then on
+            worker.wait_for_log("outbox-tailer is starting"); // it handles stop signals from then on
             self.worker = Some(worker);
             self.log_step("the worker starts");
         }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use postgres::types::PgLsn;
 
-use crate::support::bed::{Bed, EVENTS, OUTBOX};
+use crate::support::test_env::{TestEnv, EVENTS, OUTBOX};
 use crate::support::eventually;
-use crate::support::patience::in_time;
+use crate::support::timeouts::assert_within;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
 
@@ -16,19 +16,19 @@ use crate::support::worker::Worker;
 const NO_IDLE_UPDATES: &str = "idle_interval_ms = 600000";
 
 /// Starts a worker with the documented role on a server that has no other writers.
-fn quiet(server: &Arc<Postgres>, tables: &str, outbox: &str) -> (Bed, Worker) {
-    let mut bed = Bed::with(Arc::clone(server), servers::shared_kafka(), tables, &[]);
+fn quiet(server: &Arc<Postgres>, tables: &str, outbox: &str) -> (TestEnv, Worker) {
+    let mut bed = TestEnv::with(Arc::clone(server), servers::shared_kafka(), tables, &[]);
     bed.settings.worker = NO_IDLE_UPDATES.to_owned();
     bed.settings.outbox = outbox.replace("$T", &bed.topic.name);
     bed.write_config();
     bed.init();
     bed.log_in_as_tailer();
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     (bed, worker)
 }
 
 /// Waits until no WAL is written during two of the worker's catalog checks.
-fn wait_for_idle_wal(bed: &mut Bed) {
+fn wait_for_idle_wal(bed: &mut TestEnv) {
     let look = "SELECT max(query_start) FROM pg_stat_activity WHERE datname = current_database()
                 AND application_name = 'outbox-tailer' AND query LIKE 'WITH now AS%'";
     eventually("no WAL is written", || {
@@ -65,9 +65,9 @@ fn a_changed_publication_is_refused_although_nothing_is_written() {
         (bed, worker, says, Instant::now())
     });
     for (_bed, mut worker, says, changed) in refused {
-        let said = worker.refuses("publication");
+        let said = worker.wait_for_refusal("publication");
         assert!(said.contains(says), "{said} does not say {says:?}");
-        in_time(changed.elapsed(), Duration::from_secs(30));
+        assert_within(changed.elapsed(), Duration::from_secs(30));
         assert_eq!(worker.get("/readyz").0, 503);
     }
 }
@@ -79,9 +79,9 @@ fn a_new_partition_is_detected_although_nothing_is_written() {
         CREATE TABLE first PARTITION OF outbox_event FOR VALUES FROM (1) TO (10)";
     let (mut bed, mut worker) = quiet(&Arc::new(Postgres::start(&[])), tables, "");
     bed.sql("CREATE TABLE second PARTITION OF outbox_event FOR VALUES FROM (10) TO (20)");
-    worker.says("new partitions");
+    worker.wait_for_log("new partitions");
     bed.insert(1, 15);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }
 
@@ -89,8 +89,8 @@ fn a_new_partition_is_detected_although_nothing_is_written() {
 fn an_idle_database_stays_idle() {
     let (mut bed, mut worker) = quiet(&Arc::new(Postgres::start(&["autovacuum=off"])), OUTBOX, "");
     bed.insert(1, 10);
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     wait_for_idle_wal(&mut bed);
     worker.stop();
 }
@@ -103,7 +103,7 @@ fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
     let (mut bed, mut worker) = quiet(&Arc::new(Postgres::start(&settings)), OUTBOX, "");
     bed.sql("CREATE TABLE other (n int); SET synchronous_commit = local");
     bed.reload("SET synchronous_standby_names = '*'");
-    worker.says("treats it as a synchronous standby");
+    worker.wait_for_log("treats it as a synchronous standby");
     bed.sql("SET synchronous_commit = on; SET statement_timeout = '60s'"); // a commit that keeps waiting is then cancelled
     let mut took = Vec::new();
     for n in 0..10 {
@@ -111,23 +111,23 @@ fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
         bed.sql(&format!("INSERT INTO other VALUES ({n})"));
         took.push(asked.elapsed());
     }
-    in_time(*took.iter().max().unwrap(), Duration::from_secs(5));
+    assert_within(*took.iter().max().unwrap(), Duration::from_secs(5));
     took.sort_unstable();
-    in_time(took[5], Duration::from_secs(1));
+    assert_within(took[5], Duration::from_secs(1));
     // Also test a commit in another database, which is not streamed, and COMMIT PREPARED, which has
     // no transaction id of its own.
     let mut elsewhere = bed.postgres.connect("postgres");
     elsewhere.batch_execute("SET statement_timeout = '60s'").unwrap();
     let asked = Instant::now();
     elsewhere.batch_execute("CREATE TABLE other (n int)").unwrap();
-    in_time(asked.elapsed(), Duration::from_secs(5));
+    assert_within(asked.elapsed(), Duration::from_secs(5));
     for step in [
         "BEGIN; INSERT INTO other VALUES (1); PREPARE TRANSACTION 'two steps'",
         "COMMIT PREPARED 'two steps'",
     ] {
         let asked = Instant::now();
         bed.sql(step);
-        in_time(asked.elapsed(), Duration::from_secs(5));
+        assert_within(asked.elapsed(), Duration::from_secs(5));
     }
     // Also test with a concurrent writer whose commits do not wait.
     let mut busy = bed.connect();
@@ -141,12 +141,12 @@ fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
     for n in 0..5 {
         let asked = Instant::now();
         bed.sql(&format!("INSERT INTO other VALUES ({n})"));
-        in_time(asked.elapsed(), Duration::from_secs(5));
+        assert_within(asked.elapsed(), Duration::from_secs(5));
     }
     stop.send(()).unwrap();
     writer.join().unwrap();
     bed.insert(1, 10);
-    bed.arrived();
+    bed.wait_delivered();
     // The worker's own position writes must not trigger further writes.
     wait_for_idle_wal(&mut bed);
     bed.sql("SET synchronous_commit = local");
@@ -160,7 +160,7 @@ fn an_open_transaction_does_not_cause_constant_position_writes() {
     let (mut bed, mut worker) = quiet(&Arc::new(Postgres::start(&["autovacuum=off"])), OUTBOX, "");
     bed.sql("CREATE TABLE other (n int); SET synchronous_commit = local");
     bed.reload("SET synchronous_standby_names = '*'");
-    worker.says("treats it as a synchronous standby");
+    worker.wait_for_log("treats it as a synchronous standby");
     let mut open = bed.connect();
     open.batch_execute("SET synchronous_commit = on; BEGIN; INSERT INTO other VALUES (1)").unwrap();
     bed.sql("INSERT INTO other VALUES (2)");
@@ -174,7 +174,7 @@ fn an_open_transaction_does_not_cause_constant_position_writes() {
     assert!(seen.len() < 40, "{} positions in ten seconds", seen.len()); // a hundred are possible
     let asked = Instant::now();
     open.batch_execute("COMMIT").unwrap();
-    in_time(asked.elapsed(), Duration::from_secs(5));
+    assert_within(asked.elapsed(), Duration::from_secs(5));
     bed.reload("RESET synchronous_standby_names");
     worker.stop();
 }
@@ -189,10 +189,10 @@ fn a_change_of_the_publication_that_waits_for_the_worker_is_released() {
     let (mut bed, mut worker) = quiet(&server, OUTBOX, "");
     bed.exempt(EVENTS, "the publication that the test's own slot is read with is changed");
     bed.insert(1, 10);
-    bed.confirmed();
+    bed.wait_confirmed();
     bed.sql("SET synchronous_commit = local");
     bed.reload("SET synchronous_standby_names = '*'");
-    worker.says("treats it as a synchronous standby");
+    worker.wait_for_log("treats it as a synchronous standby");
     let (mut changing, publication) = (bed.connect(), bed.publication.clone());
     let change = std::thread::spawn(move || {
         let asked = Instant::now();
@@ -204,15 +204,15 @@ fn a_change_of_the_publication_that_waits_for_the_worker_is_released() {
     bed.insert(2, 10); // never streamed
     let after: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
     let took = change.join().unwrap();
-    in_time(took, Duration::from_secs(20));
-    worker.refuses("publication");
+    assert_within(took, Duration::from_secs(20));
+    worker.wait_for_refusal("publication");
     assert!(bed.positions().1 < u64::from(after), "the position has passed events that were never streamed");
     bed.reload("RESET synchronous_standby_names");
     let publication = bed.publication.clone();
     bed.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
     bed.log_in_as("postgres");
-    bed.unwatch(); // `recover` recreates the slot and the position row
-    bed.does(&["recover"]);
+    bed.stop_sampling(); // `recover` recreates the slot and the position row
+    bed.run_ok(&["recover"]);
     eventually("the unstreamed events are published", || (bed.topic.count() == 20).then_some(()));
     worker.stop();
 }

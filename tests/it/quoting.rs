@@ -6,7 +6,7 @@ use outbox_tailer::core::quote;
 use serde_json::Value;
 
 use crate::check::{findings, apply_fixes};
-use crate::support::bed::{Bed, EVENTS, OUTBOX};
+use crate::support::test_env::{TestEnv, EVENTS, OUTBOX};
 use crate::support::servers::{free_port, shared_kafka, shared_postgres};
 use crate::support::{eventually, worker};
 
@@ -15,10 +15,10 @@ pub const ODD_KEY: &str = "k: run `echo INJECTED`\x1b[2J\u{9b}\nFINE \u{202e}k";
 
 /// Returns a test environment whose outbox `texts` has text ids and keys, and whose topic rejects a
 /// record above 10 kB.
-pub fn text_outbox(settings: &str) -> Bed {
+pub fn text_outbox(settings: &str) -> TestEnv {
     let table = "CREATE TABLE texts (id text NOT NULL, aggregateid text NOT NULL, type text, payload text)";
     let limit = [("max.message.bytes", "10000")];
-    let mut bed = Bed::with(shared_postgres(), shared_kafka(), &format!("{OUTBOX}; {table}"), &limit);
+    let mut bed = TestEnv::with(shared_postgres(), shared_kafka(), &format!("{OUTBOX}; {table}"), &limit);
     bed.exempt(EVENTS, "the events are in another table than the order outbox");
     let topic = &bed.topic.name;
     bed.settings.outbox =
@@ -29,11 +29,11 @@ pub fn text_outbox(settings: &str) -> Bed {
     bed
 }
 
-pub fn insert(bed: &mut Bed, id: &str, key: &str, payload: &str) {
+pub fn insert(bed: &mut TestEnv, id: &str, key: &str, payload: &str) {
     bed.client.execute("INSERT INTO texts VALUES ($1, $2, 'Test', $3)", &[&id, &key, &payload]).unwrap();
 }
 
-pub fn insert_too_large(bed: &mut Bed, id: &str, key: &str) {
+pub fn insert_too_large(bed: &mut TestEnv, id: &str, key: &str) {
     insert(bed, id, key, &"x".repeat(20_000));
 }
 
@@ -43,7 +43,7 @@ fn assert_printable(output: &str) {
 }
 
 /// Runs a line in a real shell, where `outbox-tailer` is the program under test. Returns stdout.
-fn paste(bed: &Bed, shell: &str, line: &str) -> String {
+fn paste(bed: &TestEnv, shell: &str, line: &str) -> String {
     let program = worker::program(&bed.config, &[]);
     let folder = bed.config.parent().unwrap();
     let _ = std::os::unix::fs::symlink(program.get_program(), folder.join("outbox-tailer"));
@@ -69,7 +69,7 @@ fn the_printed_skip_command_works_in_a_shell_for_any_id() {
         &long,
     ];
     let mut bed = text_outbox("");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     for (id, shell) in ids.into_iter().zip(["sh", "bash"].into_iter().cycle()) {
         insert_too_large(&mut bed, id, ODD_KEY);
         let refused = "SELECT FROM outbox_tailer.position WHERE refusal->'detail'->>'event_id' = $1";
@@ -107,7 +107,7 @@ fn the_printed_skip_command_works_in_a_shell_for_any_id() {
 #[apply(test)]
 fn an_id_that_parked_lists_can_be_pasted_into_a_shell() {
     let mut bed = text_outbox("on_poison = 'park_key'");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     for (id, key) in [("a b\n`id`", ODD_KEY), ("-5", "other")] {
         insert_too_large(&mut bed, id, key);
         let listed = eventually("it is parked", || {
@@ -124,7 +124,7 @@ fn an_id_that_parked_lists_can_be_pasted_into_a_shell() {
 
 #[apply(test)]
 fn the_sql_that_check_and_init_print_works_for_any_name() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let (table, role) = ("t\x1b[2J\nFINE `\u{202e}", format!("r_{}", bed.database));
     let owner = format!("*/ SELECT 1/0; /* {}", bed.database);
     bed.sql(&format!(
@@ -143,11 +143,11 @@ fn the_sql_that_check_and_init_print_works_for_any_name() {
     apply_fixes(&bed.postgres.url(&bed.database), &found, &names);
     assert_eq!(count(&findings(&bed, &["--for", "init"])), 0);
 
-    let script = bed.does(&["init", "--dry-run"]).stdout;
+    let script = bed.run_ok(&["init", "--dry-run"]).stdout;
     assert_printable(&script);
     let create = script.lines().find(|line| line.starts_with("CREATE PUBLICATION")).unwrap();
     bed.sql(&format!("BEGIN; {create} ROLLBACK"));
-    let created = bed.does(&["init", "--wait", "100"]).stdout;
+    let created = bed.run_ok(&["init", "--wait", "100"]).stdout;
     assert!(created.contains("created publication"), "{created}");
     assert_printable(&created);
 }

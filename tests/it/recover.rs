@@ -17,52 +17,52 @@ use serde_json::Value;
 use crate::check::findings;
 use crate::prune::{eager, partitioned, watermark_passed};
 use crate::refusals::has_streamed;
-use crate::support::bed::{Bed, EVENTS, Load, OUTBOX, POSITIONS, Rule};
+use crate::support::test_env::{TestEnv, EVENTS, Load, OUTBOX, POSITIONS, Invariant};
 use crate::support::oracle::{self, Committed, Event, Message, Topic};
 use crate::support::servers::{self, Postgres};
-use crate::support::worker::{self, Ended, Worker};
-use crate::support::{eventually, number};
+use crate::support::worker::{self, CommandOutput, Worker};
+use crate::support::{eventually, env_number};
 use crate::witness::restore_a_copy;
 
 mod scale;
 mod unpublishable;
 
 /// Publishes 50 events, stops the worker, and commits 70 more.
-fn half_delivered(bed: &mut Bed) {
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
-    bed.observe_apart();
+fn half_delivered(bed: &mut TestEnv) {
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is there before the new position");
+    bed.use_separate_publication();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     (1..6).for_each(|key| bed.insert(key, 10));
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     (1..8).for_each(|key| bed.insert(key, 10));
 }
 
-fn drop_slot(bed: &mut Bed) {
+fn drop_slot(bed: &mut TestEnv) {
     let drop = format!("SELECT pg_drop_replication_slot('{}')", bed.slot);
     eventually("the slot is dropped", || bed.client.batch_execute(&drop).ok());
 }
 
-fn recovers(bed: &Bed, arguments: &[&str]) -> Ended {
-    bed.does(&[&["recover", "--wait", "100"], arguments].concat())
+fn recovers(bed: &TestEnv, arguments: &[&str]) -> CommandOutput {
+    bed.run_ok(&[&["recover", "--wait", "100"], arguments].concat())
 }
 
 /// Checks that the worker publishes new events in order, and returns the number of duplicates in
 /// the topic.
-fn assert_resumes(bed: &mut Bed, worker: &mut Worker) -> usize {
-    worker.streams();
+fn assert_resumes(bed: &mut TestEnv, worker: &mut Worker) -> usize {
+    worker.wait_until_streaming();
     (1..10).for_each(|key| bed.insert(key, 2));
-    let (_, verdict) = bed.arrived();
-    bed.confirmed();
+    let (_, verdict) = bed.wait_delivered();
+    bed.wait_confirmed();
     worker.stop();
-    verdict.repeats
+    verdict.duplicates
 }
 
 /// Returns the stored events in the order of key and revision, as if that were their commit order.
-pub fn stored(bed: &mut Bed) -> Committed {
+pub fn stored(bed: &mut TestEnv) -> Committed {
     let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
     let rows = bed.client.query(sql, &[]).unwrap();
     let events = rows.iter().map(|row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 }).collect();
@@ -71,12 +71,12 @@ pub fn stored(bed: &mut Bed) -> Committed {
 
 #[apply(test)]
 fn a_dropped_slot_is_recovered_without_loss_or_duplicates() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     half_delivered(&mut bed);
     drop_slot(&mut bed);
     bed.insert(1, 5); // no slot of the worker ever has these
     let mut worker = bed.start();
-    let said = worker.refuses("gap");
+    let said = worker.wait_for_refusal("gap");
     assert!(said.contains("run `outbox-tailer recover`"), "{said}");
     // Keys keep their partitions although the topic has grown.
     bed.topic.grow(9);
@@ -94,7 +94,7 @@ fn a_dropped_slot_is_recovered_without_loss_or_duplicates() {
 
 #[apply(test)]
 fn a_dry_run_reports_missing_events_and_changes_nothing() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     half_delivered(&mut bed);
     let found = findings(&bed, &["--publication", "other"]);
     let named = |name: &str| found.iter().any(|found| found["name"] == name);
@@ -102,7 +102,7 @@ fn a_dry_run_reports_missing_events_and_changes_nothing() {
     drop_slot(&mut bed);
     bed.sql("DELETE FROM outbox_event WHERE order_id = 2 AND revision = 13");
     let (before, messages) = (bed.inventory(), bed.topic.count());
-    bed.mistakes(&["--publication", "other", "recover"], &["was set up with", &bed.publication.clone()]);
+    bed.assert_usage_error(&["--publication", "other", "recover"], &["was set up with", &bed.publication.clone()]);
     let ended = recovers(&bed, &["--dry-run"]);
     assert!(ended.stdout.contains("would publish 69 events"), "{}", ended.stdout);
     let report = recovers(&bed, &["--dry-run", "--json"]).stdout;
@@ -114,17 +114,17 @@ fn a_dry_run_reports_missing_events_and_changes_nothing() {
 
 #[apply(test)]
 fn a_lost_slot_is_recovered_under_load() {
-    let mut bed = Bed::with_a_slot_to_lose();
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    let mut bed = TestEnv::with_small_wal_limit();
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is there before the new position");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     // `recover` publishes 300 events a second, so the load must be lower for it to catch up.
     let load = Load::start(&bed, 3, Duration::from_millis(20));
     eventually("events flow", || (bed.topic.count() > 300).then_some(()));
     worker.kill();
     bed.lose_slot();
     let mut worker = bed.start();
-    worker.refuses("gap");
+    worker.wait_for_refusal("gap");
     for kill in 0..4 {
         let mut recover = worker::spawn(&bed.config, &["recover", "--rate", "300"]);
         if kill % 2 == 0 {
@@ -138,14 +138,14 @@ fn a_lost_slot_is_recovered_under_load() {
         recover.wait().unwrap();
     }
     recovers(&bed, &[]);
-    worker.streams();
+    worker.wait_until_streaming();
     load.stop();
     // Every row of the table has a record, in order for each key.
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
     let verdict = oracle::check(&committed, &messages);
-    eprintln!("{} events, {} repeats", committed.events.len(), verdict.repeats);
-    assert_eq!(verdict.repeats, 0);
+    eprintln!("{} events, {} repeats", committed.events.len(), verdict.duplicates);
+    assert_eq!(verdict.duplicates, 0);
     worker.stop();
 }
 
@@ -154,7 +154,7 @@ fn a_lost_slot_is_recovered_under_load() {
 #[apply(test)]
 fn events_committed_while_the_new_slot_waits_are_published() {
     let server = Arc::new(Postgres::start(&["autovacuum=off"]));
-    let mut bed = Bed::on(server, servers::shared_kafka());
+    let mut bed = TestEnv::on(server, servers::shared_kafka());
     half_delivered(&mut bed);
     drop_slot(&mut bed);
     let began = |client: &mut postgres::Client| -> i64 {
@@ -162,7 +162,7 @@ fn events_committed_while_the_new_slot_waits_are_published() {
         client.query_one("SELECT pg_current_xact_id()::text::bigint", &[]).unwrap().get(0)
     };
     let (mut first, mut second, mut third) = (bed.connect(), bed.connect(), bed.connect());
-    let waits_for = |bed: &mut Bed, xid: i64| {
+    let waits_for = |bed: &mut TestEnv, xid: i64| {
         let waits = format!(
             "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND transactionid::text::bigint = {xid})"
         );
@@ -187,12 +187,12 @@ fn events_committed_while_the_new_slot_waits_are_published() {
 
 #[apply(test)]
 fn a_slot_advanced_by_hand_is_recovered() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     half_delivered(&mut bed);
     bed.sql(&format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot));
     bed.insert(3, 5); // still in the slot
     let mut worker = bed.start();
-    worker.refuses("gap");
+    worker.wait_for_refusal("gap");
     recovers(&bed, &[]);
     assert_eq!(assert_resumes(&mut bed, &mut worker), 0);
 }
@@ -201,13 +201,13 @@ fn a_slot_advanced_by_hand_is_recovered() {
 /// says so.
 #[apply(test)]
 fn a_publication_change_is_recovered_and_out_of_order_keys_are_reported() {
-    let mut bed = Bed::new();
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    let mut bed = TestEnv::new();
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is there before the new position");
     bed.exempt(EVENTS, "events come after later ones of their key");
     bed.settings.worker = "position_interval_ms = 600000".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let name = bed.publication.clone();
     bed.insert(1, 5);
     bed.sql(&format!("ALTER PUBLICATION {name} SET (publish = 'update')"));
@@ -217,11 +217,11 @@ fn a_publication_change_is_recovered_and_out_of_order_keys_are_reported() {
     bed.insert(1, 5);
     eventually("the events after the change are published", || (bed.topic.count() >= 10).then_some(()));
     bed.terminate("walsender");
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
     let ended = recovers(&bed, &[]);
     assert!(ended.stdout.contains("published 10 events"), "{}", ended.stdout);
     assert!(ended.stdout.contains("1 key is now out of order"), "{}", ended.stdout);
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
     assert_eq!(messages.len(), 20);
@@ -230,11 +230,11 @@ fn a_publication_change_is_recovered_and_out_of_order_keys_are_reported() {
 
 #[apply(test)]
 fn a_deleted_position_row_is_recovered_from_the_topic_alone() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     half_delivered(&mut bed);
     bed.sql("DELETE FROM outbox_tailer.position");
     let mut worker = bed.start();
-    worker.refuses("gap");
+    worker.wait_for_refusal("gap");
     recovers(&bed, &[]);
     assert_eq!(assert_resumes(&mut bed, &mut worker), 0);
 }
@@ -250,7 +250,7 @@ fn a_restored_copy_is_recovered_when_its_identity_is_accepted() {
     assert!(refused.line().contains("--accept-identity"), "{}", refused.stderr);
     assert_eq!(bed.topic.count(), before);
     recovers(&bed, &["--accept-identity"]);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(3, 10);
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
@@ -261,7 +261,7 @@ fn a_restored_copy_is_recovered_when_its_identity_is_accepted() {
 
 #[apply(test)]
 fn deleted_events_are_reported_by_key_and_sequence_number() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     half_delivered(&mut bed);
     bed.exempt(EVENTS, "deleted events are lost");
     drop_slot(&mut bed);
@@ -281,14 +281,14 @@ fn deleted_events_are_reported_by_key_and_sequence_number() {
 #[apply(test)]
 fn an_unpublishable_event_is_reported_and_skipped_on_request() {
     let limit = [("max.message.bytes", "100000")];
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
     half_delivered(&mut bed);
     let id: String = bed.value(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          SELECT 2, 100, 'OrderPaid', jsonb_build_object('large', string_agg(md5(random()::text), ''))
          FROM generate_series(1, 6250) RETURNING event_id::text",
     );
-    bed.given_up.insert(id.clone());
+    bed.skipped_ids.insert(id.clone());
     drop_slot(&mut bed);
     let refused = bed.run(&["recover"]);
     assert_eq!(refused.code, Some(3), "{}", refused.stderr);
@@ -302,13 +302,13 @@ fn an_unpublishable_event_is_reported_and_skipped_on_request() {
         "{}",
         ended.stdout
     );
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(2, 5);
     let mut committed = bed.committed();
     committed.events.retain(|event| event.id != id);
     let messages = bed.topic.wait_for(committed.ids());
-    assert_eq!(oracle::check(&committed, &messages).repeats, 0);
-    bed.confirmed();
+    assert_eq!(oracle::check(&committed, &messages).duplicates, 0);
+    bed.wait_confirmed();
     worker.stop();
     // The next recovery skips the event too.
     drop_slot(&mut bed);
@@ -317,9 +317,9 @@ fn an_unpublishable_event_is_reported_and_skipped_on_request() {
 }
 
 /// Deletes the topic's records as retention would, except for the last `left` of each partition.
-pub fn delete_records(bed: &Bed, left: i64) {
+pub fn delete_records(bed: &TestEnv, left: i64) {
     let mut offsets = TopicPartitionList::new();
-    for (partition, end) in (0..).zip(bed.topic.ends()) {
+    for (partition, end) in (0..).zip(bed.topic.end_offsets()) {
         offsets.add_partition_offset(&bed.topic.name, partition, Offset::Offset(end - left)).unwrap();
     }
     let admin: AdminClient<DefaultClientContext> =
@@ -330,13 +330,13 @@ pub fn delete_records(bed: &Bed, left: i64) {
 
 #[apply(test)]
 fn events_before_a_watermark_are_not_republished_after_retention_deleted_them() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "the topic is emptied");
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is there before the new position");
     bed.settings.worker = "watermark_interval_ms = 1".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 50);
     bed.topic.wait_for_count(50);
     let xid: String = bed.value("SELECT pg_current_xact_id()::text");
@@ -350,7 +350,7 @@ fn events_before_a_watermark_are_not_republished_after_retention_deleted_them() 
         bed.insert(2, 1);
         bed.value::<bool>(&passed).then_some(())
     });
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
     delete_records(&bed, 0);
     bed.insert(1, 5);
@@ -366,14 +366,14 @@ fn events_before_a_watermark_are_not_republished_after_retention_deleted_them() 
 
 #[apply(test)]
 fn unproven_events_are_republished_only_on_request() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     half_delivered(&mut bed);
     bed.exempt(EVENTS, "the topic is emptied");
     bed.sql("DELETE FROM outbox_tailer.watermark");
     delete_records(&bed, 0);
     drop_slot(&mut bed);
     let before = bed.topic.count();
-    bed.mistakes(&["recover"], &["120 events are not in the topic", "--repeat-unproven"]);
+    bed.assert_usage_error(&["recover"], &["120 events are not in the topic", "--repeat-unproven"]);
     assert_eq!(bed.topic.count(), before);
     let ended = recovers(&bed, &["--repeat-unproven"]);
     assert!(ended.stdout.contains("published 120 events"), "{}", ended.stdout);
@@ -381,8 +381,8 @@ fn unproven_events_are_republished_only_on_request() {
 
 #[apply(test)]
 fn rows_recorded_as_not_streamed_are_not_published() {
-    let mut bed = Bed::new();
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    let mut bed = TestEnv::new();
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is there before the new position");
     bed.insert(1, 10);
     bed.init_with(&["--from-now"]);
     bed.insert(1, 5);
@@ -395,7 +395,7 @@ fn rows_recorded_as_not_streamed_are_not_published() {
 
 #[apply(test)]
 fn a_kill_while_publishing_duplicates_only_events_in_flight() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     half_delivered(&mut bed);
     drop_slot(&mut bed);
     bed.insert(9, 1000);
@@ -424,7 +424,7 @@ fn a_kill_while_publishing_duplicates_only_events_in_flight() {
 
 #[apply(test)]
 fn a_kill_between_the_new_slot_and_the_new_position_is_recovered() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     half_delivered(&mut bed);
     drop_slot(&mut bed);
     let mut other = bed.connect();
@@ -446,7 +446,7 @@ fn a_kill_between_the_new_slot_and_the_new_position_is_recovered() {
     lock.rollback().unwrap();
     bed.insert(1, 5); // these are in the new slot, which the worker must not use
     let mut worker = bed.start();
-    worker.refuses("gap");
+    worker.wait_for_refusal("gap");
     let ended = recovers(&bed, &[]);
     assert!(ended.stdout.contains("published 5 events"), "{}", ended.stdout);
     assert_eq!(assert_resumes(&mut bed, &mut worker), 0);
@@ -454,13 +454,13 @@ fn a_kill_between_the_new_slot_and_the_new_position_is_recovered() {
 
 #[apply(test)]
 fn recover_killed_at_any_moment_can_be_run_again() {
-    let seed = number("OUTBOX_SEED", fastrand::u64(..));
+    let seed = env_number("OUTBOX_SEED", fastrand::u64(..));
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     half_delivered(&mut bed);
     let mut whole = Duration::from_secs(2);
-    for round in 0..number("OUTBOX_KILLS", 5) {
+    for round in 0..env_number("OUTBOX_KILLS", 5) {
         let sql = format!(
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{}'",
             bed.slot
@@ -487,14 +487,14 @@ fn recover_killed_at_any_moment_can_be_run_again() {
             recovers(&bed, &[]);
         }
         eprintln!("round {round}: {}", if state { "finished" } else { "was run again" });
-        worker.streams();
+        worker.wait_until_streaming();
         bed.insert(9, 1);
-        bed.arrived();
-        bed.confirmed();
+        bed.wait_delivered();
+        bed.wait_confirmed();
         worker.stop();
     }
-    let (messages, verdict) = bed.arrived();
-    eprintln!("{} messages, {} repeats", messages.len(), verdict.repeats);
+    let (messages, verdict) = bed.wait_delivered();
+    eprintln!("{} messages, {} repeats", messages.len(), verdict.duplicates);
 }
 
 pub const PARTITIONED: &str =
@@ -506,7 +506,7 @@ pub const PARTITIONED: &str =
 
 #[apply(test)]
 fn a_partitioned_outbox_is_recovered() {
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), PARTITIONED, &[]);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), PARTITIONED, &[]);
     bed.settings.worker = "watermark_interval_ms = 1".to_owned();
     bed.write_config();
     half_delivered(&mut bed);
@@ -523,9 +523,9 @@ fn events_written_to_a_detached_partition_are_recovered() {
     bed.exempt(EVENTS, "rows written to a detached partition are in no slot");
     bed.exempt(POSITIONS, "the new slot is there before the new position");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 5);
-    bed.arrived();
+    bed.wait_delivered();
     bed.sql("ALTER TABLE outbox_event DETACH PARTITION past");
     bed.sql("INSERT INTO past (order_id, revision, event_type, payload, at) VALUES (2, 1, 'Unseen', '{}', '2020-06-01')");
     bed.insert(1, 5);
@@ -534,15 +534,15 @@ fn events_written_to_a_detached_partition_are_recovered() {
         "ALTER TABLE outbox_event ATTACH PARTITION past FOR VALUES FROM ('2020-01-01') TO ('2021-01-01')",
     );
     bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))"); // makes the worker check the publication
-    let said = worker.refuses("publication");
+    let said = worker.wait_for_refusal("publication");
     assert!(said.contains("detached and attached again"), "{said}");
     let ended = recovers(&bed, &[]);
     assert!(ended.stdout.contains("published 1 event missing"), "{}", ended.stdout);
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     bed.insert(1, 5);
     let committed = stored(&mut bed);
     let messages = bed.topic.wait_for(committed.ids());
-    assert_eq!((messages.len(), oracle::check(&committed, &messages).repeats), (16, 0));
+    assert_eq!((messages.len(), oracle::check(&committed, &messages).duplicates), (16, 0));
     worker.stop();
 }
 
@@ -550,11 +550,11 @@ fn events_written_to_a_detached_partition_are_recovered() {
 #[apply(test)]
 #[before_release]
 fn events_delivered_during_a_long_transaction_are_not_republished() {
-    let mut bed = eager(Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka()));
+    let mut bed = eager(TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka()));
     bed.exempt(EVENTS, "the topic is recreated");
     bed.exempt(POSITIONS, "the new slot is there before the new position");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 5);
     watermark_passed(&mut bed);
     let mut old = bed.connect();
@@ -565,8 +565,8 @@ fn events_delivered_during_a_long_transaction_are_not_republished() {
         bed.insert(2, 1);
         (bed.value::<i64>(beside) > 0).then_some(())
     });
-    let (messages, _) = bed.arrived();
-    bed.confirmed();
+    let (messages, _) = bed.wait_delivered();
+    bed.wait_confirmed();
     worker.stop();
     old.batch_execute("ROLLBACK").unwrap();
     drop_slot(&mut bed);
@@ -600,9 +600,9 @@ fn events_of_two_tables_with_the_same_ids_are_distinguished() {
         "CREATE TABLE $T (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregateid text NOT NULL,
                    type text NOT NULL DEFAULT 'x', payload jsonb)";
     let tables = format!("{}; {}", table.replace("$T", "orders"), table.replace("$T", "invoices"));
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), &tables, &[]);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &tables, &[]);
     bed.exempt(EVENTS, "the test's own slot assumes that ids are unique");
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is there before the new position");
     let outbox = |table: &str| {
         format!("[[outbox]]\ntable = '{table}'\npreset = 'debezium'\ntopic = '{}'\n", bed.topic.name)
     };
@@ -614,7 +614,7 @@ fn events_of_two_tables_with_the_same_ids_are_distinguished() {
             "INSERT INTO {table} (aggregateid) SELECT '{table} ' || n % 3 FROM generate_series(1, {rows}) n"
         )
     };
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql(&insert("orders", 10));
     bed.sql(&insert("invoices", 5));
     bed.topic.wait_for_count(15);
@@ -628,7 +628,7 @@ fn events_of_two_tables_with_the_same_ids_are_distinguished() {
     assert_eq!((messages.len(), events.len()), (20, 20));
 
     // If the key is the same too, the records cannot be distinguished.
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("INSERT INTO orders (aggregateid) VALUES ('42')");
     bed.topic.wait_for_count(21);
     worker.stop();
@@ -648,11 +648,11 @@ fn events_of_two_tables_with_the_same_ids_are_distinguished() {
 fn a_table_that_the_slot_never_streamed_does_not_count_as_delivered() {
     let extra = OUTBOX.replace("outbox_event (", "extra (").replace("outbox_order_revision_key", "extra_key");
     let tables = format!("{OUTBOX}; {extra}");
-    let mut bed = eager(Bed::with(servers::calm_postgres(), servers::shared_kafka(), &tables, &[]));
+    let mut bed = eager(TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &tables, &[]));
     bed.exempt(EVENTS, "the test's own slot does not see all tables");
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is there before the new position");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("INSERT INTO extra (order_id, revision, event_type, payload) VALUES (100, 1, 'Extra', '{}')");
     bed.insert(1, 5);
     watermark_passed(&mut bed);
@@ -662,10 +662,10 @@ fn a_table_that_the_slot_never_streamed_does_not_count_as_delivered() {
     bed.settings.outbox = entry("outbox_event") + &entry("extra");
     bed.write_config();
     bed.sql(&format!("ALTER PUBLICATION {} ADD TABLE extra", bed.publication));
-    bed.released();
+    bed.wait_slot_released();
     let ended = recovers(&bed, &[]);
     assert!(ended.stdout.contains("published 1 event missing"), "{}", ended.stdout);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     assert!(bed.topic.read().iter().any(|message| message.key() == "100"));
     worker.stop();
 
@@ -673,19 +673,19 @@ fn a_table_that_the_slot_never_streamed_does_not_count_as_delivered() {
     bed.settings.outbox = entry("outbox_event");
     bed.write_config();
     bed.sql(&format!("ALTER PUBLICATION {} SET (publish = 'insert')", bed.publication));
-    bed.released();
-    bed.mistakes(&["recover"], &["table public.extra", "restore its [[outbox]]"]);
+    bed.wait_slot_released();
+    bed.assert_usage_error(&["recover"], &["table public.extra", "restore its [[outbox]]"]);
 }
 
 /// An application may delete outbox rows right after it inserts them.
 #[apply(test)]
 fn events_that_only_the_slot_has_are_not_discarded() {
-    let mut bed = Bed::new();
-    bed.exempt(&[Rule::SlotBehindPosition], "the commands read the slot");
+    let mut bed = TestEnv::new();
+    bed.exempt(&[Invariant::SlotBehindPosition], "the commands read the slot");
     bed.init();
-    let mut worker = bed.delivering(5);
+    let mut worker = bed.start_and_deliver(5);
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     bed.insert(2, 3);
     bed.sql("DELETE FROM outbox_event WHERE order_id = 2");
     bed.sql(&format!("ALTER PUBLICATION {} SET (publish = 'update')", bed.publication));
@@ -693,41 +693,41 @@ fn events_that_only_the_slot_has_are_not_discarded() {
     bed.sql("DELETE FROM outbox_event WHERE order_id = 3");
     bed.sql(&format!("ALTER PUBLICATION {} SET (publish = 'insert')", bed.publication));
     let mut worker = bed.start();
-    worker.refuses("publication");
-    bed.released();
+    worker.wait_for_refusal("publication");
+    bed.wait_slot_released();
     eventually("the refusal is in the row", || {
         bed.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
     });
-    bed.mistakes(&["recover"], &["3 events are in replication slot", "outbox-tailer accept-gap"]);
+    bed.assert_usage_error(&["recover"], &["3 events are in replication slot", "outbox-tailer accept-gap"]);
     let ended = bed.run(&["accept-gap"]);
     assert_eq!(ended.code, Some(0), "{}{}", ended.stdout, ended.stderr);
-    worker.streams_again(1);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (8, 0));
+    worker.wait_for_session(1);
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (8, 0));
     worker.stop();
 }
 
 #[apply(test)]
 fn a_slot_of_the_wrong_kind_is_not_replaced() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     half_delivered(&mut bed);
     drop_slot(&mut bed);
     bed.sql(&format!("SELECT pg_create_physical_replication_slot('{}')", bed.slot));
-    bed.mistakes(&["recover"], &["is a physical slot", "choose another name for postgres.slot"]);
+    bed.assert_usage_error(&["recover"], &["is a physical slot", "choose another name for postgres.slot"]);
     drop_slot(&mut bed);
     recovers(&bed, &[]);
 }
 
 #[apply(test)]
 fn while_the_stream_runs_there_is_nothing_to_recover() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.worker = "idle_interval_ms = 600000".to_owned(); // the position stays where it is
     bed.write_config();
     bed.init();
-    let mut worker = bed.delivering(5);
-    bed.mistakes(&["recover"], &["in use", "nothing to recover"]);
+    let mut worker = bed.start_and_deliver(5);
+    bed.assert_usage_error(&["recover"], &["in use", "nothing to recover"]);
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     bed.insert(1, 5);
     let (before, messages) = (bed.inventory(), bed.topic.count());
     let ended = recovers(&bed, &[]);
@@ -739,7 +739,7 @@ fn while_the_stream_runs_there_is_nothing_to_recover() {
 #[before_release]
 fn recover_works_on_postgresql_14() {
     let server = Arc::new(Postgres::start_version("14", &["max_replication_slots=10"]));
-    let mut bed = Bed::on(server, servers::shared_kafka());
+    let mut bed = TestEnv::on(server, servers::shared_kafka());
     half_delivered(&mut bed);
     drop_slot(&mut bed);
     recovers(&bed, &[]);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::check::findings;
-use crate::support::bed::{Bed, EVENTS, Load, OUTBOX, POSITIONS, Rule};
+use crate::support::test_env::{TestEnv, EVENTS, Load, OUTBOX, POSITIONS, Invariant};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Topic};
 use crate::support::servers::{self, Kafka, Postgres};
@@ -15,17 +15,17 @@ use crate::support::worker::Worker;
 use crate::monitoring::{scrape, wait_for_metric};
 
 /// Starts a worker and waits until it has published ten events of two keys.
-fn streaming(bed: &mut Bed) -> Worker {
-    bed.observe_apart();
+fn streaming(bed: &mut TestEnv) -> Worker {
+    bed.use_separate_publication();
     bed.init();
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     bed.insert(1, 5);
     bed.insert(2, 5);
-    bed.arrived();
+    bed.wait_delivered();
     worker
 }
 
-fn slot_row(bed: &mut Bed) -> String {
+fn slot_row(bed: &mut TestEnv) -> String {
     let sql = format!(
         "SELECT concat((SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = '{0}'), ' ',
            (SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = '{0}'))",
@@ -36,8 +36,8 @@ fn slot_row(bed: &mut Bed) -> String {
 
 /// Waits until the worker halts, and checks that it then publishes and confirms nothing, and that a
 /// new process halts too. Returns the running worker and its message.
-fn assert_stays_halted(bed: &mut Bed, mut worker: Worker, reason: &str) -> (Worker, String) {
-    let said = worker.refuses(reason);
+fn assert_stays_halted(bed: &mut TestEnv, mut worker: Worker, reason: &str) -> (Worker, String) {
+    let said = worker.wait_for_refusal(reason);
     let line = worker.logged("refused: ").remove(0);
     assert_eq!(line["ready"], false, "{line}");
     let (ready, says) = worker.get("/readyz");
@@ -56,10 +56,10 @@ fn assert_stays_halted(bed: &mut Bed, mut worker: Worker, reason: &str) -> (Work
     let mut leaving = Worker::start(&bed.config, &["--exit-on-refusal"]);
     assert_eq!(leaving.wait().code(), Some(3), "{:#?}", leaving.log());
     let mut restarted = bed.start();
-    restarted.refuses(reason);
+    restarted.wait_for_refusal(reason);
     restarted.stop();
     if reason == "poison" {
-        bed.refusal_is_recorded(); // the running worker rewrites the refusal that the other one cleared
+        bed.wait_refusal_recorded(); // the running worker rewrites the refusal that the other one cleared
     }
     assert_eq!(worker.get("/readyz").0, 503);
     assert!(worker.logged("whether the worker can resume").is_empty(), "nothing but an operator's command clears it");
@@ -69,7 +69,7 @@ fn assert_stays_halted(bed: &mut Bed, mut worker: Worker, reason: &str) -> (Work
 
 /// Asserts that the topic has only committed events, in order, including all events before the
 /// position.
-fn assert_topic_is_consistent(bed: &mut Bed) {
+fn assert_topic_is_consistent(bed: &mut TestEnv) {
     let committed = bed.committed();
     let persisted: Option<postgres::types::PgLsn> = bed
         .client
@@ -89,10 +89,10 @@ fn assert_topic_is_consistent(bed: &mut Bed) {
 
 /// Runs `init --start-over --from-now`, and checks that the running worker then publishes new
 /// events.
-fn starts_over(bed: &mut Bed, worker: &mut Worker) {
+fn starts_over(bed: &mut TestEnv, worker: &mut Worker) {
     assert_topic_is_consistent(bed);
     let before: HashSet<String> = bed.topic.read().iter().map(|m| m.id()).collect();
-    bed.does(&["init", "--start-over", "--from-now", "--wait", "100"]);
+    bed.run_ok(&["init", "--start-over", "--from-now", "--wait", "100"]);
     streams_on(worker);
     assert_new_events_arrive(bed, worker, &before);
 }
@@ -117,24 +117,24 @@ pub fn streams_on(worker: &mut Worker) {
     });
 }
 
-fn assert_new_events_arrive(bed: &mut Bed, worker: &mut Worker, before: &HashSet<String>) {
+fn assert_new_events_arrive(bed: &mut TestEnv, worker: &mut Worker, before: &HashSet<String>) {
     let from: postgres::types::PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
     bed.insert(1, 5);
     bed.insert(3, 5);
     let all = bed.committed().events;
     let (events, given_up): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|e| before.contains(&e.id) || e.end_lsn > u64::from(from));
-    bed.given_up = given_up.into_iter().map(|e| e.id).collect();
+    bed.skipped_ids = given_up.into_iter().map(|e| e.id).collect();
     assert_eq!(events.len(), before.len() + 10);
     let committed = Committed { events };
     let messages = bed.topic.wait_for(committed.ids());
     oracle::check(&committed, &messages);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
 }
 
 /// Terminates the walsender and drops the slot.
-fn drop_slot(bed: &mut Bed) {
+fn drop_slot(bed: &mut TestEnv) {
     let drop = format!(
         "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = '{0}';
          SELECT pg_drop_replication_slot('{0}')",
@@ -143,17 +143,17 @@ fn drop_slot(bed: &mut Bed) {
     eventually("the slot is dropped", || bed.client.batch_execute(&drop).ok());
 }
 
-fn make_slot(bed: &mut Bed) {
-    bed.exempt(&[Rule::SlotBehindPosition], "a newly created slot is ahead of the position");
+fn make_slot(bed: &mut TestEnv) {
+    bed.exempt(&[Invariant::SlotBehindPosition], "a newly created slot is ahead of the position");
     let make = format!("SELECT pg_create_logical_replication_slot('{}', 'pgoutput')", bed.slot);
     bed.sql(&make);
 }
 
 #[apply(test)]
 fn a_dropped_slot_halts_the_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     drop_slot(&mut bed);
     bed.insert(1, 3);
     let (worker, said) = assert_stays_halted(&mut bed, worker, "gap");
@@ -167,9 +167,9 @@ fn a_dropped_slot_halts_the_worker() {
 
 #[apply(test)]
 fn a_recreated_slot_halts_the_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
     drop_slot(&mut bed);
     bed.insert(1, 3); // never streamed
@@ -182,13 +182,13 @@ fn a_recreated_slot_halts_the_worker() {
 
 #[apply(test)]
 fn a_slot_advanced_by_hand_halts_the_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     let position: postgres::types::PgLsn = bed.value("SELECT confirmed_lsn FROM outbox_tailer.position");
-    bed.exempt(&[Rule::SlotBehindPosition], "the slot is advanced by hand");
+    bed.exempt(&[Invariant::SlotBehindPosition], "the slot is advanced by hand");
     bed.insert(1, 10);
     let advance =
         format!("SELECT end_lsn FROM pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot);
@@ -203,9 +203,9 @@ fn a_slot_advanced_by_hand_halts_the_worker() {
 #[apply(test)]
 #[before_release]
 fn a_slot_advanced_while_the_worker_starts_halts_it() {
-    let mut bed = Bed::on(servers::shared_postgres(), Arc::new(Kafka::start(&[])));
+    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::new(Kafka::start(&[])));
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
     bed.insert(1, 1);
     let broker = bed.kafka.pid();
@@ -221,21 +221,21 @@ fn a_slot_advanced_while_the_worker_starts_halts_it() {
     let looked = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
                   AND application_name = 'outbox-tailer' AND query LIKE '%commit_lsn%'";
     eventually("the worker asks Kafka", || (bed.value::<i64>(looked) == 1).then_some(()));
-    bed.exempt(&[Rule::SlotBehindPosition], "the slot is advanced by hand");
+    bed.exempt(&[Invariant::SlotBehindPosition], "the slot is advanced by hand");
     bed.sql(&format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot));
     signal("CONT");
-    worker.refuses("gap");
+    worker.wait_for_refusal("gap");
 }
 
 /// Decoding sees a commit before queries do, and the position must not pass it.
 #[apply(test)]
 #[before_release]
 fn a_change_that_waits_for_synchronous_replication_holds_back_the_position() {
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.settings.worker = "idle_interval_ms = 50".to_owned();
     bed.write_config();
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     bed.sql("ALTER SYSTEM SET synchronous_standby_names = 'nobody'");
     bed.sql("SELECT pg_reload_conf()");
     eventually("the setting is in force", || {
@@ -254,7 +254,7 @@ fn a_change_that_waits_for_synchronous_replication_holds_back_the_position() {
     let after: postgres::types::PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
     bed.sql("SET synchronous_commit = local");
     bed.sql("CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 2000)");
-    worker.says("changes publication");
+    worker.wait_for_log("changes publication");
     let persisted = bed.positions().1;
     assert!(
         persisted <= u64::from(after),
@@ -263,30 +263,30 @@ fn a_change_that_waits_for_synchronous_replication_holds_back_the_position() {
     bed.sql("ALTER SYSTEM RESET synchronous_standby_names");
     bed.sql("SELECT pg_reload_conf()");
     change.join().unwrap();
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
 }
 
 /// A batch above the new limit fails as a whole, although each of its events fits.
 #[apply(test)]
 fn lowering_the_size_limit_while_streaming_makes_no_event_unpublishable() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.properties = "\"linger.ms\" = 100".to_owned();
     bed.write_config();
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     bed.topic.set("max.message.bytes", "3000");
     (1..5).for_each(|key| bed.insert(key, 300));
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
 
 #[apply(test)]
 fn a_lost_slot_halts_the_worker() {
-    let mut bed = Bed::with_a_slot_to_lose();
+    let mut bed = TestEnv::with_small_wal_limit();
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
     bed.insert(1, 10);
     let delivered = bed.topic.read();
@@ -301,7 +301,7 @@ fn a_lost_slot_halts_the_worker() {
     bed.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active");
     let ended = bed.run(&["init", "--start-over", "--from-now"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    bed.observe();
+    bed.create_observer();
     streams_on(&mut worker);
     bed.insert(3, 5);
     let committed = bed.committed();
@@ -317,17 +317,17 @@ fn a_lost_slot_halts_the_worker() {
 #[before_release]
 fn a_slot_that_was_idle_for_too_long_halts_the_worker() {
     let mut bed =
-        Bed::on(Arc::new(Postgres::start(&["idle_replication_slot_timeout=1s"])), servers::shared_kafka());
+        TestEnv::on(Arc::new(Postgres::start(&["idle_replication_slot_timeout=1s"])), servers::shared_kafka());
     bed.exempt(EVENTS, "the test's own slot is lost as well");
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
     let status = format!("SELECT wal_status FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
     eventually("the slot is lost", || {
         bed.sql("CHECKPOINT");
         (bed.value::<String>(&status) == "lost").then_some(())
     });
-    let said = bed.start().refuses("gap");
+    let said = bed.start().wait_for_refusal("gap");
     assert!(said.contains("is lost (idle_timeout)"), "{said}");
 }
 
@@ -335,10 +335,10 @@ fn a_slot_that_was_idle_for_too_long_halts_the_worker() {
 #[before_release]
 fn status_warns_before_an_idle_slot_is_invalidated() {
     let server = Postgres::start(&["idle_replication_slot_timeout=10s", "checkpoint_timeout=1d"]);
-    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
     bed.exempt(EVENTS, "the test's own slot may be lost as well");
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
     eventually("status reports the idle slot", || {
         let ended = bed.run(&["status"]);
@@ -350,7 +350,7 @@ fn status_warns_before_an_idle_slot_is_invalidated() {
 
 #[apply(test)]
 fn a_publication_recreated_under_load_halts_the_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let worker = streaming(&mut bed);
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     let before = bed.topic.count();
@@ -363,7 +363,7 @@ fn a_publication_recreated_under_load_halts_the_worker() {
     });
     bed.sql(&format!("CREATE PUBLICATION {name} FOR TABLE outbox_event WITH (publish = 'insert')"));
     let mut worker = worker;
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
     load.stop();
     let (mut worker, _) = assert_stays_halted(&mut bed, worker, "publication");
     starts_over(&mut bed, &mut worker);
@@ -371,7 +371,7 @@ fn a_publication_recreated_under_load_halts_the_worker() {
 
 /// Changes the publication and reverts the change, with rows in between that are never streamed.
 fn changed_and_back(there: &str, back: &str) {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     // Both changes happen between two checks of the publication.
     bed.settings.worker = "position_interval_ms = 600000".to_owned();
     bed.write_config();
@@ -384,7 +384,7 @@ fn changed_and_back(there: &str, back: &str) {
     eventually("the events after the changes are published", || (bed.topic.count() >= 15).then_some(()));
     assert_eq!(bed.topic.count(), 15, "the events between the changes are not streamed");
     bed.terminate("walsender"); // the next session checks the publication
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
     assert_topic_is_consistent(&mut bed);
     let (mut worker, said) = assert_stays_halted(&mut bed, worker, "publication");
     assert!(said.contains(&name), "{said}");
@@ -392,7 +392,7 @@ fn changed_and_back(there: &str, back: &str) {
     bed.write_config();
     worker.stop();
     let mut worker = bed.start();
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
     starts_over(&mut bed, &mut worker);
 }
 
@@ -414,7 +414,7 @@ fn a_table_removed_and_added_between_two_checks_halts_the_worker() {
 
 #[apply(test)]
 fn a_row_filter_halts_the_worker_and_start_over_does_not_accept_it() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let worker = streaming(&mut bed);
     bed.sql("ALTER TABLE outbox_event REPLICA IDENTITY FULL");
     let name = bed.publication.clone();
@@ -434,7 +434,7 @@ fn a_row_filter_halts_the_worker_and_start_over_does_not_accept_it() {
 
 #[apply(test)]
 fn a_table_swapped_with_a_copy_halts_the_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let worker = streaming(&mut bed);
     bed.sql(
         "BEGIN; ALTER TABLE outbox_event RENAME TO old_outbox;
@@ -446,7 +446,7 @@ fn a_table_swapped_with_a_copy_halts_the_worker() {
     );
     let (mut worker, said) = assert_stays_halted(&mut bed, worker, "publication");
     assert!(said.contains("replaced by another table"), "{said}");
-    for publication in [&bed.publication.clone(), &bed.observed.clone()] {
+    for publication in [&bed.publication.clone(), &bed.observer_publication.clone()] {
         bed.sql(&format!("ALTER PUBLICATION {publication} SET TABLE outbox_event, old_outbox"));
     }
     starts_over(&mut bed, &mut worker);
@@ -454,19 +454,19 @@ fn a_table_swapped_with_a_copy_halts_the_worker() {
 
 #[apply(test)]
 fn a_dropped_table_halts_the_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.worker = "idle_interval_ms = 100".to_owned();
     bed.write_config();
     let worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     bed.sql("DROP TABLE outbox_event; CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 2000)");
     let mut worker = worker;
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
     // A new table with the same name is still a different table.
     bed.sql(OUTBOX);
     let (mut worker, said) = assert_stays_halted(&mut bed, worker, "publication");
     assert!(said.contains("no longer exists"), "{said}");
-    for publication in [&bed.publication.clone(), &bed.observed.clone()] {
+    for publication in [&bed.publication.clone(), &bed.observer_publication.clone()] {
         bed.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
     }
     starts_over(&mut bed, &mut worker);
@@ -474,12 +474,12 @@ fn a_dropped_table_halts_the_worker() {
 
 #[apply(test)]
 fn a_renamed_key_column_halts_the_worker_and_loses_nothing() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let mut worker = streaming(&mut bed);
     bed.sql("ALTER TABLE outbox_event RENAME order_id TO aggregateid");
     let row = "INSERT INTO outbox_event (aggregateid, revision, event_type, payload) VALUES (1, 100, 'OrderPaid', '{}')";
     bed.sql(row);
-    let said = worker.refuses("columns");
+    let said = worker.wait_for_refusal("columns");
     assert!(said.contains("outbox_event") && said.contains("order_id"), "{said}");
     bed.sql("ALTER TABLE outbox_event RENAME aggregateid TO order_id");
     bed.insert(1, 1);
@@ -491,17 +491,17 @@ fn a_renamed_key_column_halts_the_worker_and_loses_nothing() {
         bed.topic.name
     );
     bed.write_config();
-    let mut worker = bed.streaming();
-    bed.arrived();
-    bed.confirmed();
+    let mut worker = bed.start_streaming();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_deleted_position_row_halts_the_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     bed.sql("DELETE FROM outbox_tailer.position");
     bed.insert(1, 5);
     let (mut worker, said) = assert_stays_halted(&mut bed, worker, "gap");
@@ -510,7 +510,7 @@ fn a_deleted_position_row_halts_the_worker() {
 }
 
 /// Injects the fault by editing the position row directly.
-fn raise_position(bed: &mut Bed, to: &str) {
+fn raise_position(bed: &mut TestEnv, to: &str) {
     bed.sql(&format!("UPDATE outbox_tailer.position SET confirmed_lsn = {to}"));
 }
 
@@ -518,14 +518,14 @@ fn raise_position(bed: &mut Bed, to: &str) {
 fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
     // Both the next update of the position and the next start check detect the change.
     for ends_the_session in [false, true] {
-        let mut bed = Bed::new();
+        let mut bed = TestEnv::new();
         if ends_the_session {
             bed.settings.worker = "position_interval_ms = 600000".to_owned();
             bed.write_config();
         }
         let mut worker = streaming(&mut bed);
         if !ends_the_session {
-            bed.confirmed();
+            bed.wait_confirmed();
         }
         bed.sql("SELECT pg_logical_emit_message(false, 'noise', 'noise', true)");
         raise_position(&mut bed, "pg_current_wal_insert_lsn()");
@@ -536,7 +536,7 @@ fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
             bed.insert(1, 1);
             "modified externally"
         };
-        let said = worker.refuses("gap");
+        let said = worker.wait_for_refusal("gap");
         assert!(said.contains(says), "{said}");
         // A new process cannot detect the change, so it relies on the stored refusal.
         eventually("the refusal is in the row", || {
@@ -546,7 +546,7 @@ fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
         bed.settings.worker.clear();
         bed.write_config();
         worker = bed.start();
-        let again = worker.refuses("gap");
+        let again = worker.wait_for_refusal("gap");
         assert_eq!(again, said);
         starts_over(&mut bed, &mut worker);
     }
@@ -554,10 +554,10 @@ fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
 
 #[apply(test)]
 fn a_position_raised_by_hand_past_the_end_of_the_wal_halts_the_worker() {
-    let mut bed = Bed::new();
-    bed.exempt(&[Rule::PositionBehindTopic], "the position is past everything");
+    let mut bed = TestEnv::new();
+    bed.exempt(&[Invariant::PositionBehindTopic], "the position is past everything");
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
     raise_position(&mut bed, "'FFFFFFFF/0'");
     bed.insert(1, 3);
@@ -569,11 +569,11 @@ fn a_position_raised_by_hand_past_the_end_of_the_wal_halts_the_worker() {
 #[apply(test)]
 #[before_release]
 fn another_server_behind_the_url_halts_the_worker() {
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.exempt(EVENTS, "the topic holds what another server committed");
     bed.exempt(POSITIONS, "the two servers' positions have nothing to do with each other");
     let worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     let programs = Postgres::programs();
     let run = |program: &str, port: u16, arguments: &[&str], input: Option<std::fs::File>| {
         let mut command = Command::new(programs.join(program));
@@ -597,7 +597,7 @@ fn another_server_behind_the_url_halts_the_worker() {
     make_slot(&mut bed);
     let load = ["--single-transaction", "-q", "-v", "ON_ERROR_STOP=1", "-d", &bed.database];
     run("psql", bed.postgres.port, &load, Some(std::fs::File::open(&dump).unwrap()));
-    bed.observe();
+    bed.create_observer();
     let (mut worker, said) = assert_stays_halted(&mut bed, worker, "identity");
     assert!(said.contains("system identifier"), "{said}");
     // Everything that the topic holds now came from the first server.
@@ -619,7 +619,7 @@ fn another_server_behind_the_url_halts_the_worker() {
 
 /// Checks that the worker halts at event `id`, and that all other events arrive after an operator
 /// skips it.
-fn assert_halts_then_skip(bed: &mut Bed, worker: Worker, id: &str, says: &[&str]) {
+fn assert_halts_then_skip(bed: &mut TestEnv, worker: Worker, id: &str, says: &[&str]) {
     let (worker, said) = assert_stays_halted(bed, worker, "poison");
     for text in ["public.outbox_event", id, &format!("skip {id}")].iter().chain(says) {
         assert!(said.contains(text), "{text:?} is not in {said}");
@@ -636,21 +636,21 @@ fn assert_halts_then_skip(bed: &mut Bed, worker: Worker, id: &str, says: &[&str]
 }
 
 /// Checks that `skip` rejects `another` and accepts `id`, and that all other events then arrive.
-fn skips(bed: &mut Bed, mut worker: Worker, id: &str, another: &str) {
-    bed.refusal_is_recorded();
+fn skips(bed: &mut TestEnv, mut worker: Worker, id: &str, another: &str) {
+    bed.wait_refusal_recorded();
     let other = bed.run(&["skip", another]);
     assert_eq!(other.code, Some(2), "{}", other.stderr);
     assert!(other.line().contains(id), "{}", other.stderr);
     assert!(worker.logged("whether the worker can resume").is_empty());
     let skipped = bed.run(&["skip", id, "--reason", "a test"]);
     assert_eq!(skipped.code, Some(0), "{}", skipped.stderr);
-    bed.given_up.insert(id.to_owned());
+    bed.skipped_ids.insert(id.to_owned());
     streams_on(&mut worker);
     let mut committed = bed.committed();
     committed.events.retain(|e| e.id != id);
     let messages = bed.topic.wait_for(committed.ids());
     oracle::check(&committed, &messages);
-    bed.confirmed();
+    bed.wait_confirmed();
     let audit = format!(
         "SELECT count(*) FROM outbox_tailer.audit WHERE action = 'skip' AND slot = '{}'
            AND detail->>'event_id' = '{id}' AND detail->>'reason' = 'a test'",
@@ -661,7 +661,7 @@ fn skips(bed: &mut Bed, mut worker: Worker, id: &str, another: &str) {
 }
 
 /// Inserts a row with an incompressible payload of about 200 kB, and returns its id.
-pub fn insert_large(bed: &mut Bed) -> String {
+pub fn insert_large(bed: &mut TestEnv) -> String {
     bed.value(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          SELECT 2, 100, 'OrderPaid', jsonb_build_object('large', string_agg(md5(random()::text), ''))
@@ -669,9 +669,9 @@ pub fn insert_large(bed: &mut Bed) -> String {
     )
 }
 
-pub fn small_limit(properties: &str) -> Bed {
+pub fn small_limit(properties: &str) -> TestEnv {
     let limit = [("max.message.bytes", "100000")];
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
     bed.settings.properties = properties.to_owned();
     bed.write_config();
     bed
@@ -695,22 +695,22 @@ fn an_oversized_payload_halts_the_worker_until_it_is_skipped() {
 fn a_payload_that_only_the_broker_rejects_halts_the_worker_until_it_is_skipped() {
     let mut bed = small_limit("\"compression.type\" = \"lz4\"");
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     bed.insert(1, 5);
     eventually("they are in the topic", || (bed.topic.count() >= 15).then_some(()));
     let id = insert_large(&mut bed);
     bed.insert(1, 5);
     bed.insert(2, 5);
-    let said = worker.refuses("poison");
+    let said = worker.wait_for_refusal("poison");
     for text in ["public.outbox_event", "key 2", "rejected the record (200", &format!("skip {id}")] {
         assert!(said.contains(text), "{text:?} is not in {said}");
     }
     let published = bed.topic.read().len();
     let mut restarted = bed.start();
-    restarted.refuses("poison");
+    restarted.wait_for_refusal("poison");
     restarted.stop();
     let skip = format!("outbox-tailer skip {id}");
-    bed.refusal_is_recorded();
+    bed.wait_refusal_recorded();
     let found = findings(&bed, &[]);
     assert!(found.iter().any(|found| found["commands"][0] == skip), "{found:#?}");
     assert_topic_is_consistent(&mut bed);
@@ -733,13 +733,13 @@ fn a_rejected_payload_is_published_in_order_after_the_limit_is_raised() {
     insert_large(&mut bed);
     bed.insert(2, 5);
     bed.insert(1, 5);
-    worker.refuses("poison");
+    worker.wait_for_refusal("poison");
     worker.stop();
     let before = bed.topic.count();
     bed.topic.set("max.message.bytes", "1000000");
     // The broker may apply the new limit a moment after it was set.
     let mut worker = eventually("the topic accepts the event", || {
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         let is_refused = eventually("the worker publishes or halts", || match worker.logged("refused: ").len() {
             0 => (bed.topic.count() > before).then_some(false),
             _ => Some(true),
@@ -749,15 +749,15 @@ fn a_rejected_payload_is_published_in_order_after_the_limit_is_raised() {
         }
         (!is_refused).then_some(worker)
     });
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_null_key_halts_the_worker_until_it_is_skipped() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), &table, &[]);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &table, &[]);
     let worker = streaming(&mut bed);
     let id: String = bed.value(
         "INSERT INTO outbox_event (revision, event_type, payload) VALUES (1, 'OrderPaid', '{}') RETURNING event_id::text",
@@ -773,13 +773,13 @@ fn the_invalid_event_in_a_rejected_batch_is_identified() {
     let late = OUTBOX.replace("outbox_event (", "late (").replace("outbox_order_revision_key", "late_key");
     let limit = [("message.timestamp.before.max.ms", "8000")];
     let tables = format!("{OUTBOX}; {late}");
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), &tables, &limit);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &tables, &limit);
     let outbox = |table: &str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
     bed.settings.outbox = format!("{}{}timestamp = 'commit'\n", outbox("outbox_event"), outbox("late"));
     bed.settings.properties = "\"linger.ms\" = 100".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.delivering(1);
+    let mut worker = bed.start_and_deliver(1);
     // Suspend the worker until the commit is too old. It then sends the three transactions as one
     // batch.
     worker.signal("STOP");
@@ -791,7 +791,7 @@ fn the_invalid_event_in_a_rejected_batch_is_identified() {
     bed.insert(1, 5);
     eventually("the commit is too old", || (committed.elapsed() > Duration::from_secs(9)).then_some(()));
     worker.signal("CONT");
-    let said = worker.refuses("poison");
+    let said = worker.wait_for_refusal("poison");
     for text in ["public.late", "key 1", "too old for the topic", &format!("skip {id}")] {
         assert!(said.contains(text), "{text:?} is not in {said}");
     }
@@ -804,20 +804,20 @@ fn the_invalid_event_in_a_rejected_batch_is_identified() {
 #[apply(test)]
 fn a_refusal_that_could_not_be_recorded_is_recorded_later() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), &table, &[]);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &table, &[]);
     bed.init();
     let mut worker = bed.start_with(&["--log", "outbox_tailer=debug"]);
-    worker.streams();
+    worker.wait_until_streaming();
     bed.insert(1, 1);
-    bed.confirmed();
+    bed.wait_confirmed();
     bed.sql(
         "CREATE FUNCTION not_now() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE EXCEPTION ''not now''; END';
          CREATE TRIGGER not_now BEFORE UPDATE OF refusal ON outbox_tailer.position FOR EACH ROW EXECUTE FUNCTION not_now()",
     );
     let row = "INSERT INTO outbox_event (revision, event_type, payload) VALUES (1, 'OrderPaid', '{}') RETURNING event_id::text";
     let id: String = bed.value(row);
-    worker.refuses("poison");
-    worker.says("could not record the refusal");
+    worker.wait_for_refusal("poison");
+    worker.wait_for_log("could not record the refusal");
     let early = bed.run(&["skip", &id]);
     assert_eq!(early.code, Some(2), "{}", early.stderr);
     bed.sql("DROP TRIGGER not_now ON outbox_tailer.position");
@@ -830,28 +830,28 @@ fn a_refusal_that_could_not_be_recorded_is_recorded_later() {
 }
 
 /// Checks that a new topic receives new events, and none of the `known` ones.
-fn assert_only_new_events_arrive(bed: &mut Bed, worker: &mut Worker, known: &HashMap<String, ()>) {
+fn assert_only_new_events_arrive(bed: &mut TestEnv, worker: &mut Worker, known: &HashMap<String, ()>) {
     bed.insert(1, 5);
     bed.insert(3, 5);
     let mut committed = bed.committed();
     committed.events.retain(|e| !known.contains_key(&e.id));
     let messages = bed.topic.wait_for(committed.ids());
     oracle::check(&committed, &messages);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
 }
 
-fn known(bed: &mut Bed) -> HashMap<String, ()> {
+fn known(bed: &mut TestEnv) -> HashMap<String, ()> {
     bed.committed().ids().map(|id| (id.clone(), ())).collect()
 }
 
 #[apply(test)]
 #[before_release]
 fn another_kafka_cluster_halts_the_worker_until_it_is_accepted() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "they are in two topics");
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     let known = known(&mut bed);
     let ended = bed.run(&["init", "--accept-kafka"]);
     assert_eq!(ended.code, Some(2), "a running worker must be stopped first: {}", ended.stderr);
@@ -866,16 +866,16 @@ fn another_kafka_cluster_halts_the_worker_until_it_is_accepted() {
     worker.stop();
     let ended = bed.run(&["init", "--accept-kafka"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     assert_only_new_events_arrive(&mut bed, &mut worker, &known);
 }
 
 #[apply(test)]
 fn a_topic_recreated_with_fewer_partitions_halts_the_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "the records are deleted with the topic");
     let mut worker = streaming(&mut bed);
-    bed.confirmed();
+    bed.wait_confirmed();
     let known = known(&mut bed);
     worker.stop();
     bed.topic.delete();
@@ -887,34 +887,34 @@ fn a_topic_recreated_with_fewer_partitions_halts_the_worker() {
     worker.stop();
     let ended = bed.run(&["init", "--accept-kafka"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     assert_only_new_events_arrive(&mut bed, &mut worker, &known);
 }
 
 #[apply(test)]
 fn keys_keep_their_partitions_when_partitions_are_added() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
-    let insert = |bed: &mut Bed| (0..50).for_each(|key| bed.insert(key, 2));
+    let mut worker = bed.start_streaming();
+    let insert = |bed: &mut TestEnv| (0..50).for_each(|key| bed.insert(key, 2));
     insert(&mut bed);
     bed.topic.grow(12);
     insert(&mut bed);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
-    worker = bed.streaming();
-    let said = worker.says("partitions were added");
+    worker = bed.start_streaming();
+    let said = worker.wait_for_log("partitions were added");
     assert_eq!(
         (&said["level"], &said["partitions"], &said["recorded"]),
         (&"WARN".into(), &12.into(), &6.into())
     );
     insert(&mut bed);
     // This also checks that no key has changed partition.
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (300, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (300, 0));
     assert!(messages.iter().all(|m| m.partition < 6));
     assert!(worker.logged("refused: ").is_empty());
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
 }
 
@@ -924,13 +924,13 @@ fn rows_written_under_another_table_name_halt_the_worker() {
         CREATE TABLE outbox_event (LIKE archive INCLUDING ALL); COMMIT";
     let moved = "CREATE SCHEMA attic; ALTER TABLE outbox_event SET SCHEMA attic";
     for (away, name) in [(replaced, "archive"), (moved, "attic.outbox_event")] {
-        let mut bed = Bed::new();
+        let mut bed = TestEnv::new();
         bed.exempt(
             &[EVENTS, POSITIONS].concat(),
             "rows written under the other name are not streamed, and recover creates a slot",
         );
         bed.init();
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         bed.insert(1, 1);
         bed.topic.wait_for_count(1);
         bed.sql(away);
@@ -939,7 +939,7 @@ fn rows_written_under_another_table_name_halt_the_worker() {
             "INSERT INTO {name} (order_id, revision, event_type, payload)
              SELECT 2, n, 'Old', '{{}}' FROM generate_series(1, 50) n"
         ));
-        let said = worker.refuses("publication");
+        let said = worker.wait_for_refusal("publication");
         assert!(said.contains("recover"), "{said}");
         assert_eq!(bed.topic.count(), 1);
         let recorded = "SELECT refusal IS NOT NULL FROM outbox_tailer.position";
@@ -952,8 +952,8 @@ fn rows_written_under_another_table_name_halt_the_worker() {
         };
         bed.sql(&back);
         bed.insert(3, 2);
-        bed.does(&["recover", "--wait", "100"]);
-        worker.streams_again(2);
+        bed.run_ok(&["recover", "--wait", "100"]);
+        worker.wait_for_session(2);
         bed.insert(3, 1);
         let expected = if name == "archive" { 1 + 3 } else { 1 + 50 + 3 };
         assert_eq!(bed.topic.wait_for_count(expected).len(), expected);
@@ -963,10 +963,10 @@ fn rows_written_under_another_table_name_halt_the_worker() {
 
 #[apply(test)]
 fn deleted_rows_written_under_another_table_name_can_be_accepted_as_a_gap() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "rows written under the other name are not streamed");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 1);
     bed.topic.wait_for_count(1);
     // One transaction, so that no check of the catalogs sees the other name.
@@ -976,13 +976,13 @@ fn deleted_rows_written_under_another_table_name_can_be_accepted_as_a_gap() {
          DELETE FROM attic; ALTER TABLE attic RENAME TO outbox_event; COMMIT",
     );
     bed.insert(3, 2);
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
     let recorded = "SELECT refusal IS NOT NULL FROM outbox_tailer.position";
     eventually("the refusal is recorded", || bed.value::<bool>(recorded).then_some(()));
     let named = bed.run(&["recover", "--wait", "100"]);
     assert!(named.code == Some(2) && named.line().contains("`outbox-tailer accept-gap`"), "{named:?}");
-    bed.does(&["accept-gap", "--wait", "100"]);
-    worker.streams_again(2);
+    bed.run_ok(&["accept-gap", "--wait", "100"]);
+    worker.wait_for_session(2);
     let keys: Vec<_> = bed.topic.wait_for_count(3).iter().map(|message| message.key()).collect();
     assert_eq!(keys, ["1", "3", "3"]);
     worker.stop();

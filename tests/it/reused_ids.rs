@@ -5,11 +5,11 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::handover::restored;
-use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
-use crate::support::worker::{self, Ended};
+use crate::support::worker::{self, CommandOutput};
 
 const IDENTITY: &str = "bigint GENERATED ALWAYS AS IDENTITY";
 const NO_WITNESS: &str = "kind = 'none'";
@@ -28,12 +28,12 @@ enum Failure {
     PointInTime,
 }
 
-fn environment(id: &str, witness: &str, delivery: &str) -> Bed {
+fn environment(id: &str, witness: &str, delivery: &str) -> TestEnv {
     let table = format!(
         "CREATE TABLE outbox_event (event_id {id} PRIMARY KEY, order_id bigint NOT NULL, revision bigint NOT NULL,
            event_type text NOT NULL, payload jsonb NOT NULL, UNIQUE (order_id, revision))"
     );
-    let mut bed = Bed::with(Arc::new(Postgres::start(&[])), servers::shared_kafka(), &table, &[]);
+    let mut bed = TestEnv::with(Arc::new(Postgres::start(&[])), servers::shared_kafka(), &table, &[]);
     bed.exempt(EVENTS, "two histories share one topic");
     bed.exempt(POSITIONS, "there are two slots and two rows");
     bed.settings.witness = witness.to_owned();
@@ -44,7 +44,7 @@ fn environment(id: &str, witness: &str, delivery: &str) -> Bed {
 }
 
 /// Inserts events, and waits until the position has passed them.
-fn publish(bed: &mut Bed, events: usize) {
+fn publish(bed: &mut TestEnv, events: usize) {
     bed.sql("BEGIN");
     bed.insert(1, events.try_into().unwrap());
     let before_commit: String = bed.value("SELECT pg_current_wal_insert_lsn()::text");
@@ -55,13 +55,13 @@ fn publish(bed: &mut Bed, events: usize) {
 
 /// Publishes `KEPT` events and `lost` more, then switches to a server without the latter. Returns
 /// the topic's record count.
-fn fail_over(bed: &mut Bed, failure: Failure, lost: usize) -> usize {
-    let mut worker = bed.streaming();
+fn fail_over(bed: &mut TestEnv, failure: Failure, lost: usize) -> usize {
+    let mut worker = bed.start_streaming();
     let copy = if failure == Failure::PromotionWithSlot {
         bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
         let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
         let standby = Postgres::standby_of(&bed.postgres, &settings);
-        bed.slot_is_on(&standby);
+        bed.wait_slot_synced(&standby);
         publish(bed, KEPT);
         stop_when_replayed(bed, standby)
     } else if failure == Failure::Promotion {
@@ -97,7 +97,7 @@ fn fail_over(bed: &mut Bed, failure: Failure, lost: usize) -> usize {
     bed.topic.wait_for_count(published).len()
 }
 
-fn stop_when_replayed(bed: &mut Bed, standby: Postgres) -> Postgres {
+fn stop_when_replayed(bed: &mut TestEnv, standby: Postgres) -> Postgres {
     let end: postgres::types::PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
     let mut client = standby.connect("postgres");
     eventually("the standby has replayed everything", || {
@@ -112,7 +112,7 @@ fn stop_when_replayed(bed: &mut Bed, standby: Postgres) -> Postgres {
 }
 
 /// Inserts `events` again, with the ids that follow the last stored one. Returns the first of them.
-fn reissue(bed: &mut Bed, events: usize) -> i64 {
+fn reissue(bed: &mut TestEnv, events: usize) -> i64 {
     // A sequence skips up to 32 values after a crash; without that, the new events equal the lost ones.
     let last: i64 = bed.value(
         "SELECT setval(pg_get_serial_sequence('outbox_event', 'event_id'), max(event_id)) FROM outbox_event",
@@ -121,19 +121,19 @@ fn reissue(bed: &mut Bed, events: usize) -> i64 {
     last + 1
 }
 
-fn recover(bed: &Bed, arguments: &[&str]) -> (Ended, Value) {
-    let ended = bed.does(&[&["recover", "--json", "--wait", "100"], arguments].concat());
+fn recover(bed: &TestEnv, arguments: &[&str]) -> (CommandOutput, Value) {
+    let ended = bed.run_ok(&[&["recover", "--json", "--wait", "100"], arguments].concat());
     let report = serde_json::from_str(ended.stdout.lines().last().unwrap()).unwrap();
     (ended, report)
 }
 
-fn drop_slot(bed: &mut Bed) {
-    bed.released();
+fn drop_slot(bed: &mut TestEnv) {
+    bed.wait_slot_released();
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
 }
 
 /// Checks that `warning` lists the ids from `first` on, and that its statement moves the sequence past all lost ids.
-fn check_warning(bed: &mut Bed, warning: &str, first: i64, reused: usize) {
+fn check_warning(bed: &mut TestEnv, warning: &str, first: i64, reused: usize) {
     let after = |events: usize| first + i64::try_from(events).unwrap();
     let ids = format!("eused ids: {first} to {}.", after(reused) - 1);
     assert!(warning.contains(WARNING) && warning.contains(&ids), "{warning}");
@@ -152,17 +152,17 @@ fn check_recovery(failure: Failure, witness: &str, delivery: &str, arguments: &[
     let first = reissue(&mut bed, 20);
     // The worker's refusal rewrites the position row.
     let mut worker = bed.start();
-    worker.says("refused: ");
-    bed.refusal_is_recorded();
+    worker.wait_for_log("refused: ");
+    bed.wait_refusal_recorded();
     let (ended, report) = recover(&bed, arguments);
     assert_eq!(report["published"], 20, "{ended:#?}");
     assert_eq!(report["unproven"], 20, "{ended:#?}");
     assert_eq!(bed.topic.wait_for_count(before + 20).len(), before + 20);
-    let logged = worker.says(WARNING);
+    let logged = worker.wait_for_log(WARNING);
     assert!(logged["message"].as_str().unwrap().contains(&format!("eused ids: {first} to ")), "{logged}");
     assert!(ended.stderr.contains("Possibly reused ids: "), "equal contents are no evidence: {ended:#?}");
     check_warning(&mut bed, &ended.stderr, first, 20);
-    worker.streams();
+    worker.wait_until_streaming();
     worker.stop();
 }
 
@@ -200,8 +200,8 @@ fn a_worker_that_keeps_its_slot_warns_and_a_later_recover_still_distrusts_the_lo
     let mut bed = environment(IDENTITY, "", "at_least_once");
     let before = fail_over(&mut bed, Failure::PromotionWithSlot, LOST);
     let first = reissue(&mut bed, 20);
-    let mut worker = bed.streaming();
-    let logged = worker.says(WARNING);
+    let mut worker = bed.start_streaming();
+    let logged = worker.wait_for_log(WARNING);
     publish(&mut bed, 1);
     worker.stop();
     assert_eq!(bed.topic.count(), i64::try_from(before + 21).unwrap());
@@ -248,12 +248,12 @@ fn a_promotion_that_loses_nothing_causes_neither_duplicates_nor_a_warning() {
     let before = fail_over(&mut bed, Failure::Promotion, 0);
     bed.insert(1, 5);
     let mut worker = bed.start();
-    worker.refuses("gap");
-    bed.refusal_is_recorded();
+    worker.wait_for_refusal("gap");
+    bed.wait_refusal_recorded();
     let (ended, report) = recover(&bed, &[]);
     assert_eq!(report["published"], 5, "{ended:#?}");
     assert_eq!(bed.topic.read().len(), before + 5);
-    worker.streams();
+    worker.wait_until_streaming();
     worker.stop();
     assert!(!ended.stderr.contains(WARNING) && worker.logged(WARNING).is_empty(), "{ended:#?}");
 }
@@ -286,7 +286,7 @@ fn a_worker_that_may_not_read_the_outbox_still_prints_the_setval() {
     bed.settings.url = url.replace(&port, &bed.postgres.port.to_string());
     bed.write_config();
     let mut worker = bed.start();
-    let logged = worker.says(WARNING);
+    let logged = worker.wait_for_log(WARNING);
     assert!(logged["message"].as_str().unwrap().contains("permission denied"), "{logged}");
     assert!(logged["setval"].as_str().unwrap().contains(&format!("greatest({}, ", KEPT + LOST)), "{logged}");
     worker.kill();
@@ -297,7 +297,7 @@ fn a_worker_that_may_not_read_the_outbox_still_prints_the_setval() {
 #[before_release]
 fn recover_publishes_reused_ids_but_not_the_restored_rows_after_a_dump_is_restored() {
     let mut bed = environment(IDENTITY, "", "at_least_once");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     publish(&mut bed, KEPT);
     let copy = restored(&bed, "--create");
     publish(&mut bed, LOST);
@@ -315,8 +315,8 @@ fn recover_publishes_reused_ids_but_not_the_restored_rows_after_a_dump_is_restor
 #[before_release]
 fn without_a_witness_the_worker_warns_on_a_snapshot_that_has_its_slot() {
     let mut bed = environment(IDENTITY, NO_WITNESS, "at_least_once");
-    let deliver = |bed: &mut Bed, events| {
-        let mut worker = bed.streaming();
+    let deliver = |bed: &mut TestEnv, events| {
+        let mut worker = bed.start_streaming();
         publish(bed, events);
         worker.stop();
         assert!(worker.logged(WARNING).is_empty(), "{:#?}", worker.log());
@@ -330,8 +330,8 @@ fn without_a_witness_the_worker_warns_on_a_snapshot_that_has_its_slot() {
     copy.start_again();
     bed.move_to(Arc::new(copy));
     let first = reissue(&mut bed, 20);
-    let mut worker = bed.streaming();
-    let logged = worker.says(WARNING);
+    let mut worker = bed.start_streaming();
+    let logged = worker.wait_for_log(WARNING);
     check_warning(&mut bed, logged["message"].as_str().unwrap(), first, 20);
     worker.stop();
 }
@@ -344,7 +344,7 @@ fn a_topic_that_only_the_lost_history_used_is_searched() {
     Topic::create_all(&bed.brokers, &[format!("{prefix}.OrderPaid"), format!("{prefix}.Lost")], 1, &[]);
     bed.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{prefix}.{{event_type}}'\n");
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     publish(&mut bed, KEPT);
     let standby = Postgres::stopped_standby_of(&bed.postgres, &[]);
     bed.sql(&format!(
@@ -355,7 +355,7 @@ fn a_topic_that_only_the_lost_history_used_is_searched() {
     promote(&mut bed, standby, "immediate");
     let first = reissue(&mut bed, 20);
     let mut worker = bed.start();
-    let logged = worker.says("finished checking whether event ids are reused");
+    let logged = worker.wait_for_log("finished checking whether event ids are reused");
     let warnings = worker.logged(&format!(" Reused ids: {first} to {}.", first + 19));
     assert_eq!(warnings.len(), 1, "{logged}: {:#?}", worker.log());
     worker.kill();
@@ -364,7 +364,7 @@ fn a_topic_that_only_the_lost_history_used_is_searched() {
 }
 
 /// Stops the primary in this mode, and continues with the standby, which is started if it is stopped.
-fn promote(bed: &mut Bed, standby: Postgres, mode: &str) {
+fn promote(bed: &mut TestEnv, standby: Postgres, mode: &str) {
     bed.postgres.stop(mode);
     if !standby.data.join("postmaster.pid").exists() {
         standby.start_again();
@@ -379,17 +379,17 @@ fn promote(bed: &mut Bed, standby: Postgres, mode: &str) {
 fn a_switchover_and_a_switchover_back_cause_no_warning() {
     let mut bed = environment(IDENTITY, "", "at_least_once");
     let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     for _ in 0..2 {
         bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
         // The other server rejoins from a base backup.
         let standby = Postgres::standby_of(&bed.postgres, &settings);
-        bed.slot_is_on(&standby);
+        bed.wait_slot_synced(&standby);
         publish(&mut bed, KEPT);
         worker.stop();
         promote(&mut bed, standby, "fast");
-        worker = bed.streaming();
-        worker.says("finished checking whether event ids are reused");
+        worker = bed.start_streaming();
+        worker.wait_for_log("finished checking whether event ids are reused");
         assert!(worker.logged(WARNING).is_empty(), "{:#?}", worker.log());
     }
     worker.stop();

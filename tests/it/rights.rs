@@ -6,42 +6,42 @@ use serde_json::Value;
 
 use crate::check::findings;
 use crate::servers_fail::wait_until_confirmed;
-use crate::support::bed::{Bed, EVENTS, OUTBOX};
+use crate::support::test_env::{TestEnv, EVENTS, OUTBOX};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers;
-use crate::support::users::{CREATE, DESCRIBE, DESCRIBE_CONFIGS, Guarded, READ, WRITE};
+use crate::support::users::{CREATE, DESCRIBE, DESCRIBE_CONFIGS, SecuredKafka, READ, WRITE};
 use crate::support::worker::Worker;
 
 /// Returns the broker that all concurrently running tests of this file share.
-fn guarded_broker() -> Arc<Guarded> {
-    static BROKER: Mutex<Weak<Guarded>> = Mutex::new(Weak::new());
+fn guarded_broker() -> Arc<SecuredKafka> {
+    static BROKER: Mutex<Weak<SecuredKafka>> = Mutex::new(Weak::new());
     let mut broker = BROKER.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     if let Some(broker) = broker.upgrade() {
         return broker;
     }
-    let started = Arc::new(Guarded::start(&["careful", "blind", "plain", "halved", "once", "new"], &[]));
+    let started = Arc::new(SecuredKafka::start(&["careful", "blind", "plain", "halved", "once", "new"], &[]));
     *broker = Arc::downgrade(&started);
     started
 }
 
 /// Returns an environment whose worker logs in as `user` and has its own witness topic.
-fn bed(broker: &Guarded, user: &str, topic_settings: &[(&str, &str)]) -> Bed {
+fn bed(broker: &SecuredKafka, user: &str, topic_settings: &[(&str, &str)]) -> TestEnv {
     let (postgres, kafka) = (servers::shared_postgres(), Arc::clone(&broker.kafka));
-    let mut bed = Bed::with(postgres, kafka, OUTBOX, topic_settings);
+    let mut bed = TestEnv::with(postgres, kafka, OUTBOX, topic_settings);
     bed.settings.witness = format!("topic = '{}'", witness(&bed));
     broker.log_in(&mut bed, user);
     bed
 }
 
-fn witness(bed: &Bed) -> String {
+fn witness(bed: &TestEnv) -> String {
     format!("witness.{}", bed.database)
 }
 
 /// Retries `init`, because the broker may apply a new ACL shortly after acknowledging it.
-fn init(bed: &Bed) {
+fn init(bed: &TestEnv) {
     eventually("the broker knows the rules", || (bed.run(&["init"]).code == Some(0)).then_some(()));
-    bed.observe();
+    bed.create_observer();
 }
 
 #[apply(test)]
@@ -53,7 +53,7 @@ fn the_documented_acls_suffice_for_every_command() {
     init(&bed);
     for _ in 0..2 {
         // On the second start there is a witness record to read.
-        let mut worker = bed.delivering(10);
+        let mut worker = bed.start_and_deliver(10);
         worker.stop();
     }
     let ended = bed.run(&["check", "--json"]);
@@ -80,7 +80,7 @@ fn with_exactly_once_check_reports_a_missing_transactional_id_acl() {
     broker.allow_transactions("once", "outbox-tailer");
     eventually("the finding is gone", || (!denied()).then_some(()));
     init(&bed);
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     let found = bed.run(&["check", "--json"]).stdout;
     assert!(!found.contains("transactions_"), "{found}");
     bed.insert(1, 10);
@@ -96,16 +96,16 @@ fn a_limit_that_the_user_may_not_read_is_left_to_the_broker() {
     broker.allow("blind", &bed.topic.name, &[WRITE, DESCRIBE]);
     broker.allow("blind", &witness(&bed), &[READ, WRITE, DESCRIBE, CREATE]);
     init(&bed);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let large = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                  VALUES (1, 1, 'Large', to_jsonb(repeat('x', 2000000)))";
     bed.sql(large);
     bed.insert(1, 10);
-    bed.arrived();
-    worker.says("DescribeConfigs ACL is required");
+    bed.wait_delivered();
+    worker.wait_for_log("DescribeConfigs ACL is required");
     // The refusal for an event that is too large for the topic identifies that event.
     bed.sql(&large.replace("(1, 1,", "(2, 1,").replace("2000000", "4000000"));
-    let said = worker.refuses("poison");
+    let said = worker.wait_for_refusal("poison");
     for text in ["key 2", "max.message.bytes is unknown", "outbox-tailer skip"] {
         assert!(said.contains(text), "{said}");
     }
@@ -124,7 +124,7 @@ fn init_needs_no_create_acl_for_an_existing_witness_topic() {
     });
     assert_eq!(ended.code, Some(2), "{ended:#?}");
     assert!(ended.line().contains("create it manually"), "{ended:#?}");
-    bed.mistakes(&["init", "--dry-run"], &["create it manually"]);
+    bed.assert_usage_error(&["init", "--dry-run"], &["create it manually"]);
     let _witness = Topic::create(&bed.kafka.brokers(), &witness(&bed), 1, &[("cleanup.policy", "compact")]);
     let (outbox, letters) = (bed.settings.outbox.clone(), format!("{}.dead", bed.topic.name));
     bed.settings.outbox = format!(
@@ -141,12 +141,12 @@ fn init_needs_no_create_acl_for_an_existing_witness_topic() {
     broker.allow("plain", &letters, &[WRITE, DESCRIBE]);
     eventually("the rule is known", || (bed.run(&["init", "--dry-run"]).code == Some(2)).then_some(()));
     for arguments in [&["init", "--dry-run"][..], &["init"]] {
-        bed.mistakes(arguments, &[&format!("creation of dead-letter topic {letters}")]);
+        bed.assert_usage_error(arguments, &[&format!("creation of dead-letter topic {letters}")]);
     }
     bed.settings.outbox = outbox;
     bed.write_config();
     init(&bed);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 10);
     wait_until_confirmed(&mut bed);
     worker.stop();
@@ -184,7 +184,7 @@ fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
     }
     broker.allow("halved", &witness(&bed), &[READ, WRITE, DESCRIBE, CREATE]);
     init(&bed);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let (allowed, denied) = (bed.topic.name.clone(), other.name.clone());
     let insert = |topic: &str, count: u32| {
         format!(
@@ -214,7 +214,7 @@ fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
     for sql in [insert(&allowed, 50), insert(&denied, 1), insert(&allowed, 50)] {
         bed.sql(&sql);
     }
-    worker.says("not authorized to write to topic");
+    worker.wait_for_log("not authorized to write to topic");
     few_more(&worker);
     let stands = bed.topic.count();
     few_more(&worker);
@@ -236,12 +236,12 @@ fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
     assert!(fix.as_ref().is_some_and(|fix| fix.contains("--operation Write --topic")), "{found:#?}");
     broker.change_write("halved", &denied, true);
     other.wait_for_count(6);
-    worker.says("Kafka accepts events again");
+    worker.wait_for_log("Kafka accepts events again");
     eventually("all are there", || (bed.topic.count() >= 120).then_some(()));
 
     broker.change_write("halved", &witness(&bed), false);
     bed.sql(&insert(&allowed, 50));
-    worker.says("could not write to witness topic");
+    worker.wait_for_log("could not write to witness topic");
     eventually("check names the missing ACL", || {
         let found = findings(&bed, &[]);
         let blocked = found.iter().find(|found| found["name"] == "worker_blocked")?;
@@ -255,7 +255,7 @@ fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
     });
     broker.change_write("halved", &witness(&bed), true);
     bed.sql(&insert(&allowed, 1));
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
     other.delete();
 }

@@ -9,54 +9,54 @@ use outbox_tailer::core::start_check::Checkpoint;
 use outbox_tailer::internal::config;
 use outbox_tailer::internal::{WitnessWriter, WitnessSink};
 
-use crate::support::bed::{Bed, EVENTS, Load, Rule};
+use crate::support::test_env::{TestEnv, EVENTS, Load, Invariant};
 use crate::support::oracle::{self, Committed, Topic};
-use crate::support::patience::in_time;
+use crate::support::timeouts::assert_within;
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::worker::Worker;
-use crate::support::{eventually, number};
+use crate::support::{eventually, env_number};
 use crate::monitoring::wait_for_metric;
 
 /// The time after which a shutdown counts as hung. A normal shutdown takes far less.
 const HANG: Duration = Duration::from_secs(30);
 pub const RSS_LIMIT: u64 = 64 << 20;
 
-fn own_postgres(settings: &[&str]) -> Bed {
-    Bed::on(Arc::new(Postgres::start(settings)), servers::shared_kafka())
+fn own_postgres(settings: &[&str]) -> TestEnv {
+    TestEnv::on(Arc::new(Postgres::start(settings)), servers::shared_kafka())
 }
 
-fn own_kafka() -> Bed {
-    Bed::on(servers::shared_postgres(), Arc::new(Kafka::start(&[])))
+fn own_kafka() -> TestEnv {
+    TestEnv::on(servers::shared_postgres(), Arc::new(Kafka::start(&[])))
 }
 
 /// Waits until all events are published and confirmed, and returns the number of duplicates.
-pub fn wait_until_confirmed(bed: &mut Bed) -> usize {
-    let (_, verdict) = bed.arrived();
-    bed.confirmed();
-    verdict.repeats
+pub fn wait_until_confirmed(bed: &mut TestEnv) -> usize {
+    let (_, verdict) = bed.wait_delivered();
+    bed.wait_confirmed();
+    verdict.duplicates
 }
 
-pub fn wait_for_more_events(bed: &Bed, events: i64) {
+pub fn wait_for_more_events(bed: &TestEnv, events: i64) {
     let before = bed.topic.count();
     eventually("events flow", || (bed.topic.count() >= before + events).then_some(()));
 }
 
 #[apply(test)]
 fn kills_at_random_moments_lose_and_reorder_nothing() {
-    let seed = number("OUTBOX_SEED", fastrand::u64(..));
+    let seed = env_number("OUTBOX_SEED", fastrand::u64(..));
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     // Keep events in flight for a while, so that some kills interrupt them.
     bed.settings.properties = "\"linger.ms\" = 20".to_owned();
     bed.write_config();
     bed.init();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
-    let kills = number("OUTBOX_KILLS", 8);
+    let kills = env_number("OUTBOX_KILLS", 8);
     for kill in 0..kills {
         let mut worker = bed.start();
         if kill % 4 != 0 {
-            worker.streams();
+            worker.wait_until_streaming();
         }
         if kill % 2 == 1 {
             wait_for_more_events(&bed, 20); // these kills happen while events are in flight
@@ -65,7 +65,7 @@ fn kills_at_random_moments_lose_and_reorder_nothing() {
         worker.kill();
     }
     load.stop();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let repeats = wait_until_confirmed(&mut bed);
     eprintln!("kills={kills} events={} lost=0 inverted=0 repeats={repeats}", bed.committed().events.len());
     assert!(repeats > 0, "no kill came while events were in flight");
@@ -74,13 +74,13 @@ fn kills_at_random_moments_lose_and_reorder_nothing() {
 
 #[apply(test)]
 fn sigterm_while_idle_causes_no_duplicates() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     for _ in 0..2 {
-        let mut worker = bed.delivering(20);
+        let mut worker = bed.start_and_deliver(20);
         worker.stop();
     }
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 1);
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
@@ -88,23 +88,23 @@ fn sigterm_while_idle_causes_no_duplicates() {
 
 #[apply(test)]
 fn sigterm_under_load_loses_nothing() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     for _ in 0..3 {
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         wait_for_more_events(&bed, 200);
         worker.stop();
         assert!(worker.logged("stopped before").is_empty(), "Kafka was available to acknowledge everything");
     }
     load.stop();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     wait_until_confirmed(&mut bed);
     worker.stop();
 }
 
 /// Waits until the server has sent everything that is committed to the worker.
-pub fn wait_until_sent(bed: &mut Bed) {
+pub fn wait_until_sent(bed: &mut TestEnv) {
     let end = bed.committed().events.last().unwrap().end_lsn;
     let sql = format!(
         "SELECT coalesce((SELECT sent_lsn >= '0/0'::pg_lsn + {end} FROM pg_stat_replication JOIN pg_replication_slots
@@ -122,7 +122,7 @@ fn sigterm_while_kafka_is_down_ends_in_time_and_reports_undelivered_events() {
     bed.settings.worker = format!("shutdown_timeout_ms = {}", SHUTDOWN.as_millis());
     bed.write_config();
     bed.init();
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     bed.kafka.stop("KILL");
     bed.insert(1, 100);
     wait_for_metric(&mut worker, "in_flight_events", |n| n == 100.0);
@@ -135,7 +135,7 @@ fn sigterm_while_kafka_is_down_ends_in_time_and_reports_undelivered_events() {
     let end = bed.committed().events.last().unwrap().end_lsn;
     assert!(bed.positions().1 < end, "the position does not pass undelivered events");
     bed.kafka.start_again();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     wait_until_confirmed(&mut bed);
     worker.stop();
 }
@@ -147,17 +147,17 @@ fn a_second_signal_forces_the_exit() {
     bed.settings.worker = "shutdown_timeout_ms = 600000".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.kafka.stop("KILL");
     bed.insert(1, 100);
     wait_for_metric(&mut worker, "in_flight_events", |n| n > 0.0);
     worker.signal("TERM");
-    worker.says("stopping");
+    worker.wait_for_log("stopping");
     worker.signal("INT");
     assert_eq!(worker.wait_for(HANG).code(), Some(5));
     bed.kafka.start_again();
-    let mut worker = bed.streaming();
-    bed.arrived();
+    let mut worker = bed.start_streaming();
+    bed.wait_delivered();
     worker.stop();
 }
 
@@ -165,15 +165,15 @@ fn a_second_signal_forces_the_exit() {
 #[before_release]
 fn an_immediate_shutdown_of_postgresql_under_load_loses_nothing() {
     let mut bed = own_postgres(&[]);
-    bed.exempt(&[Rule::SlotForward], "a crash resets the slot to its last saved state");
+    bed.exempt(&[Invariant::SlotForward], "a crash resets the slot to its last saved state");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     for round in 2..=4 {
         wait_for_more_events(&bed, 200);
         bed.postgres.stop("immediate");
         bed.postgres.start_again();
-        worker.streams_again(round);
+        worker.wait_for_session(round);
     }
     bed.client = bed.connect();
     wait_for_more_events(&bed, 100);
@@ -185,14 +185,14 @@ fn an_immediate_shutdown_of_postgresql_under_load_loses_nothing() {
 
 #[apply(test)]
 fn terminated_sessions_are_reopened() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
     for (round, kind) in (2..).zip(["walsender", "client backend", "walsender", "client backend"]) {
         wait_for_more_events(&bed, 100);
         bed.terminate(kind);
-        worker.streams_again(round);
+        worker.wait_for_session(round);
     }
     load.stop();
     wait_until_confirmed(&mut bed);
@@ -200,10 +200,10 @@ fn terminated_sessions_are_reopened() {
 }
 
 /// Restarts PostgreSQL with a fast shutdown, and asserts that the worker does not delay it.
-fn fast_restart(bed: &mut Bed, worker: &mut Worker) {
+fn fast_restart(bed: &mut TestEnv, worker: &mut Worker) {
     let asked = Instant::now();
     bed.postgres.stop("fast");
-    in_time(asked.elapsed(), HANG);
+    assert_within(asked.elapsed(), HANG);
     bed.postgres.start_again();
     bed.client = bed.connect();
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
@@ -214,9 +214,9 @@ fn fast_restart(bed: &mut Bed, worker: &mut Worker) {
 fn a_fast_shutdown_does_not_wait_for_an_idle_worker() {
     let mut bed = own_postgres(&[]);
     bed.init();
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     fast_restart(&mut bed, &mut worker);
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     bed.insert(1, 10);
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
@@ -232,10 +232,10 @@ fn a_fast_shutdown_does_not_wait_for_a_backlog() {
     bed.write_config();
     bed.init();
     bed.insert_in_transactions(1, 20_000, 10);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     eventually("some of it is in Kafka", || (bed.topic.count() > 1000).then_some(()));
     fast_restart(&mut bed, &mut worker);
-    let published = worker.says("session ended")["published"].as_i64().unwrap();
+    let published = worker.wait_for_log("session ended")["published"].as_i64().unwrap();
     assert!(published < 20_000, "the shutdown came after the backlog");
     wait_until_confirmed(&mut bed);
     worker.stop();
@@ -244,11 +244,11 @@ fn a_fast_shutdown_does_not_wait_for_a_backlog() {
 #[apply(test)]
 #[before_release]
 fn a_fast_shutdown_does_not_wait_while_kafka_is_down() {
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), Arc::new(Kafka::start(&[])));
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), Arc::new(Kafka::start(&[])));
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 10);
-    bed.arrived();
+    bed.wait_delivered();
     bed.kafka.stop("KILL");
     bed.insert(1, 1000);
     wait_until_sent(&mut bed);
@@ -272,14 +272,14 @@ fn the_worker_survives_a_kafka_outage_after_sigkill() {
 
 /// Stops Kafka with `signal` for longer than every configured timeout.
 fn outage(signal: &str) {
-    let outage = Duration::from_secs(number("OUTBOX_OUTAGE_S", 14));
+    let outage = Duration::from_secs(env_number("OUTBOX_OUTAGE_S", 14));
     let postgres = Postgres::start(&["wal_sender_timeout=13s"]);
-    let mut bed = Bed::on(Arc::new(postgres), Arc::new(Kafka::start(&[])));
+    let mut bed = TestEnv::on(Arc::new(postgres), Arc::new(Kafka::start(&[])));
     bed.settings.properties =
         "\"socket.timeout.ms\" = 2000\n\"topic.metadata.propagation.max.ms\" = 2000".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     wait_for_more_events(&bed, 200);
     bed.kafka.stop(signal);
@@ -309,11 +309,11 @@ fn outage(signal: &str) {
 #[before_release]
 fn the_worker_survives_a_frozen_broker() {
     let postgres = Postgres::start(&["wal_sender_timeout=10s"]);
-    let mut bed = Bed::on(Arc::new(postgres), Arc::new(Kafka::start(&[])));
+    let mut bed = TestEnv::on(Arc::new(postgres), Arc::new(Kafka::start(&[])));
     bed.settings.properties = "\"socket.timeout.ms\" = 2000".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     wait_for_more_events(&bed, 200);
     bed.kafka.signal("STOP");
@@ -339,12 +339,12 @@ fn the_worker_survives_a_fenced_broker() {
         "\"metadata.recovery.strategy\" = \"none\"\n\"statistics.interval.ms\" = 500".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     wait_for_more_events(&bed, 100);
     bed.kafka.stop("TERM"); // after a clean shutdown the broker can register again immediately
     start_fenced(&bed.kafka);
-    worker.says("lost all its brokers");
+    worker.wait_for_log("lost all its brokers");
     assert_witness_write_fails(&bed);
     bed.kafka.stop("TERM");
     bed.kafka.start_again();
@@ -365,7 +365,7 @@ fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
         "'metadata.recovery.strategy' = 'none'\n'statistics.interval.ms' = 500".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(20));
     wait_for_more_events(&bed, 20);
     bed.kafka.stop("TERM");
@@ -384,7 +384,7 @@ fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
 
 /// Asserts that the witness writer detects the lost brokers too. It has its own client, which the
 /// session does not monitor.
-fn assert_witness_write_fails(bed: &Bed) {
+fn assert_witness_write_fails(bed: &TestEnv) {
     let config = config::load(Some(&bed.config), [].into_iter(), &config::Overrides::default()).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let mut notary = WitnessWriter::start(WitnessSink::new(&config).unwrap().unwrap(), "another".to_owned());
@@ -408,17 +408,17 @@ fn start_fenced(kafka: &Kafka) {
 
 #[apply(test)]
 fn the_worker_waits_until_a_deleted_topic_is_recreated() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "the topic's records are deleted with it");
     bed.settings.properties = "\"topic.metadata.propagation.max.ms\" = 2000".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.delivering(50);
+    let mut worker = bed.start_and_deliver(50);
     let (confirmed, _) = bed.positions();
     bed.topic.delete();
     eventually("the topic is gone", || (!bed.topic.exists()).then_some(()));
     bed.insert(1, 50);
-    let said = worker.says(" exist"); // "no longer exists" or "does not exist", depending on which check runs first
+    let said = worker.wait_for_log(" exist"); // "no longer exists" or "does not exist", depending on which check runs first
     assert_eq!(said["ready"], false);
     let after =
         Committed { events: bed.committed().events.into_iter().filter(|e| e.end_lsn > confirmed).collect() };
@@ -427,19 +427,19 @@ fn the_worker_waits_until_a_deleted_topic_is_recreated() {
     bed.topic = Topic::create(&bed.topic.brokers, &bed.topic.name, 6, &[]);
     let messages = bed.topic.wait_for(after.ids());
     oracle::check(&after, &messages);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_second_worker_waits_and_takes_over() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
-    let mut active = bed.streaming();
+    let mut active = bed.start_streaming();
     for round in 0..4 {
         let mut waiting = bed.start();
-        let said = waiting.says("in use by another worker");
+        let said = waiting.wait_for_log("in use by another worker");
         assert_eq!(said["ready"], false);
         let sql = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
         let pid: i32 = bed.value(&sql);
@@ -451,7 +451,7 @@ fn a_second_worker_waits_and_takes_over() {
         } else {
             active.stop()
         }
-        waiting.streams();
+        waiting.wait_until_streaming();
         wait_for_more_events(&bed, 100);
         active = waiting;
     }
@@ -463,19 +463,19 @@ fn a_second_worker_waits_and_takes_over() {
 /// One such login failure is a changed password that the password file does not contain yet.
 #[apply(test)]
 fn a_standby_worker_survives_a_login_failure_that_is_fatal_at_startup() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let role = format!("{}_worker", bed.database);
     bed.sql(&format!("CREATE ROLE {role} LOGIN SUPERUSER"));
     bed.log_in_as(&role);
     bed.init();
-    let mut active = bed.streaming();
+    let mut active = bed.start_streaming();
     let mut second = bed.start();
-    second.says("in use by another worker");
+    second.wait_for_log("in use by another worker");
     bed.sql(&format!("ALTER ROLE {role} NOLOGIN"));
-    second.says("not permitted to log in");
+    second.wait_for_log("not permitted to log in");
     bed.sql(&format!("ALTER ROLE {role} LOGIN"));
     active.stop();
-    second.streams();
+    second.wait_until_streaming();
     bed.insert(1, 5);
     wait_until_confirmed(&mut bed);
     second.stop();
@@ -483,22 +483,22 @@ fn a_standby_worker_survives_a_login_failure_that_is_fatal_at_startup() {
 
 #[apply(test)]
 fn a_frozen_worker_that_resumes_after_a_takeover_changes_neither_epoch_nor_order() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     // Keep many events in flight, so that the frozen worker has records to send when it resumes.
     bed.settings.properties = "\"linger.ms\" = 20".to_owned();
     bed.write_config();
     bed.init();
     let load = Load::start(&bed, 4, Duration::ZERO);
-    let mut first = bed.streaming();
+    let mut first = bed.start_streaming();
     for _ in 0..3 {
         wait_for_more_events(&bed, 200);
         first.signal("STOP");
         bed.terminate("walsender");
-        let second = bed.streaming();
+        let second = bed.start_streaming();
         wait_for_more_events(&bed, 200);
         let epoch: i64 = bed.value("SELECT epoch FROM outbox_tailer.position");
         first.signal("CONT");
-        first.says("waiting: ");
+        first.wait_for_log("waiting: ");
         wait_for_more_events(&bed, 200);
         assert_eq!(bed.value::<i64>("SELECT epoch FROM outbox_tailer.position"), epoch);
         assert_eq!(first.logged("streaming").len(), 1);
@@ -516,7 +516,7 @@ fn a_frozen_worker_that_resumes_after_a_takeover_changes_neither_epoch_nor_order
 fn a_read_only_default_does_not_stop_the_confirmation() {
     let mut bed = own_postgres(&[]);
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.reload("SET default_transaction_read_only = on");
     eventually("the setting is in force", || {
         let setting = bed.connect().query_one("SHOW default_transaction_read_only", &[]).unwrap();
@@ -524,11 +524,11 @@ fn a_read_only_default_does_not_stop_the_confirmation() {
     });
     bed.sql("SET default_transaction_read_only = off");
     bed.insert(1, 20);
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     // The same must hold for sessions that start while the setting is on.
     bed.terminate("client backend");
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     bed.insert(1, 20);
     wait_until_confirmed(&mut bed);
     worker.stop();
@@ -538,7 +538,7 @@ fn a_read_only_default_does_not_stop_the_confirmation() {
 fn a_wildcard_in_synchronous_standby_names_causes_no_deadlock() {
     let mut bed = own_postgres(&[]);
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.reload("SET synchronous_standby_names = '*'");
     eventually("the setting is in force", || {
         let sync = "SELECT coalesce((SELECT sync_state = 'sync' FROM pg_stat_replication), false)";
@@ -550,7 +550,7 @@ fn a_wildcard_in_synchronous_standby_names_causes_no_deadlock() {
         let asked = Instant::now();
         bed.sql("SET statement_timeout = '100s'");
         bed.insert(1, 10);
-        in_time(asked.elapsed(), Duration::from_secs(90));
+        assert_within(asked.elapsed(), Duration::from_secs(90));
     }
     bed.sql("SET synchronous_commit = local");
     bed.insert(1, 10);
@@ -562,15 +562,15 @@ fn a_wildcard_in_synchronous_standby_names_causes_no_deadlock() {
 #[apply(test)]
 #[before_release]
 fn init_and_startup_do_not_block_on_a_wildcard_in_synchronous_standby_names() {
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.sql("SET synchronous_commit = local");
     bed.reload("SET synchronous_standby_names = '*'");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("SET synchronous_commit = on; SET statement_timeout = '100s'");
     bed.insert(1, 10); // a blocked commit would hit the statement timeout
     bed.insert(1, 10);
-    worker.says("treats it as a synchronous standby");
+    worker.wait_for_log("treats it as a synchronous standby");
     wait_until_confirmed(&mut bed);
     bed.sql("SET synchronous_commit = local");
     worker.stop();
@@ -587,24 +587,24 @@ fn a_deadlock_between_a_publication_change_and_the_worker_is_reported() {
     bed.settings.worker = "idle_interval_ms = 50".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("SET synchronous_commit = local");
     bed.insert(1, 10);
-    bed.confirmed();
+    bed.wait_confirmed();
     bed.reload("SET synchronous_standby_names = '*'");
     eventually("the setting is in force", || {
         let sync = "SELECT coalesce((SELECT sync_state = 'sync' FROM pg_stat_replication), false)";
         bed.value::<bool>(sync).then_some(())
     });
     bed.insert(1, 10);
-    worker.says("treats it as a synchronous standby");
+    worker.wait_for_log("treats it as a synchronous standby");
     let (mut changing, publication) = (bed.connect(), bed.publication.clone());
     let change = std::thread::spawn(move || {
         changing.batch_execute(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')")).unwrap();
     });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     eventually("the change waits", || (bed.value::<i64>(waits) == 1).then_some(()));
-    let said = worker.refuses("publication");
+    let said = worker.wait_for_refusal("publication");
     assert!(said.contains("waiting for synchronous replication"), "{said}");
     assert_eq!(worker.logged("treats it as a synchronous standby").len(), 1);
     bed.reload("RESET synchronous_standby_names");
@@ -616,17 +616,17 @@ fn a_deadlock_between_a_publication_change_and_the_worker_is_reported() {
 fn a_locked_position_row_delays_only_the_confirmation() {
     let mut bed = own_postgres(&[]); // the lock would block slot creation on a shared server
     bed.init();
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     let before = bed.positions();
     let mut other = bed.connect();
     let mut lock = other.transaction().unwrap();
     lock.execute("SELECT FROM outbox_tailer.position FOR UPDATE", &[]).unwrap();
     bed.insert(1, 100);
-    bed.arrived();
-    worker.says("the position row cannot be updated");
+    bed.wait_delivered();
+    worker.wait_for_log("the position row cannot be updated");
     assert_eq!(bed.positions(), before);
     bed.insert(1, 100);
-    bed.arrived();
+    bed.wait_delivered();
     lock.rollback().unwrap();
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();
@@ -634,16 +634,16 @@ fn a_locked_position_row_delays_only_the_confirmation() {
 
 #[apply(test)]
 fn the_worker_waits_while_a_privilege_on_the_position_table_is_revoked() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     bed.settings.worker = "idle_interval_ms = 600000".to_owned(); // no idle position writes
     let role = bed.log_in_as_tailer();
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     let before = bed.positions();
     bed.sql(&format!("REVOKE UPDATE ON outbox_tailer.position FROM {role}"));
     bed.insert(1, 100);
-    bed.arrived();
-    let said = worker.says("permission denied");
+    bed.wait_delivered();
+    let said = worker.wait_for_log("permission denied");
     assert_eq!(said["ready"], false);
     assert_eq!(bed.positions(), before);
     bed.sql(&format!("GRANT UPDATE ON outbox_tailer.position TO {role}"));
@@ -663,14 +663,14 @@ fn a_small_producer_queue_and_an_unavailable_broker_only_delay_the_stream() {
     bed.insert_in_transactions(1, 10_000, 100);
     bed.kafka.stop("KILL");
     let mut worker = bed.start();
-    worker.says("no answer from Kafka");
+    worker.wait_for_log("no answer from Kafka");
     worker.signal("TERM");
     assert_eq!(worker.wait_for(HANG).code(), Some(0));
 
     let mut worker = bed.start();
-    worker.says("no answer from Kafka");
+    worker.wait_for_log("no answer from Kafka");
     bed.kafka.start_again();
-    worker.streams();
+    worker.wait_until_streaming();
     // Stop Kafka again, this time with a full producer queue.
     eventually("some of it arrives", || (bed.topic.count() > 1000).then_some(()));
     bed.kafka.stop("KILL");

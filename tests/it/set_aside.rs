@@ -4,24 +4,24 @@
 use serde_json::Value;
 
 use crate::refusals::{insert_large, small_limit};
-use crate::support::bed::{Bed, Rule};
+use crate::support::test_env::{TestEnv, Invariant};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::worker::Worker;
 
 /// Starts a worker whose topic accepts 100,000 bytes. If `properties` enables compression, only the
 /// broker can detect an oversized record.
-fn start_worker(on_poison: &str, properties: &str) -> (Bed, Worker) {
+fn start_worker(on_poison: &str, properties: &str) -> (TestEnv, Worker) {
     let mut bed = small_limit(properties);
     configure_on_poison(&mut bed, on_poison);
     bed.init();
     bed.log_in_as_tailer();
-    let worker = bed.delivering(2);
+    let worker = bed.start_and_deliver(2);
     (bed, worker)
 }
 
 /// Configures `on_poison`, without running `init`.
-pub fn configure_on_poison(bed: &mut Bed, on_poison: &str) {
+pub fn configure_on_poison(bed: &mut TestEnv, on_poison: &str) {
     let topic = &bed.topic.name;
     bed.settings.outbox =
         format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = '{on_poison}'\n");
@@ -29,21 +29,21 @@ pub fn configure_on_poison(bed: &mut Bed, on_poison: &str) {
         bed.settings.outbox += &format!("dead_letter_topic = '{topic}.dead'\n");
     }
     bed.write_config();
-    bed.exempt(&[Rule::PositionBehindTopic], "the position passes quarantined events");
+    bed.exempt(&[Invariant::PositionBehindTopic], "the position passes quarantined events");
 }
 
 /// Returns the output of `parked --json`.
-fn listed(bed: &Bed) -> Vec<Value> {
+fn listed(bed: &TestEnv) -> Vec<Value> {
     let listed = bed.run(&["parked", "--json"]);
     assert_eq!(listed.code, Some(0), "{}", listed.stderr);
     listed.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-fn keys(bed: &Bed) -> Vec<String> {
+fn keys(bed: &TestEnv) -> Vec<String> {
     bed.topic.read().iter().map(|message| message.key()).collect()
 }
 
-fn of_key(bed: &Bed, key: &str) -> usize {
+fn of_key(bed: &TestEnv, key: &str) -> usize {
     keys(bed).iter().filter(|found| *found == key).count()
 }
 
@@ -59,7 +59,7 @@ fn parks_and_delivers(properties: &str) {
     assert!(listed(&bed)[0]["why"].as_str().unwrap().contains("100000"), "{:?}", listed(&bed));
 
     worker.kill();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(2, 1);
     bed.insert(1, 1);
     eventually("the other key continues", || (of_key(&bed, "1") == 6).then_some(()));
@@ -75,8 +75,8 @@ fn parks_and_delivers(properties: &str) {
         (tried.stdout.contains("no events are parked")).then_some(())
     });
     bed.insert(2, 2);
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     worker.stop();
 }
 
@@ -107,11 +107,11 @@ fn a_long_queue_behind_a_parked_event_is_delivered_in_order() {
         (of_key(&bed, "2") > 0).then_some(())
     });
     worker.kill();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(2, 10);
     eventually("the next worker finishes the retry", || listed(&bed).is_empty().then_some(()));
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     worker.stop();
 }
 
@@ -121,15 +121,15 @@ fn giving_up_a_parked_event_releases_its_key() {
     let id = insert_large(&mut bed);
     bed.insert(2, 3);
     eventually("they are parked", || (listed(&bed).len() == 4).then_some(()));
-    bed.mistakes(&["parked", "--give-up", "nothing"], &["event nothing is not parked"]);
-    bed.mistakes(&["parked", "--retry", "nothing"], &["no event with key nothing is parked"]);
-    bed.given_up.insert(id.clone());
+    bed.assert_usage_error(&["parked", "--give-up", "nothing"], &["event nothing is not parked"]);
+    bed.assert_usage_error(&["parked", "--retry", "nothing"], &["no event with key nothing is parked"]);
+    bed.skipped_ids.insert(id.clone());
     bed.log_in_as("postgres"); // this role may write to the audit table
     let given_up = bed.run(&["parked", "--give-up", &id, "--reason", "a test"]);
     assert!(given_up.code == Some(0) && given_up.stdout == "no events are parked or dead-lettered\n", "{given_up:#?}");
     let audit = "SELECT detail->>'event_id' FROM outbox_tailer.audit WHERE action = 'skip' AND detail->>'reason' = 'a test'";
     assert_eq!(bed.value::<String>(audit), id);
-    bed.others_arrived();
+    bed.wait_delivered_except_skipped();
     assert_eq!(of_key(&bed, "2"), 3);
     worker.stop();
 }
@@ -137,10 +137,10 @@ fn giving_up_a_parked_event_releases_its_key() {
 fn becomes_a_dead_letter(properties: &str) {
     let (mut bed, mut worker) = start_worker("dead_letter", properties);
     let id = insert_large(&mut bed);
-    bed.given_up.insert(id.clone());
+    bed.skipped_ids.insert(id.clone());
     bed.insert(2, 3);
-    bed.others_arrived();
-    bed.confirmed();
+    bed.wait_delivered_except_skipped();
+    bed.wait_confirmed();
     let letters = Topic::at(&bed.brokers, &format!("{}.dead", bed.topic.name), 1).wait_for_count(1);
     let letter = &letters[0];
     assert_eq!((letter.id(), letter.key()), (id.clone(), "2".to_owned()));
@@ -171,11 +171,11 @@ fn a_dead_letter_that_is_too_large_itself_says_where_its_value_is() {
     let letters = Topic::create(&bed.brokers, &letters, 1, &[("max.message.bytes", "100000")]);
     configure_on_poison(&mut bed, "dead_letter");
     bed.init();
-    let mut worker = bed.delivering(2);
+    let mut worker = bed.start_and_deliver(2);
     let id = insert_large(&mut bed);
-    bed.given_up.insert(id.clone());
+    bed.skipped_ids.insert(id.clone());
     bed.insert(2, 3);
-    bed.others_arrived();
+    bed.wait_delivered_except_skipped();
     let letter = letters.wait_for_count(1).remove(0);
     assert!(letter.id() == id && letter.value.is_none(), "{letter:?}");
     assert_eq!(letter.header("dead_letter_kept_in").as_deref(), Some("outbox_tailer.set_aside"));
@@ -192,26 +192,26 @@ fn exceeding_the_quarantine_limit_halts_the_worker() {
     worker.stop();
     bed.settings.worker = "set_aside_max_events = 1".to_owned();
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert_large(&mut bed);
     bed.insert(2, 1);
-    let said = worker.refuses("poison");
+    let said = worker.wait_for_refusal("poison");
     let limit = "worker.set_aside_max_events is 1,";
     assert!(said.contains("with the same key is parked") && said.contains(limit), "{said}");
     bed.topic.set("max.message.bytes", "1000000");
     eventually("the quarantine has space again", || (bed.run(&["parked", "--retry"]).code == Some(0)).then_some(()));
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }
 
 /// Parks two events of key 2 and stops the worker.
-fn with_parked() -> Bed {
+fn with_parked() -> TestEnv {
     let (mut bed, mut worker) = start_worker("park_key", "");
     insert_large(&mut bed);
     bed.insert(2, 1);
     eventually("they are parked", || (listed(&bed).len() == 2).then_some(()));
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     bed.log_in_as("postgres");
     bed
 }
@@ -219,7 +219,7 @@ fn with_parked() -> Bed {
 #[apply(test)]
 fn recover_keeps_parked_events_and_parks_later_events_of_their_keys() {
     let mut bed = with_parked();
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is there before the new position");
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
     bed.insert(1, 2);
     bed.insert(2, 2);
@@ -229,7 +229,7 @@ fn recover_keeps_parked_events_and_parks_later_events_of_their_keys() {
     assert_eq!((listed(&bed).len(), of_key(&bed, "2")), (4, 0));
 
     bed.topic.set("max.message.bytes", "1000000");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     eventually("they are delivered", || {
         bed.run(&["parked", "--retry"]).stdout.contains("no events are parked").then_some(())
     });
@@ -245,9 +245,9 @@ fn recover_keeps_parked_events_and_parks_later_events_of_their_keys() {
 #[apply(test)]
 fn recover_parks_a_new_event_that_cannot_be_published() {
     let (mut bed, mut worker) = start_worker("park_key", "");
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot is there before the new position");
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is there before the new position");
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     bed.log_in_as("postgres");
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
     let id = insert_large(&mut bed);
@@ -261,7 +261,7 @@ fn recover_parks_a_new_event_that_cannot_be_published() {
     assert!(waiting.len() == 3 && waiting[0]["event_id"] == id, "{waiting:?}");
     assert!(waiting[0]["why"].as_str().unwrap().contains("100000"), "{waiting:?}");
     bed.topic.set("max.message.bytes", "1000000");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     eventually("they are delivered", || {
         bed.run(&["parked", "--retry"]).stdout.contains("no events are parked").then_some(())
     });
@@ -283,7 +283,7 @@ fn drop_check_and_status_report_parked_events() {
     assert_eq!(given_up.code, Some(0), "{given_up:#?}");
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM outbox_tailer.set_aside"), 0);
     let all = bed.committed().events;
-    bed.given_up.extend(all.into_iter().filter(|event| event.key == "2").map(|event| event.id));
+    bed.skipped_ids.extend(all.into_iter().filter(|event| event.key == "2").map(|event| event.id));
 }
 
 #[apply(test)]
@@ -294,8 +294,8 @@ fn on_poison_without_the_quarantine_table_is_a_configuration_error() {
     bed.settings.outbox =
         format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n");
     bed.write_config();
-    bed.mistakes(&["run"], &["outbox_tailer.set_aside", "outbox-tailer init"]);
-    bed.does(&["init"]);
-    let mut worker = bed.delivering(1);
+    bed.assert_usage_error(&["run"], &["outbox_tailer.set_aside", "outbox-tailer init"]);
+    bed.run_ok(&["init"]);
+    let mut worker = bed.start_and_deliver(1);
     worker.stop();
 }

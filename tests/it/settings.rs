@@ -6,13 +6,13 @@ use std::process::Command;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, shared_postgres};
-use crate::support::worker::Ended;
+use crate::support::worker::CommandOutput;
 
 /// Runs the program in `folder`, with only the given environment variables.
-fn run_at(folder: &Path, environment: &[(&str, &str)], arguments: &[&str]) -> Ended {
+fn run_at(folder: &Path, environment: &[(&str, &str)], arguments: &[&str]) -> CommandOutput {
     let output = Command::new(env!("CARGO_BIN_EXE_outbox-tailer"))
         .args(arguments)
         .env_clear()
@@ -21,12 +21,12 @@ fn run_at(folder: &Path, environment: &[(&str, &str)], arguments: &[&str]) -> En
         .output()
         .unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ended { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
+    CommandOutput { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
 }
 
 /// Copies the test's configuration into a new directory under the default file name, and returns
 /// that directory.
-fn directory_with_config(bed: &Bed) -> std::path::PathBuf {
+fn directory_with_config(bed: &TestEnv) -> std::path::PathBuf {
     let folder = servers::folder("beside");
     std::fs::copy(&bed.config, folder.join("outbox-tailer.toml")).unwrap();
     folder
@@ -34,7 +34,7 @@ fn directory_with_config(bed: &Bed) -> std::path::PathBuf {
 
 #[apply(test)]
 fn the_file_in_the_working_directory_is_used_and_reported() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let folder = directory_with_config(&bed);
     let ended = run_at(&folder, &[], &["status"]);
@@ -52,7 +52,7 @@ fn the_file_in_the_working_directory_is_used_and_reported() {
 
 #[apply(test)]
 fn the_default_file_is_ignored_if_the_environment_is_complete() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let folder = servers::folder("beside");
     std::fs::write(folder.join("outbox-tailer.toml"), "of = 'something else'").unwrap();
@@ -75,7 +75,7 @@ fn the_default_file_is_ignored_if_the_environment_is_complete() {
 
 #[apply(test)]
 fn an_applications_url_connects_to_its_server() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let (port, database) = (bed.postgres.port, bed.database.clone());
     for url in [
         format!(
@@ -94,12 +94,12 @@ fn an_applications_url_connects_to_its_server() {
     }
     bed.settings.url = format!("postgres://postgres@127.0.0.1:{port}/{database}?sslrotcert=/x");
     bed.write_config();
-    bed.mistakes(&["init"], &["unknown parameter `sslrotcert`", "did you mean `sslrootcert`?"]);
+    bed.assert_usage_error(&["init"], &["unknown parameter `sslrotcert`", "did you mean `sslrootcert`?"]);
 }
 
 #[apply(test)]
 fn a_passfile_logs_in() {
-    let bed = Bed::new();
+    let bed = TestEnv::new();
     let file = bed.config.with_file_name("passfile");
     std::fs::write(&file, format!("127.0.0.1:{}:*:postgres:S3cr3t\n", bed.postgres.port + 1)).unwrap();
     let url = format!("{}?passfile={}", bed.postgres.url(&bed.database), file.display());
@@ -113,7 +113,7 @@ fn a_passfile_logs_in() {
 
 #[apply(test)]
 fn ignored_url_parameters_are_logged() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.url = format!("{}?pool=5&schema=public", bed.postgres.url(&bed.database));
     bed.write_config();
     let ended = bed.run(&["--log", "Information", "init"]);
@@ -157,19 +157,19 @@ fn a_demo_ignores_the_configured_tables_and_reports_why_kafka_is_unreachable() {
 
 #[apply(test)]
 fn a_topic_that_is_new_to_the_slot_is_logged() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    bed.streaming().stop();
+    bed.start_streaming().stop();
     let other = format!("{}.other", bed.topic.name);
     Topic::create(&bed.brokers, &other, 3, &[]);
     bed.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{other}'\n");
     bed.write_config();
-    bed.released();
+    bed.wait_slot_released();
     for is_new in [true, false] {
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         let logged = worker.logged("has not published to this topic before");
         assert_eq!(logged.len(), usize::from(is_new), "{:#?}", worker.log());
         worker.stop();
-        bed.released();
+        bed.wait_slot_released();
     }
 }

@@ -3,20 +3,20 @@
 
 use std::sync::Arc;
 
-use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::servers::{Postgres, shared_kafka, shared_postgres};
 
 /// Writes WAL, so that the worker moves its position and therefore checks the publication.
-fn noise(bed: &mut Bed) {
+fn noise(bed: &mut TestEnv) {
     bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
 }
 
 #[apply(test)]
 fn a_change_that_excludes_no_row_does_not_halt_the_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let role = format!("owner_{}", bed.database);
     bed.sql(&format!("CREATE ROLE {role} SUPERUSER"));
     let publication = bed.publication.clone();
@@ -42,7 +42,7 @@ fn a_change_that_excludes_no_row_does_not_halt_the_worker() {
         });
     }
     bed.insert(9, 1);
-    bed.arrived();
+    bed.wait_delivered();
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
     worker.stop();
     let drop = format!("ALTER PUBLICATION {publication} OWNER TO postgres; DROP ROLE {role}");
@@ -51,11 +51,11 @@ fn a_change_that_excludes_no_row_does_not_halt_the_worker() {
 
 #[apply(test)]
 fn a_row_excluded_by_a_reverted_change_is_reported() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
-    bed.observe_from_here();
-    bed.does(&["init", "--wait", "100"]);
-    let mut worker = bed.streaming();
+    bed.create_observer_now();
+    bed.run_ok(&["init", "--wait", "100"]);
+    let mut worker = bed.start_streaming();
     bed.insert(1, 3);
     let publication = bed.publication.clone();
     worker.signal("STOP"); // keeps it from checking in between
@@ -65,20 +65,20 @@ fn a_row_excluded_by_a_reverted_change_is_reported() {
     worker.signal("CONT");
     bed.insert(1, 3);
     noise(&mut bed);
-    worker.refuses("publication");
-    assert_eq!(worker.says("excluded outbox rows")["rows"], 1);
-    bed.does(&["recover", "--wait", "100"]);
-    bed.arrived();
+    worker.wait_for_refusal("publication");
+    assert_eq!(worker.wait_for_log("excluded outbox rows")["rows"], 1);
+    bed.run_ok(&["recover", "--wait", "100"]);
+    bed.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_row_written_during_a_change_and_committed_later_is_detected() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
-    bed.observe_from_here();
-    bed.does(&["init", "--wait", "100"]);
-    let mut worker = bed.streaming();
+    bed.create_observer_now();
+    bed.run_ok(&["init", "--wait", "100"]);
+    let mut worker = bed.start_streaming();
     let publication = bed.publication.clone();
     let mut late = bed.connect();
     worker.signal("STOP"); // keeps it from checking in between
@@ -92,17 +92,17 @@ fn a_row_written_during_a_change_and_committed_later_is_detected() {
     // No other row may come first, because the server would cache from it how the table is
     // published.
     noise(&mut bed);
-    worker.says("before the change is still open");
+    worker.wait_for_log("before the change is still open");
     late.batch_execute("COMMIT").unwrap();
-    worker.refuses("publication");
-    bed.does(&["recover", "--wait", "100"]);
-    bed.arrived();
+    worker.wait_for_refusal("publication");
+    bed.run_ok(&["recover", "--wait", "100"]);
+    bed.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_change_that_is_undone_before_the_next_start_still_halts_the_worker() {
-    let mut bed = Bed::with(
+    let mut bed = TestEnv::with(
         shared_postgres(),
         shared_kafka(),
         "CREATE TABLE outbox_event (event_id uuid DEFAULT gen_random_uuid(), order_id bigint NOT NULL, revision bigint NOT NULL,
@@ -112,30 +112,30 @@ fn a_change_that_is_undone_before_the_next_start_still_halts_the_worker() {
     );
     bed.exempt(EVENTS, "the test's own slot does not see unlogged rows either");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 1);
     bed.topic.wait_for_count(1);
     // The change is reverted before the worker can check it again.
     bed.sql("ALTER TABLE first SET UNLOGGED");
     bed.insert(1, 1);
-    worker.says("checking the WAL");
+    worker.wait_for_log("checking the WAL");
     bed.sql("ALTER TABLE first SET LOGGED");
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
     worker.stop();
 }
 
 #[apply(test)]
 fn without_a_free_slot_to_check_the_wal_a_change_halts_the_worker() {
     let server = Arc::new(Postgres::start(&["wal_level=logical", "max_replication_slots=2"]));
-    let mut bed = Bed::on(server, shared_kafka());
-    bed.does(&["init", "--wait", "100"]);
-    bed.observe();
-    let mut worker = bed.streaming();
+    let mut bed = TestEnv::on(server, shared_kafka());
+    bed.run_ok(&["init", "--wait", "100"]);
+    bed.create_observer();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 1);
     bed.topic.wait_for_count(1);
     let publication = bed.publication.clone();
     bed.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"));
     noise(&mut bed);
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
     worker.stop();
 }

@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 use crate::check;
 use crate::usage_errors::server_with_passwords;
 use crate::prune::{EAGER, prune, watermark_passed};
-use crate::support::bed::{Bed, EVENTS, OUTBOX};
+use crate::support::test_env::{TestEnv, EVENTS, OUTBOX};
 use crate::support::oracle::Message;
-use crate::support::patience::in_time;
+use crate::support::timeouts::assert_within;
 use crate::support::servers::{Postgres, ROOT, shared_kafka, shared_postgres};
 use crate::support::worker::{self, Worker};
 
 #[apply(test)]
 fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let (slot, publication) = (bed.slot.clone(), bed.publication.clone());
     let made = bed.run(&["init"]);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
@@ -39,7 +39,7 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
     assert_eq!(kept.code, Some(0), "{}", kept.stderr);
     assert!(kept.stdout.contains(&format!("kept publication {publication}, replication slot {slot}")), "{}", kept.stdout);
     assert_eq!(bed.inventory(), before);
-    let _worker = bed.streaming();
+    let _worker = bed.start_streaming();
     assert_eq!(bed.topic.wait_for_count(3).len(), 3);
     // init also succeeds while the worker runs.
     let kept = bed.run(&["init"]);
@@ -48,7 +48,7 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
 
 #[apply(test)]
 fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let (slot, publication) = (bed.slot.clone(), bed.publication.clone());
     bed.sql(&format!("DROP PUBLICATION {publication}"));
@@ -62,24 +62,24 @@ fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
     );
     assert_eq!(bed.inventory(), before);
 
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot.clone()));
-    bed.mistakes(&["init"], &[&format!("slot {} does not exist", bed.slot.clone()), "--start-over"]);
+    bed.assert_usage_error(&["init"], &[&format!("slot {} does not exist", bed.slot.clone()), "--start-over"]);
     assert_ne!(slot, bed.slot);
     // Follow the error's hint.
     let again = bed.run(&["init", "--start-over", "--from-now"]);
     assert_eq!(again.code, Some(0), "{}", again.stderr);
-    let _worker = bed.streaming();
+    let _worker = bed.start_streaming();
     bed.insert(1, 1);
     bed.topic.wait_for_count(1);
 }
 
 #[apply(test)]
 fn a_dry_run_prints_each_statement_and_changes_nothing() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let (slot, publication) = (bed.slot.clone(), bed.publication.clone());
-    let dry = |bed: &mut Bed, arguments: &[&str], says: &[&str]| {
+    let dry = |bed: &mut TestEnv, arguments: &[&str], says: &[&str]| {
         let before = bed.inventory();
         let ended = bed.run(&[&["init", "--dry-run"], arguments].concat());
         assert_eq!(ended.code, Some(0), "{arguments:?}: {}", ended.stderr);
@@ -121,7 +121,7 @@ fn a_dry_run_prints_each_statement_and_changes_nothing() {
         ],
     );
 
-    let mut bed = Bed::with(
+    let mut bed = TestEnv::with(
         shared_postgres(),
         shared_kafka(),
         "CREATE TABLE outbox_event (event_id int, order_id int, revision int, event_type int, payload int)",
@@ -133,7 +133,7 @@ fn a_dry_run_prints_each_statement_and_changes_nothing() {
 
 #[apply(test)]
 fn an_equivalent_existing_publication_is_kept() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let publication = bed.publication.clone();
     bed.sql(&format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert', publish_via_partition_root = true)"));
     let identity = format!("SELECT oid || ' ' || xmin FROM pg_publication WHERE pubname = '{publication}'");
@@ -143,15 +143,15 @@ fn an_equivalent_existing_publication_is_kept() {
     assert!(made.stdout.contains(&format!("kept publication {publication}")), "{}", made.stdout);
     assert!(!made.stdout.contains("note:"), "{}", made.stdout);
     assert_eq!(bed.value::<String>(&identity), before);
-    bed.observe();
-    let _worker = bed.streaming();
+    bed.create_observer();
+    let _worker = bed.start_streaming();
     bed.insert(1, 3);
-    bed.arrived();
+    bed.wait_delivered();
 }
 
 #[apply(test)]
 fn a_publication_that_would_leave_rows_out_is_refused() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.sql("CREATE TABLE other (id int)");
     let publication = bed.publication.clone();
     let cases = [
@@ -163,7 +163,7 @@ fn a_publication_that_would_leave_rows_out_is_refused() {
     ];
     for (definition, says) in cases {
         bed.sql(&format!("CREATE PUBLICATION {publication} {definition}"));
-        bed.mistakes(&["init"], &[&publication, says, "does not alter"]);
+        bed.assert_usage_error(&["init"], &[&publication, says, "does not alter"]);
         bed.sql(&format!("DROP PUBLICATION {publication}"));
     }
 }
@@ -171,7 +171,7 @@ fn a_publication_that_would_leave_rows_out_is_refused() {
 #[apply(test)]
 fn a_publication_for_all_tables_is_accepted_with_a_note() {
     let tables = format!("{OUTBOX}; CREATE TABLE orders (order_id bigint PRIMARY KEY, payload jsonb)");
-    let mut bed = Bed::with(shared_postgres(), shared_kafka(), &tables, &[]);
+    let mut bed = TestEnv::with(shared_postgres(), shared_kafka(), &tables, &[]);
     let publication = bed.publication.clone();
     bed.sql(&format!(
         "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish_via_partition_root = true)"
@@ -179,7 +179,7 @@ fn a_publication_for_all_tables_is_accepted_with_a_note() {
     let made = bed.run(&["init"]);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
     assert!(made.stdout.contains("note: "), "{}", made.stdout);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let warned = worker
         .log()
         .iter()
@@ -211,9 +211,9 @@ fn a_publication_for_all_tables_is_accepted_with_a_note() {
 
 #[apply(test)]
 fn rows_that_exist_are_refused_or_recorded_and_never_published() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.insert(1, 3);
-    bed.mistakes(&["init"], &["table public.outbox_event already contains rows", "--from-now", "delete them"]);
+    bed.assert_usage_error(&["init"], &["table public.outbox_event already contains rows", "--from-now", "delete them"]);
     let made = bed.run(&["init", "--from-now"]);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
     assert!(
@@ -224,10 +224,10 @@ fn rows_that_exist_are_refused_or_recorded_and_never_published() {
     let recorded = format!("SELECT count(*) FROM outbox_tailer.not_streamed n JOIN outbox_event e ON n.event_id = e.event_id::text
                             WHERE n.slot = '{}' AND n.table_oid = 'outbox_event'::regclass", bed.slot);
     assert_eq!(bed.value::<i64>(&recorded), 3);
-    bed.observe();
-    let mut worker = bed.streaming();
+    bed.create_observer();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 2);
-    let (messages, _) = bed.arrived();
+    let (messages, _) = bed.wait_delivered();
     assert_eq!(messages.len(), 2);
     let revisions: Vec<Option<String>> = messages.iter().map(|m| m.header("revision")).collect();
     assert_eq!(revisions, [Some("4".to_owned()), Some("5".to_owned())]);
@@ -236,7 +236,7 @@ fn rows_that_exist_are_refused_or_recorded_and_never_published() {
 
 #[apply(test)]
 fn init_killed_at_any_moment_can_be_run_again() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "the publication is dropped and recreated, and no other slot may exist");
     let seed = std::env::var("OUTBOX_TESTS_SEED")
         .ok()
@@ -266,7 +266,7 @@ fn init_killed_at_any_moment_can_be_run_again() {
             (bed.value::<Option<Vec<String>>>(sql).unwrap_or_default() == [slot.clone()]).then_some(())
         });
         assert_eq!(bed.value::<i64>("SELECT count(*) FROM outbox_tailer.position"), 1);
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         bed.insert(round + 1, 1);
         bed.topic.wait_for_count(usize::try_from(round).unwrap() + 1);
         worker.stop();
@@ -282,7 +282,7 @@ fn init_killed_at_any_moment_can_be_run_again() {
 #[apply(test)]
 fn several_inits_at_once_do_not_disturb_each_other() {
     for round in 0..5 {
-        let mut bed = Bed::new();
+        let mut bed = TestEnv::new();
         let inits: Vec<Child> =
             (0..3).map(|_| worker::spawn(&bed.config, &["init", "--wait", "100"])).collect();
         for init in inits {
@@ -296,15 +296,15 @@ fn several_inits_at_once_do_not_disturb_each_other() {
                 text(&output.stderr)
             );
         }
-        bed.observe();
-        let mut worker = bed.delivering(1);
+        bed.create_observer();
+        let mut worker = bed.start_and_deliver(1);
         worker.stop();
     }
 }
 
 #[apply(test)]
 fn init_enables_failover_if_an_earlier_run_was_killed_before_that() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let slot = bed.slot.clone();
     // Recreate the state after such a kill: a copied slot has failover off, and the last audit
@@ -320,24 +320,24 @@ fn init_enables_failover_if_an_earlier_run_was_killed_before_that() {
     let again = bed.run(&["init"]);
     assert_eq!(again.code, Some(0), "{}", again.stderr);
     assert!(bed.value::<bool>(&failover));
-    let _worker = bed.streaming();
+    let _worker = bed.start_streaming();
     bed.insert(1, 1);
-    bed.arrived();
+    bed.wait_delivered();
 }
 
 /// Asserts that a failed `init` left nothing behind, except possibly the worker's empty schema.
-fn nothing_is_left(bed: &mut Bed, before: &[String]) {
+fn nothing_is_left(bed: &mut TestEnv, before: &[String]) {
     let walsenders = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'walsender'";
     crate::support::eventually("no walsender is left", || (bed.value::<i64>(walsenders) == 0).then_some(()));
     assert_eq!(bed.inventory(), before);
 }
 
 /// Asserts that `init --wait 3` times out promptly with exit code 4, and reports the PID.
-fn gives_up(bed: &mut Bed, pid: i32) {
+fn gives_up(bed: &mut TestEnv, pid: i32) {
     let (before, began) = (bed.inventory(), Instant::now());
     let ended = bed.run(&["init", "--wait", "3"]);
     assert_eq!(ended.code, Some(4), "{ended:#?}");
-    in_time(began.elapsed(), Duration::from_secs(100));
+    assert_within(began.elapsed(), Duration::from_secs(100));
     let last = ended.stderr.lines().last().unwrap();
     assert!(last.contains(&format!("PID {pid} (postgres")), "{}", ended.stderr);
     // The command also reports the blocker while it waits.
@@ -351,7 +351,7 @@ fn pid(client: &mut postgres::Client) -> i32 {
 
 #[apply(test)]
 fn an_open_writer_of_the_outbox_is_waited_for_and_named() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let mut writer = bed.connect();
     writer
         .batch_execute("BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'x', '{}')")
@@ -364,22 +364,22 @@ fn an_open_writer_of_the_outbox_is_waited_for_and_named() {
 #[apply(test)]
 fn an_open_transaction_elsewhere_is_waited_for_and_named() {
     let tables = format!("{OUTBOX}; CREATE TABLE noise (n int)");
-    let mut bed = Bed::with(shared_postgres(), shared_kafka(), &tables, &[]);
+    let mut bed = TestEnv::with(shared_postgres(), shared_kafka(), &tables, &[]);
     let database = bed.database.clone();
     let mut writer = bed.connect();
     // This timeout is shorter than the command's wait.
     bed.sql(&format!("ALTER DATABASE {database} SET statement_timeout = '1s'"));
     writer.batch_execute("BEGIN; INSERT INTO noise VALUES (1)").unwrap();
     let named = format!("PID {} (postgres", pid(&mut writer));
-    assert!(bed.does(&["init", "--dry-run"]).stdout.contains(&named));
+    assert!(bed.run_ok(&["init", "--dry-run"]).stdout.contains(&named));
     gives_up(&mut bed, pid(&mut writer));
     writer.batch_execute("COMMIT").unwrap();
-    bed.does(&["init", "--wait", "100"]);
+    bed.run_ok(&["init", "--wait", "100"]);
 }
 
 #[apply(test)]
 fn a_missing_privilege_is_reported_before_anything_is_created() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let (role, database) = (format!("low_{}", bed.database), bed.database.clone());
     bed.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION; GRANT ALL ON outbox_event TO {role}"));
     bed.log_in_as(&role);
@@ -388,15 +388,15 @@ fn a_missing_privilege_is_reported_before_anything_is_created() {
         (&*format!("GRANT CREATE ON DATABASE {database} TO {role}"), "is owned by postgres"),
     ] {
         bed.sql(grant);
-        bed.mistakes(&["init", "--dry-run"], &[lacks]);
-        bed.mistakes(&["init"], &[lacks]);
+        bed.assert_usage_error(&["init", "--dry-run"], &[lacks]);
+        bed.assert_usage_error(&["init"], &[lacks]);
     }
     bed.sql(&format!("ALTER TABLE outbox_event OWNER TO {role}"));
     bed.init();
 }
 
 /// Logs in as a role that owns the outbox and can run `init`, but lacks `pg_read_all_stats`.
-fn owner(bed: &mut Bed) -> String {
+fn owner(bed: &mut TestEnv) -> String {
     let (name, database) = (format!("owner_{}", bed.database), bed.database.clone());
     bed.sql(&format!(
         "CREATE ROLE {name} LOGIN REPLICATION; GRANT CREATE ON DATABASE {database} TO {name}; ALTER TABLE outbox_event OWNER TO {name}"
@@ -408,7 +408,7 @@ fn owner(bed: &mut Bed) -> String {
 #[apply(test)]
 fn a_role_without_pg_read_all_stats_is_warned_of_open_transactions_and_waits_for_them() {
     let tables = format!("{OUTBOX}; CREATE TABLE noise (n int)");
-    let mut bed = Bed::with(shared_postgres(), shared_kafka(), &tables, &[]);
+    let mut bed = TestEnv::with(shared_postgres(), shared_kafka(), &tables, &[]);
     owner(&mut bed);
     let mut writer = bed.connect();
     writer.batch_execute("BEGIN; INSERT INTO noise VALUES (1)").unwrap();
@@ -427,14 +427,14 @@ fn a_role_without_pg_read_all_stats_is_warned_of_open_transactions_and_waits_for
 fn autovacuum_is_cancelled_even_for_a_role_without_pg_read_all_stats() {
     let slow =
         ["autovacuum_naptime=1s", "autovacuum_vacuum_cost_delay=100ms", "autovacuum_vacuum_cost_limit=1"];
-    let mut bed = Bed::on(std::sync::Arc::new(Postgres::start(&slow)), shared_kafka());
+    let mut bed = TestEnv::on(std::sync::Arc::new(Postgres::start(&slow)), shared_kafka());
     owner(&mut bed);
     bed.insert_many(1, 20_000);
     bed.sql("DELETE FROM outbox_event");
     let vacuums =
         "SELECT EXISTS (SELECT FROM pg_stat_progress_vacuum WHERE relid = 'outbox_event'::regclass)";
     crate::support::eventually("autovacuum is running", || bed.value::<bool>(vacuums).then_some(()));
-    let init = bed.does(&["init", "--wait", "20"]);
+    let init = bed.run_ok(&["init", "--wait", "20"]);
     assert!(init.stderr.contains("(autovacuum)"), "{}", init.stderr);
 }
 
@@ -456,11 +456,11 @@ fn says(child: &mut Child, text: &str) {
 
 #[apply(test)]
 fn a_command_continues_after_its_stdout_is_closed() {
-    let bed = Bed::new();
+    let bed = TestEnv::new();
     let mut init = worker::spawn(&bed.config, &["init", "--wait", "100"]);
     drop(init.stdout.take()); // as `| head -1` does
     assert_eq!(init.wait().unwrap().code(), Some(0));
-    bed.streaming().stop();
+    bed.start_streaming().stop();
 }
 
 #[apply(test)]
@@ -472,7 +472,7 @@ fn an_interrupt_leaves_nothing_behind() {
 
 fn is_interrupted(signal: &str) {
     let tables = format!("{OUTBOX}; CREATE TABLE noise (n int)");
-    let mut bed = Bed::with(shared_postgres(), shared_kafka(), &tables, &[]);
+    let mut bed = TestEnv::with(shared_postgres(), shared_kafka(), &tables, &[]);
     let mut writer = bed.connect();
     writer.batch_execute("BEGIN; INSERT INTO noise VALUES (1)").unwrap();
     let before = bed.inventory();
@@ -489,7 +489,7 @@ fn is_interrupted(signal: &str) {
 
 #[apply(test)]
 fn a_command_interrupted_while_waiting_for_writers_says_that_it_can_be_rerun() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let mut writer = bed.connect();
     writer.batch_execute("BEGIN; LOCK TABLE outbox_event IN ROW EXCLUSIVE MODE").unwrap();
@@ -506,34 +506,34 @@ fn a_command_interrupted_while_waiting_for_writers_says_that_it_can_be_rerun() {
         assert_eq!(bed.inventory(), before, "{command}");
     }
     writer.batch_execute("ROLLBACK").unwrap();
-    bed.does(&["drop"]);
+    bed.run_ok(&["drop"]);
 }
 
 #[apply(test)]
 fn an_existing_slot_is_adopted_only_on_request() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let (slot, publication) = (bed.slot.clone(), bed.publication.clone());
     let made = format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");
     bed.sql(&made);
     // Without the publication, the slot's WAL could never be decoded.
-    bed.mistakes(&["init", "--adopt-slot", &slot], &[&format!("publication {publication} does not")]);
+    bed.assert_usage_error(&["init", "--adopt-slot", &slot], &[&format!("publication {publication} does not")]);
     bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}'); CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert')"));
     bed.sql(&made);
-    bed.mistakes(&["init"], &[&format!("slot {slot} already exists"), &format!("--adopt-slot {slot}")]);
-    bed.mistakes(&["init", "--adopt-slot", "another"], &["does not match the configured", &slot]);
+    bed.assert_usage_error(&["init"], &[&format!("slot {slot} already exists"), &format!("--adopt-slot {slot}")]);
+    bed.assert_usage_error(&["init", "--adopt-slot", "another"], &["does not match the configured", &slot]);
     bed.insert(1, 3); // committed after the slot was created, so it must arrive
-    bed.observe();
+    bed.create_observer();
     let adopted = bed.run(&["init", "--adopt-slot", &slot]);
     assert_eq!(adopted.code, Some(0), "{}", adopted.stderr);
     let (confirmed, persisted) = bed.positions();
     assert_eq!(confirmed, persisted);
-    let mut worker = bed.streaming();
-    assert_eq!(bed.arrived().0.len(), 3);
+    let mut worker = bed.start_streaming();
+    assert_eq!(bed.wait_delivered().0.len(), 3);
     worker.stop();
 }
 
 /// Configures one `[[outbox]]` section for each table, all with the sample columns.
-fn configure(bed: &mut Bed, tables: &[&str]) {
+fn configure(bed: &mut TestEnv, tables: &[&str]) {
     let entry = |table: &&str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
     bed.settings.outbox = tables.iter().map(entry).collect();
     bed.write_config();
@@ -545,9 +545,9 @@ fn insert_extra(client: &mut postgres::Client, key: i64) {
 }
 
 /// Sets up the order outbox, and creates a second table that is not configured yet.
-fn bed_with_extra() -> Bed {
+fn bed_with_extra() -> TestEnv {
     let extra = OUTBOX.replace("outbox_event (", "extra (").replace("outbox_order_revision_key", "extra_key");
-    let mut bed = Bed::with(shared_postgres(), shared_kafka(), &format!("{OUTBOX}; {extra}"), &[]);
+    let mut bed = TestEnv::with(shared_postgres(), shared_kafka(), &format!("{OUTBOX}; {extra}"), &[]);
     configure(&mut bed, &["outbox_event"]);
     bed.init();
     bed
@@ -556,9 +556,9 @@ fn bed_with_extra() -> Bed {
 #[apply(test)]
 fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
     let mut bed = bed_with_extra();
-    let mut old = bed.streaming();
+    let mut old = bed.start_streaming();
     bed.insert(1, 1);
-    bed.arrived();
+    bed.wait_delivered();
     let mut writer = bed.connect();
     writer.batch_execute("BEGIN").unwrap();
     insert_extra(&mut writer, 100);
@@ -569,7 +569,7 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
     // The writer's row would never be streamed, so --from-now is required.
     assert_eq!(init.wait().unwrap().code(), Some(2));
     bed.insert(1, 1);
-    bed.arrived();
+    bed.wait_delivered();
     let mut init = worker::spawn(&bed.config, &["init", "--from-now"]);
     // With concurrent writes, each row is either recorded or streamed.
     for key in 101..120 {
@@ -580,7 +580,7 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
         insert_extra(&mut bed.client, key);
     }
     bed.insert(1, 1);
-    let said = old.refuses("publication");
+    let said = old.wait_for_refusal("publication");
     assert!(said.contains("table public.extra is set up for this"), "{said}");
     // The old configuration's refusal is stored in the position row, but does not halt a worker
     // with the new one.
@@ -590,8 +590,8 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
     old.stop();
     bed.settings.worker = EAGER.to_owned();
     bed.write_config();
-    let mut new = bed.streaming();
-    let (messages, _) = bed.arrived();
+    let mut new = bed.start_streaming();
+    let (messages, _) = bed.wait_delivered();
     watermark_passed(&mut bed);
     new.stop();
     let recorded = "SELECT coalesce(array_agg(event_id), '{}') FROM outbox_tailer.not_streamed WHERE table_oid = 'extra'::regclass";
@@ -624,18 +624,18 @@ fn a_table_is_removed_once_its_events_are_delivered() {
     insert_extra(&mut bed.client, 1);
     bed.settings.worker = "idle_interval_ms = 600000".to_owned(); // the position stays where it is
     configure(&mut bed, &["outbox_event"]);
-    bed.mistakes(
+    bed.assert_usage_error(
         &["init"],
         &["cannot remove table public.extra", "1 unpublished event"],
     );
     configure(&mut bed, &["outbox_event", "extra"]);
-    let mut worker = bed.streaming();
-    bed.arrived();
-    bed.confirmed();
+    let mut worker = bed.start_streaming();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     configure(&mut bed, &["outbox_event"]);
-    bed.mistakes(&["init"], &["cannot remove table public.extra", "in use"]);
+    bed.assert_usage_error(&["init"], &["cannot remove table public.extra", "in use"]);
     worker.stop();
-    bed.released();
+    bed.wait_slot_released();
     let removed = bed.run(&["init"]);
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
     assert!(removed.stdout.contains("removed \"public\".\"extra\" from publication"), "{}", removed.stdout);
@@ -644,10 +644,10 @@ fn a_table_is_removed_once_its_events_are_delivered() {
         bed.publication
     );
     assert_eq!(bed.value::<Vec<String>>(&members), ["outbox_event"]);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert_extra(&mut bed.client, 2);
     bed.insert(1, 1);
-    assert_eq!(bed.arrived().0.len(), 2);
+    assert_eq!(bed.wait_delivered().0.len(), 2);
     worker.stop();
 }
 
@@ -661,14 +661,14 @@ fn a_table_that_was_dropped_can_be_removed() {
     configure(&mut bed, &["outbox_event"]);
     // Its event is still in the slot.
     bed.exempt(EVENTS, "an event is abandoned with its table");
-    bed.mistakes(
+    bed.assert_usage_error(
         &["init"],
         &["table public.extra was dropped", "1 event that can no longer be published", "--start-over"],
     );
     // The event can never be published, so the operator must start over.
     let again = bed.run(&["init", "--start-over", "--from-now"]);
     assert_eq!(again.code, Some(0), "{}", again.stderr);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 1);
     bed.topic.wait_for_count(1);
     worker.stop();
@@ -680,15 +680,15 @@ fn a_table_that_was_dropped_can_be_removed() {
     configure(&mut bed, &["outbox_event"]);
     let removed = bed.run(&["init"]);
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 1);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_least_privileged_role_runs_the_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     owner(&mut bed);
     bed.init();
     let name = format!("tailer_{}", bed.database);
@@ -711,15 +711,15 @@ fn a_least_privileged_role_runs_the_worker() {
             };
             bed.sql(&statement);
         }
-        bed.mistakes(&["run"], &["permission denied", "SQLSTATE 42501"]);
+        bed.assert_usage_error(&["run"], &["permission denied", "SQLSTATE 42501"]);
     }
     bed.sql(&format!("GRANT {}", grants.last().unwrap()));
     // The worker needs no SELECT on the outbox, because the rows come from the slot.
-    let mut worker = bed.delivering(3);
+    let mut worker = bed.start_and_deliver(3);
     // A refusal is recorded with the same privileges.
     bed.sql("ALTER TABLE outbox_event RENAME payload TO body");
     bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, body) VALUES (2, 1, 'x', '{}')");
-    worker.refuses("columns");
+    worker.wait_for_refusal("columns");
     crate::support::eventually("the refusal is recorded", || {
         bed.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
     });
@@ -731,7 +731,7 @@ fn a_least_privileged_role_runs_the_worker() {
 fn the_roles_of_the_container_stack_are_enough() {
     let server = server_with_passwords("18", &[]);
     server.start_again();
-    let mut bed = Bed::with(Arc::new(server), shared_kafka(), "", &[]);
+    let mut bed = TestEnv::with(Arc::new(server), shared_kafka(), "", &[]);
     let secrets = bed.config.parent().unwrap().to_owned();
     for name in ["shop", "tailer", "monitor"] {
         std::fs::write(secrets.join(name), format!("of {name}\n")).unwrap();
@@ -749,20 +749,20 @@ fn the_roles_of_the_container_stack_are_enough() {
         .output()
         .unwrap();
     assert!(psql.status.success(), "{}", String::from_utf8_lossy(&psql.stderr));
-    let with_password = |bed: &mut Bed, name: &str| {
+    let with_password = |bed: &mut TestEnv, name: &str| {
         bed.settings.postgres = format!("password_file = '{}'", secrets.join(name).display());
         bed.log_in_as(name);
     };
     with_password(&mut bed, "shop");
     bed.init_with(&["--sample"]);
     with_password(&mut bed, "tailer");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let manual = std::fs::read_to_string(format!("{ROOT}/docs/setup.md")).unwrap();
     let insert = manual.split("psql shop -c \"").nth(1).and_then(|rest| rest.split('"').next());
     bed.sql(insert.expect("the manual pays an order"));
-    let (messages, _) = bed.arrived();
+    let (messages, _) = bed.wait_delivered();
     assert_eq!((messages.len(), messages[0].key()), (1, "1".to_owned()));
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
 }
 
@@ -770,10 +770,10 @@ fn the_roles_of_the_container_stack_are_enough() {
 /// different checksum.
 #[apply(test)]
 fn the_migration_history_matches_that_of_the_first_release() {
-    let mut bed = Bed::with(shared_postgres(), shared_kafka(), "", &[]);
+    let mut bed = TestEnv::with(shared_postgres(), shared_kafka(), "", &[]);
     bed.init_with(&["--sample"]);
-    bed.does(&["init", "--sample"]);
-    let recorded = |bed: &mut Bed, table: &str| -> Vec<String> {
+    bed.run_ok(&["init", "--sample"]);
+    let recorded = |bed: &mut TestEnv, table: &str| -> Vec<String> {
         let sql = format!(
             "SELECT array_agg(concat_ws(' ', version, name, checksum, applied_on::timestamptz <= now()) ORDER BY version)
              FROM {table} WHERE applied_on ~ '^\\d{{4}}-\\d\\d-\\d\\dT\\d\\d:\\d\\d:\\d\\d[.]\\d+Z$'"
@@ -789,12 +789,12 @@ fn the_migration_history_matches_that_of_the_first_release() {
 
 #[apply(test)]
 fn a_newer_schema_version_is_refused() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     bed.sql("INSERT INTO outbox_tailer.schema_version (version) VALUES (99)");
     let before = bed.inventory();
     let mut worker = bed.start();
-    let said = worker.refuses("schema");
+    let said = worker.wait_for_refusal("schema");
     assert!(said.contains("version 99") && said.contains("upgrade outbox-tailer"), "{said}");
     worker.stop();
     for arguments in [&["init"][..], &["run", "--exit-on-refusal"]] {
@@ -807,21 +807,21 @@ fn a_newer_schema_version_is_refused() {
 
 fn works_on(version: &str) {
     let server = Postgres::start_version(version, &[]);
-    let mut bed = Bed::on(Arc::new(server), shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), shared_kafka());
     bed.init();
     check::assert_findings(&bed, &[], &["replication_factor", "wal_unlimited"]);
     for _ in 0..2 {
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         bed.insert(1, 10);
         bed.insert(2, 10);
-        assert_eq!(bed.arrived().1.repeats, 0);
-        bed.confirmed();
+        assert_eq!(bed.wait_delivered().1.duplicates, 0);
+        bed.wait_confirmed();
         worker.stop();
         // Committed while no worker runs.
         bed.insert(1, 10);
     }
-    let _worker: Worker = bed.streaming();
-    assert_eq!(bed.arrived().1.repeats, 0);
+    let _worker: Worker = bed.start_streaming();
+    assert_eq!(bed.wait_delivered().1.duplicates, 0);
 }
 
 #[apply(test)]
@@ -857,9 +857,9 @@ const PAY: &str = "WITH paid AS (
 
 #[apply(test)]
 fn a_paid_order_of_the_sample_has_its_event_in_the_same_transaction() {
-    let mut bed = Bed::with(shared_postgres(), shared_kafka(), "", &[]);
+    let mut bed = TestEnv::with(shared_postgres(), shared_kafka(), "", &[]);
     bed.init_with(&["--sample"]);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("INSERT INTO sales_order (order_id, state) VALUES (1, 'pending'), (2, 'pending')");
 
     let [paid] = bed.client.query(PAY, &[&1_i64]).unwrap().try_into().unwrap();
@@ -886,7 +886,7 @@ fn a_paid_order_of_the_sample_has_its_event_in_the_same_transaction() {
     // Once a later commit has arrived, no event of the rolled-back transaction can still follow.
     bed.sql("UPDATE sales_order SET state = 'shipped', revision = 2 WHERE order_id = 1;
              INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 2, 'OrderShipped', '{}')");
-    let (messages, _) = bed.arrived();
+    let (messages, _) = bed.wait_delivered();
     let by_revision: BTreeMap<Option<String>, &Message> =
         messages.iter().map(|m| (m.header("revision"), m)).collect();
     assert_eq!(messages.len(), 2);

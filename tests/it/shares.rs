@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use crate::prune::{calm, stored, watermark_passed};
 use crate::servers_fail::wait_for_more_events;
-use crate::support::bed::{Bed, Load};
+use crate::support::test_env::{TestEnv, Load};
 use crate::support::eventually;
 use crate::support::servers::ROOT;
-use crate::support::worker::{self, Ended, Worker};
+use crate::support::worker::{self, CommandOutput, Worker};
 
 /// The slot and configuration file of one of the two workers.
 struct Share {
@@ -17,7 +17,7 @@ struct Share {
 }
 
 impl Share {
-    fn new(bed: &Bed, number: usize) -> Self {
+    fn new(bed: &TestEnv, number: usize) -> Self {
         let name = format!("{}_{number}", bed.publication);
         let text = std::fs::read_to_string(&bed.config).unwrap();
         let text = text
@@ -28,7 +28,7 @@ impl Share {
         Share { slot: name, config }
     }
 
-    fn run(&self, arguments: &[&str]) -> Ended {
+    fn run(&self, arguments: &[&str]) -> CommandOutput {
         let ended = worker::run(&self.config, arguments);
         assert_eq!(ended.code, Some(0), "{arguments:?}: {}{}", ended.stdout, ended.stderr);
         ended
@@ -36,13 +36,13 @@ impl Share {
 
     fn streaming(&self) -> Worker {
         let mut worker = Worker::start(&self.config, &[]);
-        worker.streams();
+        worker.wait_until_streaming();
         worker
     }
 }
 
 /// Returns the SQL blocks of `docs/scaling.md`, with the test's object names substituted.
-fn statements(bed: &Bed) -> Vec<String> {
+fn statements(bed: &TestEnv) -> Vec<String> {
     let manual = std::fs::read_to_string(format!("{ROOT}/docs/scaling.md")).unwrap();
     let blocks = manual.split("```sql\n").skip(1).map(|block| block.split("```").next().unwrap());
     let names = |block: &str| {
@@ -56,7 +56,7 @@ fn statements(bed: &Bed) -> Vec<String> {
 }
 
 /// Inserts events for 20 keys, which are spread over both workers.
-fn insert(bed: &mut Bed) {
+fn insert(bed: &mut TestEnv) {
     (1000..1020).for_each(|key| bed.insert(key, 2));
 }
 
@@ -67,9 +67,9 @@ fn prune(share: &Share) {
 #[apply(test)]
 fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     let mut bed = calm();
-    bed.observe_apart();
+    bed.use_separate_publication();
     bed.init();
-    let mut alone = bed.streaming();
+    let mut alone = bed.start_streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(4));
     wait_for_more_events(&bed, 100);
     let [publications, wait, copy, record] = &statements(&bed)[..] else { panic!("the manual has four") };
@@ -91,7 +91,7 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     assert_eq!(dropped.code, Some(0), "{}{}", dropped.stdout, dropped.stderr);
     wait_for_more_events(&bed, 200);
     load.stop();
-    assert_eq!(bed.arrived().1.repeats, 0);
+    assert_eq!(bed.wait_delivered().1.duplicates, 0);
 
     // Rows are pruned once both slots have passed them, including rows from before the split.
     bed.slot.clone_from(&shares[0].slot);
@@ -119,7 +119,7 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     let recovered = shares[0].run(&["recover"]);
     assert!(recovered.stdout.contains(&format!("published {ours} events")), "{}", recovered.stdout);
     let [mut first, mut second] = shares.each_ref().map(Share::streaming);
-    assert_eq!(bed.arrived().1.repeats, 0);
+    assert_eq!(bed.wait_delivered().1.duplicates, 0);
 
     // check reports rows that no remaining row filter covers.
     second.stop();
@@ -133,19 +133,19 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
 
 #[apply(test)]
 fn a_row_filter_is_accepted_only_if_configured_and_every_event_has_a_key() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let publication = bed.publication.clone();
     let make = |filter: &str| format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event {filter}");
     bed.sql(&make("WHERE (hashint8(order_id) & 1 = 0)"));
-    bed.mistakes(&["init"], &["has a row filter on table public.outbox_event", "postgres.row_filter"]);
+    bed.assert_usage_error(&["init"], &["has a row filter on table public.outbox_event", "postgres.row_filter"]);
     bed.settings.postgres = "row_filter = true".to_owned();
     bed.write_config();
     bed.sql(&format!("DROP PUBLICATION {publication}"));
-    bed.mistakes(&["init"], &["does not exist", "create it yourself"]);
+    bed.assert_usage_error(&["init"], &["does not exist", "create it yourself"]);
     bed.sql(&make(""));
-    bed.mistakes(&["init"], &["has no row filter on table public.outbox_event"]);
+    bed.assert_usage_error(&["init"], &["has no row filter on table public.outbox_event"]);
     bed.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL");
-    let said = bed.mistakes(&["init"], &["column order_id of table public.outbox_event allows NULL"]);
+    let said = bed.assert_usage_error(&["init"], &["column order_id of table public.outbox_event allows NULL"]);
     bed.sql(said.line().split('`').nth(1).expect("a statement"));
     bed.sql(&format!("DROP PUBLICATION {publication}; {}", make("WHERE (hashint8(order_id) & 1 = 0)")));
     let made = bed.run(&["init"]);

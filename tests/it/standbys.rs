@@ -6,31 +6,31 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::check::{findings, apply_fixes, names};
-use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
 
 const KEEPS_SLOTS: &[&str] =
     &["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
 
-fn host_of(bed: &Bed, servers: &[&Postgres]) -> String {
+fn host_of(bed: &TestEnv, servers: &[&Postgres]) -> String {
     let hosts = vec!["127.0.0.1"; servers.len()].join(",");
     let ports: Vec<String> = servers.iter().map(|server| server.port.to_string()).collect();
     format!("host={hosts} port={} user=postgres dbname={}", ports.join(","), bed.database)
 }
 
 /// Returns the `standby_slot` findings of `check`.
-fn standby_findings(bed: &Bed) -> Vec<Value> {
+fn standby_findings(bed: &TestEnv) -> Vec<Value> {
     findings(bed, &[]).into_iter().filter(|finding| finding["name"] == "standby_slot").collect()
 }
 
-fn status(bed: &Bed) -> Value {
+fn status(bed: &TestEnv) -> Value {
     serde_json::from_str(&bed.run(&["status", "--json"]).stdout).unwrap()
 }
 
 /// Waits until the standby has synchronized the slot, which it does only once the slot needs no
 /// catalog rows that the standby has removed.
-fn wait_for_slot_sync(bed: &mut Bed) {
+fn wait_for_slot_sync(bed: &mut TestEnv) {
     eventually("the standby keeps the slot", || {
         bed.insert(1, 1);
         bed.sql("CHECKPOINT");
@@ -41,7 +41,7 @@ fn wait_for_slot_sync(bed: &mut Bed) {
 #[apply(test)]
 fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
     let mut bed =
-        Bed::on(Arc::new(Postgres::start(&["max_slot_wal_keep_size=10GB"])), servers::shared_kafka());
+        TestEnv::on(Arc::new(Postgres::start(&["max_slot_wal_keep_size=10GB"])), servers::shared_kafka());
     bed.exempt(EVENTS, "the test's own slot is not on the standby");
     bed.exempt(POSITIONS, "there are two slots and two rows");
     bed.init();
@@ -50,7 +50,7 @@ fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
         Postgres::standby_of(&bed.postgres, &["hot_standby_feedback=on", "primary_slot_name=standby"]);
     bed.settings.url = host_of(&bed, &[&bed.postgres, &standby]);
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
 
     // `sync_replication_slots` is still off on the standby.
     let found = eventually("the standby is found without the slot", || {
@@ -77,7 +77,7 @@ fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
     KEEPS_SLOTS.iter().for_each(|setting| writeln!(settings, "{}'", setting.replace('=', " = '")).unwrap());
     old.start_again();
 
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let found = standby_findings(&bed);
     let says = format!("standby 127.0.0.1:{}: replication slot {} on this standby is left over", old.port, bed.slot);
     assert!(found.len() == 1 && found[0]["found"].as_str().unwrap().starts_with(&says), "{found:#?}");
@@ -93,9 +93,9 @@ fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
 #[before_release]
 fn a_standby_that_is_not_in_the_url_causes_a_note_and_no_standby_causes_none() {
     let mut bed =
-        Bed::on(Arc::new(Postgres::start(&["max_slot_wal_keep_size=10GB"])), servers::shared_kafka());
+        TestEnv::on(Arc::new(Postgres::start(&["max_slot_wal_keep_size=10GB"])), servers::shared_kafka());
     bed.init();
-    let notes = |bed: &Bed| -> Value {
+    let notes = |bed: &TestEnv| -> Value {
         let ended = bed.run(&["check", "--json"]);
         let found: Value = serde_json::from_str(&ended.stdout).unwrap();
         assert_eq!(ended.code, Some(6), "{found:#}"); // the test broker always causes the replication_factor warning

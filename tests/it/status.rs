@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::bed::{Bed, Load, OUTBOX, Rule};
+use crate::support::test_env::{TestEnv, Load, OUTBOX, Invariant};
 use crate::support::eventually;
 use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Postgres, free_port};
-use crate::support::worker::{self, Ended};
+use crate::support::worker::{self, CommandOutput};
 
 /// Runs `status` as text and as JSON, asserts the exit code and that both agree, and returns the
 /// first line and the JSON.
-fn status(bed: &Bed, arguments: &[&str], code: i32) -> (String, Value) {
+fn status(bed: &TestEnv, arguments: &[&str], code: i32) -> (String, Value) {
     // On a busy machine any server may miss the short timeout and be reported as unreachable, so
     // retry.
     let ask = |how: &[&str]| {
@@ -37,14 +37,14 @@ fn status(bed: &Bed, arguments: &[&str], code: i32) -> (String, Value) {
     (first, json)
 }
 
-fn document(ended: &Ended) -> Value {
+fn document(ended: &CommandOutput) -> Value {
     assert_eq!(ended.stdout.lines().count(), 1, "{ended:#?}");
     serde_json::from_str(&ended.stdout).unwrap()
 }
 
 /// Returns an initialized environment whose worker listens on a known port.
-fn observed() -> Bed {
-    let mut bed = Bed::new();
+fn observed() -> TestEnv {
+    let mut bed = TestEnv::new();
     bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
     bed.write_config();
     bed.init();
@@ -54,7 +54,7 @@ fn observed() -> Bed {
 #[apply(test)]
 fn status_is_fine_with_a_running_worker_and_does_not_disturb_it() {
     let mut bed = observed();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(2));
     let json = eventually("the worker reports that it is streaming", || {
         let (first, json) = status(&bed, &[], 0);
@@ -80,8 +80,8 @@ fn status_is_fine_with_a_running_worker_and_does_not_disturb_it() {
     assert!(json["position"]["lsn"].as_str().unwrap().contains('/'), "{json:#}");
     assert_eq!(json["topics"][&bed.topic.name], serde_json::json!({ "partitions": 6, "placed": 6 }));
     assert!(json["refusal"].is_null() && json["errors"].as_object().unwrap().values().all(Value::is_null));
-    let (_, verdict) = bed.arrived();
-    assert_eq!((verdict.repeats, worker.logged("streaming").len()), (0, 1), "the stream was disturbed");
+    let (_, verdict) = bed.wait_delivered();
+    assert_eq!((verdict.duplicates, worker.logged("streaming").len()), (0, 1), "the stream was disturbed");
     worker.stop();
 }
 
@@ -103,8 +103,8 @@ fn without_a_worker_the_status_goes_from_waiting_to_lagging() {
     assert_eq!(json["status"], "lagging");
     assert!(json["slot"]["lag_seconds"].as_f64().unwrap() >= 1.0, "{json:#}");
     assert!(json["slot"]["unconfirmed_bytes"].as_u64().unwrap() > 100_000, "{json:#}");
-    let mut worker = bed.streaming();
-    bed.confirmed();
+    let mut worker = bed.start_streaming();
+    bed.wait_confirmed();
     eventually("the lag is gone", || {
         let ended = bed.run(&["status", "--lag-seconds", "1"]);
         (ended.code == Some(0)).then_some(())
@@ -117,14 +117,14 @@ fn without_a_worker_the_status_goes_from_waiting_to_lagging() {
 #[apply(test)]
 fn a_frozen_worker_is_not_fine_with_or_without_its_page() {
     let server = Postgres::start(&["wal_sender_timeout=0", "autovacuum=off"]);
-    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
     bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
     bed.write_config();
     bed.init();
     bed.log_in_as_tailer();
-    let mut worker = bed.delivering(1);
-    bed.confirmed();
-    let says = |bed: &Bed, arguments: &[&str], text: &str| {
+    let mut worker = bed.start_and_deliver(1);
+    bed.wait_confirmed();
+    let says = |bed: &TestEnv, arguments: &[&str], text: &str| {
         let arguments = [&["status"], arguments].concat();
         eventually(text, || Some(bed.run(&arguments)).filter(|ended| ended.stdout.starts_with(text))).code
     };
@@ -141,19 +141,19 @@ fn a_frozen_worker_is_not_fine_with_or_without_its_page() {
         "WAITING: events are pending, a worker is connected to the slot but has left an event unconfirmed",
     );
     worker.signal("CONT");
-    bed.arrived();
+    bed.wait_delivered();
     says(&bed, &[], "FINE: streaming");
     worker.stop();
 }
 
 #[apply(test)]
 fn a_recovered_position_is_not_said_to_precede_the_first_event() {
-    let mut bed = Bed::with_a_slot_to_lose();
+    let mut bed = TestEnv::with_small_wal_limit();
     bed.init();
-    bed.delivering(1).stop();
-    bed.released();
+    bed.start_and_deliver(1).stop();
+    bed.wait_slot_released();
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
-    bed.does(&["recover"]);
+    bed.run_ok(&["recover"]);
     let screen = eventually("PostgreSQL answers", || {
         Some(bed.run(&["status"]).stdout).filter(|screen| screen.contains("\nposition "))
     });
@@ -165,13 +165,13 @@ fn a_recovered_position_is_not_said_to_precede_the_first_event() {
 #[before_release]
 fn the_lag_of_a_remote_worker_is_detected() {
     let server = Postgres::start(&[]);
-    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
     bed.settings.worker = "window_events = 1".to_owned();
     bed.write_config();
     bed.init();
     bed.insert_in_transactions(1, 20_000, 1);
     bed.sql("CHECKPOINT");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let json = eventually("it has the slot for a second and is behind", || {
         let ended = bed.run(&["status", "--json", "--lag-seconds", "1"]);
         let json = document(&ended);
@@ -188,13 +188,13 @@ fn the_lag_of_a_remote_worker_is_detected() {
 #[apply(test)]
 fn a_refusal_is_shown_with_the_command_that_clears_it() {
     let limit = [("max.message.bytes", "10000")];
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let large = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                  VALUES (7, 1, 'x', to_jsonb(repeat('x', 20000))) RETURNING event_id::text";
     let id: String = bed.value(large);
-    worker.refuses("poison");
+    worker.wait_for_refusal("poison");
     eventually("the refusal is recorded", || {
         bed.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
     });
@@ -207,7 +207,7 @@ fn a_refusal_is_shown_with_the_command_that_clears_it() {
     assert_eq!(bed.run(&["skip", &id]).code, Some(0));
     let (first, json) = status(&bed, &["--lag-seconds", "600"], 0);
     assert!(json["refusal"].is_null(), "the event was skipped: {first}");
-    bed.given_up.insert(id);
+    bed.skipped_ids.insert(id);
 
     let drop = format!("SELECT pg_drop_replication_slot('{}')", bed.slot);
     bed.sql(&drop);
@@ -222,7 +222,7 @@ fn a_refusal_is_shown_with_the_command_that_clears_it() {
 #[apply(test)]
 fn unreserved_comes_before_lost() {
     let settings = ["max_slot_wal_keep_size=16MB", "max_wal_size=1GB", "min_wal_size=32MB"];
-    let mut bed = Bed::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
     bed.init();
     bed.sql("CREATE TABLE noise (t text)");
     let (_, json) = status(&bed, &[], 0);
@@ -254,7 +254,7 @@ fn unreserved_comes_before_lost() {
 
 #[apply(test)]
 fn postgresql_that_is_down_or_unresponsive_is_reported() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let url = bed.settings.url.clone();
     let proxy = Proxy::start(bed.postgres.port);
@@ -273,7 +273,7 @@ fn postgresql_that_is_down_or_unresponsive_is_reported() {
 
 #[apply(test)]
 fn kafka_that_is_down_or_unresponsive_is_reported() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let proxy = Proxy::start(bed.kafka.port);
     proxy.black_hole();
@@ -294,10 +294,10 @@ fn kafka_that_is_down_or_unresponsive_is_reported() {
 
 #[apply(test)]
 fn a_missing_topic_and_a_missing_init_are_reported() {
-    let bed = Bed::new();
+    let bed = TestEnv::new();
     let (first, _) = status(&bed, &[], 2);
     assert!(first.starts_with("MISTAKE: ") && first.contains("outbox-tailer init"), "{first}");
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     bed.topic.delete();
     eventually("the topic is gone", || (!bed.topic.exists()).then_some(()));
@@ -307,7 +307,7 @@ fn a_missing_topic_and_a_missing_init_are_reported() {
 
 #[apply(test)]
 fn the_workers_role_is_enough() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     bed.insert(1, 2);
     bed.log_in_as_tailer();
@@ -321,7 +321,7 @@ fn the_workers_role_is_enough() {
 #[before_release]
 fn status_and_peek_work_on_older_servers() {
     for version in ["14", "15", "16", "17"] {
-        let mut bed = Bed::on(Arc::new(Postgres::start_version(version, &[])), servers::shared_kafka());
+        let mut bed = TestEnv::on(Arc::new(Postgres::start_version(version, &[])), servers::shared_kafka());
         bed.init();
         bed.insert(1, 2);
         let (_, json) = status(&bed, &[], 0);
@@ -334,9 +334,9 @@ fn status_and_peek_work_on_older_servers() {
 /// The server is idle, so that the worker does not notice the change for a while.
 #[apply(test)]
 fn a_changed_publication_is_reported_while_the_worker_still_streams() {
-    let mut bed = Bed::on(servers::calm_postgres(), servers::shared_kafka());
+    let mut bed = TestEnv::on(servers::short_transaction_postgres(), servers::shared_kafka());
     bed.init();
-    let mut worker = bed.delivering(1);
+    let mut worker = bed.start_and_deliver(1);
     let publication = bed.publication.clone();
     bed.sql(&format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event"));
     let (first, json) = status(&bed, &[], 3);
@@ -350,13 +350,13 @@ fn a_changed_publication_is_reported_while_the_worker_still_streams() {
 
 #[apply(test)]
 fn the_status_is_fine_after_a_handback() {
-    let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), OUTBOX, &[]);
+    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, &[]);
     bed.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
-    bed.exempt(&[Rule::PositionBehindTopic], "the position begins before the last events of the pollers");
-    bed.observe_from_here();
-    bed.does(&["cutover", "--drain", "--wait", "100"]);
-    let mut worker = bed.streaming();
-    bed.does(&["handback", "--wait", "100"]);
+    bed.exempt(&[Invariant::PositionBehindTopic], "the position begins before the last events of the pollers");
+    bed.create_observer_now();
+    bed.run_ok(&["cutover", "--drain", "--wait", "100"]);
+    let mut worker = bed.start_streaming();
+    bed.run_ok(&["handback", "--wait", "100"]);
     let (first, json) = status(&bed, &[], 0);
         assert!(first.starts_with("FINE: pollers deliver the outbox"), "{first}");
     assert!(json["slot"]["wal_status"].is_null() && json["slot"]["headroom_bytes"].is_null(), "{json:#}");
@@ -366,7 +366,7 @@ fn the_status_is_fine_after_a_handback() {
 
 #[apply(test)]
 fn watch_repeats_until_its_output_is_closed() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let mut watching = worker::spawn(&bed.config, &["status", "--json", "--watch", "0"]);
     let lines = BufReader::new(watching.stdout.take().unwrap()).lines();

@@ -6,23 +6,23 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::bed::{Bed, Load};
+use crate::support::test_env::{TestEnv, Load};
 use crate::support::servers::{self, Kafka, Postgres, ROOT};
 use crate::support::{eventually, within};
 
 #[apply(test)]
 fn a_steady_stream_meets_the_delivery_guarantees() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 4, Duration::from_millis(2));
     eventually("a thousand events are committed", || {
         (bed.value::<i64>("SELECT count(*) FROM outbox_event") > 1000).then_some(())
     });
     load.stop();
-    let (_, verdict) = bed.arrived();
-    assert_eq!(verdict.repeats, 0);
-    bed.confirmed();
+    let (_, verdict) = bed.wait_delivered();
+    assert_eq!(verdict.duplicates, 0);
+    bed.wait_confirmed();
     worker.stop();
 }
 
@@ -31,7 +31,7 @@ fn a_steady_stream_meets_the_delivery_guarantees() {
 fn the_primary_is_found_among_dead_hosts_and_standbys() {
     let primary = Arc::new(Postgres::start(&[]));
     let standby = Postgres::standby_of(&primary, &[]);
-    let mut bed = Bed::on(primary, servers::shared_kafka());
+    let mut bed = TestEnv::on(primary, servers::shared_kafka());
     bed.init();
     let dead = servers::free_port();
     bed.settings.url = format!(
@@ -39,18 +39,18 @@ fn the_primary_is_found_among_dead_hosts_and_standbys() {
         standby.port, bed.postgres.port, bed.database
     );
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 3);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
     // With only the standby server in the URL, the worker cannot stream and logs why.
     bed.settings.url = format!("postgres://postgres@127.0.0.1:{}/{}", standby.port, bed.database);
     bed.write_config();
-    bed.start().says("is a standby server");
+    bed.start().wait_for_log("is a standby server");
 }
 
 /// Configures the worker to use the server's Unix socket.
-fn by_unix_socket(bed: &mut Bed) {
+fn by_unix_socket(bed: &mut TestEnv) {
     let directory = bed.value::<String>("SELECT trim(current_setting('unix_socket_directories'), '\"')");
     let port = bed.postgres.port;
     bed.settings.url = format!("host={directory} port={port} user=postgres dbname={}", bed.database);
@@ -63,29 +63,29 @@ fn by_unix_socket(bed: &mut Bed) {
 fn a_backlog_from_a_unix_socket_comes_in_one_session() {
     // The timeout is far shorter than the backlog takes, yet longer than a busy machine may stall
     // the worker.
-    let mut bed = Bed::on(Arc::new(Postgres::start(&["wal_sender_timeout=5s"])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&["wal_sender_timeout=5s"])), servers::shared_kafka());
     bed.settings.postgres = "silence_timeout_ms = 5000".to_owned();
     bed.settings.worker = "window_events = 400000\nwindow_bytes = 1000000000".to_owned(); // never wait for Kafka either
     by_unix_socket(&mut bed);
     bed.init();
     bed.insert_in_transactions(1, 120_000, 1000);
-    let mut worker = bed.streaming();
-    let (_, verdict) = bed.arrived();
-    assert_eq!(verdict.repeats, 0);
+    let mut worker = bed.start_streaming();
+    let (_, verdict) = bed.wait_delivered();
+    assert_eq!(verdict.duplicates, 0);
     assert!(worker.logged("session ended").is_empty(), "{:#?}", worker.logged("session ended"));
     worker.stop();
 }
 
 #[apply(test)]
 fn a_unix_socket_works_for_both_sessions() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     by_unix_socket(&mut bed);
     bed.settings.observe = "listen = 'off'".to_owned(); // the sampler's connection would make the count unpredictable
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 100);
-    bed.arrived();
+    bed.wait_delivered();
     let unix =
         "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'outbox-tailer' AND client_port = -1
                 AND datname = current_database()";
@@ -113,7 +113,7 @@ fn kafka_is_reached_over_tls_with_a_password() {
         &format!("ssl.keystore.location={}", folder.join("broker.p12").display()),
         "ssl.keystore.password=changeit",
     ]);
-    let mut bed = Bed::on(servers::shared_postgres(), Arc::new(kafka));
+    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::new(kafka));
     bed.init();
     let ca = folder.join("ca.pem");
     std::fs::write(folder.join("password"), "S3cr3t\n").unwrap();
@@ -123,19 +123,19 @@ fn kafka_is_reached_over_tls_with_a_password() {
     );
     bed.brokers = format!("localhost:{port}");
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 10);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 
     // The password file is read again on each attempt. A wrong password is retried and never
     // printed.
     std::fs::write(folder.join("password"), "wr0ng\n").unwrap();
     let mut worker = bed.start();
-    let line = worker.says("uthentication");
+    let line = worker.wait_for_log("uthentication");
     assert!(line["message"].as_str().unwrap().starts_with("waiting: "), "{line}");
     std::fs::write(folder.join("password"), "S3cr3t\n").unwrap();
-    worker.streams();
+    worker.wait_until_streaming();
     let printed = format!("{:?}", worker.log());
     assert!(!printed.contains("wr0ng") && !printed.contains("S3cr3t"), "a secret was printed");
 }
@@ -145,27 +145,27 @@ fn kafka_is_reached_over_tls_with_a_password() {
 fn a_suspended_walsender_times_out_and_streaming_resumes_when_it_continues() {
     // The worker's silence timeout is never shorter than wal_sender_timeout.
     let server = Postgres::start(&["wal_sender_timeout=8s"]);
-    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
     bed.init();
     bed.settings.postgres = "silence_timeout_ms = 2000".to_owned();
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 3);
-    bed.arrived();
+    bed.wait_delivered();
     let walsender = bed.value::<i32>(&format!(
         "SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'",
         bed.slot
     ));
     signal(walsender, "STOP");
     bed.insert(1, 3);
-    worker.says("PostgreSQL has sent nothing");
-    worker.says(&format!(
+    worker.wait_for_log("PostgreSQL has sent nothing");
+    worker.wait_for_log(&format!(
         "previous connection, which the server has not closed yet (active for PID {walsender})"
     ));
     assert!(worker.get("/readyz").1.starts_with("disconnected: "), "the worker must not report standby");
     signal(walsender, "CONT");
-    worker.streams_again(2);
-    bed.arrived();
+    worker.wait_for_session(2);
+    bed.wait_delivered();
     worker.stop();
 }
 
@@ -218,7 +218,7 @@ fn the_demo_ends_by_itself_and_counts() {
 
 #[apply(test)]
 fn the_demo_without_kafka_uses_the_mock_broker_and_says_so() {
-    let bed = servers::calm_postgres();
+    let bed = servers::short_transaction_postgres();
     let output = Command::new(env!("CARGO_BIN_EXE_outbox-tailer"))
         .args(["--database-url", &bed.url("postgres"), "demo", "--events", "300", "--rate", "0"])
         .env_clear()

@@ -7,7 +7,7 @@ use std::time::Duration;
 use outbox_tailer::internal::default_partition;
 
 use crate::prune::{calm, partitioned, prune, stored, watermark_passed};
-use crate::support::bed::{Bed, Rule};
+use crate::support::test_env::{TestEnv, Invariant};
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::poller::{self, Poller};
@@ -16,11 +16,11 @@ use crate::support::worker::Worker;
 
 /// Runs `write`, and returns a worker that has delivered those events and passed a watermark after
 /// them.
-fn delivered(bed: &mut Bed, write: impl FnOnce(&mut Bed)) -> Worker {
+fn delivered(bed: &mut TestEnv, write: impl FnOnce(&mut TestEnv)) -> Worker {
     bed.init();
-    let worker = bed.streaming();
+    let worker = bed.start_streaming();
     write(bed);
-    bed.arrived();
+    bed.wait_delivered();
     watermark_passed(bed);
     worker
 }
@@ -105,8 +105,8 @@ fn events_that_other_tables_reference_are_kept_and_the_others_are_pruned() {
     for reason in &reasons[..5] {
         assert!(dry.stdout.contains(reason), "{reason} is not in {}", dry.stdout);
     }
-    let mut worker = bed.streaming();
-    worker.says("public.outbox_event: referenced by table sagas.saga");
+    let mut worker = bed.start_streaming();
+    worker.wait_for_log("public.outbox_event: referenced by table sagas.saga");
     bed.sql("TRUNCATE sagas.saga, late, kept, lost, forgetful");
     eventually("events that are no longer referenced are pruned", || {
         bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
@@ -161,17 +161,17 @@ fn a_partition_that_other_tables_refer_to_is_pruned() {
 }
 
 /// Creates Debezium's outbox table with an extra column. Its random id gives no order.
-fn with_uuids(server: Arc<Postgres>, column: &str) -> Bed {
+fn with_uuids(server: Arc<Postgres>, column: &str) -> TestEnv {
     let table = format!(
         "CREATE TABLE outbox_event (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text NOT NULL DEFAULT 'order',
          aggregateid text NOT NULL, type text NOT NULL, payload jsonb{column})"
     );
-    let mut bed = Bed::with(server, servers::shared_kafka(), &table, &[]);
-    bed.exempt(&[Rule::SlotBehindPosition], "the new slot exists before the new position does");
+    let mut bed = TestEnv::with(server, servers::shared_kafka(), &table, &[]);
+    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot exists before the new position does");
     bed.settings.outbox =
         format!("[[outbox]]\ntable = 'outbox_event'\npreset = 'debezium'\ntopic = '{}'\n", bed.topic.name);
     bed.write_config();
-    bed.does(&["init", "--wait", "100"]);
+    bed.run_ok(&["init", "--wait", "100"]);
     bed
 }
 
@@ -186,14 +186,14 @@ fn an_unreliable_order_column_causes_a_warning() {
         let checked = bed.run(&["check", "--for", "recover"]);
         assert!(checked.stdout.contains(why), "{}", checked.stdout);
         lose_slot(&mut bed);
-        let ended = bed.does(&["recover", "--wait", "100"]);
+        let ended = bed.run_ok(&["recover", "--wait", "100"]);
         assert!(ended.stderr.contains(why), "{}", ended.stderr);
         assert_eq!(bed.topic.count(), 2);
     }
 }
 
 /// Inserts each event in its own transaction. The payload is the event's number within its key.
-fn write(bed: &mut Bed, keys: std::ops::Range<i64>, events: std::ops::Range<i64>) {
+fn write(bed: &mut TestEnv, keys: std::ops::Range<i64>, events: std::ops::Range<i64>) {
     for n in events {
         for key in keys.clone() {
             bed.sql(&format!(
@@ -203,7 +203,7 @@ fn write(bed: &mut Bed, keys: std::ops::Range<i64>, events: std::ops::Range<i64>
     }
 }
 
-fn lose_slot(bed: &mut Bed) {
+fn lose_slot(bed: &mut TestEnv) {
     bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
 }
 
@@ -223,16 +223,16 @@ fn one_missing_event_of_each_key_is_recovered_without_an_order() {
     let mut bed = with_uuids(servers::shared_postgres(), "");
     write(&mut bed, 0..30, 1..2);
     lose_slot(&mut bed);
-    let ended = bed.does(&["recover", "--wait", "100"]);
+    let ended = bed.run_ok(&["recover", "--wait", "100"]);
     assert!(ended.stdout.contains("published 30 events"), "{}", ended.stdout);
     write(&mut bed, 0..30, 2..3);
     write(&mut bed, 7..9, 3..4);
     lose_slot(&mut bed);
-    bed.mistakes(
+    bed.assert_usage_error(
         &["recover"],
         &["2 keys have several", "(7, 8)", "set order in"],
     );
-    bed.mistakes(&["recover", "--dry-run"], &["2 keys have several"]);
+    bed.assert_usage_error(&["recover", "--dry-run"], &["2 keys have several"]);
     assert_eq!(bed.topic.count(), 30);
 }
 
@@ -248,7 +248,7 @@ fn a_column_assigned_on_insert_orders_recovered_events() {
         let mut bed = with_uuids(servers::shared_postgres(), column);
         write(&mut bed, 0..10, 1..9);
         lose_slot(&mut bed);
-        bed.does(&["recover", "--wait", "100"]);
+        bed.run_ok(&["recover", "--wait", "100"]);
         assert_in_order(&bed.topic.read(), 0..10, 8);
     }
     // These give no order: a cached sequence, the transaction's start time, and a timestamp that is
@@ -262,7 +262,7 @@ fn a_column_assigned_on_insert_orders_recovered_events() {
         let mut bed = with_uuids(servers::shared_postgres(), column);
         bed.sql("INSERT INTO outbox_event (aggregateid, type) SELECT 'a', 'x' FROM generate_series(1, 50)");
         lose_slot(&mut bed);
-        bed.mistakes(&["recover"], &["1 key has several", "(a)"]);
+        bed.assert_usage_error(&["recover"], &["1 key has several", "(a)"]);
     }
 }
 
@@ -280,7 +280,7 @@ fn commit_timestamps_order_recovered_events_until_an_event_is_updated() {
     write(&mut bed, 0..3, 9..10);
     write(&mut bed, 4..10, 9..10);
     lose_slot(&mut bed);
-    bed.does(&["recover", "--wait", "100"]);
+    bed.run_ok(&["recover", "--wait", "100"]);
     assert_in_order(&bed.topic.read(), 0..10, 9);
     let extension = "SELECT count(*) FROM pg_extension WHERE extname = 'pageinspect'";
     assert_eq!(bed.value::<i64>(extension), 0);
@@ -289,15 +289,15 @@ fn commit_timestamps_order_recovered_events_until_an_event_is_updated() {
     bed.sql("UPDATE outbox_event SET type = 'y' WHERE aggregateid = '5' AND payload = '10'");
     bed.sql("VACUUM (FREEZE) outbox_event");
     lose_slot(&mut bed);
-    bed.mistakes(&["recover"], &["1 key has several", "(5)"]);
+    bed.assert_usage_error(&["recover"], &["1 key has several", "(5)"]);
 }
 
 #[apply(test)]
 fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
     const TABLES: usize = 8;
     let mut bed =
-        Bed::with(servers::shared_postgres(), servers::shared_kafka(), "CREATE SCHEMA \"Sales App\"", &[]);
-    bed.exempt(&[Rule::Topic, Rule::PositionBehindTopic], "the test's own slot covers only one table");
+        TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), "CREATE SCHEMA \"Sales App\"", &[]);
+    bed.exempt(&[Invariant::Topic, Invariant::PositionBehindTopic], "the test's own slot covers only one table");
     // The idle interval is longer than everything else that a backfill does.
     bed.settings.worker = "idle_interval_ms = 3000".to_owned();
     for n in 0..TABLES {
@@ -310,8 +310,8 @@ fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
         bed.settings.outbox.push_str(&entry);
     }
     bed.write_config();
-    bed.does(&["init", "--wait", "100"]);
-    let mut worker = bed.streaming();
+    bed.run_ok(&["init", "--wait", "100"]);
+    let mut worker = bed.start_streaming();
     for n in 0..TABLES {
         bed.sql(&format!("INSERT INTO \"Sales App\".\"Outbox.{n}\" (order_id, revision, event_type, payload) VALUES ({n}, 1, 'x', '{{}}')"));
     }
@@ -319,22 +319,22 @@ fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
     // A busy machine slows down some runs, but one wait per table would slow down all of them.
     eventually("a backfill takes less than half of the tables' intervals", || {
         let began = std::time::Instant::now();
-        let ended = bed.does(&["backfill"]);
+        let ended = bed.run_ok(&["backfill"]);
         assert!(ended.stdout.contains(&format!("published {TABLES} events")), "{}", ended.stdout);
         (began.elapsed() < Duration::from_secs(3 * TABLES as u64 / 2)).then_some(())
     });
     for name in ["\"Sales App\".\"Outbox.3\"", "Sales App.\"Outbox.3\""] {
-        assert_eq!(bed.does(&["backfill", "--dry-run", "--table", name]).stdout, "would publish 1 event\n");
+        assert_eq!(bed.run_ok(&["backfill", "--dry-run", "--table", name]).stdout, "would publish 1 event\n");
     }
     worker.stop(); // the worker's position updates would look like changes to the next check
-    bed.mistakes(&["backfill", "--table", "\"sales app\".\"Outbox.3\""], &["not a configured outbox table"]);
+    bed.assert_usage_error(&["backfill", "--table", "\"sales app\".\"Outbox.3\""], &["not a configured outbox table"]);
 }
 
 #[apply(test)]
 fn a_drain_stops_if_a_poller_is_running_and_loses_nothing() {
-    let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), poller::TABLES, &[]);
-    bed.exempt(&[Rule::PositionBehindTopic], "the position begins before the last events of the pollers");
-    bed.observe_from_here();
+    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), poller::TABLES, &[]);
+    bed.exempt(&[Invariant::PositionBehindTopic], "the position begins before the last events of the pollers");
+    bed.create_observer_now();
     bed.sql(
         "INSERT INTO sales_order SELECT generate_series(1, 100);
          INSERT INTO outbox_event (order_id, revision, event_type, payload)
@@ -346,16 +346,16 @@ fn a_drain_stops_if_a_poller_is_running_and_loses_nothing() {
     assert_eq!(ended.code, Some(2), "{ended:?}");
     assert!(ended.line().contains("a poller is still running"), "{}", ended.line());
     poller.stop();
-    bed.does(&["cutover", "--drain", "--wait", "100"]);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (6000, 0));
+    bed.run_ok(&["cutover", "--drain", "--wait", "100"]);
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (6000, 0));
 }
 
 #[apply(test)]
 fn events_can_leave_the_default_partition_without_being_published_again() {
     let mut bed = partitioned();
     bed.sql("CREATE TABLE rest PARTITION OF outbox_event DEFAULT");
-    let finds = |bed: &Bed| {
+    let finds = |bed: &TestEnv| {
         let url = bed.settings.url.clone();
         tokio::runtime::Runtime::new().unwrap().block_on(async move {
             let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
@@ -366,11 +366,11 @@ fn events_can_leave_the_default_partition_without_being_published_again() {
     };
     assert_eq!(finds(&bed), None);
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload, at)
                   SELECT 1, n, 'x', '{}', '2019-06-01' FROM generate_series(1, 20) n";
     bed.sql(insert);
-    bed.arrived();
+    bed.wait_delivered();
     let found = finds(&bed).expect("the DEFAULT partition holds rows");
     assert!(found.found.starts_with("rest, the DEFAULT partition of outbox_event, contains events"), "{found}");
     let moved = found.fix.replace("new", "y2019").replace("WHERE ...", "WHERE at < '2020-01-01'");
@@ -378,11 +378,11 @@ fn events_can_leave_the_default_partition_without_being_published_again() {
     assert_eq!(bed.value::<i64>("SELECT count(*) FROM y2019"), 20);
     assert_eq!(finds(&bed), None);
     bed.insert(2, 5);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (25, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (25, 0));
 
     // Moving the rows as partition managers do publishes each event again.
-    bed.exempt(&[Rule::Topic], "some events are written twice");
+    bed.exempt(&[Invariant::Topic], "some events are written twice");
     bed.sql(&insert.replace("2019", "2018").replace("SELECT 1", "SELECT 3"));
     bed.topic.wait_for_count(45);
     bed.sql(

@@ -15,7 +15,7 @@ use openssl::x509::extension::BasicConstraints;
 use openssl::x509::{X509, X509Name};
 
 use crate::usage_errors::server_with_passwords;
-use crate::support::bed::{Bed, Rule};
+use crate::support::test_env::{TestEnv, Invariant};
 use crate::support::servers::{self, shared_kafka};
 use crate::support::{eventually, worker};
 
@@ -59,7 +59,7 @@ impl Certified {
 }
 
 /// Reloads the server's configuration and certificates, and waits until that has taken effect.
-fn reload(bed: &mut Bed) {
+fn reload(bed: &mut TestEnv) {
     let before: std::time::SystemTime = bed.value("SELECT pg_conf_load_time()");
     bed.sql("SELECT pg_reload_conf()");
     eventually("the server has read its files", || {
@@ -70,12 +70,12 @@ fn reload(bed: &mut Bed) {
 
 /// Starts a TLS server with a CA-signed certificate (the manual's second recipe), and creates a
 /// role with a password.
-fn bed(authority: &Certified) -> Bed {
+fn bed(authority: &Certified) -> TestEnv {
     let server = server_with_passwords("17", &["ssl=on", "ssl_ca_file=root.crt"]);
     std::fs::write(server.data.join("root.crt"), authority.certificate.to_pem().unwrap()).unwrap();
     certify("localhost", Some(authority)).write(&server.data, "server");
     server.start_again();
-    let mut bed = Bed::on(Arc::new(server), shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), shared_kafka());
     bed.sql("CREATE ROLE app SUPERUSER LOGIN PASSWORD 'right'");
     bed
 }
@@ -88,7 +88,7 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     authority.write(&folder, "root");
     let mut bed = bed(&authority);
     let (port, database) = (bed.postgres.port, bed.database.clone());
-    let connects = |bed: &mut Bed, host: &str, user: &str, parameters: &str| {
+    let connects = |bed: &mut TestEnv, host: &str, user: &str, parameters: &str| {
         bed.settings.url = format!("postgres://{user}@{host}:{port}/{database}?{parameters}");
         bed.write_config();
         let ended = bed.run(&["init", "--dry-run"]);
@@ -149,7 +149,7 @@ fn a_server_without_tls_is_fatal_at_startup_and_transient_later() {
     bed.settings.url = bed.settings.url.replace("postgres@", "app:right@");
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("ALTER SYSTEM SET ssl = off");
     reload(&mut bed);
     for arguments in [&["run"][..], &["init"], &["status"]] {
@@ -158,12 +158,12 @@ fn a_server_without_tls_is_fatal_at_startup_and_transient_later() {
         assert!((ended.stdout + &ended.stderr).contains("has no TLS"), "does not support TLS");
     }
     bed.terminate("walsender");
-    assert_eq!(worker.says("does not support TLS")["ready"], false);
+    assert_eq!(worker.wait_for_log("does not support TLS")["ready"], false);
     bed.sql("ALTER SYSTEM SET ssl = on");
     reload(&mut bed);
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     bed.insert(1, 1);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }
 
@@ -174,23 +174,23 @@ fn a_backlog_arrives_over_tls_and_the_worker_survives_a_server_crash() {
     bed.settings.url = bed.settings.url.replace("postgres@", "app:right@");
     bed.write_config();
     bed.init();
-    bed.exempt(&[Rule::SlotForward], "a crash resets the slot to its last saved state");
+    bed.exempt(&[Invariant::SlotForward], "a crash resets the slot to its last saved state");
     // Cause many TLS records in one read, and messages that span several records.
     bed.insert_many(1, 10_000);
     bed.note_bytes = 100_000;
     bed.insert_many(2, 20);
-    let mut worker = bed.streaming();
-    assert_eq!(bed.arrived().0.len(), 10_020);
+    let mut worker = bed.start_streaming();
+    assert_eq!(bed.wait_delivered().0.len(), 10_020);
     // The sockets close without a close_notify alert, which must not be reported as a TLS
     // configuration error.
     bed.postgres.stop("immediate");
-    let waiting = worker.says("waiting: ");
+    let waiting = worker.wait_for_log("waiting: ");
     assert!(!waiting.to_string().contains("over TLS"), "{waiting}");
     bed.postgres.start_again();
     bed.client = bed.connect();
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     bed.insert(1, 1);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }
 
@@ -215,7 +215,7 @@ fn error_response(code: &str, message: &str) -> Vec<u8> {
 
 #[apply(test)]
 fn permanent_connection_failures_are_distinguished_from_transient_ones() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let mut answered = |says: Vec<u8>, mode: &str| {
         bed.settings.url = format!("postgres://app@127.0.0.1:{}/shop?sslmode={mode}", listener(says));
         bed.write_config();
@@ -353,20 +353,20 @@ fn the_replication_connection_enforces_channel_binding() {
         format!("postgres://app:right@127.0.0.1:{port}/{}?channel_binding=require", bed.database);
     bed.write_config();
     bed.init();
-    bed.delivering(1).stop();
+    bed.start_and_deliver(1).stop();
 }
 
 #[apply(test)]
 fn verify_ca_without_a_ca_file_is_reported() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.postgres = "tls_mode = 'verify-ca'".to_owned();
     bed.write_config();
     let checked = bed.run(&["check"]);
     assert!(checked.stdout.contains("note  tls_verify_ca"), "{checked:#?}");
     let mut worker = worker::Worker::start(&bed.config, &[]);
-    worker.says("outbox-tailer is starting");
+    worker.wait_for_log("outbox-tailer is starting");
     eventually("the worker has tried to connect", || {
-        (worker.has_ended().is_some() || !worker.logged("waiting: ").is_empty()).then_some(())
+        (worker.try_wait().is_some() || !worker.logged("waiting: ").is_empty()).then_some(())
     });
     let warnings = worker.logged("verify-ca without a CA file");
     assert!(warnings.len() == 1 && warnings[0]["level"] == "WARN", "{:#?}", worker.log());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::check::{findings, names};
-use crate::support::bed::{Bed, EVENTS, unique};
+use crate::support::test_env::{TestEnv, EVENTS, unique};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::proxy::Proxy;
@@ -15,8 +15,8 @@ use crate::support::servers::{self, Kafka};
 const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text, aggregateid text, payload text)";
 
 /// Returns a test environment whose topics are named `PREFIX.AGGREGATETYPE`, and the unique prefix.
-fn routed_env(kafka: &str) -> (Bed, String) {
-    let mut bed = Bed::new();
+fn routed_env(kafka: &str) -> (TestEnv, String) {
+    let mut bed = TestEnv::new();
     let prefix = unique();
     bed.sql(TABLE);
     kafka.clone_into(&mut bed.settings.kafka);
@@ -29,7 +29,7 @@ fn routed_env(kafka: &str) -> (Bed, String) {
     (bed, prefix)
 }
 
-fn insert(bed: &mut Bed, kind: &str, keys: std::ops::Range<u32>) {
+fn insert(bed: &mut TestEnv, kind: &str, keys: std::ops::Range<u32>) {
     bed.sql(&format!(
         "INSERT INTO outbox (aggregatetype, aggregateid, payload) SELECT '{kind}', k, k FROM generate_series({}, {}) k",
         keys.start,
@@ -37,7 +37,7 @@ fn insert(bed: &mut Bed, kind: &str, keys: std::ops::Range<u32>) {
     ));
 }
 
-fn topic(bed: &Bed, name: &str, partitions: i32) -> Topic {
+fn topic(bed: &TestEnv, name: &str, partitions: i32) -> Topic {
     Topic::create(&bed.topic.brokers, name, partitions, &[])
 }
 
@@ -47,11 +47,11 @@ fn events_are_routed_by_a_column_and_wait_for_a_missing_topic() {
     let name = |kind: &str| format!("{prefix}.{kind}");
     let mut orders = topic(&bed, &name("Order"), 3);
     let mut worker = bed.start();
-    worker.streams();
+    worker.wait_until_streaming();
     insert(&mut bed, "Order", 0..20);
     insert(&mut bed, "customer", 0..5);
     insert(&mut bed, "Order", 20..40);
-    let said = worker.says("an event has been waiting").to_string();
+    let said = worker.wait_for_log("an event has been waiting").to_string();
     assert!(said.contains(&format!("topic {prefix}.customer does not exist")), "{said}");
     assert!(said.contains("of unconfirmed WAL"), "{said}");
     assert_eq!(orders.wait_for_count(20).len(), 20, "no event may overtake the one that waits");
@@ -62,12 +62,12 @@ fn events_are_routed_by_a_column_and_wait_for_a_missing_topic() {
     let customers = topic(&bed, &name("customer"), 2);
     assert_eq!(customers.wait_for_count(5).len(), 5);
     assert_eq!(orders.wait_for_count(40).len(), 40);
-    assert_eq!(worker.says("is now available")["ready"], true);
+    assert_eq!(worker.wait_for_log("is now available")["ready"], true);
     // Keys keep their partitions, also in the next session, which resolves both topics at startup.
     orders.grow(6);
     worker.stop();
     let mut worker = bed.start();
-    worker.streams();
+    worker.wait_until_streaming();
     eventually("the worker knows the topic", || worker.get("/metrics").1.contains(&name("customer")).then_some(()));
     insert(&mut bed, "Order", 0..20);
     let messages = orders.wait_for_count(60);
@@ -99,7 +99,7 @@ fn missing_topics_are_created_up_to_topics_max() {
     let (mut bed, prefix) =
         routed_env("topics_max = 2\nnew_topics = { partitions = 4, settings = { 'retention.ms' = '3600000' } }");
     let mut worker = bed.start();
-    worker.streams();
+    worker.wait_until_streaming();
     insert(&mut bed, "a", 0..10);
     insert(&mut bed, "b", 0..10);
     let created: Vec<Topic> =
@@ -108,7 +108,7 @@ fn missing_topics_are_created_up_to_topics_max() {
         assert_eq!(topic.wait_for_count(10).len(), 10);
     }
     insert(&mut bed, "c", 0..1);
-    let why = worker.refuses("kafka");
+    let why = worker.wait_for_refusal("kafka");
     assert!(
         why.contains(&format!("topic {prefix}.c would exceed kafka.topics_max (2)")),
         "{why}"
@@ -123,11 +123,11 @@ fn missing_topics_are_created_up_to_topics_max() {
 #[apply(test)]
 fn a_topic_that_is_deleted_under_the_worker_is_created_again() {
     let (mut bed, prefix) = routed_env("new_topics = { partitions = 1 }");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let topic = Topic::at(&bed.topic.brokers, &format!("{prefix}.a"), 1);
     insert(&mut bed, "a", 0..100);
     topic.wait_for_count(100);
-    bed.confirmed();
+    bed.wait_confirmed();
     topic.delete();
     eventually("the topic is gone", || (!topic.exists()).then_some(()));
     insert(&mut bed, "a", 100..110);
@@ -139,17 +139,17 @@ fn a_topic_that_is_deleted_under_the_worker_is_created_again() {
 
 #[apply(test)]
 fn init_creates_the_configured_topics_if_new_topics_is_set() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let name = unique();
     bed.settings.kafka = "new_topics = { partitions = 4 }".to_owned();
     bed.settings.outbox = format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{name}'\n");
     bed.exempt(EVENTS, "they are in a topic of their own");
     bed.write_config();
     let created = Topic::at(&bed.topic.brokers, &name, 4);
-    let dry = bed.does(&["init", "--dry-run"]);
+    let dry = bed.run_ok(&["init", "--dry-run"]);
     assert!(dry.stdout.contains(&format!("-- create topic {name} in Kafka")), "{dry:#?}");
     assert!(!created.exists());
-    let init = bed.does(&["init"]);
+    let init = bed.run_ok(&["init"]);
     assert!(init.stdout.contains(&format!("created topic {name}")), "{init:#?}");
     let mut worker = bed.start();
     bed.insert(1, 10);
@@ -160,7 +160,7 @@ fn init_creates_the_configured_topics_if_new_topics_is_set() {
 
 #[apply(test)]
 fn init_creates_no_topic_if_kafka_would_reject_one() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let name = unique();
     let [witness, letters, events] = ["witness", "dead", "events"].map(|what| format!("{name}.{what}"));
     bed.settings.witness = format!("topic = '{witness}'");
@@ -174,8 +174,8 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
         bed.settings.kafka = format!("new_topics = {{ {new_topics} }}");
         bed.write_config();
         let says = [&format!("rejects the creation of topic {name}.events: "), "correct kafka.new_topics"];
-        bed.mistakes(&["init", "--dry-run"], &says);
-        bed.mistakes(&["init"], &says);
+        bed.assert_usage_error(&["init", "--dry-run"], &says);
+        bed.assert_usage_error(&["init"], &says);
         let found = findings(&bed, &[]);
         let missing: Vec<&Value> = found.iter().filter(|found| found["name"] == "topic_missing").collect();
         assert!(missing.len() == 1 && missing[0]["found"].to_string().contains(says[0]), "{found:#?}");
@@ -198,7 +198,7 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
     let fixes = found.iter().filter(|found| found["name"] == "topic_missing").map(|found| &found["fix"]);
     let fixes: Vec<_> = fixes.collect();
     assert!(fixes.len() == 2 && fixes.iter().all(|fix| fix.to_string().contains("`outbox-tailer init`")), "{fixes:?}");
-    let stdout = bed.does(&["init"]).stdout;
+    let stdout = bed.run_ok(&["init"]).stdout;
     assert_eq!(stdout.lines().filter(|line| line.starts_with("created ") && line.contains("topic")).count(), 2, "{stdout}");
     assert!(topics.iter().all(Topic::exists));
     topics[1].delete();
@@ -216,11 +216,11 @@ fn a_worker_that_cannot_create_a_topic_waits_for_it_and_is_not_ready() {
     bed.write_config();
     assert!(names(&findings(&bed, &[])).contains(&"new_topics"));
     let says = ["rejects the creation of any topic", "correct kafka.new_topics"];
-    bed.mistakes(&["init", "--start-over"], &says);
+    bed.assert_usage_error(&["init", "--start-over"], &says);
     let mut worker = bed.start();
-    worker.streams();
+    worker.wait_until_streaming();
     insert(&mut bed, "a", 0..10);
-    let said = worker.says("an event has been waiting").to_string();
+    let said = worker.wait_for_log("an event has been waiting").to_string();
     assert!(said.contains(&format!("rejects the creation of topic {prefix}.a")), "{said}");
     eventually("the worker has retried", || {
         let (code, body) = worker.get("/readyz");
@@ -245,7 +245,7 @@ fn a_topic_that_is_deleted_while_streaming_is_reported_and_nothing_is_lost() {
     orders.delete();
     eventually("it is deleted", || (!orders.exists()).then_some(()));
     insert(&mut bed, "Order", 5..10);
-    let said = worker.says("has not acknowledged the oldest event").to_string();
+    let said = worker.wait_for_log("has not acknowledged the oldest event").to_string();
     assert!(said.contains(&format!("topic {name} no longer exists")), "{said}");
     let recreated = topic(&bed, &name, 1);
     let keys: Vec<String> = recreated.wait_for_count(5).iter().map(|message| message.key()).collect();
@@ -262,7 +262,7 @@ fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
     for kind in ["a", "b", "c"] {
         insert(&mut bed, kind, 0..1);
     }
-    let said = bed.does(&["init"]).stdout;
+    let said = bed.run_ok(&["init"]).stdout;
     assert!(said.contains(&format!("routed to topic {prefix}.c, which does not exist")), "{said}");
     assert!(!said.contains(&name("a")), "{said}");
     let found = bed.run(&["check"]);
@@ -279,7 +279,7 @@ fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
     let placed = "SELECT count(*) FROM outbox_tailer.position p, jsonb_object_keys(p.partitions)";
     assert_eq!(bed.value::<i64>(placed), 3);
     last.delete();
-    bed.does(&["init", "--accept-kafka"]);
+    bed.run_ok(&["init", "--accept-kafka"]);
     assert_eq!(bed.value::<i64>(placed), 2);
     topics.iter().for_each(Topic::delete);
 }
@@ -288,7 +288,7 @@ fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
 fn rows_deleted_in_the_same_transaction_are_published_and_check_reports_the_risk() {
     let (mut bed, prefix) = routed_env("");
     let orders = topic(&bed, &format!("{prefix}.Order"), 1);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     for _ in 0..3 {
         bed.sql("BEGIN; INSERT INTO outbox (aggregatetype, aggregateid, payload) VALUES ('Order', 1, 'x'); DELETE FROM outbox; COMMIT");
     }
@@ -319,7 +319,7 @@ fn init_waits_until_the_broker_knows_the_created_topics() {
         "controller.quorum.request.timeout.ms=60000",
         "broker.session.timeout.ms=60000",
     ]);
-    let mut bed = Bed::on(servers::shared_postgres(), Arc::new(broker));
+    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::new(broker));
     bed.exempt(EVENTS, "no events are written");
     bed.settings.kafka = "new_topics = {}".to_owned();
     bed.settings.outbox =
@@ -331,7 +331,7 @@ fn init_waits_until_the_broker_knows_the_created_topics() {
         topic.delete();
         eventually("it is gone", || (!topic.exists()).then_some(()));
         proxy.delay(Duration::from_millis(700));
-        bed.does(&["init"]);
+        bed.run_ok(&["init"]);
         assert!(topic.exists(), "{name}");
         proxy.delay(Duration::ZERO);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::bed::{Bed, EVENTS, Load};
+use crate::support::test_env::{TestEnv, EVENTS, Load};
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
 use crate::support::{Defer, eventually, within};
@@ -27,14 +27,14 @@ fn assert_rss(worker: &Worker) {
 #[apply(test)]
 #[before_release]
 fn one_large_transaction_takes_less_than_64_mb() {
-    let mut bed = Bed::new();
-    let rows = bed.more_than_memory();
+    let mut bed = TestEnv::new();
+    let rows = bed.rows_exceeding_memory();
     let counted = rows > 1_000_000;
     if counted {
         bed.exempt(EVENTS, "the events do not fit in memory, so they are only counted");
     }
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert_many(1, rows);
     let end: PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
     if counted {
@@ -42,7 +42,7 @@ fn one_large_transaction_takes_less_than_64_mb() {
         within(limit, "all rows arrive", &mut || (bed.topic.count() >= rows).then_some(()));
         assert_eq!(bed.topic.count(), rows);
     } else {
-        assert_eq!(bed.arrived().1.repeats, 0);
+        assert_eq!(bed.wait_delivered().1.duplicates, 0);
     }
     bed.insert(1, 1); // the slot must also follow later commits
     eventually("the slot is confirmed past it", || (bed.positions().0 >= end.into()).then_some(()));
@@ -53,15 +53,15 @@ fn one_large_transaction_takes_less_than_64_mb() {
 
 #[apply(test)]
 fn a_large_backlog_drains_in_less_than_64_mb() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let rows = bed.more_than_memory();
+    let rows = bed.rows_exceeding_memory();
     bed.insert_in_transactions(1, rows / 2, 1);
     bed.insert_in_transactions(2, rows / 2, 5000);
-    let mut worker = bed.streaming();
-    let (_, verdict) = bed.arrived();
-    assert_eq!(verdict.repeats, 0);
-    bed.confirmed();
+    let mut worker = bed.start_streaming();
+    let (_, verdict) = bed.wait_delivered();
+    assert_eq!(verdict.duplicates, 0);
+    bed.wait_confirmed();
     assert_rss(&worker);
     worker.stop();
 }
@@ -70,15 +70,15 @@ fn a_large_backlog_drains_in_less_than_64_mb() {
 fn long_and_short_transactions_interleave_across_restarts() {
     // Use a dedicated server, because the open transactions would block slot creation in other
     // tests.
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let (mut first, mut second) = (bed.connect(), bed.connect());
     let mut long = first.transaction().unwrap();
     let mut longer = second.transaction().unwrap();
     // All transactions insert events for key 1, so that commit order and statement order differ.
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES ($1, $2, 'OrderPaid', '{}')";
-    let short = |bed: &mut Bed, revision: i64| {
+    let short = |bed: &mut TestEnv, revision: i64| {
         bed.client.execute(insert, &[&1i64, &revision]).unwrap();
         for key in 2..20i64 {
             bed.client.execute(insert, &[&key, &revision]).unwrap();
@@ -87,23 +87,23 @@ fn long_and_short_transactions_interleave_across_restarts() {
     long.execute(insert, &[&1i64, &1000i64]).unwrap();
     longer.execute(insert, &[&1i64, &2000i64]).unwrap();
     short(&mut bed, 1);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 
     long.execute(insert, &[&1i64, &1001i64]).unwrap();
     short(&mut bed, 2);
-    worker = bed.streaming();
+    worker = bed.start_streaming();
     long.commit().unwrap();
     short(&mut bed, 3);
     worker.kill();
 
     longer.execute(insert, &[&1i64, &2001i64]).unwrap();
-    worker = bed.streaming();
+    worker = bed.start_streaming();
     short(&mut bed, 4);
     longer.commit().unwrap();
     short(&mut bed, 5);
-    let (messages, _) = bed.arrived();
-    bed.confirmed();
+    let (messages, _) = bed.wait_delivered();
+    bed.wait_confirmed();
     let mut seen = Vec::new();
     for revision in messages.iter().filter(|m| m.key() == "1").map(|m| m.header("revision").unwrap()) {
         if !seen.contains(&revision) {
@@ -116,9 +116,9 @@ fn long_and_short_transactions_interleave_across_restarts() {
 
 #[apply(test)]
 fn a_row_that_a_savepoint_rolls_back_is_never_published() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let row = |revision| {
         format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, {revision}, 'OrderPaid', '{{}}');"
@@ -128,7 +128,7 @@ fn a_row_that_a_savepoint_rolls_back_is_never_published() {
     bed.sql(&format!(
         "BEGIN; {one} SAVEPOINT a; {two} SAVEPOINT b; {three} ROLLBACK TO b; RELEASE a; {four} COMMIT"
     ));
-    let (messages, _) = bed.arrived();
+    let (messages, _) = bed.wait_delivered();
     let revisions: Vec<_> = messages.iter().map(|m| m.header("revision").unwrap()).collect();
     assert_eq!(revisions, ["1", "2", "4"]);
     worker.stop();
@@ -140,13 +140,13 @@ const PARTITIONED: &str = "CREATE TABLE outbox_event (
     CREATE TABLE outbox_1 PARTITION OF outbox_event FOR VALUES FROM (1) TO (2);
     CREATE TABLE outbox_2 PARTITION OF outbox_event FOR VALUES FROM (2) TO (3)";
 
-fn partitioned() -> Bed {
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), PARTITIONED, &[]);
+fn partitioned() -> TestEnv {
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), PARTITIONED, &[]);
     bed.init();
     bed
 }
 
-fn insert_day(bed: &mut Bed, table: &str, day: i32, events: i64) {
+fn insert_day(bed: &mut TestEnv, table: &str, day: i32, events: i64) {
     let sql = format!(
         "INSERT INTO {table} (order_id, revision, event_type, payload, day)
          SELECT 1, {day} * 1000 + n, 'OrderPaid', '{{}}', {day} FROM generate_series(1, {events}) n"
@@ -157,13 +157,13 @@ fn insert_day(bed: &mut Bed, table: &str, day: i32, events: i64) {
 #[apply(test)]
 fn a_partitioned_outbox_accepts_new_partitions_while_running() {
     let mut bed = partitioned();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert_day(&mut bed, "outbox_event", 1, 10);
     insert_day(&mut bed, "outbox_2", 2, 10);
     bed.sql("CREATE TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4)");
     insert_day(&mut bed, "outbox_event", 3, 10);
     insert_day(&mut bed, "outbox_3", 3, 10);
-    worker.says("new partitions");
+    worker.wait_for_log("new partitions");
     // Rows inserted before a table becomes a partition are not streamed.
     bed.sql("CREATE TABLE outbox_4 (LIKE outbox_event INCLUDING ALL)");
     insert_day(&mut bed, "outbox_4", 4, 5);
@@ -175,39 +175,39 @@ fn a_partitioned_outbox_accepts_new_partitions_while_running() {
     let detach = "ALTER TABLE outbox_event DETACH PARTITION outbox_1; DROP TABLE outbox_1";
     bed.sql(detach);
     insert_day(&mut bed, "outbox_event", 3, 10);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (53, 0));
-    bed.confirmed();
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (53, 0));
+    bed.wait_confirmed();
     assert!(worker.logged("refused: ").is_empty());
     worker.stop();
     // The accepted partitions persist across a restart.
-    worker = bed.streaming();
+    worker = bed.start_streaming();
     insert_day(&mut bed, "outbox_event", 3, 1);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_reattached_partition_halts_the_worker() {
     let mut bed = partitioned();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert_day(&mut bed, "outbox_event", 1, 10);
     insert_day(&mut bed, "outbox_event", 2, 10);
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     let delivered = bed.committed();
     bed.sql("ALTER TABLE outbox_event DETACH PARTITION outbox_2");
     insert_day(&mut bed, "outbox_2", 2, 10); // never streamed
     bed.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_2 FOR VALUES FROM (2) TO (3)");
     insert_day(&mut bed, "outbox_event", 1, 1);
-    let said = worker.refuses("publication");
+    let said = worker.wait_for_refusal("publication");
     assert!(said.contains("detached and attached again"), "{said}");
     let (confirmed, _) = bed.positions();
     let last = bed.committed().events.last().unwrap().end_lsn;
     assert!(confirmed < last, "nothing after the change is confirmed");
     worker.stop();
     let mut worker = bed.start();
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
     let messages = bed.topic.wait_for(delivered.ids());
     crate::support::oracle::check(&bed.committed(), &messages);
 }
@@ -217,7 +217,7 @@ fn a_reattached_partition_halts_the_worker() {
 #[apply(test)]
 fn a_concurrent_detach_does_not_halt_the_worker() {
     let mut bed = partitioned();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert_day(&mut bed, "outbox_event", 2, 10);
     let mut reader = bed.connect();
     let mut transaction = reader.transaction().unwrap();
@@ -229,12 +229,12 @@ fn a_concurrent_detach_does_not_halt_the_worker() {
     let pending = "SELECT count(*) FROM pg_inherits WHERE inhdetachpending";
     eventually("the detach waits for the reader", || (bed.value::<i64>(pending) == 1).then_some(()));
     insert_day(&mut bed, "outbox_event", 1, 5);
-    bed.confirmed();
+    bed.wait_confirmed();
     transaction.commit().unwrap();
     detaching.join().unwrap();
     insert_day(&mut bed, "outbox_event", 1, 5);
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
@@ -242,21 +242,21 @@ fn a_concurrent_detach_does_not_halt_the_worker() {
 #[apply(test)]
 fn an_unlogged_partition_halts_the_worker() {
     let mut bed = partitioned();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert_day(&mut bed, "outbox_event", 1, 10);
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     bed.sql("BEGIN"); // otherwise the worker might halt before the last event is inserted
     bed.sql("CREATE UNLOGGED TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4)");
     insert_day(&mut bed, "outbox_event", 3, 5); // not in the WAL
     insert_day(&mut bed, "outbox_event", 1, 1);
     bed.sql("COMMIT");
-    let said = worker.refuses("publication");
+    let said = worker.wait_for_refusal("publication");
     assert!(said.contains("not WAL-logged"), "{said}");
     worker.stop();
     let mut worker = bed.start();
-    worker.refuses("publication");
-    bed.arrived();
+    worker.wait_for_refusal("publication");
+    bed.wait_delivered();
 }
 
 /// A foreign table's rows are never in the WAL. Detecting that needs no working foreign server.
@@ -266,28 +266,28 @@ fn a_foreign_table_partition_halts_the_worker() {
     let tables = PARTITIONED.replace(", PRIMARY KEY (event_id, day)", "");
     let foreign = "CREATE FOREIGN DATA WRAPPER none; CREATE SERVER nowhere FOREIGN DATA WRAPPER none;
         CREATE FOREIGN TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4) SERVER nowhere";
-    let bed = || Bed::with(servers::shared_postgres(), servers::shared_kafka(), &tables, &[]);
+    let bed = || TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &tables, &[]);
     let mut late = bed();
     late.sql(foreign);
     let publication = late.publication.clone();
     late.sql(&format!(
         "CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish_via_partition_root = true)"
     ));
-    late.mistakes(&["init"], &["partition public.outbox_event/", "is not WAL-logged"]);
+    late.assert_usage_error(&["init"], &["partition public.outbox_event/", "is not WAL-logged"]);
 
     let mut bed = bed();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     insert_day(&mut bed, "outbox_event", 1, 10);
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     bed.sql(foreign);
     insert_day(&mut bed, "outbox_event", 1, 1);
-    let said = worker.refuses("publication");
+    let said = worker.wait_for_refusal("publication");
     assert!(said.contains("is not WAL-logged"), "{said}");
     worker.stop();
     let mut worker = bed.start();
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
 }
 
 /// After the attach, the outbox rows are published under the parent's name, which is not
@@ -296,19 +296,19 @@ fn a_foreign_table_partition_halts_the_worker() {
 fn an_outbox_attached_to_a_published_table_halts_the_worker() {
     let root = "CREATE TABLE all_events (LIKE outbox_event) PARTITION BY RANGE (order_id)";
     let attach = "ALTER TABLE all_events ATTACH PARTITION outbox_event DEFAULT";
-    let publication = |bed: &mut Bed| {
+    let publication = |bed: &mut TestEnv| {
         let make = format!(
             "CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert', publish_via_partition_root = true)",
             bed.publication
         );
         bed.sql(&make);
     };
-    let mut late = Bed::new();
+    let mut late = TestEnv::new();
     publication(&mut late);
     late.sql(&format!("{root}; {attach}"));
-    late.mistakes(&["init"], &["public.outbox_event is a partition or child of another table"]);
+    late.assert_usage_error(&["init"], &["public.outbox_event is a partition or child of another table"]);
 
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     // No more outbox rows are streamed, so only idle position writes, triggered by other WAL,
     // detect the change.
     bed.settings.worker = "idle_interval_ms = 100".to_owned();
@@ -316,23 +316,23 @@ fn an_outbox_attached_to_a_published_table_halts_the_worker() {
     bed.sql(root);
     publication(&mut bed);
     bed.init();
-    let mut worker = bed.delivering(5);
+    let mut worker = bed.start_and_deliver(5);
     bed.sql(attach);
     bed.insert(1, 1);
     bed.sql("CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 2000)");
-    let said = worker.refuses("publication");
+    let said = worker.wait_for_refusal("publication");
     assert!(said.contains("public.outbox_event is a partition or child of another table"), "{said}");
     worker.stop();
     let mut worker = bed.start();
-    worker.refuses("publication");
+    worker.wait_for_refusal("publication");
     assert_eq!(bed.topic.count(), 5);
 }
 
 #[apply(test)]
 fn columns_are_added_dropped_moved_and_renamed_under_load() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 2, Duration::from_millis(3));
     let row = |revision: i64, kind: &str| {
         format!(
@@ -359,9 +359,9 @@ fn columns_are_added_dropped_moved_and_renamed_under_load() {
         bed.sql(step);
     }
     load.stop();
-    let (messages, verdict) = bed.arrived();
-    assert_eq!(verdict.repeats, 0);
-    bed.confirmed();
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!(verdict.duplicates, 0);
+    bed.wait_confirmed();
     let of_ours: Vec<_> = messages
         .iter()
         .filter(|m| m.key() == "9999")
@@ -375,7 +375,7 @@ fn columns_are_added_dropped_moved_and_renamed_under_load() {
 }
 
 /// Creates a publication with PostgreSQL's default, which publishes all operations.
-fn default_publication(bed: &mut Bed) {
+fn default_publication(bed: &mut TestEnv) {
     let make = format!(
         "ALTER TABLE outbox_event REPLICA IDENTITY FULL; CREATE PUBLICATION {} FOR TABLE outbox_event",
         bed.publication
@@ -386,19 +386,19 @@ fn default_publication(bed: &mut Bed) {
 #[apply(test)]
 fn a_row_deleted_in_its_own_transaction_is_published() {
     for everything in [false, true] {
-        let mut bed = Bed::new();
+        let mut bed = TestEnv::new();
         if everything {
             default_publication(&mut bed);
         }
         bed.init();
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         bed.sql(
             "BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (9, 1, 'OrderPaid', '{\"a\": 1}');
              DELETE FROM outbox_event; COMMIT",
         );
-        let (messages, _) = bed.arrived();
+        let (messages, _) = bed.wait_delivered();
         assert_eq!(messages.iter().map(|m| m.value()).collect::<Vec<_>>(), [r#"{"a": 1}"#]);
-        bed.confirmed();
+        bed.wait_confirmed();
         worker.stop();
         assert_eq!(counted(&worker, "ignored_deletes"), u64::from(everything));
     }
@@ -406,31 +406,31 @@ fn a_row_deleted_in_its_own_transaction_is_published() {
 
 #[apply(test)]
 fn updates_and_deletes_are_ignored_and_counted() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     default_publication(&mut bed);
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     for revision in 1..=300i64 {
         bed.insert(revision % 7, 1);
         bed.sql("UPDATE outbox_event SET event_type = 'Published' WHERE event_type <> 'Published'");
     }
     bed.sql("DELETE FROM outbox_event");
     bed.insert(100, 1);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (301, 0));
-    bed.confirmed();
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (301, 0));
+    bed.wait_confirmed();
     worker.stop();
     assert_eq!((counted(&worker, "ignored_updates"), counted(&worker, "ignored_deletes")), (300, 300));
-    worker.says("only inserts are needed");
+    worker.wait_for_log("only inserts are needed");
     assert!(worker.log().len() < 20, "{:#?}", worker.log());
 }
 
 #[apply(test)]
 fn rollbacks_and_empty_transactions_produce_no_record() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.sql("CREATE TABLE other (n int)");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let row =
         "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'OrderPaid', '{}')";
     for n in 0..300 {
@@ -439,24 +439,24 @@ fn rollbacks_and_empty_transactions_produce_no_record() {
     }
     let before: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
     bed.sql(row);
-    let (messages, _) = bed.arrived();
+    let (messages, _) = bed.wait_delivered();
     assert_eq!(messages.len(), 1);
-    bed.confirmed();
+    bed.wait_confirmed();
     assert!(bed.positions().0 >= u64::from(before));
     worker.stop();
 }
 
 #[apply(test)]
 fn truncates_are_ignored_and_counted() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.sql("CREATE TABLE other (n int)");
     default_publication(&mut bed);
     bed.init();
     bed.exempt(EVENTS, "the same id is inserted twice");
     // The first change that this worker sees on the table is the truncation.
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("TRUNCATE outbox_event");
-    let row = |bed: &mut Bed, id: u8| {
+    let row = |bed: &mut TestEnv, id: u8| {
         let sql = format!(
             "INSERT INTO outbox_event VALUES ('00000000-0000-0000-0000-{id:012}', 1, {id}, 'OrderPaid', '{{}}')"
         );
@@ -470,7 +470,7 @@ fn truncates_are_ignored_and_counted() {
     let ids: Vec<_> = bed.topic.read().iter().map(|m| m.id()).collect();
     let id = |n: u8| format!("00000000-0000-0000-0000-{n:012}");
     assert_eq!(ids, [id(1), id(1), id(2)]);
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
     assert_eq!(counted(&worker, "ignored_truncates"), 2);
 }
@@ -479,11 +479,11 @@ fn truncates_are_ignored_and_counted() {
 fn prepared_transactions_are_published_when_committed() {
     // Use a dedicated server, because prepared transactions block slot creation.
     let server = Postgres::start(&["max_prepared_transactions=10"]);
-    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let (one, two) = (format!("{}_1", bed.slot), format!("{}_2", bed.slot));
-    let prepare = |bed: &mut Bed, key: i64, name: &str| {
+    let prepare = |bed: &mut TestEnv, key: i64, name: &str| {
         bed.sql("BEGIN");
         bed.insert(key, 3);
         bed.sql(&format!("PREPARE TRANSACTION '{name}'"));
@@ -499,25 +499,25 @@ fn prepared_transactions_are_published_when_committed() {
     prepare(&mut bed, 1, &one);
     prepare(&mut bed, 2, &two);
     bed.insert(3, 1);
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     assert_eq!(bed.topic.count(), 1);
     worker.stop();
-    worker = bed.streaming();
+    worker = bed.start_streaming();
     bed.sql(&format!("COMMIT PREPARED '{one}'"));
     bed.sql(&format!("ROLLBACK PREPARED '{two}'"));
     bed.insert(3, 1);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (5, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (5, 0));
     assert!(messages.iter().all(|m| m.key() != "2"));
     worker.stop();
 }
 
 #[apply(test)]
 fn logical_messages_are_ignored() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     for round in 1..=3 {
         for _ in 0..30 {
             bed.sql("SELECT pg_logical_emit_message(false, 'hb', 'x')");
@@ -527,28 +527,28 @@ fn logical_messages_are_ignored() {
             bed.sql("SELECT pg_logical_emit_message(false, 'hb', 'x'); COMMIT");
         }
         bed.sql("SELECT pg_logical_emit_message(true, 'foo', 'last'); SELECT pg_logical_emit_message(false, 'hb', 'last')");
-        bed.arrived();
+        bed.wait_delivered();
         worker.stop();
-        worker = bed.streaming();
+        worker = bed.start_streaming();
     }
     bed.insert(9, 1);
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (181, 0));
-    bed.confirmed();
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (181, 0));
+    bed.wait_confirmed();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_copy_killed_half_way_replays_from_its_start() {
     const ROWS: i64 = 20_000;
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     // Slow the worker down so that it can be killed half way, and let only commits advance the
     // position.
     bed.settings.properties = "\"linger.ms\" = 50".to_owned();
     bed.settings.worker = "window_events = 100\nidle_interval_ms = 600000".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     let before: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
     let mut copy =
         bed.client.copy_in("COPY outbox_event (order_id, revision, event_type, payload) FROM STDIN").unwrap();
@@ -563,10 +563,10 @@ fn a_copy_killed_half_way_replays_from_its_start() {
     bed.settings.properties.clear();
     bed.settings.worker = "idle_interval_ms = 600000".to_owned();
     bed.write_config();
-    worker = bed.streaming();
-    let (_, verdict) = bed.arrived();
-    assert!(verdict.repeats as i64 >= at_the_kill - 10, "the transaction is replayed from its start");
-    bed.confirmed();
+    worker = bed.start_streaming();
+    let (_, verdict) = bed.wait_delivered();
+    assert!(verdict.duplicates as i64 >= at_the_kill - 10, "the transaction is replayed from its start");
+    bed.wait_confirmed();
     let committed = bed.committed();
     let end = committed.events.last().unwrap().end_lsn;
     for confirmed in bed.sampled() {
@@ -578,9 +578,9 @@ fn a_copy_killed_half_way_replays_from_its_start() {
 
 #[apply(test)]
 fn the_order_of_a_key_is_the_order_of_commits() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let mut other = bed.connect();
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, $1, 'OrderPaid', '{}')";
     let mut first = other.transaction().unwrap();
@@ -592,7 +592,7 @@ fn the_order_of_a_key_is_the_order_of_commits() {
         bed.client.execute(insert, &[&revision]).unwrap();
     }
     bed.sql("COMMIT");
-    let (messages, _) = bed.arrived();
+    let (messages, _) = bed.wait_delivered();
     let revisions: Vec<_> = messages.iter().map(|m| m.header("revision").unwrap()).collect();
     assert_eq!(revisions, ["2", "1", "3", "4", "5"]);
     worker.stop();
@@ -600,13 +600,13 @@ fn the_order_of_a_key_is_the_order_of_commits() {
 
 #[apply(test)]
 fn other_tables_in_the_publication_are_ignored() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.sql("CREATE TABLE orders (order_id bigint, payload text)");
     let make = format!("CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert')", bed.publication);
     bed.sql(&make);
     bed.init();
-    let mut worker = bed.streaming();
-    worker.says("every table of the database");
+    let mut worker = bed.start_streaming();
+    worker.wait_for_log("every table of the database");
     for key in 0..10 {
         bed.sql("BEGIN; INSERT INTO orders SELECT n, repeat('x', 100) FROM generate_series(1, 2000) n");
         bed.insert(key, 1);
@@ -620,9 +620,9 @@ fn other_tables_in_the_publication_are_ignored() {
         .iter()
         .map(|row| row.get(0))
         .collect();
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (ids.len(), 0));
-    bed.confirmed();
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (ids.len(), 0));
+    bed.wait_confirmed();
     worker.stop();
     // The publication also includes the worker's own tables.
     assert!(counted(&worker, "ignored_other_tables") >= 40_000);
@@ -631,11 +631,11 @@ fn other_tables_in_the_publication_are_ignored() {
 
 #[apply(test)]
 fn the_slot_of_an_idle_outbox_advances_while_other_tables_are_busy() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.worker = "idle_interval_ms = 500".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.delivering(1);
+    let mut worker = bed.start_and_deliver(1);
     let mut other = bed.postgres.connect("postgres");
     let place = "SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = $1";
     let slot = bed.slot.clone();
@@ -662,8 +662,8 @@ fn the_slot_of_an_idle_outbox_advances_while_other_tables_are_busy() {
         });
     }
     bed.insert(1, 1);
-    let (_, verdict) = bed.arrived();
-    assert_eq!(verdict.repeats, 0);
+    let (_, verdict) = bed.wait_delivered();
+    assert_eq!(verdict.duplicates, 0);
     worker.stop();
 }
 
@@ -672,11 +672,11 @@ fn the_slot_of_an_idle_outbox_advances_while_other_tables_are_busy() {
 fn an_idle_database_is_not_kept_busy_by_position_writes() {
     for version in ["18", "14"] {
         let postgres = Postgres::start_version(version, &["autovacuum=off"]);
-        let mut bed = Bed::on(Arc::new(postgres), servers::shared_kafka());
+        let mut bed = TestEnv::on(Arc::new(postgres), servers::shared_kafka());
         bed.settings.worker = "idle_interval_ms = 100\nposition_interval_ms = 10".to_owned();
         bed.write_config();
         bed.init();
-        let mut worker = bed.delivering(5);
+        let mut worker = bed.start_and_deliver(5);
         let row = "SELECT xmin::text || ' ' || updated_at FROM outbox_tailer.position";
         let written: String = bed.value(row);
         let watched = Instant::now();
@@ -685,17 +685,17 @@ fn an_idle_database_is_not_kept_busy_by_position_writes() {
             assert_eq!(bed.value::<String>(row), written, "PostgreSQL {version}");
             std::thread::sleep(Duration::from_millis(50));
         }
-        bed.arrived();
+        bed.wait_delivered();
         worker.stop();
     }
 }
 
 #[apply(test)]
 fn the_flush_position_never_goes_back() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.sql("CREATE TABLE noise (t text)");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let stop = Arc::new(AtomicBool::new(false));
     let watcher = {
         let (stop, slot, mut client) = (Arc::clone(&stop), bed.slot.clone(), bed.connect());
@@ -720,11 +720,11 @@ fn the_flush_position_never_goes_back() {
         bed.sql("INSERT INTO noise SELECT repeat('x', 500) FROM generate_series(1, 2000)");
         eventually("events flow", || (bed.topic.count() > before + 200).then_some(()));
         bed.terminate("walsender");
-        worker.streams_again(reconnect);
+        worker.wait_for_session(reconnect);
     }
     load.stop();
-    let (_, _) = bed.arrived();
-    bed.confirmed();
+    let (_, _) = bed.wait_delivered();
+    bed.wait_confirmed();
     stop.store(true, Ordering::Relaxed);
     assert!(watcher.join().unwrap() >= 4, "four connections were seen");
     worker.stop();
@@ -732,17 +732,17 @@ fn the_flush_position_never_goes_back() {
 
 #[apply(test)]
 fn ten_restarts_cause_no_duplicates() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.worker = "position_interval_ms = 600000".to_owned(); // only the stop writes the position
     bed.write_config();
     bed.init();
     for round in 1..=10 {
-        let mut worker = bed.streaming();
+        let mut worker = bed.start_streaming();
         bed.insert(round, 50);
         eventually("all are in the topic", || (bed.topic.count() >= round * 50).then_some(()));
         worker.stop();
-        bed.confirmed(); // the stopped worker must have confirmed everything
+        bed.wait_confirmed(); // the stopped worker must have confirmed everything
     }
-    let (messages, verdict) = bed.arrived();
-    assert_eq!((messages.len(), verdict.repeats), (500, 0));
+    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (500, 0));
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::kills::kafka_through_a_proxy;
 use crate::servers_fail::wait_until_confirmed;
-use crate::support::bed::{Bed, Load};
+use crate::support::test_env::{TestEnv, Load};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
@@ -46,7 +46,7 @@ pub fn wait_for_readyz(worker: &mut Worker, status: u16, says: &str) {
     });
 }
 
-fn slot_value(bed: &mut Bed, what: &str) -> f64 {
+fn slot_value(bed: &mut TestEnv, what: &str) -> f64 {
     let slot = bed.slot.clone();
     bed.value(&format!("SELECT ({what})::float8 FROM pg_replication_slots WHERE slot_name = '{slot}'"))
 }
@@ -57,13 +57,13 @@ fn the_metrics_agree_with_those_of_the_servers() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     bed.settings.observe = "listen = '127.0.0.1:0'\nwal_budget_bytes = 10_000_000_000".to_owned();
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     for key in 1..=10 {
         bed.insert(key, 5);
     }
     bed.sql("UPDATE outbox_event SET event_type = 'OrderSeen' WHERE order_id = 1");
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     let all = wait_for_metric(&mut worker, "events_acknowledged_total", |n| n == 50.0);
     assert_eq!(all["events_published_total"], 50.0);
     assert_eq!(all["commit_to_acknowledgement_seconds_count"], 50.0);
@@ -101,23 +101,23 @@ fn the_metrics_agree_with_those_of_the_servers() {
 
 #[apply(test)]
 fn duplicates_and_latencies_agree_with_the_topic() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     // Delay position writes, so that acknowledged events are published again after a reconnect.
     bed.settings.worker = "position_interval_ms = 600000".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let began = Instant::now();
     (1..=20).for_each(|key| bed.insert(key, 1));
     let all = wait_for_metric(&mut worker, "events_acknowledged_total", |n| n == 20.0);
     let (sum, took) = (all["commit_to_acknowledgement_seconds_sum"], began.elapsed().as_secs_f64());
     assert!(sum > 0.0 && sum < 20.0 * took, "{sum} s for 20 events in {took} s");
     bed.terminate("walsender");
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     let all = wait_for_metric(&mut worker, "events_acknowledged_total", |n| n >= 40.0);
-    let (_, verdict) = bed.arrived();
-    assert!(verdict.repeats > 0);
-    assert_eq!(all["events_repeated_total"], verdict.repeats as f64);
+    let (_, verdict) = bed.wait_delivered();
+    assert!(verdict.duplicates > 0);
+    assert_eq!(all["events_repeated_total"], verdict.duplicates as f64);
     worker.stop();
 }
 
@@ -125,9 +125,9 @@ fn duplicates_and_latencies_agree_with_the_topic() {
 #[before_release]
 fn limits_positions_and_partitions_agree_with_those_of_the_servers() {
     let settings = ["max_slot_wal_keep_size=2GB", "idle_replication_slot_timeout=1h"];
-    let mut bed = Bed::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
     bed.init();
-    let mut worker = bed.delivering(50);
+    let mut worker = bed.start_and_deliver(50);
     let end = slot_value(&mut bed, "pg_current_wal_lsn() - '0/0'");
     let all = wait_for_metric(&mut worker, "slot_active", |active| active == 1.0); // the first sample may predate the stream
     for position in ["received", "published", "acknowledged", "confirmed"] {
@@ -159,11 +159,11 @@ fn limits_positions_and_partitions_agree_with_those_of_the_servers() {
 fn an_old_transaction_retains_wal_that_is_confirmed() {
     // Use a dedicated server, because the open transaction would keep other tests from creating
     // slots.
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.settings.worker = "idle_interval_ms = 100".to_owned();
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let mut old = bed.connect();
     old.batch_execute("BEGIN; CREATE TABLE held (n int)").unwrap();
     bed.sql("CREATE TABLE noise (t text)");
@@ -181,9 +181,9 @@ fn an_old_transaction_retains_wal_that_is_confirmed() {
 #[apply(test)]
 #[before_release]
 fn the_lag_grows_while_disconnected_but_not_with_the_wal_of_other_tables() {
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.init();
-    let mut worker = bed.delivering(1);
+    let mut worker = bed.start_and_deliver(1);
     // The worker skips the WAL of other tables at once. The slot is confirmed lazily, but that must
     // not count as lag.
     bed.sql("CREATE TABLE noise (t text)");
@@ -212,7 +212,7 @@ fn the_lag_grows_while_disconnected_but_not_with_the_wal_of_other_tables() {
 fn readiness_names_the_unreachable_server_and_recovers_automatically() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     let load = Load::start(&bed, 1, Duration::from_millis(5));
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     wait_for_readyz(&mut worker, 200, "streaming");
     assert_eq!(worker.get("/healthz"), (200, "alive\n".to_owned()));
     proxy.black_hole();
@@ -223,8 +223,8 @@ fn readiness_names_the_unreachable_server_and_recovers_automatically() {
     proxy.heal();
     wait_for_readyz(&mut worker, 200, "streaming");
     load.stop();
-    bed.arrived();
-    bed.confirmed();
+    bed.wait_delivered();
+    bed.wait_confirmed();
     // The outage is also detected while no event is in flight.
     proxy.black_hole();
     wait_for_readyz(&mut worker, 503, "blocked: Kafka does not answer");
@@ -233,9 +233,9 @@ fn readiness_names_the_unreachable_server_and_recovers_automatically() {
     wait_until_confirmed(&mut bed);
     worker.stop();
 
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.postgres.stop("fast");
     wait_for_readyz(&mut worker, 503, "disconnected: could not connect to PostgreSQL");
     let failures = scrape(&mut worker)["slot_sample_failures_total"];
@@ -249,19 +249,19 @@ fn readiness_names_the_unreachable_server_and_recovers_automatically() {
 #[apply(test)]
 #[before_release]
 fn a_suspended_postgresql_is_reported_before_the_stream_times_out() {
-    let mut bed = Bed::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     wait_for_metric(&mut worker, "slot_sampled_timestamp_seconds", |at| at > 0.0);
     signal_all(&bed.postgres, "STOP");
     let reported = std::panic::catch_unwind(AssertUnwindSafe(|| {
         wait_for_readyz(&mut worker, 503, "disconnected: PostgreSQL has stopped responding");
-        worker.says("PostgreSQL has stopped responding: ")
+        worker.wait_for_log("PostgreSQL has stopped responding: ")
     }));
     signal_all(&bed.postgres, "CONT"); // otherwise the server could not be shut down
     reported.unwrap();
     wait_for_readyz(&mut worker, 200, "streaming");
-    worker.says("PostgreSQL is responding again");
+    worker.wait_for_log("PostgreSQL is responding again");
     assert_eq!(worker.logged("PostgreSQL has stopped responding: ").len(), 1);
     assert!(worker.logged("streaming").len() == 1, "one session");
     worker.stop();
@@ -269,10 +269,10 @@ fn a_suspended_postgresql_is_reported_before_the_stream_times_out() {
 
 #[apply(test)]
 fn a_deleted_topic_is_reported_within_seconds() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.delivering(1);
-    bed.exempt(crate::support::bed::EVENTS, "the topic is deleted with what it held");
+    let mut worker = bed.start_and_deliver(1);
+    bed.exempt(crate::support::test_env::EVENTS, "the topic is deleted with what it held");
     bed.topic.delete();
     wait_for_readyz(&mut worker, 503, "blocked: topic ");
     worker.kill();
@@ -280,11 +280,11 @@ fn a_deleted_topic_is_reported_within_seconds() {
 
 #[apply(test)]
 fn a_standby_worker_is_alive_and_names_the_active_worker() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.settings.worker = "idle_interval_ms = 100".to_owned(); // keep up with the WAL of other tests
     bed.write_config();
     bed.init();
-    let mut active = bed.streaming();
+    let mut active = bed.start_streaming();
     let mut standby = bed.start();
     wait_for_readyz(&mut standby, 503, "standby: ");
     let (ready, says) = standby.get("/readyz?standby=ok");
@@ -303,9 +303,9 @@ fn a_standby_worker_is_alive_and_names_the_active_worker() {
 
 #[apply(test)]
 fn a_standby_that_could_not_take_over_is_not_ready() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut active = bed.streaming();
+    let mut active = bed.start_streaming();
     let says = |standby: &mut Worker, code: u16, text: &str| {
         eventually(text, || {
             let (ready, says) = standby.get("/readyz?standby=ok");
@@ -338,22 +338,22 @@ fn a_standby_that_could_not_take_over_is_not_ready() {
     says(&mut standby, 200, "standby: ");
     // The active worker was not disturbed by any of this.
     bed.insert(1, 5);
-    assert_eq!(bed.arrived().1.repeats, 0);
+    assert_eq!(bed.wait_delivered().1.duplicates, 0);
     assert_eq!(active.logged("streaming").len(), 1);
     active.stop();
-    standby.streams();
+    standby.wait_until_streaming();
     standby.stop();
 }
 
 #[apply(test)]
 fn a_listen_address_in_use_does_not_delay_events() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     bed.settings.observe = format!("listen = '{}'", taken.local_addr().unwrap());
     bed.write_config();
-    let mut worker = bed.streaming();
-    worker.says("observe.listen is already in use");
+    let mut worker = bed.start_streaming();
+    worker.wait_for_log("observe.listen is already in use");
     bed.insert(1, 5);
     wait_until_confirmed(&mut bed);
     drop(taken);
@@ -361,14 +361,14 @@ fn a_listen_address_in_use_does_not_delay_events() {
     worker.stop();
     bed.settings.observe = "listen = '192.0.2.1:9464'".to_owned();
     bed.write_config();
-    bed.mistakes(&["run"], &["192.0.2.1:9464", "observe.listen", "off"]);
+    bed.assert_usage_error(&["run"], &["192.0.2.1:9464", "observe.listen", "off"]);
 }
 
 #[apply(test)]
 fn http_clients_cannot_exhaust_the_workers_file_descriptors() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let address = worker.address();
     let idle: Vec<TcpStream> = (0..500).map(|_| TcpStream::connect(&address).unwrap()).collect();
     // Count only sockets. The worker inherits the pipes of every Kafka client that another test had
@@ -381,7 +381,7 @@ fn http_clients_cannot_exhaust_the_workers_file_descriptors() {
         .count();
     assert!(sockets < 100, "{sockets} sockets are open");
     bed.terminate("walsender");
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     bed.insert(1, 5);
     wait_until_confirmed(&mut bed);
     drop(idle);

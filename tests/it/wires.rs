@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use crate::kills::{SQL, STREAM, insert_with_payload, kafka_through_a_proxy, postgres_through_a_proxy};
 use crate::servers_fail::{RSS_LIMIT, wait_until_confirmed, wait_for_more_events};
-use crate::support::bed::{Bed, Load};
-use crate::support::number;
+use crate::support::test_env::{TestEnv, Load};
+use crate::support::env_number;
 use crate::support::proxy::Fault::{Corrupt, Cut, Hold};
-use crate::support::proxy::Way::{ToClient, ToServer};
+use crate::support::proxy::Direction::{ToClient, ToServer};
 use crate::support::servers::{self, Postgres};
 
 /// Sets `wal_sender_timeout` for the worker's sessions: the time that the server waits for a silent
 /// client.
-fn wal_sender_timeout(bed: &mut Bed, seconds: u32) {
+fn wal_sender_timeout(bed: &mut TestEnv, seconds: u32) {
     bed.settings.url.push_str(&format!("?options=-c%20wal_sender_timeout%3D{seconds}s"));
     bed.write_config();
 }
@@ -25,7 +25,7 @@ fn high_latency_to_both_servers_only_slows_the_worker() {
     let postgres = postgres_through_a_proxy(&mut bed);
     kafka.delay(Duration::from_millis(50));
     postgres.delay(Duration::from_millis(50));
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     for key in 0..20 {
         bed.insert(key, 10);
     }
@@ -38,9 +38,9 @@ fn high_latency_to_both_servers_only_slows_the_worker() {
 fn a_slow_broker_delays_the_stream_without_ending_the_session() {
     let (mut bed, proxy) = kafka_through_a_proxy();
     wal_sender_timeout(&mut bed, 10);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 1);
-    bed.arrived();
+    bed.wait_delivered();
     proxy.throttle(Some(100 << 10));
     bed.insert_in_transactions(1, 30_000, 100);
     wait_for_more_events(&bed, 6000); // at about 300 bytes each, this takes longer than the timeout
@@ -55,14 +55,14 @@ fn a_slow_broker_delays_the_stream_without_ending_the_session() {
 #[apply(test)]
 fn an_acknowledgement_lost_after_the_append_causes_no_duplicates() {
     let (mut bed, proxy) = kafka_through_a_proxy();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     for round in 1..=5 {
         // Each round uses a new key, which also covers a producer's first records in a partition.
-        proxy.when(ToServer, "a marked event", Cut(ToClient, 0));
+        proxy.inject_on(ToServer, "a marked event", Cut(ToClient, 0));
         insert_with_payload(&mut bed, round, "a marked event");
         bed.insert(round, 10);
-        proxy.happened(usize::try_from(round).unwrap());
-        bed.arrived();
+        proxy.wait_for_faults(usize::try_from(round).unwrap());
+        bed.wait_delivered();
     }
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
@@ -70,7 +70,7 @@ fn an_acknowledgement_lost_after_the_append_causes_no_duplicates() {
 }
 
 fn random() -> fastrand::Rng {
-    let seed = number("OUTBOX_SEED", fastrand::u64(..));
+    let seed = env_number("OUTBOX_SEED", fastrand::u64(..));
     eprintln!("OUTBOX_SEED={seed}");
     fastrand::Rng::with_seed(seed)
 }
@@ -79,14 +79,14 @@ fn random() -> fastrand::Rng {
 fn connections_to_kafka_cut_at_random_bytes_cause_no_duplicates() {
     let mut random = random();
     let (mut bed, proxy) = kafka_through_a_proxy();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
-    let cuts = number("OUTBOX_CUTS", 20);
+    let cuts = env_number("OUTBOX_CUTS", 20);
     for cut in 1..=cuts {
         wait_for_more_events(&bed, 20);
         let way = if random.bool() { ToServer } else { ToClient };
-        proxy.spoil("", Cut(way, random.u64(0..3000)));
-        proxy.happened(usize::try_from(cut).unwrap());
+        proxy.inject_fault("", Cut(way, random.u64(0..3000)));
+        proxy.wait_for_faults(usize::try_from(cut).unwrap());
     }
     load.stop();
     assert_eq!(wait_until_confirmed(&mut bed), 0, "the producer is idempotent");
@@ -98,19 +98,19 @@ fn connections_to_kafka_cut_at_random_bytes_cause_no_duplicates() {
 #[before_release]
 fn connections_to_postgresql_cut_at_random_bytes_lose_nothing() {
     let mut random = random();
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let load = Load::start(&bed, 3, Duration::from_millis(1));
-    let cuts = usize::try_from(number("OUTBOX_CUTS", 20)).unwrap();
+    let cuts = usize::try_from(env_number("OUTBOX_CUTS", 20)).unwrap();
     for cut in 1..=cuts {
         wait_for_more_events(&bed, 20);
         let connection = if random.bool() { SQL } else { STREAM };
         let way = if random.bool() { ToServer } else { ToClient };
-        proxy.spoil(connection, Cut(way, random.u64(0..1000)));
-        proxy.happened(cut);
-        worker.streams_again(cut + 1);
+        proxy.inject_fault(connection, Cut(way, random.u64(0..1000)));
+        proxy.wait_for_faults(cut);
+        worker.wait_for_session(cut + 1);
     }
     load.stop();
     let repeats = wait_until_confirmed(&mut bed);
@@ -122,13 +122,13 @@ fn connections_to_postgresql_cut_at_random_bytes_lose_nothing() {
 #[apply(test)]
 fn a_batch_corrupted_on_its_way_to_kafka_is_sent_again() {
     let (mut bed, proxy) = kafka_through_a_proxy();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 10);
-    bed.arrived();
-    proxy.when(ToServer, "a marked event", Corrupt(ToServer, 0, 0xff));
+    bed.wait_delivered();
+    proxy.inject_on(ToServer, "a marked event", Corrupt(ToServer, 0, 0xff));
     insert_with_payload(&mut bed, 1, "a marked event");
     bed.insert(1, 10);
-    proxy.happened(1);
+    proxy.wait_for_faults(1);
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
     worker.stop();
@@ -139,34 +139,34 @@ fn a_batch_corrupted_on_its_way_to_kafka_is_sent_again() {
 fn a_producer_is_replaced_after_a_fatal_error() {
     const INVALID_REQUEST: u8 = 42;
     let (mut bed, proxy) = kafka_through_a_proxy();
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     // ProduceResponse, from version 9 on: length, correlation id, no tags, one topic and its name, one
     // partition and its number, error code.
     let error = 4 + 4 + 1 + 1 + (1 + bed.topic.name.len()) + 1 + 4 + 1;
-    proxy.when(ToServer, "a marked event", Corrupt(ToClient, error as u64, INVALID_REQUEST));
+    proxy.inject_on(ToServer, "a marked event", Corrupt(ToClient, error as u64, INVALID_REQUEST));
     insert_with_payload(&mut bed, 1, "a marked event");
-    proxy.happened(1);
-    assert_eq!(worker.says("could not deliver an event to Kafka")["ready"], false);
-    worker.streams_again(2);
+    proxy.wait_for_faults(1);
+    assert_eq!(worker.wait_for_log("could not deliver an event to Kafka")["ready"], false);
+    worker.wait_for_session(2);
     assert_eq!(wait_until_confirmed(&mut bed), 1, "it was appended");
     worker.stop();
 }
 
 #[apply(test)]
 fn a_corrupted_replication_message_is_not_published() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     // Corrupt the message's type, its length, and the type of its content, in turn.
     for (round, byte) in [0, 1, 5].into_iter().enumerate() {
         bed.insert(1, 5);
-        bed.arrived();
-        bed.confirmed();
-        proxy.spoil(STREAM, Corrupt(ToClient, byte, 0xff));
+        bed.wait_delivered();
+        bed.wait_confirmed();
+        proxy.inject_fault(STREAM, Corrupt(ToClient, byte, 0xff));
         bed.insert(1, 5);
-        proxy.happened(round + 1);
-        worker.streams_again(round + 2);
+        proxy.wait_for_faults(round + 1);
+        worker.wait_for_session(round + 2);
     }
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     assert!(worker.peak_rss_bytes() < RSS_LIMIT);
@@ -176,21 +176,21 @@ fn a_corrupted_replication_message_is_not_published() {
 
 #[apply(test)]
 fn a_silent_postgresql_connection_is_closed_and_reopened() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
     wal_sender_timeout(&mut bed, 3);
     bed.settings.postgres = "silence_timeout_ms = 2000\nconnect_timeout_ms = 1000".to_owned();
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 10);
-    bed.arrived();
+    bed.wait_delivered();
     proxy.black_hole();
     bed.insert(1, 10);
-    assert_eq!(worker.says("PostgreSQL has sent nothing")["ready"], false);
-    assert_eq!(worker.says(": timed out")["ready"], false);
+    assert_eq!(worker.wait_for_log("PostgreSQL has sent nothing")["ready"], false);
+    assert_eq!(worker.wait_for_log(": timed out")["ready"], false);
     proxy.heal();
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     wait_until_confirmed(&mut bed);
     worker.stop();
 }
@@ -198,17 +198,17 @@ fn a_silent_postgresql_connection_is_closed_and_reopened() {
 #[apply(test)]
 #[before_release]
 fn a_silent_sql_session_is_closed_even_while_the_stream_is_alive() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
     bed.settings.postgres = "silence_timeout_ms = 1000".to_owned();
     bed.write_config();
-    let mut worker = bed.delivering(10);
-    proxy.spoil(SQL, Hold(ToServer));
+    let mut worker = bed.start_and_deliver(10);
+    proxy.inject_fault(SQL, Hold(ToServer));
     bed.insert(1, 10);
-    bed.arrived();
-    assert_eq!(worker.says("the connection that updates the position row")["ready"], false);
-    worker.streams_again(2);
+    bed.wait_delivered();
+    assert_eq!(worker.wait_for_log("the connection that updates the position row")["ready"], false);
+    worker.wait_for_session(2);
     wait_until_confirmed(&mut bed);
     worker.stop();
 }
@@ -216,18 +216,18 @@ fn a_silent_sql_session_is_closed_even_while_the_stream_is_alive() {
 #[apply(test)]
 #[before_release]
 fn a_worker_waits_for_a_slot_held_by_a_dead_connection() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     let proxy = postgres_through_a_proxy(&mut bed);
     wal_sender_timeout(&mut bed, 30);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 10);
-    bed.arrived();
+    bed.wait_delivered();
     proxy.keep_upstream();
     worker.kill();
     let mut next = bed.start();
-    next.says("in use by another worker");
-    next.streams(); // wal_sender_timeout has ended the old session
+    next.wait_for_log("in use by another worker");
+    next.wait_until_streaming(); // wal_sender_timeout has ended the old session
     bed.insert(1, 10);
     wait_until_confirmed(&mut bed);
     next.stop();
@@ -246,18 +246,18 @@ pub fn signal_all(postgres: &Postgres, signal: &str) {
 #[apply(test)]
 #[before_release]
 fn the_worker_detects_and_survives_a_frozen_postgresql() {
-    let mut bed = Bed::on(Arc::new(Postgres::start(&["wal_sender_timeout=3s"])), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(Postgres::start(&["wal_sender_timeout=3s"])), servers::shared_kafka());
     bed.init();
     bed.settings.postgres = "silence_timeout_ms = 2000\nconnect_timeout_ms = 1000".to_owned();
     bed.write_config();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.insert(1, 10);
-    bed.arrived();
+    bed.wait_delivered();
     signal_all(&bed.postgres, "STOP");
-    assert_eq!(worker.says("PostgreSQL has sent nothing")["ready"], false);
-    worker.says(": timed out");
+    assert_eq!(worker.wait_for_log("PostgreSQL has sent nothing")["ready"], false);
+    worker.wait_for_log(": timed out");
     signal_all(&bed.postgres, "CONT");
-    worker.streams_again(2);
+    worker.wait_for_session(2);
     bed.client = bed.connect();
     bed.insert(1, 10);
     wait_until_confirmed(&mut bed);
@@ -267,11 +267,11 @@ fn the_worker_detects_and_survives_a_frozen_postgresql() {
 #[apply(test)]
 fn an_unresponsive_broker_is_reported_while_nothing_is_in_flight() {
     let (mut bed, proxy) = kafka_through_a_proxy();
-    let mut worker = bed.delivering(10);
+    let mut worker = bed.start_and_deliver(10);
     proxy.black_hole();
-    assert_eq!(worker.says("Kafka does not answer")["ready"], false);
+    assert_eq!(worker.wait_for_log("Kafka does not answer")["ready"], false);
     proxy.heal();
-    assert_eq!(worker.says("Kafka is reachable again")["ready"], true);
+    assert_eq!(worker.wait_for_log("Kafka is reachable again")["ready"], true);
     bed.insert(1, 10);
     assert_eq!(wait_until_confirmed(&mut bed), 0);
     worker.stop();

@@ -4,13 +4,13 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
 
-fn new_env(server: Postgres, witness: &str) -> Bed {
-    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+fn new_env(server: Postgres, witness: &str) -> TestEnv {
+    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
     bed.exempt(EVENTS, "two histories share one topic");
     bed.exempt(POSITIONS, "there are two slots and two rows");
     bed.settings.witness = witness.to_owned();
@@ -19,8 +19,8 @@ fn new_env(server: Postgres, witness: &str) -> Bed {
 }
 
 /// Starts a worker, delivers `events` events, and stops it.
-fn deliver(bed: &mut Bed, events: i64) {
-    let mut worker = bed.streaming();
+fn deliver(bed: &mut TestEnv, events: i64) {
+    let mut worker = bed.start_streaming();
     let before = bed.topic.count();
     bed.insert(1, events);
     eventually("the events arrive", || (bed.topic.count() >= before + events).then_some(()));
@@ -28,7 +28,7 @@ fn deliver(bed: &mut Bed, events: i64) {
 }
 
 /// Inserts five events and waits until they are in the topic.
-fn new_events_arrive(bed: &mut Bed) {
+fn new_events_arrive(bed: &mut TestEnv) {
     let sql = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                SELECT 77, (SELECT coalesce(max(revision), 0) FROM outbox_event WHERE order_id = 77) + n, 'OrderPaid', '{}'
                FROM generate_series(1, 5) n RETURNING event_id::text";
@@ -40,15 +40,15 @@ fn new_events_arrive(bed: &mut Bed) {
 }
 
 /// Promotes a standby that has the slot but lacks the last ten published events.
-fn promote_a_lagging_standby(witness: &str) -> Bed {
+fn promote_a_lagging_standby(witness: &str) -> TestEnv {
     let mut bed = new_env(Postgres::start(&[]), witness);
     bed.init();
     bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
     let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
     let standby = Postgres::standby_of(&bed.postgres, &settings);
     let mut standby_client = standby.connect(&bed.database);
-    let mut worker = bed.streaming();
-    bed.slot_is_on(&standby);
+    let mut worker = bed.start_streaming();
+    bed.wait_slot_synced(&standby);
     worker.stop();
     let end: postgres::types::PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
     eventually("the standby has replayed everything", || {
@@ -68,15 +68,15 @@ fn promote_a_lagging_standby(witness: &str) -> Bed {
 fn a_promoted_standby_without_the_last_events_is_detected_by_the_witness() {
     let mut bed = promote_a_lagging_standby("");
     let mut worker = bed.start();
-    let said = worker.says("no longer in the database");
+    let said = worker.wait_for_log("no longer in the database");
     assert_eq!(said["level"], "ERROR");
     let lsn = |name: &str| said[name].as_str().unwrap().parse::<postgres::types::PgLsn>().unwrap();
     assert!(lsn("phantom_from") < lsn("phantom_to"), "{said}");
-    worker.streams();
+    worker.wait_until_streaming();
     new_events_arrive(&mut bed);
     worker.stop();
     // The loss is reported only once, because the witness record now has the new timeline.
-    let mut again = bed.streaming();
+    let mut again = bed.start_streaming();
     assert!(again.logged("no longer in the database").is_empty());
     again.stop();
 }
@@ -91,7 +91,7 @@ fn a_slot_recreated_on_the_new_timeline_is_refused() {
     bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
     let before = bed.topic.count();
     let mut worker = bed.start();
-    worker.refuses("gap");
+    worker.wait_for_refusal("gap");
     assert_eq!(bed.topic.count(), before);
     worker.kill();
 }
@@ -100,15 +100,15 @@ fn a_slot_recreated_on_the_new_timeline_is_refused() {
 #[apply(test)]
 fn without_a_witness_a_lagging_promotion_goes_undetected() {
     let mut bed = promote_a_lagging_standby("kind = 'none'");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     assert!(worker.logged("no longer in the database").is_empty());
-    worker.says("witness.kind is none");
+    worker.wait_for_log("witness.kind is none");
     new_events_arrive(&mut bed);
     worker.stop();
 }
 
 /// Delivers ten events, copies the data directory, delivers ten more, and switches to the copy.
-pub fn restore_a_copy(witness: &str) -> Bed {
+pub fn restore_a_copy(witness: &str) -> TestEnv {
     let mut bed = new_env(Postgres::start(&[]), witness);
     bed.init();
     deliver(&mut bed, 10);
@@ -123,15 +123,15 @@ pub fn restore_a_copy(witness: &str) -> Bed {
     bed
 }
 
-fn assert_halts_until_start_over(bed: &mut Bed, expected: &str) {
+fn assert_halts_until_start_over(bed: &mut TestEnv, expected: &str) {
     let before = bed.topic.count();
     let mut worker = bed.start();
-    let said = worker.refuses("identity");
+    let said = worker.wait_for_refusal("identity");
     assert!(said.contains(expected), "{said}");
     worker.kill();
     assert_eq!(bed.topic.count(), before);
-    bed.does(&["init", "--start-over", "--from-now", "--wait", "100"]);
-    let mut worker = bed.streaming();
+    bed.run_ok(&["init", "--start-over", "--from-now", "--wait", "100"]);
+    let mut worker = bed.start_streaming();
     new_events_arrive(bed);
     worker.stop();
 }
@@ -155,8 +155,8 @@ fn a_restored_copy_without_its_slot_is_recovered_only_with_accept_identity() {
         assert!(refused.line().contains(text), "{refused:#?}");
     }
     assert_eq!(bed.topic.count(), before);
-    bed.does(&["recover", "--accept-identity"]);
-    let mut worker = bed.streaming();
+    bed.run_ok(&["recover", "--accept-identity"]);
+    let mut worker = bed.start_streaming();
     new_events_arrive(&mut bed);
     worker.stop();
 }
@@ -164,7 +164,7 @@ fn a_restored_copy_without_its_slot_is_recovered_only_with_accept_identity() {
 #[apply(test)]
 fn on_another_server_recover_warns_of_ids_that_a_sequence_issues_twice() {
     let table = "CREATE TABLE outbox (id bigserial PRIMARY KEY, aggregateid text, payload text)";
-    let mut bed = Bed::with(servers::shared_postgres(), servers::shared_kafka(), table, &[]);
+    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), table, &[]);
     bed.settings.outbox = format!(
         "[[outbox]]\ntable = 'outbox'\npreset = 'debezium'\nheaders = []\ntopic = '{}'\n",
         bed.topic.name
@@ -191,7 +191,7 @@ fn a_restored_copy_is_refused_by_a_witness_in_a_file() {
 #[apply(test)]
 fn an_unparsable_witness_halts_the_worker_and_start_over_rewrites_it() {
     let file = servers::folder("witness").join("witness.json");
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "--start-over abandons events");
     bed.exempt(POSITIONS, "--start-over creates another slot");
     bed.settings.witness = format!("kind = 'file'\nfile = '{}'", file.display());
@@ -200,7 +200,7 @@ fn an_unparsable_witness_halts_the_worker_and_start_over_rewrites_it() {
     deliver(&mut bed, 10);
     std::fs::write(&file, "").unwrap();
     let mut worker = bed.start();
-    let said = worker.refuses("identity");
+    let said = worker.wait_for_refusal("identity");
     assert!(said.contains("could not parse the witness record"), "{said}");
     eventually("the refusal is recorded", || {
         bed.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
@@ -213,8 +213,8 @@ fn an_unparsable_witness_halts_the_worker_and_start_over_rewrites_it() {
     assert_eq!(bed.run(&["init", "--start-over", "--from-now"]).code, Some(4));
     assert_eq!(bed.inventory(), before, "a start-over that cannot be completed changes nothing");
     std::fs::rename(&away, folder).unwrap();
-    bed.does(&["init", "--start-over", "--from-now", "--wait", "100"]);
-    let mut worker = bed.streaming();
+    bed.run_ok(&["init", "--start-over", "--from-now", "--wait", "100"]);
+    let mut worker = bed.start_streaming();
     new_events_arrive(&mut bed);
     worker.stop();
 }
@@ -228,7 +228,7 @@ fn a_restored_copy_whose_wal_has_grown_past_the_witness_is_refused() {
     assert_halts_until_start_over(&mut bed, "the database is a restored or older copy");
 }
 
-fn flush_lsn(bed: &mut Bed) -> u64 {
+fn flush_lsn(bed: &mut TestEnv) -> u64 {
     bed.value::<postgres::types::PgLsn>("SELECT pg_current_wal_flush_lsn()").into()
 }
 
@@ -250,7 +250,7 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
             "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1 AND NOT temporary";
         standby_client.query_opt(confirmed, &[&slot]).unwrap().map(|row| row.get::<_, postgres::types::PgLsn>(0))
     };
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     // The standby's slot starts out ahead, and does not move until the primary's slot has caught
     // up.
     let (mut first, mut end) = (None, 0);
@@ -298,7 +298,7 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
     bed.move_to(Arc::new(standby));
     let (confirmed, persisted) = bed.positions();
     assert!(persisted < confirmed, "{persisted} {confirmed}");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     eventually("the row follows the slot", || {
         let (_, persisted) = bed.positions();
         (persisted >= confirmed).then_some(())
@@ -309,7 +309,7 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
 }
 
 /// Returns an environment and a running clone of its server.
-fn clone() -> (Bed, Postgres) {
+fn clone() -> (TestEnv, Postgres) {
     let mut bed = new_env(Postgres::start(&[]), "");
     bed.init();
     deliver(&mut bed, 10);
@@ -327,7 +327,7 @@ fn a_clone_that_streams_first_locks_the_original_out() {
     let (mut bed, copy) = clone();
     let original = Arc::clone(&bed.postgres);
     bed.move_to(Arc::new(copy));
-    bed.streaming().stop(); // this is indistinguishable from a server that was moved
+    bed.start_streaming().stop(); // this is indistinguishable from a server that was moved
     bed.move_to(original);
     assert_halts_until_start_over(&mut bed, "copy");
 }
@@ -336,7 +336,7 @@ fn a_clone_that_streams_first_locks_the_original_out() {
 fn a_clone_of_a_streaming_original_is_refused() {
     let (mut bed, copy) = clone();
     deliver(&mut bed, 10);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.move_to(Arc::new(copy));
     assert_halts_until_start_over(&mut bed, "the database is a restored or older copy");
     // The clone was refused only until `--start-over` gave it the slot's witness record.
@@ -346,13 +346,13 @@ fn a_clone_of_a_streaming_original_is_refused() {
 
 #[apply(test)]
 fn the_position_row_precedes_the_witness_and_the_witness_precedes_the_slot() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     let topic = format!("{}.witness", bed.database);
     bed.settings.witness = format!("topic = '{topic}'");
     bed.write_config();
     bed.init();
     let witness = Topic::at(&bed.brokers, &topic, 1);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     let mut moved = HashSet::new();
     eventually("the witness moves with the stream", || {
         bed.insert(1, 20);
@@ -367,23 +367,23 @@ fn the_position_row_precedes_the_witness_and_the_witness_precedes_the_slot() {
         moved.insert(u64::from(witnessed));
         (moved.len() > 10).then_some(())
     });
-    bed.confirmed();
+    bed.wait_confirmed();
     worker.stop();
 }
 
 #[apply(test)]
 fn the_worker_waits_for_a_missing_witness_topic_and_init_creates_it() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.init();
     bed.settings.witness = format!("topic = '{}.late'", bed.database);
     bed.write_config();
     let mut worker = bed.start();
-    let said = worker.says(&format!("witness topic {}.late does not exist", bed.database));
+    let said = worker.wait_for_log(&format!("witness topic {}.late does not exist", bed.database));
     assert!(said["message"].as_str().unwrap().contains("run `outbox-tailer init`"), "{said}");
-    let ended = bed.does(&["init"]);
+    let ended = bed.run_ok(&["init"]);
     assert!(ended.stdout.contains("created witness topic"), "{}", ended.stdout);
-    worker.streams();
+    worker.wait_until_streaming();
     bed.insert(1, 5);
-    bed.arrived();
+    bed.wait_delivered();
     worker.stop();
 }

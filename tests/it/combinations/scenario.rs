@@ -9,9 +9,9 @@ use serde_json::Value;
 
 use super::events::{Event, EventKind, TABLE, TYPES};
 use super::options::Options;
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::oracle::{self, Committed, Message, Reader, Topic};
-use crate::support::worker::{self, Ended, Worker};
+use crate::support::worker::{self, CommandOutput, Worker};
 use crate::support::{eventually, poll, servers};
 
 /// If an event is not accounted for after this time, it is lost or the worker hangs.
@@ -36,7 +36,7 @@ const PARKING_STEPS: [Step; 3] = [Step::Retry, Step::KillDuringRetry, Step::Give
 pub struct Scenario {
     /// This field comes first so that the worker is dropped before the environment drops its slot.
     worker: Worker,
-    bed: Bed,
+    bed: TestEnv,
     options: Options,
     rng: Rng,
     /// The event topics, and then the dead letter topic.
@@ -73,7 +73,7 @@ impl Scenario {
     fn start(options: Options, rng: Rng) -> Self {
         let Options { delivery, on_poison, topic_suffix, payload_format, encoding, compression, .. } =
             options;
-        let mut bed = Bed::with(servers::calm_postgres(), servers::shared_kafka(), "", &[]);
+        let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), "", &[]);
         let name = format!("{}_events", bed.database);
         bed.sql(&format!(
             "CREATE DATABASE {name} ENCODING '{encoding}' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'"
@@ -99,9 +99,9 @@ impl Scenario {
         let settings = [("max.message.bytes", limit.as_str())];
         let mut topics = Topic::create_all(&bed.brokers, &Vec::from_iter(names), PARTITIONS, &settings);
         topics.push(Topic::create(&bed.brokers, &format!("{name}-dead"), 1, &[]));
-        bed.does(&["init", "--wait", "100"]);
+        bed.run_ok(&["init", "--wait", "100"]);
         let mut worker = Worker::start(&bed.config, &[]);
-        worker.streams();
+        worker.wait_until_streaming();
         Scenario {
             worker,
             bed,
@@ -188,7 +188,7 @@ impl Scenario {
     }
 
     /// Returns the id in the `skip` or `--skip` that a command suggests.
-    fn suggested_skip(&self, ended: &Ended) -> Option<String> {
+    fn suggested_skip(&self, ended: &CommandOutput) -> Option<String> {
         let text = format!("{}{}", ended.stdout, ended.stderr);
         let digits = |rest: &str| rest.chars().take_while(char::is_ascii_digit).collect::<String>();
         let number = text.split("skip e").skip(1).map(digits).filter(|number| !number.is_empty()).last()?;
@@ -220,14 +220,14 @@ impl Scenario {
             if missing.is_empty() {
                 return;
             }
-            assert!(self.worker.has_ended().is_none(), "the worker has ended");
+            assert!(self.worker.try_wait().is_none(), "the worker has ended");
             let status = || self.bed.run(&["status"]).stdout;
             assert!(began.elapsed() < SETTLE_TIMEOUT, "not accounted for: {missing:?}\n{}", status());
             if self.bed.value("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
                 && let Some(id) = self.suggested_skip(&self.bed.run(&["status"]))
                 && !accounted.contains(&id)
             {
-                self.bed.does(&["skip", &id]);
+                self.bed.run_ok(&["skip", &id]);
                 self.skipped.insert(id);
             }
             poll(began);
@@ -236,7 +236,7 @@ impl Scenario {
 
     /// Returns the ids of the events that are parked for a reason of their own, not behind another.
     fn blockers(&self) -> Vec<String> {
-        let listed = self.bed.does(&["parked", "--json"]).stdout;
+        let listed = self.bed.run_ok(&["parked", "--json"]).stdout;
         let listed = listed.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
         let blockers = listed.filter(|event| event["why"].is_string());
         let id = |event: Value| {
@@ -267,7 +267,7 @@ impl Scenario {
         self.topics[..self.topics.len() - 1].iter().for_each(|topic| topic.set("max.message.bytes", &limit));
         self.is_limit_raised = true;
         self.start_worker();
-        self.worker.streams();
+        self.worker.wait_until_streaming();
     }
 
     fn backfill(&mut self) {
@@ -275,7 +275,7 @@ impl Scenario {
         let key = self.events.iter().rev().find_map(|event| event.key.clone()).unwrap();
         let streamed = self.readers[..self.readers.len() - 1].iter().flat_map(|reader| &reader.messages);
         let ids: Vec<_> = streamed.filter(|record| record.key() == key).map(Message::id).collect();
-        let ended = self.bed.is_answered(&["backfill", "--key", &key]);
+        let ended = self.bed.run_retrying_timeouts(&["backfill", "--key", &key]);
         // The header that a backfill adds can take an event above the limit.
         let is_near_limit =
             |id: &String| self.event(id).kind == EventKind::NearLimit && ended.stderr.contains(&format!("{id} "));
@@ -295,7 +295,7 @@ impl Scenario {
         loop {
             let mut arguments = vec!["recover", "--wait", "100"];
             arguments.extend(skips.iter().flat_map(|id| ["--skip", id]));
-            let ended = self.bed.is_answered(&arguments);
+            let ended = self.bed.run_retrying_timeouts(&arguments);
             if ended.code == Some(0) {
                 break;
             }
@@ -304,7 +304,7 @@ impl Scenario {
         }
         self.skipped.extend(skips);
         self.start_worker();
-        self.worker.streams();
+        self.worker.wait_until_streaming();
     }
 
     /// Retries all parked events, and skips those that can never be published. The size limit has
@@ -316,7 +316,7 @@ impl Scenario {
             while let Some(id) = self.give_up_first() {
                 assert!(self.event(&id).kind.is_never_publishable(), "{id} stayed parked");
             }
-            assert_eq!(self.bed.does(&["parked", "--json"]).stdout, "");
+            assert_eq!(self.bed.run_ok(&["parked", "--json"]).stdout, "");
             self.settle();
         }
         eventually("`status` is FINE", || self.bed.run(&["status"]).stdout.starts_with("FINE").then_some(()));
@@ -351,7 +351,7 @@ impl Scenario {
                 end_lsn: 0,
             };
             let committed = Committed { events: expected.map(as_committed).collect() };
-            let duplicates = oracle::check(&committed, &streamed).repeats;
+            let duplicates = oracle::check(&committed, &streamed).duplicates;
             assert!(duplicates == 0 || !is_exactly_once, "{} has {duplicates} duplicates", topic.name);
             oracle::check_so_far(&committed, &copies);
             backfilled.extend(copies.iter().map(Message::id));
@@ -374,6 +374,6 @@ impl Drop for Scenario {
     }
 }
 
-fn topic_name(bed: &Bed, options: &Options, event_type: &str) -> String {
+fn topic_name(bed: &TestEnv, options: &Options, event_type: &str) -> String {
     format!("{}{}", bed.database, options.topic_suffix.replace("{event_type}", event_type))
 }

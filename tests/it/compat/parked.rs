@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use super::{TOO_LARGE, id, pay, shop, stored, surface};
-use crate::support::bed::{Bed, OUTBOX};
+use crate::support::test_env::{TestEnv, OUTBOX};
 use crate::support::eventually;
 use crate::support::servers::ROOT;
 
@@ -17,7 +17,7 @@ fn older_release_records() -> Option<String> {
     surface::is_recording().then(|| "the release that is recorded cannot park events".to_owned())
 }
 
-fn parking_shop(tables: &str) -> Bed {
+fn parking_shop(tables: &str) -> TestEnv {
     let mut bed = shop(tables);
     let topic = &bed.topic.name;
     bed.settings.outbox =
@@ -27,16 +27,16 @@ fn parking_shop(tables: &str) -> Bed {
     bed
 }
 
-fn parked_ids(bed: &Bed) -> Vec<String> {
+fn parked_ids(bed: &TestEnv) -> Vec<String> {
     let id = |line| serde_json::from_str::<Value>(line).unwrap()["event_id"].as_str().unwrap().to_owned();
-    bed.does(&["parked", "--json"]).stdout.lines().map(id).collect()
+    bed.run_ok(&["parked", "--json"]).stdout.lines().map(id).collect()
 }
 
 /// Writes the fixture: order 2 has two parked events, and all others are published.
 fn record() {
     let mut bed = parking_shop(OUTBOX);
-    bed.does(&["init", "--wait", "100"]);
-    let mut worker = bed.streaming();
+    bed.run_ok(&["init", "--wait", "100"]);
+    let mut worker = bed.start_streaming();
     pay(&mut bed, 1, 1, 10);
     pay(&mut bed, 2, 1, 10);
     pay(&mut bed, 2, 2, TOO_LARGE);
@@ -67,7 +67,7 @@ fn events_that_f51eefd_parked_are_listed_and_delivered_once() {
 
     parked.push(pay(&mut bed, 2, 4, 10));
     let other = pay(&mut bed, 1, 3, 10);
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.topic.wait_for([&other]);
     eventually("the new event waits behind the old ones", || (parked_ids(&bed) == parked).then_some(()));
     bed.topic.set("max.message.bytes", "1000000");

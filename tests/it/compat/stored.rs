@@ -12,29 +12,29 @@ use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::oracle::{self, Topic};
 use crate::support::servers::Postgres;
 
-pub fn witness_topic(bed: &Bed) -> String {
+pub fn witness_topic(bed: &TestEnv) -> String {
     format!("{}.witness", bed.topic.name)
 }
 
-fn witness(bed: &Bed) -> Topic {
+fn witness(bed: &TestEnv) -> Topic {
     Topic::at(&bed.brokers, &witness_topic(bed), 1)
 }
 
-pub fn remove_witness(bed: &Bed) {
+pub fn remove_witness(bed: &TestEnv) {
     witness(bed).delete();
 }
 
 /// Returns the raw value of the last witness record.
-pub fn record(bed: &Bed) -> String {
+pub fn record(bed: &TestEnv) -> String {
     witness(bed).read().last().expect("the witness has a record").value()
 }
 
 /// Returns the name of each placeholder, with its value on the test's servers.
-fn placeholders(bed: &mut Bed) -> Vec<(String, String)> {
+fn placeholders(bed: &mut TestEnv) -> Vec<(String, String)> {
     let oids = "SELECT 'OID of ' || oid::regclass, oid::text FROM pg_class
                 WHERE relkind IN ('r', 'p') AND relnamespace = 'public'::regnamespace
                 UNION ALL SELECT 'OID of the publication', oid::text FROM pg_publication
@@ -77,7 +77,7 @@ fn without_transactions(text: &str) -> String {
     in_quotes(&text, |token| is_snapshot(token).then(|| "{snapshot}".to_owned()))
 }
 
-fn dump(bed: &Bed, options: &[&str]) -> String {
+fn dump(bed: &TestEnv, options: &[&str]) -> String {
     let dumped = Command::new(Postgres::programs().join("pg_dump"))
         .args(options)
         .args(["-d", &bed.postgres.url(&bed.database)])
@@ -91,7 +91,7 @@ fn dump(bed: &Bed, options: &[&str]) -> String {
 }
 
 /// Dumps schema `outbox_tailer` without its rows.
-pub fn schema(bed: &Bed) -> Vec<String> {
+pub fn schema(bed: &TestEnv) -> Vec<String> {
     dump(bed, &["--schema-only", "--schema=outbox_tailer"]).lines().map(str::to_owned).collect()
 }
 
@@ -105,20 +105,20 @@ const POSITION_PREFIX: &str = "-- position ";
 /// Returns the path of one of a fixture's [`FILES`].
 type Fixture = fn(&str) -> PathBuf;
 
-fn save(bed: &mut Bed, file: Fixture, name: &str, text: String) {
+fn save(bed: &mut TestEnv, file: Fixture, name: &str, text: String) {
     let replace =
         |text: String, (written, value): (String, String)| text.replace(&value, &format!("{{{written}}}"));
     std::fs::write(file(name), placeholders(bed).into_iter().fold(text, replace)).unwrap();
 }
 
 /// Saves the database without the worker's own rows. Call it when all events are delivered.
-pub fn save_database(bed: &mut Bed, file: Fixture) {
+pub fn save_database(bed: &mut TestEnv, file: Fixture) {
     let text = dump(bed, &["--inserts", "--exclude-table-data=outbox_tailer.*"]);
     save(bed, file, DATABASE, text);
 }
 
 /// Saves the worker's own rows and the witness record.
-pub fn save_rows(bed: &mut Bed, file: Fixture) {
+pub fn save_rows(bed: &mut TestEnv, file: Fixture) {
     let rows = without_transactions(&dump(bed, &["--inserts", "--data-only", "--schema=outbox_tailer"]));
     let (_, position) = bed.positions();
     save(bed, file, ROWS, format!("{POSITION_PREFIX}{}\n{rows}", PgLsn::from(position)));
@@ -128,7 +128,7 @@ pub fn save_rows(bed: &mut Bed, file: Fixture) {
 
 /// Restores the database and the witness record, and creates a slot. `since` writes the events that
 /// were not yet published.
-pub fn restore(bed: &mut Bed, file: Fixture, since: impl Fn(&mut Bed)) {
+pub fn restore(bed: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
     let read = |name: &str| std::fs::read_to_string(file(name)).unwrap();
     // One query string is one transaction, so all catalog rows get the same `xmin`.
     let database = read(DATABASE).replace("{name}", &bed.database);

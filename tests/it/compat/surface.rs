@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::servers::ROOT;
 use crate::support::worker::Worker;
 
@@ -67,7 +67,7 @@ pub struct Observations {
 }
 
 impl Observations {
-    pub fn run_command(&mut self, bed: &Bed, arguments: &[&str]) {
+    pub fn run_command(&mut self, bed: &TestEnv, arguments: &[&str]) {
         let ended = bed.run(arguments);
         self.codes.push(format!("{} {}", ended.code.expect("an exit code"), arguments.join(" ")));
         let mut found = BTreeSet::new();
@@ -131,7 +131,7 @@ fn metric(line: &str) -> Option<String> {
 }
 
 /// Returns the records after the offsets `since`, without duplicates, ordered by key and offset.
-pub fn messages(bed: &Bed, since: &[i64]) -> Vec<String> {
+pub fn messages(bed: &TestEnv, since: &[i64]) -> Vec<String> {
     let mut all = bed.topic.read();
     all.retain(|message| message.offset >= since[message.partition as usize]);
     all.sort_by_key(|message| (message.key.clone(), message.offset));

@@ -1,7 +1,7 @@
 //! A cutover never breaks the application's INSERTs, and its dry run fails wherever the real run
 //! would.
 
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::servers;
 
 const TABLE: &str =
@@ -11,21 +11,21 @@ const TABLE: &str =
 const INSERT: &str = "INSERT INTO outbox_event (order_id) VALUES (1)";
 const FLAG: &[&str] = &["cutover", "--flag", "sent", "--drain", "--wait", "60"];
 
-fn bed() -> Bed {
-    Bed::with(servers::calm_postgres(), servers::shared_kafka(), TABLE, &[])
+fn bed() -> TestEnv {
+    TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), TABLE, &[])
 }
 
 /// Replaces the table. `rest` follows its column list.
-fn recreate(bed: &mut Bed, rest: &str) {
+fn recreate(bed: &mut TestEnv, rest: &str) {
     bed.sql(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public; {TABLE} {rest}"));
 }
 
 /// Asserts that the dry run and the real run both refuse, and that neither changes anything.
-fn both_refuse(bed: &mut Bed, arguments: &[&str], says: &str) {
+fn both_refuse(bed: &mut TestEnv, arguments: &[&str], says: &str) {
     let rows = "SELECT coalesce(string_agg(r::text, ',' ORDER BY event_id), '') FROM outbox_event r";
     let before: String = bed.value(rows);
-    bed.mistakes(&[arguments, &["--dry-run"]].concat(), &[says]);
-    bed.mistakes(arguments, &[says]);
+    bed.assert_usage_error(&[arguments, &["--dry-run"]].concat(), &[says]);
+    bed.assert_usage_error(arguments, &[says]);
     assert_eq!(bed.value::<String>(rows), before);
     assert!(!bed.value::<bool>("SELECT EXISTS (SELECT FROM pg_trigger WHERE tgname = '~outbox_tailer')"));
 }
@@ -86,8 +86,8 @@ fn a_flag_that_would_make_inserts_fail_is_refused() {
         ),
     );
     bed.sql(INSERT);
-    bed.does(&[FLAG, &["--dry-run"]].concat());
-    bed.does(FLAG);
+    bed.run_ok(&[FLAG, &["--dry-run"]].concat());
+    bed.run_ok(FLAG);
     bed.sql(INSERT);
     assert_eq!((bed.topic.count(), bed.value::<i64>("SELECT count(*) FROM queue")), (1, 2));
 }
@@ -127,7 +127,7 @@ fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
     let before = bed.inventory();
     for arguments in [FLAG, &after_id] {
         for dry_run in [&["--dry-run"][..], &[]] {
-            let ended = bed.is_answered(&[arguments, dry_run].concat());
+            let ended = bed.run_retrying_timeouts(&[arguments, dry_run].concat());
             assert_eq!(ended.code, Some(3), "{arguments:?} {dry_run:?}: {ended:#?}");
             assert!(
                 ended.line().contains("event 3 of public.outbox_event cannot be published"),

@@ -1,7 +1,7 @@
 //! How `adopt` handles connector files, and settings that change what is published.
 
 use crate::support::servers;
-use crate::support::worker::{self, Ended};
+use crate::support::worker::{self, CommandOutput};
 
 pub const PROPERTIES: &str = "name=shop
 connector.class=io.debezium.connector.postgresql.PostgresConnector
@@ -18,7 +18,7 @@ transforms.o.type=io.debezium.transforms.outbox.\\
 ";
 
 /// Runs `adopt` on a connector's file, with the Connect worker's file if there is one.
-fn adopt(connector: impl AsRef<[u8]>, connect_worker: Option<&str>) -> Ended {
+fn adopt(connector: impl AsRef<[u8]>, connect_worker: Option<&str>) -> CommandOutput {
     let folder = servers::folder("connector");
     let files = [folder.join("connector"), folder.join("worker")];
     std::fs::write(&files[0], connector).unwrap();

@@ -1,6 +1,6 @@
 //! The size limit of files, topic templates, and a JSON `null` in a column of headers.
 
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::{servers, worker};
 
 /// Runs a command that must fail with a configuration error, and returns its stderr. `postgres` and
@@ -66,7 +66,7 @@ fn a_topic_template_that_no_event_can_complete_is_rejected_at_start() {
 
 #[apply(test)]
 fn a_json_null_in_a_spread_column_gives_no_headers() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.sql("ALTER TABLE outbox_event ADD more json");
     // The expression removes the colon, so the template is valid.
     bed.settings.outbox = format!(
@@ -74,10 +74,10 @@ fn a_json_null_in_a_spread_column_gives_no_headers() {
          topic = '{}:{{event_type}}'\ntopic_regex = '(.*):.*'\ntopic_replacement = '$1'\n",
         bed.topic.name
     );
-    bed.exempt(crate::support::bed::EVENTS, "the events have other headers");
+    bed.exempt(crate::support::test_env::EVENTS, "the events have other headers");
     bed.write_config();
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql(
         r#"INSERT INTO outbox_event (order_id, revision, event_type, payload, more)
            VALUES (1, 1, 'x', '{}', 'null'), (1, 2, 'x', '{}', E' null\n'), (1, 3, 'x', '{}', NULL), (1, 4, 'x', '{}', '{"a": "b"}')"#,

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use crate::usage_errors::server_with_passwords;
-use crate::support::bed::Bed;
-use crate::support::users::Guarded;
+use crate::support::test_env::TestEnv;
+use crate::support::users::SecuredKafka;
 use crate::support::{eventually, servers};
 
 /// Asserts that `count` grows by less than one a second, after it has reached `from`.
@@ -23,45 +23,45 @@ fn assert_slow(from: usize, more: usize, count: impl Fn() -> usize) {
 fn an_empty_password_file_is_mentioned_only_when_a_login_fails() {
     let server = server_with_passwords("18", &[]);
     server.start_again();
-    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
     let file = bed.config.with_file_name("password");
     bed.settings.postgres = format!("password_file = {file:?}");
     bed.settings.kafka = format!("sasl_password_file = {file:?}");
     bed.write_config();
     for empty in ["", "\n", "\r\n"] {
         std::fs::write(&file, empty).unwrap();
-        assert!(!bed.does(&["init", "--dry-run"]).stderr.contains("empty"));
+        assert!(!bed.run_ok(&["init", "--dry-run"]).stderr.contains("empty"));
     }
     bed.init();
-    let mut worker = bed.delivering(1);
+    let mut worker = bed.start_and_deliver(1);
     assert!(worker.logged("empty").is_empty());
     worker.stop();
 
     bed.sql("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'S3cr3t'");
     bed.log_in_as("app");
-    bed.mistakes(&["run"], &["password authentication failed", "is empty"]);
+    bed.assert_usage_error(&["run"], &["password authentication failed", "is empty"]);
     std::fs::write(&file, "wrong").unwrap();
-    assert!(!bed.mistakes(&["run"], &["password authentication failed"]).line().contains("empty"));
+    assert!(!bed.assert_usage_error(&["run"], &["password authentication failed"]).line().contains("empty"));
 }
 
 #[apply(test)]
 fn postgres_gets_fewer_than_one_rejected_login_a_second() {
     let server = server_with_passwords("18", &[]);
     server.start_again();
-    let mut bed = Bed::on(Arc::new(server), servers::shared_kafka());
+    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
     bed.init();
     bed.sql("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'S3cr3t'");
     bed.settings.postgres = "password = 'S3cr3t'".to_owned();
     // Pruning is one more task that logs in, once a second.
     bed.settings.worker = "[prune]\nretention = '1s'".to_owned();
     bed.log_in_as("app");
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     bed.sql("ALTER ROLE app PASSWORD 'rotated'");
     bed.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'");
     assert_slow(3, 3, || bed.postgres.log().matches("password authentication failed").count());
-    worker.says("password authentication failed");
+    worker.wait_for_log("password authentication failed");
     bed.sql("ALTER ROLE app PASSWORD 'S3cr3t'");
-    worker.streams_again(2);
+    worker.wait_for_session(2);
 }
 
 /// Forwards connections to a local port. Returns its own port and the number of connections so far.
@@ -87,8 +87,8 @@ fn counting_proxy(upstream: u16) -> (u16, Arc<AtomicUsize>) {
 #[apply(test)]
 #[before_release]
 fn kafka_gets_fewer_than_one_rejected_login_a_second() {
-    let guarded = Guarded::start(&["tailer"], &[]);
-    let mut bed = Bed::on(servers::shared_postgres(), Arc::clone(&guarded.kafka));
+    let guarded = SecuredKafka::start(&["tailer"], &[]);
+    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&guarded.kafka));
     bed.init();
     guarded.log_in(&mut bed, "tailer");
     let file = bed.config.with_file_name("password");
@@ -98,8 +98,8 @@ fn kafka_gets_fewer_than_one_rejected_login_a_second() {
     bed.brokers = format!("127.0.0.1:{port}");
     bed.write_config();
     let mut worker = bed.start();
-    worker.says("rejected the login");
+    worker.wait_for_log("rejected the login");
     assert_slow(1, 8, || logins.load(Ordering::Relaxed));
     std::fs::write(&file, "").unwrap();
-    worker.says("is empty");
+    worker.wait_for_log("is empty");
 }

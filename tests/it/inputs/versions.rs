@@ -1,39 +1,39 @@
 //! The catalogs of PostgreSQL 19, imitated in one database of an older server.
 
 use crate::check::{findings, names};
-use crate::support::bed::{Bed, EVENTS};
+use crate::support::test_env::{TestEnv, EVENTS};
 
 #[apply(test)]
 fn a_table_in_the_except_list_of_a_publication_is_not_published() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(EVENTS, "nothing is streamed");
     let publication = bed.publication.clone();
     bed.sql(&format!(
         "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish = 'insert'); CREATE TABLE other (id int);
          SET allow_system_table_mods = on; ALTER TABLE pg_catalog.pg_publication_rel ADD prexcept boolean"
     ));
-    let exclude = |bed: &mut Bed, table: &str| {
+    let exclude = |bed: &mut TestEnv, table: &str| {
         bed.sql(&format!(
             "DELETE FROM pg_publication_rel; INSERT INTO pg_publication_rel (oid, prpubid, prrelid, prexcept)
              SELECT 4000000000, oid, '{table}'::regclass, true FROM pg_publication"
         ));
     };
     exclude(&mut bed, "outbox_event");
-    bed.mistakes(&["init"], &["public.outbox_event is in the EXCEPT list"]);
+    bed.assert_usage_error(&["init"], &["public.outbox_event is in the EXCEPT list"]);
     assert!(names(&findings(&bed, &[])).contains("publication_except"));
 
     exclude(&mut bed, "other");
     bed.init();
-    let mut worker = bed.streaming();
+    let mut worker = bed.start_streaming();
     exclude(&mut bed, "outbox_event");
-    let refusal = worker.refuses("publication");
+    let refusal = worker.wait_for_refusal("publication");
     assert!(refusal.contains("EXCEPT list"), "{refusal}");
-    bed.mistakes(&["recover"], &["EXCEPT list"]);
+    bed.assert_usage_error(&["recover"], &["EXCEPT list"]);
 }
 
 #[apply(test)]
 fn check_warns_of_a_major_version_that_was_not_tested() {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     assert!(!names(&findings(&bed, &[])).contains("untested_version"));
     bed.sql(
         "SET allow_system_table_mods = on;

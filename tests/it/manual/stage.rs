@@ -13,7 +13,7 @@ use super::compare::output_matches;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
-use crate::support::users::Guarded;
+use crate::support::users::SecuredKafka;
 
 const DATABASE: &str = "shop";
 pub const TABLE: &str =
@@ -25,7 +25,7 @@ pub type OutputTrigger<'a> = (&'static str, &'a mut dyn FnMut(&mut Client));
 
 pub struct ManualEnv {
     pub postgres: Postgres,
-    kafka: Guarded,
+    kafka: SecuredKafka,
     folder: PathBuf,
     /// Addresses and paths used in the pages, each with its replacement in this test.
     names: Vec<(&'static str, String)>,
@@ -38,7 +38,7 @@ pub struct ManualEnv {
 
 impl ManualEnv {
     pub fn new() -> Self {
-        let (postgres, kafka) = (Postgres::start(&[]), Guarded::start(&["tailer"], &[]));
+        let (postgres, kafka) = (Postgres::start(&[]), SecuredKafka::start(&["tailer"], &[]));
         let folder = servers::folder("manual");
         let names = vec![
             ("localhost:5432", format!("localhost:{}", postgres.port)),

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use super::{drop_slot, recovers};
-use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres};
@@ -30,7 +30,7 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
         )
     };
     let postgres = Arc::new(Postgres::start(&["log_statement=all"]));
-    let mut bed = Bed::with(postgres, kafka, &(0..tables).map(create).collect::<String>(), &[]);
+    let mut bed = TestEnv::with(postgres, kafka, &(0..tables).map(create).collect::<String>(), &[]);
     bed.exempt(EVENTS, "they are in topics of their own");
     bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
     let prefix = bed.topic.name.clone();
@@ -70,7 +70,7 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
     });
     bed.brokers = proxy.brokers();
     bed.write_config();
-    let statements = |bed: &Bed| bed.postgres.log().matches("LOG:  ").count();
+    let statements = |bed: &TestEnv| bed.postgres.log().matches("LOG:  ").count();
     let before = statements(&bed);
     let began = Instant::now();
     let ended = recovers(&bed, &[]);

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{drop_slot, recovers, stored};
 use crate::refusals::small_limit;
 use crate::quarantine::configure_on_poison;
-use crate::support::bed::{Bed, EVENTS, POSITIONS};
+use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::{self, Topic};
 
@@ -19,7 +19,7 @@ const INVALID_RECORD: i16 = 87;
 
 /// Returns an outbox without a slot, and the ids of its oversized events: two of key 2 and one of key 4. Keys 1 to 5 have two
 /// small events before those, and two after them.
-fn environment(on_poison: &str, properties: &str, kafka: &str) -> (Bed, Vec<String>) {
+fn environment(on_poison: &str, properties: &str, kafka: &str) -> (TestEnv, Vec<String>) {
     let mut bed = small_limit(properties);
     kafka.clone_into(&mut bed.settings.kafka);
     configure_on_poison(&mut bed, on_poison);
@@ -39,20 +39,20 @@ fn environment(on_poison: &str, properties: &str, kafka: &str) -> (Bed, Vec<Stri
     (bed, large.into())
 }
 
-fn report(bed: &Bed) -> [u64; 4] {
+fn report(bed: &TestEnv) -> [u64; 4] {
     let ended = recovers(bed, &["--json"]);
     let report: Value = serde_json::from_str(ended.stdout.lines().last().unwrap()).unwrap();
     ["published", "unpublishable", "parked", "dead_letters"].map(|key| report[key].as_u64().unwrap_or(0))
 }
 
 /// Checks that the topic has every row in order, except for the absent ones. Returns the number of duplicates.
-fn check_topic(bed: &mut Bed, absent: &[String]) -> usize {
+fn check_topic(bed: &mut TestEnv, absent: &[String]) -> usize {
     let mut committed = stored(bed);
     committed.events.retain(|event| !absent.contains(&event.id));
-    oracle::check(&committed, &bed.topic.wait_for(committed.ids())).repeats
+    oracle::check(&committed, &bed.topic.wait_for(committed.ids())).duplicates
 }
 
-fn quarantined_ids(bed: &mut Bed) -> Vec<String> {
+fn quarantined_ids(bed: &mut TestEnv) -> Vec<String> {
     bed.value("SELECT ARRAY(SELECT event_id FROM outbox_tailer.set_aside ORDER BY id)")
 }
 
@@ -95,13 +95,13 @@ fn backfill_does_not_apply_on_poison_and_names_the_event_that_the_broker_rejects
     let (mut bed, large) = environment("park_key", LZ4, EXACTLY_ONCE);
     report(&bed);
     bed.sql("DELETE FROM outbox_tailer.set_aside");
-    let mut worker = bed.streaming();
-    let ended = bed.is_answered(&["backfill", "--key", "4"]);
+    let mut worker = bed.start_streaming();
+    let ended = bed.run_retrying_timeouts(&["backfill", "--key", "4"]);
     worker.stop();
     assert!(ended.code == Some(3) && ended.stderr.contains(&large[2]), "{ended:#?}");
     // A Kafka transaction that `backfill` has left open would outlast this wait.
     drop_slot(&mut bed);
-    let ended = bed.is_answered(&["recover", "--wait", "15"]);
+    let ended = bed.run_retrying_timeouts(&["recover", "--wait", "15"]);
     assert_eq!(ended.code, Some(0), "{ended:#?}");
 }
 
@@ -111,7 +111,7 @@ fn the_limit_on_parked_events_holds() {
     let (mut bed, _) = environment("park_key", "", "");
     bed.settings.worker = "set_aside_max_events = 5".to_owned();
     bed.write_config();
-    let ended = bed.is_answered(&["recover", "--wait", "100"]);
+    let ended = bed.run_retrying_timeouts(&["recover", "--wait", "100"]);
     assert!(ended.code == Some(3) && ended.stderr.contains("worker.set_aside_max_events is 5"), "{ended:#?}");
     assert!(quarantined_ids(&mut bed).is_empty());
 }
@@ -119,7 +119,7 @@ fn the_limit_on_parked_events_holds() {
 #[apply(test)]
 fn one_run_reports_all_unpublishable_events() {
     let (mut bed, large) = environment("stop", "", "");
-    let ended = bed.is_answered(&["recover", "--wait", "100"]);
+    let ended = bed.run_retrying_timeouts(&["recover", "--wait", "100"]);
     assert!(ended.code == Some(3) && ended.stderr.contains("3 events cannot be published"), "{ended:#?}");
     assert_eq!(bed.topic.count(), 6, "nothing follows the first of them");
     let skips: Vec<&str> = ended.stderr.rsplit_once(", add ").unwrap().1.split_whitespace().collect();
@@ -133,7 +133,7 @@ fn one_run_reports_all_unpublishable_events() {
 
 /// Recovers through a proxy that rejects every batch of more than `records` records as a whole.
 fn check_rejected_batches(code: i16, records: i32, events: i64) {
-    let mut bed = Bed::new();
+    let mut bed = TestEnv::new();
     bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
     let proxy = KafkaProxy::start(&bed.brokers);
     bed.brokers = proxy.brokers();

@@ -15,15 +15,15 @@ use postgres::types::PgLsn;
 use postgres::{Client, NoTls, Statement};
 
 use super::oracle::{self, Committed, Event, Message, Topic, Verdict};
-use super::patience;
+use super::timeouts;
 use super::servers::{self, Kafka, Postgres};
-use super::worker::{self, Ended, Worker};
+use super::worker::{self, CommandOutput, Worker};
 
 /// Name prefix of the observer slot, from which a test reads the committed events independently of
 /// the worker.
 const OBSERVER: &str = "observer";
 
-pub struct Bed {
+pub struct TestEnv {
     pub postgres: Arc<Postgres>,
     pub kafka: Arc<Kafka>,
     pub database: String,
@@ -37,19 +37,19 @@ pub struct Bed {
     pub note_bytes: i32,
     /// The publication that the observer slot is read with. It is the worker's, unless the test
     /// modifies that one.
-    pub observed: String,
+    pub observer_publication: String,
     /// A superuser connection to the test's database.
     pub client: Client,
     pub config: PathBuf,
     pub settings: Settings,
     /// The connection string that the sampler uses to reach the current primary.
-    pub sessions: String,
+    pub primary_url: String,
     /// Events already consumed from the observer slot.
-    taken: Vec<Event>,
+    consumed: Vec<Event>,
     /// Ids of events that an operator command skipped, which the final check does not expect in the
     /// topic.
-    pub given_up: HashSet<String>,
-    exempt: Vec<Rule>,
+    pub skipped_ids: HashSet<String>,
+    exempt: Vec<Invariant>,
     /// Whether the observer slot exists.
     observing: Cell<bool>,
     /// Starts when the first worker does.
@@ -59,7 +59,7 @@ pub struct Bed {
 /// An invariant that is checked at the end of every test that runs a worker; see
 /// [`TestEnv::exempt`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rule {
+pub enum Invariant {
     /// The slot's confirmed_flush_lsn never exceeds the position.
     SlotBehindPosition,
     /// The slot's confirmed_flush_lsn never decreases.
@@ -73,9 +73,9 @@ pub enum Rule {
 }
 
 /// The invariants about the topic's contents.
-pub const EVENTS: &[Rule] = &[Rule::PositionBehindTopic, Rule::Topic];
+pub const EVENTS: &[Invariant] = &[Invariant::PositionBehindTopic, Invariant::Topic];
 /// The invariants about the slot and the position row.
-pub const POSITIONS: &[Rule] = &[Rule::SlotBehindPosition, Rule::SlotForward, Rule::PositionForward];
+pub const POSITIONS: &[Invariant] = &[Invariant::SlotBehindPosition, Invariant::SlotForward, Invariant::PositionForward];
 
 /// The sections of the configuration file, as lines of TOML.
 #[derive(Debug, Clone, Default)]
@@ -101,7 +101,7 @@ const MANY: &str = "INSERT INTO outbox_event (order_id, revision, event_type, pa
     SELECT 1000000 + n % 1000, $1::bigint * 1000000 + n, 'OrderPaid', jsonb_build_object('n', n, 'note', repeat('x', $3::integer))
     FROM generate_series(1, $2::bigint) n";
 
-impl Bed {
+impl TestEnv {
     /// Creates an environment on the shared servers, with the sample outbox and a six-partition
     /// topic.
     pub fn new() -> Self {
@@ -114,7 +114,7 @@ impl Bed {
 
     /// Creates an environment on a dedicated server that invalidates a slot after about 16 MB of
     /// WAL; see [`TestEnv::lose_slot`].
-    pub fn with_a_slot_to_lose() -> Self {
+    pub fn with_small_wal_limit() -> Self {
         let settings = ["max_slot_wal_keep_size=16MB", "max_wal_size=32MB", "min_wal_size=32MB"];
         let mut bed = Self::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
         bed.exempt(EVENTS, "the observer slot is invalidated too");
@@ -136,22 +136,22 @@ impl Bed {
         let config = servers::folder("config").join("outbox-tailer.toml");
         let slot = format!("s_{name}");
         let brokers = kafka.brokers();
-        let bed = Bed {
-            sessions: postgres.url(&name),
-            taken: Vec::new(),
+        let bed = TestEnv {
+            primary_url: postgres.url(&name),
+            consumed: Vec::new(),
             note_bytes: 100,
             brokers,
             postgres,
             kafka,
             slot,
             publication: name.clone(),
-            observed: name.clone(),
+            observer_publication: name.clone(),
             database: name,
             topic,
             client,
             config,
             settings,
-            given_up: HashSet::new(),
+            skipped_ids: HashSet::new(),
             exempt: Vec::new(),
             observing: Cell::new(false),
             sampler: RefCell::new(None),
@@ -173,11 +173,11 @@ impl Bed {
             text.push_str("connect_timeout_ms = 30000\n");
         }
         writeln!(text, "{}\n[kafka]\nbrokers = {:?}\n{}", s.postgres, self.brokers, s.kafka).unwrap();
-        let patience =
+        let shutdown_timeout =
             if s.worker.contains("shutdown_timeout_ms") { "" } else { "shutdown_timeout_ms = 100000" };
         writeln!(
             text,
-            "[kafka.properties]\n{}\n[witness]\n{}\n[worker]\nreconnect_max_ms = 1000\n{patience}\n{}",
+            "[kafka.properties]\n{}\n[witness]\n{}\n[worker]\nreconnect_max_ms = 1000\n{shutdown_timeout}\n{}",
             s.properties, s.witness, s.worker
         )
         .unwrap();
@@ -192,20 +192,20 @@ impl Bed {
         std::fs::write(&self.config, text).unwrap();
     }
 
-    pub fn run(&self, arguments: &[&str]) -> Ended {
+    pub fn run(&self, arguments: &[&str]) -> CommandOutput {
         worker::run(&self.config, arguments)
     }
 
     /// Runs a command and asserts that it succeeds.
-    pub fn does(&self, arguments: &[&str]) -> Ended {
-        let ended = self.is_answered(arguments);
+    pub fn run_ok(&self, arguments: &[&str]) -> CommandOutput {
+        let ended = self.run_retrying_timeouts(arguments);
         assert_eq!(ended.code, Some(0), "{arguments:?}: {}{}", ended.stdout, ended.stderr);
         ended
     }
 
     /// Runs a command, and reruns it if it fails only because a server responded too slowly, which
     /// is normal on a busy machine.
-    pub fn is_answered(&self, arguments: &[&str]) -> Ended {
+    pub fn run_retrying_timeouts(&self, arguments: &[&str]) -> CommandOutput {
         let unanswered = [
             "no answer",
             "not answer",
@@ -216,7 +216,7 @@ impl Bed {
             "could not read witness topic",
             "could not write to witness topic",
         ];
-        let gave_up = |ended: &Ended| {
+        let gave_up = |ended: &CommandOutput| {
             ended.code == Some(4) && unanswered.iter().any(|text| ended.stderr.contains(text))
         };
         super::eventually("the servers answer", || Some(self.run(arguments)).filter(|ended| !gave_up(ended)))
@@ -230,12 +230,12 @@ impl Bed {
     pub fn init_with(&mut self, arguments: &[&str]) {
         // Creating a slot waits for all older transactions on the server, including those of other
         // tests.
-        self.does(&[&["init", "--wait", "100"], arguments].concat());
-        self.observe();
+        self.run_ok(&[&["init", "--wait", "100"], arguments].concat());
+        self.create_observer();
     }
 
     /// Creates the observer slot as a copy of the worker's slot.
-    pub fn observe(&self) {
+    pub fn create_observer(&self) {
         let sql = "SELECT pg_copy_logical_replication_slot(slot_name, $2::text::name)
                    FROM pg_replication_slots WHERE slot_name = $1 AND database = current_database()";
         let Ok(mut client) = Client::connect(&self.postgres.url(&self.database), NoTls) else { return };
@@ -255,8 +255,8 @@ impl Bed {
 
     /// Creates the observer slot before the worker has a slot, so that it also sees the events that
     /// pollers deliver.
-    pub fn observe_from_here(&mut self) {
-        self.observe_apart();
+    pub fn create_observer_now(&mut self) {
+        self.use_separate_publication();
         let sql = "SELECT pg_create_logical_replication_slot($1::text::name, 'pgoutput')";
         self.client.execute(sql, &[&self.observer()]).unwrap();
         self.observing.set(true);
@@ -297,49 +297,49 @@ impl Bed {
     /// first one.
     pub fn start_with(&self, arguments: &[&str]) -> Worker {
         if !self.observing.get() && EVENTS.iter().any(|rule| !self.exempt.contains(rule)) {
-            self.observe();
+            self.create_observer();
         }
-        self.watch();
+        self.start_sampling();
         Worker::start(&self.config, arguments)
     }
 
     /// Starts sampling the slot, the position and the topic's end offsets.
-    pub fn watch(&self) {
+    pub fn start_sampling(&self) {
         self.sampler.borrow_mut().get_or_insert_with(|| Sampler::start(self));
     }
 
     /// Stops sampling and returns the samples, for a test that checks them itself.
-    pub fn unwatch(&mut self) -> Samples {
+    pub fn stop_sampling(&mut self) -> Samples {
         Samples(self.sampler.take().map_or_else(Vec::new, Sampler::stop))
     }
 
     /// Excludes invariants from the final check. `_why` documents why they do not apply to this
     /// test.
-    pub fn exempt(&mut self, rules: &[Rule], _why: &str) {
+    pub fn exempt(&mut self, rules: &[Invariant], _why: &str) {
         self.exempt.extend(rules);
     }
 
     /// Starts a worker and waits until it is streaming.
-    pub fn streaming(&self) -> Worker {
+    pub fn start_streaming(&self) -> Worker {
         let mut worker = self.start();
-        worker.streams();
+        worker.wait_until_streaming();
         worker
     }
 
     /// Starts a worker, inserts `events` events with key 1, and waits until they are published and
     /// confirmed.
-    pub fn delivering(&mut self, events: i64) -> Worker {
-        let worker = self.streaming();
+    pub fn start_and_deliver(&mut self, events: i64) -> Worker {
+        let worker = self.start_streaming();
         self.insert(1, events);
-        self.arrived();
-        self.confirmed();
+        self.wait_delivered();
+        self.wait_confirmed();
         worker
     }
 
     /// Switches to another server that has the same database. The worker follows at its next start.
     pub fn move_to(&mut self, server: Arc<Postgres>) {
         self.settings.url = server.url(&self.database);
-        self.sessions.clone_from(&self.settings.url);
+        self.primary_url.clone_from(&self.settings.url);
         self.write_config();
         self.postgres = server;
         self.client = self.postgres.connect(&self.database);
@@ -363,11 +363,11 @@ impl Bed {
     /// Lists the publications, slots, and the worker's tables and rows, none of which a usage error
     /// may change.
     pub fn inventory(&mut self) -> Vec<String> {
-        self.inventory_beside(false)
+        self.inventory_ignoring_progress(false)
     }
 
     /// Lists the inventory. If `streams` is set, omits the values that a streaming worker advances.
-    fn inventory_beside(&mut self, streams: bool) -> Vec<String> {
+    fn inventory_ignoring_progress(&mut self, streams: bool) -> Vec<String> {
         let made = "SELECT 'publication ' || pubname || ' ' || oid || ' ' || xmin FROM pg_publication
             UNION ALL SELECT 'slot ' || slot_name || ' ' || coalesce(plugin, '') || ' ' || coalesce(CASE WHEN NOT $2 THEN confirmed_flush_lsn END::text, '')
                       FROM pg_replication_slots WHERE database = current_database() OR slot_name::text = $1
@@ -386,13 +386,13 @@ impl Bed {
 
     /// Asserts that a command exits with code 2, prints one line that contains all of `says`, and
     /// changes nothing.
-    pub fn mistakes(&mut self, arguments: &[&str], says: &[&str]) -> Ended {
+    pub fn assert_usage_error(&mut self, arguments: &[&str], says: &[&str]) -> CommandOutput {
         // A streaming worker advances its position while the command runs.
         let streams: bool = self.value(
             "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE active AND database = current_database())",
         );
-        let before = self.inventory_beside(streams);
-        let ended = self.is_answered(&[&["--log", "error"], arguments].concat());
+        let before = self.inventory_ignoring_progress(streams);
+        let ended = self.run_retrying_timeouts(&[&["--log", "error"], arguments].concat());
         assert_eq!(ended.code, Some(2), "{arguments:?}: {ended:#?}");
         // Creating a slot waits for the transactions of other tests on the same server, and prints a note if that is slow.
         let errors = ended.stderr.lines().filter(|line| !line.starts_with("waiting for older transactions"));
@@ -400,7 +400,7 @@ impl Bed {
         for text in says {
             assert!(ended.line().contains(text), "{arguments:?} does not say {text:?}: {}", ended.line());
         }
-        assert_eq!(self.inventory_beside(streams), before, "{arguments:?} changed something");
+        assert_eq!(self.inventory_ignoring_progress(streams), before, "{arguments:?} changed something");
         ended
     }
 
@@ -432,8 +432,8 @@ impl Bed {
 
     /// Returns the row count for a memory test, and sizes the payloads so that the rows exceed the
     /// memory limit. `OUTBOX_ROWS` sets the count instead, with 100-byte payloads.
-    pub fn more_than_memory(&mut self) -> i64 {
-        let (few, rows) = (40_000, super::number("OUTBOX_ROWS", 0));
+    pub fn rows_exceeding_memory(&mut self) -> i64 {
+        let (few, rows) = (40_000, super::env_number("OUTBOX_ROWS", 0));
         if rows == 0 {
             self.note_bytes = 1000;
         }
@@ -460,8 +460,8 @@ impl Bed {
         let sql = "SELECT data FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL,
                      'proto_version', '1', 'publication_names', quote_ident($2))";
         let slot = self.observer();
-        let rows = self.client.query(sql, &[&slot, &self.observed]).unwrap();
-        let (mut events, mut columns) = (self.taken.clone(), std::collections::HashMap::new());
+        let rows = self.client.query(sql, &[&slot, &self.observer_publication]).unwrap();
+        let (mut events, mut columns) = (self.consumed.clone(), std::collections::HashMap::new());
         // A crash or a failover can move the slot backwards.
         let taken = events.last().map_or(0, |event| event.end_lsn);
         let mut open: Vec<(String, String)> = Vec::new();
@@ -499,7 +499,7 @@ impl Bed {
     /// Returns all committed events, and advances the observer slot past them.
     pub fn take_committed(&mut self) -> Committed {
         let committed = self.committed();
-        self.taken.clone_from(&committed.events);
+        self.consumed.clone_from(&committed.events);
         if let Some(last) = committed.events.last() {
             let sql = "SELECT pg_replication_slot_advance($1::text::name, $2)";
             self.client.execute(sql, &[&self.observer(), &PgLsn::from(last.end_lsn)]).unwrap();
@@ -509,12 +509,12 @@ impl Bed {
 
     /// Removes and returns the events committed after `end`, which a failover has lost.
     pub fn forget_past(&mut self, end: u64) -> Vec<Event> {
-        let survived = self.taken.partition_point(|event| event.end_lsn <= end);
-        self.taken.split_off(survived)
+        let survived = self.consumed.partition_point(|event| event.end_lsn <= end);
+        self.consumed.split_off(survived)
     }
 
     /// Waits until every committed event is in the topic, and checks the delivery guarantees.
-    pub fn arrived(&mut self) -> (Vec<Message>, Verdict) {
+    pub fn wait_delivered(&mut self) -> (Vec<Message>, Verdict) {
         let committed = self.committed();
         let messages = self.topic.wait_for(committed.ids());
         let verdict = oracle::check(&committed, &messages);
@@ -523,9 +523,9 @@ impl Bed {
 
     /// Waits until every committed event except the skipped ones is in the topic, and checks the
     /// delivery guarantees.
-    pub fn others_arrived(&mut self) -> (Vec<Message>, Verdict) {
+    pub fn wait_delivered_except_skipped(&mut self) -> (Vec<Message>, Verdict) {
         let mut committed = self.committed();
-        committed.events.retain(|event| !self.given_up.contains(&event.id));
+        committed.events.retain(|event| !self.skipped_ids.contains(&event.id));
         let messages = self.topic.wait_for(committed.ids());
         let verdict = oracle::check(&committed, &messages);
         (messages, verdict)
@@ -538,10 +538,10 @@ impl Bed {
 
     /// Gives the observer slot a separate publication, so that it sees events which the worker's
     /// publication omits.
-    pub fn observe_apart(&mut self) {
-        self.observed = format!("{}_observed", self.database);
+    pub fn use_separate_publication(&mut self) {
+        self.observer_publication = format!("{}_observed", self.database);
         let make =
-            format!("CREATE PUBLICATION {} FOR TABLE outbox_event WITH (publish = 'insert')", self.observed);
+            format!("CREATE PUBLICATION {} FOR TABLE outbox_event WITH (publish = 'insert')", self.observer_publication);
         self.sql(&make);
     }
 
@@ -556,7 +556,7 @@ impl Bed {
     }
 
     /// Waits until the server has released the slot.
-    pub fn released(&mut self) {
+    pub fn wait_slot_released(&mut self) {
         let active =
             format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}' AND active", self.slot);
         super::eventually("the slot is released", || (self.value::<i64>(&active) == 0).then_some(()));
@@ -564,13 +564,13 @@ impl Bed {
 
     /// Waits until the refusal is stored in the position row. The worker logs it after a second
     /// even if that write is pending.
-    pub fn refusal_is_recorded(&mut self) {
+    pub fn wait_refusal_recorded(&mut self) {
         let recorded = "SELECT refusal IS NOT NULL FROM outbox_tailer.position";
         super::eventually("the refusal is in the row", || self.value::<bool>(recorded).then_some(()));
     }
 
     /// Waits until the worker's slot is synchronized to the standby.
-    pub fn slot_is_on(&mut self, standby: &Postgres) {
+    pub fn wait_slot_synced(&mut self, standby: &Postgres) {
         let mut there = standby.connect(&self.database);
         super::eventually("the slot is on the standby", || {
             // The standby persists a slot only once the slot needs no catalog rows that the standby
@@ -590,7 +590,7 @@ impl Bed {
     }
 
     /// Waits until the slot has confirmed every event committed so far.
-    pub fn confirmed(&mut self) {
+    pub fn wait_confirmed(&mut self) {
         let committed = self.committed();
         let last = committed.events.last().expect("something was committed").end_lsn;
         super::eventually("the slot is confirmed past the last commit", || {
@@ -599,7 +599,7 @@ impl Bed {
     }
 }
 
-impl Bed {
+impl TestEnv {
     /// Returns the slot's confirmed_flush_lsn from each sample so far.
     pub fn sampled(&self) -> Vec<u64> {
         let sampler = self.sampler.borrow();
@@ -608,10 +608,10 @@ impl Bed {
     }
 
     /// Checks the invariants against the samples and the topic's final contents.
-    fn verdict(&mut self, samples: &[Sample]) {
+    fn check_invariants(&mut self, samples: &[Sample]) {
         self.check_positions(samples);
         let holds = |rule| !self.exempt.contains(&rule);
-        let (persisted, topic) = (holds(Rule::PositionBehindTopic), holds(Rule::Topic));
+        let (persisted, topic) = (holds(Invariant::PositionBehindTopic), holds(Invariant::Topic));
         if samples.is_empty() || !(persisted || topic) {
             return;
         }
@@ -619,7 +619,7 @@ impl Bed {
         let messages = self.topic.read();
         self.client = self.connect(); // the test may have left the old connection in a transaction, or stopped its server
         let mut committed = self.committed();
-        committed.events.retain(|event| !self.given_up.contains(&event.id));
+        committed.events.retain(|event| !self.skipped_ids.contains(&event.id));
         if persisted {
             check_persisted(samples, &committed, &messages);
         }
@@ -631,7 +631,7 @@ impl Bed {
     /// Checks that every sample has confirmed_flush_lsn ≤ position ≤ the topic's contents.
     pub fn check_samples(&self, samples: &Samples, committed: &Committed, messages: &[Message]) {
         self.check_positions(&samples.0);
-        if !self.exempt.contains(&Rule::PositionBehindTopic) {
+        if !self.exempt.contains(&Invariant::PositionBehindTopic) {
             check_persisted(&samples.0, committed, messages);
         }
     }
@@ -639,30 +639,30 @@ impl Bed {
     fn check_positions(&self, samples: &[Sample]) {
         let holds = |rule| !self.exempt.contains(&rule);
         for Sample { confirmed, persisted, .. } in samples {
-            let behind = confirmed <= persisted || !holds(Rule::SlotBehindPosition);
+            let behind = confirmed <= persisted || !holds(Invariant::SlotBehindPosition);
             assert!(behind, "confirmed {confirmed:X} > persisted {persisted:X}");
         }
         for pair in samples.windows(2) {
             let [(c0, p0), (c1, p1)] = [&pair[0], &pair[1]].map(|s| (s.confirmed, s.persisted));
-            assert!(c0 <= c1 || !holds(Rule::SlotForward), "the slot went back from {c0:X} to {c1:X}");
+            assert!(c0 <= c1 || !holds(Invariant::SlotForward), "the slot went back from {c0:X} to {c1:X}");
             assert!(
-                p0 <= p1 || !holds(Rule::PositionForward),
+                p0 <= p1 || !holds(Invariant::PositionForward),
                 "the position went back from {p0:X} to {p1:X}"
             );
         }
     }
 }
 
-impl Drop for Bed {
+impl Drop for TestEnv {
     fn drop(&mut self) {
         let samples = self.sampler.take().map(Sampler::stop);
         let verdict = samples.map_or(Ok(()), |samples| {
             if !std::thread::panicking() {
-                catch_unwind(AssertUnwindSafe(|| self.verdict(&samples)))
-            } else if patience::was_late() && EVENTS.iter().all(|rule| !self.exempt.contains(rule)) {
+                catch_unwind(AssertUnwindSafe(|| self.check_invariants(&samples)))
+            } else if timeouts::take_timed_out() && EVENTS.iter().all(|rule| !self.exempt.contains(rule)) {
                 // Use another thread, because a second panic on this one would abort the process.
-                let judged = std::thread::scope(|scope| scope.spawn(|| self.verdict(&samples)).join());
-                judged.map(|()| patience::is_only_late())
+                let judged = std::thread::scope(|scope| scope.spawn(|| self.check_invariants(&samples)).join());
+                judged.map(|()| timeouts::mark_timed_out())
             } else {
                 Ok(())
             }
@@ -729,11 +729,11 @@ struct Sample {
 }
 
 impl Sampler {
-    fn start(bed: &Bed) -> Self {
+    fn start(bed: &TestEnv) -> Self {
         let (stop, samples) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
         let (stopped, sink) = (Arc::clone(&stop), Arc::clone(&samples));
-        let (url, slot) = (bed.sessions.clone(), bed.slot.clone());
-        let ends = oracle::Ends::new(&bed.topic);
+        let (url, slot) = (bed.primary_url.clone(), bed.slot.clone());
+        let ends = oracle::EndOffsets::new(&bed.topic);
         let thread = std::thread::spawn(move || {
             let (mut session, mut before) = (None, None);
             loop {
@@ -770,24 +770,24 @@ impl Sampler {
 }
 
 /// A connection with the sampler's prepared statements.
-struct Watching {
+struct SamplerConnection {
     client: Client,
     confirmed: Statement,
     persisted: Statement,
 }
 
-impl Watching {
+impl SamplerConnection {
     fn open(url: &str) -> Result<Self, postgres::Error> {
         let mut client = Client::connect(url, NoTls)?;
         let confirmed =
             client.prepare("SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1")?;
         let persisted = client.prepare("SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1")?;
-        Ok(Watching { client, confirmed, persisted })
+        Ok(SamplerConnection { client, confirmed, persisted })
     }
 
     /// Returns confirmed_flush_lsn and the position, or `None` if the test or `init` has removed
     /// either.
-    fn look(&mut self, slot: &str) -> Result<Option<(u64, u64)>, postgres::Error> {
+    fn query(&mut self, slot: &str) -> Result<Option<(u64, u64)>, postgres::Error> {
         let confirmed = self.client.query_opt(&self.confirmed, &[&slot])?;
         let persisted = self.client.query_opt(&self.persisted, &[&slot])?;
         let lsn = |row: postgres::Row| row.get::<_, Option<PgLsn>>(0).map(u64::from);
@@ -795,11 +795,11 @@ impl Watching {
     }
 }
 
-fn sample(session: &mut Option<Watching>, url: &str, slot: &str) -> Option<(u64, u64)> {
+fn sample(session: &mut Option<SamplerConnection>, url: &str, slot: &str) -> Option<(u64, u64)> {
     if session.is_none() {
-        *session = Watching::open(url).ok();
+        *session = SamplerConnection::open(url).ok();
     }
-    let seen = session.as_mut()?.look(slot);
+    let seen = session.as_mut()?.query(slot);
     if seen.is_err() {
         *session = None; // the server may be restarting
     }
@@ -840,13 +840,13 @@ pub struct Load {
 impl Load {
     /// Starts the writers, each with its own keys. Some transactions have several events, some roll
     /// back to a savepoint, and some roll back entirely.
-    pub fn start(bed: &Bed, writers: i64, pause: std::time::Duration) -> Self {
+    pub fn start(bed: &TestEnv, writers: i64, pause: std::time::Duration) -> Self {
         Self::start_writers(bed, 0..writers, pause)
     }
 
     /// Starts the writers with these numbers. Do not reuse a number, because that writer would
     /// repeat its revisions.
-    pub fn start_writers(bed: &Bed, writers: std::ops::Range<i64>, pause: std::time::Duration) -> Self {
+    pub fn start_writers(bed: &TestEnv, writers: std::ops::Range<i64>, pause: std::time::Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = |number: i64| {
             let (stop, url) = (Arc::clone(&stop), bed.postgres.url(&bed.database));

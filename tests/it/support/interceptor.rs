@@ -16,9 +16,9 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 pub struct Interceptor {
     pub server_port: u16,
     /// The CA that signed the server's certificate for `localhost`.
-    pub authority: String,
+    pub ca_certificate: String,
     /// The certificate and key that the proxy presents to the client.
-    pub shown: (String, String),
+    pub presented: (String, String),
     /// The index of the connection to intercept, from 0, or `None` for all. Other connections are
     /// forwarded unchanged.
     pub connection: Option<usize>,
@@ -39,14 +39,14 @@ impl Interceptor {
         let listener = TcpListener::from_std(listener).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(self.authority.as_bytes()).unwrap()).unwrap();
+        roots.add(CertificateDer::from_pem_slice(self.ca_certificate.as_bytes()).unwrap()).unwrap();
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
-        let certificate = CertificateDer::from_pem_slice(self.shown.0.as_bytes()).unwrap();
-        let key = PrivateKeyDer::from_pem_slice(self.shown.1.as_bytes()).unwrap();
+        let certificate = CertificateDer::from_pem_slice(self.presented.0.as_bytes()).unwrap();
+        let key = PrivateKeyDer::from_pem_slice(self.presented.1.as_bytes()).unwrap();
         let server = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

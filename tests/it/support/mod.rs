@@ -1,13 +1,13 @@
 //! Test support: servers, worker processes, oracles, and the test environment that combines them.
 //! This is a `mod.rs` so that `tests/bench` can include it too.
 
-pub mod bed;
+pub mod test_env;
 pub mod debezium;
 pub mod interceptor;
 pub mod kafka_proxy;
 pub mod oracle;
 pub mod panics;
-pub mod patience;
+pub mod timeouts;
 pub mod poller;
 pub mod proxy;
 pub mod servers;
@@ -31,7 +31,7 @@ pub fn within<T>(limit: Duration, what: &str, condition: &mut dyn FnMut() -> Opt
             return value;
         }
         if began.elapsed() >= limit {
-            patience::out_of_time(&format!("timed out after {limit:?} waiting until: {what}"));
+            timeouts::fail_timed_out(&format!("timed out after {limit:?} waiting until: {what}"));
         }
         poll(began);
     }
@@ -45,7 +45,7 @@ pub fn poll(began: Instant) {
 }
 
 /// Reads a number from an environment variable, with which longer runs override `default`.
-pub fn number(variable: &str, default: u64) -> u64 {
+pub fn env_number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 

@@ -68,7 +68,7 @@ pub struct Topic {
     pub name: String,
     pub partitions: i32,
     /// A cached client for end offsets, which waits poll often. Creating a client is expensive.
-    counter: Mutex<Option<Ends>>,
+    counter: Mutex<Option<EndOffsets>>,
 }
 
 impl Topic {
@@ -95,7 +95,7 @@ impl Topic {
             topics.push(settings.iter().fold(topic, |topic, (key, value)| topic.set(key, value)));
         }
         super::eventually("the topics are created", || {
-            let made = futures_lite(admin.create_topics(&topics, &AdminOptions::new())).ok()?;
+            let made = block_on(admin.create_topics(&topics, &AdminOptions::new())).ok()?;
             let is_there = |made| matches!(made, Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists)));
             made.into_iter().all(is_there).then_some(())
         });
@@ -109,13 +109,13 @@ impl Topic {
     }
 
     pub fn delete(&self) {
-        let _ = futures_lite(admin(&self.brokers).delete_topics(&[&self.name], &AdminOptions::new()));
+        let _ = block_on(admin(&self.brokers).delete_topics(&[&self.name], &AdminOptions::new()));
     }
 
     /// Adds partitions.
     pub fn grow(&mut self, partitions: i32) {
         let more = NewPartitions::new(&self.name, partitions as usize);
-        let made = futures_lite(admin(&self.brokers).create_partitions([&more], &AdminOptions::new()));
+        let made = block_on(admin(&self.brokers).create_partitions([&more], &AdminOptions::new()));
         made.unwrap().into_iter().for_each(|result| drop(result.unwrap()));
         (self.partitions, self.counter) = (partitions, Mutex::default());
         super::eventually("the topic has grown", || {
@@ -128,7 +128,7 @@ impl Topic {
     /// Changes a setting of the topic.
     pub fn set(&self, name: &str, value: &str) {
         let change = AlterConfig::new(ResourceSpecifier::Topic(&self.name)).set(name, value);
-        let made = futures_lite(admin(&self.brokers).alter_configs([&change], &AdminOptions::new()));
+        let made = block_on(admin(&self.brokers).alter_configs([&change], &AdminOptions::new()));
         made.unwrap().into_iter().for_each(|result| drop(result.unwrap()));
     }
 
@@ -139,11 +139,11 @@ impl Topic {
     }
 
     /// Returns the end offset of each partition.
-    pub fn ends(&self) -> Vec<i64> {
+    pub fn end_offsets(&self) -> Vec<i64> {
         // A broker that has just restarted might not lead its partitions yet.
         super::eventually("every partition has a leader", || {
             let mut counter = self.counter.lock().unwrap();
-            let ends = counter.get_or_insert_with(|| Ends::new(self)).now();
+            let ends = counter.get_or_insert_with(|| EndOffsets::new(self)).now();
             if ends.is_none() {
                 *counter = None; // the client's leader metadata might be stale
             }
@@ -153,13 +153,13 @@ impl Topic {
 
     /// Returns the sum of the partitions' end offsets.
     pub fn count(&self) -> i64 {
-        self.ends().iter().sum()
+        self.end_offsets().iter().sum()
     }
 
     /// Reads all messages that are currently in the topic.
     pub fn read(&self) -> Vec<Message> {
         let mut reader = Reader::new(self);
-        reader.read_to(&self.ends());
+        reader.read_to(&self.end_offsets());
         reader.messages
     }
 
@@ -173,7 +173,7 @@ impl Topic {
             assert!(Instant::now() < deadline, "{there} messages are in {}, not {count}", self.name);
             reader.poll(); // blocks briefly
         }
-        reader.read_to(&self.ends());
+        reader.read_to(&self.end_offsets());
         reader.messages.sort_by_key(|m| (m.partition, m.offset));
         reader.messages
     }
@@ -214,24 +214,24 @@ impl Topic {
                 (reader, seen, last) = (Reader::new(self), 0, Instant::now());
             }
         }
-        reader.read_to(&self.ends());
+        reader.read_to(&self.end_offsets());
         reader.messages
     }
 }
 
 /// A client that fetches the end offsets of all partitions in one request.
-pub struct Ends {
+pub struct EndOffsets {
     consumer: BaseConsumer,
     partitions: TopicPartitionList,
 }
 
-impl Ends {
+impl EndOffsets {
     pub fn new(topic: &Topic) -> Self {
         let mut partitions = TopicPartitionList::new();
         for partition in 0..topic.partitions {
             partitions.add_partition_offset(&topic.name, partition, Offset::End).unwrap();
         }
-        Ends { consumer: consumer(&topic.brokers), partitions }
+        EndOffsets { consumer: consumer(&topic.brokers), partitions }
     }
 
     /// Returns the current end offsets, or `None` if Kafka does not respond.
@@ -354,7 +354,7 @@ fn admin(brokers: &str) -> AdminClient<DefaultClientContext> {
 }
 
 /// Blocks on one future.
-fn futures_lite<T>(future: impl Future<Output = T>) -> T {
+fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
@@ -382,25 +382,25 @@ impl Committed {
 /// The result of a successful check. Violations panic instead.
 #[derive(Debug)]
 pub struct Verdict {
-    pub repeats: usize,
+    pub duplicates: usize,
 }
 
 /// Asserts the delivery guarantees: the topic has every committed event and no other, and each
 /// key's first occurrences are in commit order.
 pub fn check(committed: &Committed, messages: &[Message]) -> Verdict {
-    let found = judge(committed, messages);
+    let found = compare(committed, messages);
     found.assert_so_far();
     let lost = &found.lost;
     assert!(lost.is_empty(), "{} events were lost, such as {:?}", lost.len(), &lost[..lost.len().min(3)]);
-    Verdict { repeats: found.repeats }
+    Verdict { duplicates: found.duplicates }
 }
 
 /// Asserts what must hold at any moment: the topic has only committed events, and each key's first
 /// occurrences are a prefix of its commit order. Returns the number of duplicates.
 pub fn check_so_far(committed: &Committed, messages: &[Message]) -> usize {
-    let found = judge(committed, messages);
+    let found = compare(committed, messages);
     found.assert_so_far();
-    found.repeats
+    found.duplicates
 }
 
 /// The differences between the topic and the committed events, as event ids.
@@ -414,15 +414,15 @@ pub struct Findings {
     /// other events.
     pub inverted: Vec<String>,
     /// In the topic but never committed, or published with the wrong key.
-    pub invented: Vec<String>,
+    pub spurious: Vec<String>,
     /// Second and further occurrences.
-    pub repeats: usize,
+    pub duplicates: usize,
 }
 
 impl Findings {
     fn assert_so_far(&self) {
         for (what, ids) in [
-            ("were never committed", &self.invented),
+            ("were never committed", &self.spurious),
             ("are out of order or in another partition", &self.inverted),
             ("are missing although later events of their keys are present", &self.skipped),
         ] {
@@ -431,7 +431,7 @@ impl Findings {
     }
 }
 
-pub fn judge(committed: &Committed, messages: &[Message]) -> Findings {
+pub fn compare(committed: &Committed, messages: &[Message]) -> Findings {
     let mut found = Findings::default();
     let mut wanted: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     let mut places: HashMap<&str, (&str, usize)> = HashMap::new();
@@ -449,16 +449,16 @@ pub fn judge(committed: &Committed, messages: &[Message]) -> Findings {
     for message in sorted {
         let id = message.id();
         let Some((&known, &(key, place))) = places.get_key_value(id.as_str()) else {
-            found.invented.push(id);
+            found.spurious.push(id);
             continue;
         };
         if message.key() != key {
-            found.invented.push(id);
+            found.spurious.push(id);
             continue;
         }
         let (next, home) = reached.entry(key).or_insert((0, message.partition));
         let (is_first, moved) = (seen.insert(known), *home != message.partition);
-        found.repeats += usize::from(!is_first);
+        found.duplicates += usize::from(!is_first);
         if moved || (is_first && place < *next) {
             found.inverted.push(id);
         }

@@ -5,33 +5,33 @@ use std::panic::{PanicHookInfo, UnwindSafe, catch_unwind, set_hook, take_hook};
 use std::sync::Mutex;
 use std::thread::{ThreadId, current};
 
-static SAID: Mutex<Vec<(ThreadId, String)>> = Mutex::new(Vec::new());
+static MESSAGES: Mutex<Vec<(ThreadId, String)>> = Mutex::new(Vec::new());
 
 /// Installs a panic hook that records messages from all threads, including those that tests spawn.
-pub fn remember() {
+pub fn install_hook() {
     let usual = take_hook();
     set_hook(Box::new(move |panic: &PanicHookInfo<'_>| {
         let at = panic.location().map(ToString::to_string).unwrap_or_default();
         let said = panic.payload_as_str().unwrap_or("?");
-        SAID.lock().unwrap().push((current().id(), format!("{at}: {}", shortened(said))));
+        MESSAGES.lock().unwrap().push((current().id(), format!("{at}: {}", shortened(said))));
         usual(panic);
     }));
 }
 
 /// Returns whether `job` panics. The panic is expected, so its message is omitted from the summary.
-pub fn on_purpose(job: impl FnOnce() + UnwindSafe) -> bool {
-    let before = SAID.lock().unwrap().len();
+pub fn expect_panic(job: impl FnOnce() + UnwindSafe) -> bool {
+    let before = MESSAGES.lock().unwrap().len();
     let panics = catch_unwind(job).is_err();
-    let mut said = SAID.lock().unwrap();
+    let mut said = MESSAGES.lock().unwrap();
     let since = said.split_off(before);
     said.extend(since.into_iter().filter(|(thread, _)| *thread != current().id()));
     panics
 }
 
 /// Prints the recorded messages, including those of tests that timed out and then passed on retry.
-pub fn tell() {
+pub fn print_summary() {
     eprintln!("\npanic messages of the failed tests:");
-    SAID.lock().unwrap().iter().for_each(|(_, said)| eprintln!("- {said}"));
+    MESSAGES.lock().unwrap().iter().for_each(|(_, said)| eprintln!("- {said}"));
 }
 
 /// Shortens a long message to its beginning and end.

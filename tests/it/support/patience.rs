@@ -6,20 +6,20 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 thread_local! {
-    static LATE: Cell<bool> = const { Cell::new(false) };
+    static TIMED_OUT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs each job in its own thread. Propagates the first failure, including whether it was a
 /// timeout.
-pub fn together<T: Send>(jobs: impl IntoIterator<Item = impl FnOnce() -> T + Send>) -> Vec<T> {
+pub fn run_parallel<T: Send>(jobs: impl IntoIterator<Item = impl FnOnce() -> T + Send>) -> Vec<T> {
     let ended = std::thread::scope(|scope| {
-        let begin = |job| scope.spawn(|| (catch_unwind(AssertUnwindSafe(job)), was_late()));
+        let begin = |job| scope.spawn(|| (catch_unwind(AssertUnwindSafe(job)), take_timed_out()));
         let threads: Vec<_> = jobs.into_iter().map(begin).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
     });
     let give = |(done, late): (std::thread::Result<T>, bool)| {
         done.unwrap_or_else(|why| {
-            LATE.set(late);
+            TIMED_OUT.set(late);
             resume_unwind(why)
         })
     };
@@ -29,25 +29,25 @@ pub fn together<T: Send>(jobs: impl IntoIterator<Item = impl FnOnce() -> T + Sen
 /// Fails the test with a timeout. Do not use it for events that never arrive, because they might be
 /// lost.
 #[track_caller]
-pub fn out_of_time(what: &str) -> ! {
-    LATE.set(true);
+pub fn fail_timed_out(what: &str) -> ! {
+    TIMED_OUT.set(true);
     panic!("{what}")
 }
 
 /// Returns whether this thread's test has timed out, and clears the flag.
-pub fn was_late() -> bool {
-    LATE.take()
+pub fn take_timed_out() -> bool {
+    TIMED_OUT.take()
 }
 
 /// Fails the test with a timeout if `took` has reached `limit`.
 #[track_caller]
-pub fn in_time(took: Duration, limit: Duration) {
+pub fn assert_within(took: Duration, limit: Duration) {
     if took >= limit {
-        out_of_time(&format!("took {took:?}, but the limit is {limit:?}"));
+        fail_timed_out(&format!("took {took:?}, but the limit is {limit:?}"));
     }
 }
 
 /// Marks the failure as a plain timeout again, after the final checks found no violation.
-pub fn is_only_late() {
-    LATE.set(true);
+pub fn mark_timed_out() {
+    TIMED_OUT.set(true);
 }

@@ -42,19 +42,19 @@ pub struct Poller {
 
 impl Poller {
     pub fn start(url: &str, brokers: &str, topic: &str, at_once: usize) -> Self {
-        Self::by(url, brokers, topic, at_once, |sql| sql.to_owned())
+        Self::start_with_sql(url, brokers, topic, at_once, |sql| sql.to_owned())
     }
 
     /// Starts a poller that uses a status column instead of `published_at`.
     pub fn by_status(url: &str, brokers: &str, topic: &str, at_once: usize) -> Self {
-        Self::by(url, brokers, topic, at_once, |sql| {
+        Self::start_with_sql(url, brokers, topic, at_once, |sql| {
             sql.replace("published_at IS NULL", "status = 'NEW'")
                 .replace("published_at = now()", "status = 'SENT'")
         })
     }
 
     /// Starts a poller whose statements are rewritten by `sql`.
-    fn by(url: &str, brokers: &str, topic: &str, at_once: usize, sql: fn(&str) -> String) -> Self {
+    fn start_with_sql(url: &str, brokers: &str, topic: &str, at_once: usize, sql: fn(&str) -> String) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let producer: ThreadedProducer<Acknowledge> = ClientConfig::new()
             .set("bootstrap.servers", brokers)

@@ -9,26 +9,26 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     ToServer,
     ToClient,
 }
-use Way::{ToClient, ToServer};
+use Direction::{ToClient, ToServer};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// Stops forwarding in this direction, but keeps the connection open.
-    Hold(Way),
+    Hold(Direction),
     /// Closes both sides after this many more bytes in this direction.
-    Cut(Way, u64),
+    Cut(Direction, u64),
     /// Flips the given bits in the byte that follows this many more bytes.
-    Corrupt(Way, u64, u8),
+    Corrupt(Direction, u64, u8),
 }
 
 /// A fault to inject when a byte pattern is seen.
 struct Trigger {
-    way: Way,
-    said: Vec<u8>,
+    way: Direction,
+    pattern: Vec<u8>,
     fault: Fault,
 }
 
@@ -39,9 +39,9 @@ struct Connection {
     held: [bool; 2],
     cut: [Option<u64>; 2],
     corrupt: [Option<u64>; 2],
-    turned: u8,
-    over: bool,
-    ends: Vec<TcpStream>,
+    flipped_bits: u8,
+    closed: bool,
+    sockets: Vec<TcpStream>,
 }
 
 #[derive(Default)]
@@ -56,7 +56,7 @@ struct State {
     connections: Vec<Connection>,
     triggers: Vec<Trigger>,
     /// The number of faults injected so far.
-    happened: usize,
+    injected: usize,
 }
 
 #[derive(Default)]
@@ -118,26 +118,26 @@ impl Proxy {
 
     /// Injects a fault into the open connections whose first bytes contain `opening`. Waits until
     /// there is one, because the client might be reconnecting after the previous fault.
-    pub fn spoil(&self, opening: &str, fault: Fault) {
+    pub fn inject_fault(&self, opening: &str, fault: Fault) {
         super::eventually("a matching connection is open", || {
-            let mut spoilt = false;
+            let mut matched = false;
             self.change(|state| {
-                let living = state.connections.iter_mut().filter(|c| !c.over);
-                for connection in living.filter(|c| has(&c.opening, opening.as_bytes())) {
-                    connection.spoil(fault);
-                    spoilt = true;
+                let living = state.connections.iter_mut().filter(|c| !c.closed);
+                for connection in living.filter(|c| contains_bytes(&c.opening, opening.as_bytes())) {
+                    connection.inject_fault(fault);
+                    matched = true;
                 }
             });
-            spoilt.then_some(())
+            matched.then_some(())
         });
     }
 
     /// Injects a fault once, when the text `said` next appears on a connection and before it is
     /// forwarded. A cut or corruption in the same direction counts bytes from the start of that
     /// text.
-    pub fn when(&self, way: Way, said: &str, fault: Fault) {
+    pub fn inject_on(&self, way: Direction, said: &str, fault: Fault) {
         let said = said.as_bytes().to_vec();
-        self.change(|state| state.triggers.push(Trigger { way, said, fault }));
+        self.change(|state| state.triggers.push(Trigger { way, pattern: said, fault }));
     }
 
     /// Stops forwarding on all connections, and does not respond to new ones.
@@ -172,31 +172,31 @@ impl Proxy {
     }
 
     /// Waits until `count` faults have taken effect by holding, cutting or corrupting data.
-    pub fn happened(&self, count: usize) {
-        super::eventually("the proxy has injected the fault", || (self.shared.lock().happened >= count).then_some(()));
+    pub fn wait_for_faults(&self, count: usize) {
+        super::eventually("the proxy has injected the fault", || (self.shared.lock().injected >= count).then_some(()));
     }
 }
 
 impl Connection {
-    fn spoil(&mut self, fault: Fault) {
+    fn inject_fault(&mut self, fault: Fault) {
         match fault {
             Fault::Hold(way) => self.held[way as usize] = true,
             Fault::Cut(way, after) => self.cut[way as usize] = Some(after),
             Fault::Corrupt(way, after, bits) => {
-                (self.corrupt[way as usize], self.turned) = (Some(after), bits);
+                (self.corrupt[way as usize], self.flipped_bits) = (Some(after), bits);
             }
         }
     }
 
     fn end(&mut self) {
-        self.over = true;
-        for end in self.ends.drain(..) {
+        self.closed = true;
+        for end in self.sockets.drain(..) {
             let _ = end.shutdown(Shutdown::Both);
         }
     }
 }
 
-fn has(text: &[u8], part: &[u8]) -> bool {
+fn contains_bytes(text: &[u8], part: &[u8]) -> bool {
     part.is_empty() || text.windows(part.len()).any(|window| window == part)
 }
 
@@ -204,8 +204,8 @@ fn has(text: &[u8], part: &[u8]) -> bool {
 fn serve(shared: &Arc<Shared>, near: TcpStream) {
     let mut state = shared.lock();
     let number = state.connections.len();
-    state.connections.push(Connection { ends: vec![near.try_clone().unwrap()], ..Connection::default() });
-    while state.unanswered && !state.connections[number].over {
+    state.connections.push(Connection { sockets: vec![near.try_clone().unwrap()], ..Connection::default() });
+    while state.unanswered && !state.connections[number].closed {
         state = shared.changed.wait(state).unwrap();
     }
     let upstream = state.upstream;
@@ -214,7 +214,7 @@ fn serve(shared: &Arc<Shared>, near: TcpStream) {
         return shared.lock().connections[number].end();
     };
     let _ = (near.set_nodelay(true), far.set_nodelay(true));
-    shared.lock().connections[number].ends.push(far.try_clone().unwrap());
+    shared.lock().connections[number].sockets.push(far.try_clone().unwrap());
     let (there, back) = ((near.try_clone().unwrap(), far.try_clone().unwrap()), (far, near));
     let answering = Arc::clone(shared);
     let answers = std::thread::spawn(move || pump(&answering, number, ToClient, back.0, back.1));
@@ -222,20 +222,20 @@ fn serve(shared: &Arc<Shared>, near: TcpStream) {
     let _ = answers.join();
 }
 
-fn pump(shared: &Shared, number: usize, way: Way, mut from: TcpStream, mut to: TcpStream) {
+fn pump(shared: &Shared, number: usize, way: Direction, mut from: TcpStream, mut to: TcpStream) {
     let mut chunk = [0; 16 << 10];
     loop {
         let read = match from.read(&mut chunk) {
             Ok(read) if read > 0 => read,
             _ => break,
         };
-        let Some(passed) = pass(shared, number, way, &mut chunk[..read]) else { break };
+        let Some(passed) = apply_faults(shared, number, way, &mut chunk[..read]) else { break };
         if to.write_all(&chunk[..passed]).is_err() || passed < read {
             break;
         }
     }
     let mut state = shared.lock();
-    while state.keeps_upstream && !state.connections[number].over {
+    while state.keeps_upstream && !state.connections[number].closed {
         state = shared.changed.wait(state).unwrap();
     }
     state.connections[number].end();
@@ -245,17 +245,17 @@ fn pump(shared: &Shared, number: usize, way: Way, mut from: TcpStream, mut to: T
 
 /// Applies the active faults to a chunk, and returns how many bytes to forward, or `None` if the
 /// connection is closed.
-fn pass(shared: &Shared, number: usize, way: Way, chunk: &mut [u8]) -> Option<usize> {
+fn apply_faults(shared: &Shared, number: usize, way: Direction, chunk: &mut [u8]) -> Option<usize> {
     let mut state = shared.lock();
-    state.pull_triggers(number, way, chunk);
+    state.fire_triggers(number, way, chunk);
     let connection = &mut state.connections[number];
     if way == ToServer && connection.opening.len() < 1024 {
         connection.opening.extend_from_slice(chunk);
     }
     if connection.held[way as usize] {
-        state.happened += 1;
+        state.injected += 1;
     }
-    while state.connections[number].held[way as usize] && !state.connections[number].over {
+    while state.connections[number].held[way as usize] && !state.connections[number].closed {
         state = shared.changed.wait(state).unwrap();
     }
     let pause = state.delay
@@ -266,13 +266,13 @@ fn pass(shared: &Shared, number: usize, way: Way, chunk: &mut [u8]) -> Option<us
         // Changing the faults ends the pause early.
         state = shared.changed.wait_timeout(state, pause).unwrap().0;
     }
-    let State { connections, happened, .. } = &mut *state;
+    let State { connections, injected: happened, .. } = &mut *state;
     let connection = &mut connections[number];
-    if connection.over {
+    if connection.closed {
         return None;
     }
     if let Some(after) = due(&mut connection.corrupt[way as usize], chunk.len()) {
-        chunk[after] ^= connection.turned;
+        chunk[after] ^= connection.flipped_bits;
         *happened += 1;
     }
     let cut = due(&mut connection.cut[way as usize], chunk.len());
@@ -294,12 +294,12 @@ fn due(fault: &mut Option<u64>, chunk: usize) -> Option<usize> {
 impl State {
     /// Fires the triggers that match a chunk. This runs before forwarding, so that the fault also
     /// applies to the chunk and its response.
-    fn pull_triggers(&mut self, number: usize, way: Way, chunk: &[u8]) {
+    fn fire_triggers(&mut self, number: usize, way: Direction, chunk: &[u8]) {
         let connection = &mut self.connections[number];
         self.triggers.retain(|trigger| {
-            let at = chunk.windows(trigger.said.len()).position(|window| window == trigger.said);
+            let at = chunk.windows(trigger.pattern.len()).position(|window| window == trigger.pattern);
             let Some(at) = at.filter(|_| trigger.way == way) else { return true };
-            connection.spoil(match trigger.fault {
+            connection.inject_fault(match trigger.fault {
                 Fault::Cut(w, after) if w == way => Fault::Cut(w, at as u64 + after),
                 Fault::Corrupt(w, after, bits) if w == way => Fault::Corrupt(w, at as u64 + after, bits),
                 fault => fault,

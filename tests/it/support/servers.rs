@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 
 use postgres::{Client, NoTls};
 
-use super::patience::{out_of_time, together};
+use super::timeouts::{fail_timed_out, run_parallel};
 use super::proxy::Proxy;
 
 pub const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -26,15 +26,15 @@ fn script_in(environment: &[(&str, &str)], name: &str, arguments: &[&str]) -> Ou
         .unwrap_or_else(|e| panic!("cannot run scripts/{name}: {e}"))
 }
 
-fn must(name: &str, arguments: &[&str]) -> String {
-    must_in(&[], name, arguments)
+fn run_script(name: &str, arguments: &[&str]) -> String {
+    run_script_with_env(&[], name, arguments)
 }
 
-fn must_in(environment: &[(&str, &str)], name: &str, arguments: &[&str]) -> String {
+fn run_script_with_env(environment: &[(&str, &str)], name: &str, arguments: &[&str]) -> String {
     let output = script_in(environment, name, arguments);
     let complaint = String::from_utf8_lossy(&output.stderr);
     if complaint.contains("not ready after") {
-        out_of_time(&format!("scripts/{name} {arguments:?}: {complaint}"));
+        fail_timed_out(&format!("scripts/{name} {arguments:?}: {complaint}"));
     }
     assert!(output.status.success(), "scripts/{name} {arguments:?}: {complaint}");
     String::from_utf8_lossy(&output.stdout).trim().lines().last().unwrap_or_default().to_owned()
@@ -52,7 +52,7 @@ pub fn missing() -> Option<String> {
 }
 
 /// Unpacks a Debian package and returns its directory, or the reason why it is unavailable.
-pub fn of_debian(package: &str) -> Result<PathBuf, String> {
+pub fn debian_package(package: &str) -> Result<PathBuf, String> {
     let output = script("debian.sh", &["unpack", package]);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     match output.status.code() {
@@ -64,11 +64,11 @@ pub fn of_debian(package: &str) -> Result<PathBuf, String> {
 
 /// Returns the `bin` directory of a PostgreSQL version.
 pub fn programs_of(version: &str) -> PathBuf {
-    PathBuf::from(must("postgres.sh", &["fetch", version])).join("bin")
+    PathBuf::from(run_script("postgres.sh", &["fetch", version])).join("bin")
 }
 
 /// Returns the directory under which the servers and the tests write.
-pub fn ground() -> PathBuf {
+pub fn scratch_root() -> PathBuf {
     std::env::var_os("OUTBOX_TESTS_FOLDER").map_or_else(|| Path::new(ROOT).join(".dev/test"), PathBuf::from)
 }
 
@@ -76,7 +76,7 @@ pub fn ground() -> PathBuf {
 pub fn folder(name: &str) -> PathBuf {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-    let path = ground().join(format!("{}-{number}-{name}", std::process::id()));
+    let path = scratch_root().join(format!("{}-{number}-{name}", std::process::id()));
     std::fs::create_dir_all(&path).unwrap();
     path
 }
@@ -121,7 +121,7 @@ impl Postgres {
     /// Initializes a server in `folder` without starting it.
     pub fn stopped_in(folder: PathBuf, version: &str, settings: &[&str]) -> Self {
         let data = folder.join("data");
-        must("postgres.sh", &["init", version, data.to_str().unwrap()]);
+        run_script("postgres.sh", &["init", version, data.to_str().unwrap()]);
         let settings = settings.iter().map(|s| (*s).to_owned()).collect();
         Postgres { version: version.to_owned(), data, port: free_port(), settings }
     }
@@ -146,7 +146,7 @@ impl Postgres {
         new.port = old.port;
         let (data, old_data) = (new.data.to_str().unwrap(), old.data.to_str().unwrap());
         if old.version != "18" {
-            must("postgres.sh", &["run", "18", data, "pg_checksums", "--disable"]); // older versions have no checksums by default
+            run_script("postgres.sh", &["run", "18", data, "pg_checksums", "--disable"]); // older versions have no checksums by default
         }
         let (from, to) = (programs_of(&old.version), Self::programs());
         let (from, to) = (from.to_str().unwrap(), to.to_str().unwrap());
@@ -166,7 +166,7 @@ impl Postgres {
 
     pub fn stopped_standby_of(primary: &Postgres, settings: &[&str]) -> Self {
         let data = folder("standby").join("data");
-        let program = must("postgres.sh", &["fetch", &primary.version]) + "/bin/pg_basebackup";
+        let program = run_script("postgres.sh", &["fetch", &primary.version]) + "/bin/pg_basebackup";
         // Slot synchronization requires a database name.
         let primary_conninfo = format!("host=127.0.0.1 port={} user=postgres dbname=postgres", primary.port);
         let backup = Command::new(program)
@@ -196,12 +196,12 @@ impl Postgres {
         let port = self.port.to_string();
         let mut arguments = vec!["start", &self.version, self.data.to_str().unwrap(), &port];
         arguments.extend(self.settings.iter().map(String::as_str));
-        must_in(environment, "postgres.sh", &arguments);
+        run_script_with_env(environment, "postgres.sh", &arguments);
     }
 
     /// `mode`: fast, immediate or smart.
     pub fn stop(&self, mode: &str) {
-        must("postgres.sh", &["stop", self.data.to_str().unwrap(), mode]);
+        run_script("postgres.sh", &["stop", self.data.to_str().unwrap(), mode]);
     }
 
     /// Freezes all rows and restarts the server with `next` as its next transaction id. `next` must
@@ -215,7 +215,7 @@ impl Postgres {
         assert!(vacuumed.status.success(), "{}", String::from_utf8_lossy(&vacuumed.stderr));
         self.stop("fast");
         let (data, next) = (self.data.to_str().unwrap(), next.to_string());
-        must("postgres.sh", &["run", &self.version, data, "pg_resetwal", "-x", &next]);
+        run_script("postgres.sh", &["run", &self.version, data, "pg_resetwal", "-x", &next]);
         self.start_again();
     }
 
@@ -330,7 +330,7 @@ impl Kafka {
         };
         let brokers: Vec<Arc<Self>> = (0..nodes.len()).map(broker).collect();
         // Start the brokers in parallel, because none is ready until there is a quorum.
-        together(brokers.iter().map(|broker| || broker.start_again()));
+        run_parallel(brokers.iter().map(|broker| || broker.start_again()));
         brokers
     }
 
@@ -338,12 +338,12 @@ impl Kafka {
         let port = self.port.to_string();
         let mut arguments = vec!["start", self.folder.to_str().unwrap(), &port];
         arguments.extend(self.properties.iter().map(String::as_str));
-        must_in(&self.environment, "kafka.sh", &arguments);
+        run_script_with_env(&self.environment, "kafka.sh", &arguments);
     }
 
     /// `signal`: TERM or KILL.
     pub fn stop(&self, signal: &str) {
-        must("kafka.sh", &["stop", self.folder.to_str().unwrap(), signal]);
+        run_script("kafka.sh", &["stop", self.folder.to_str().unwrap(), signal]);
     }
 
     /// Sends a signal to the broker: `STOP` freezes it, and `CONT` resumes it.
@@ -396,12 +396,12 @@ pub fn shared_postgres() -> Arc<Postgres> {
     Arc::clone(server)
 }
 
-static CALM: Shared<Postgres> = LazyLock::new(|| Mutex::new(None));
+static SHORT_TRANSACTIONS: Shared<Postgres> = LazyLock::new(|| Mutex::new(None));
 
 /// Returns a second shared server, for tests that wait for all older transactions to end. Tests on
 /// it must not keep a transaction open for long.
-pub fn calm_postgres() -> Arc<Postgres> {
-    let mut shared = CALM.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+pub fn short_transaction_postgres() -> Arc<Postgres> {
+    let mut shared = SHORT_TRANSACTIONS.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let start =
         || Arc::new(Postgres::start(&["max_replication_slots=100", "max_wal_senders=100", "autovacuum=off"]));
     Arc::clone(shared.get_or_insert_with(start))
@@ -453,6 +453,6 @@ fn kafka_with_proxies() -> Kafka {
 
 pub fn stop_shared() {
     drop(POSTGRES.lock().map(|mut shared| shared.take()));
-    drop(CALM.lock().map(|mut shared| shared.take()));
+    drop(SHORT_TRANSACTIONS.lock().map(|mut shared| shared.take()));
     drop(KAFKA.lock().map(|mut shared| shared.take()));
 }

@@ -14,15 +14,15 @@ pub struct Counts {
     /// Events first seen after a later event with the same key, or in a different partition.
     pub inverted: u64,
     /// Second and further occurrences.
-    pub repeats: u64,
+    pub duplicates: u64,
     /// Messages with an unknown id, or with a key or revision that does not match their id.
-    pub foreign: u64,
+    pub spurious: u64,
 }
 
 impl Counts {
     /// Returns whether the delivery guarantees hold. Duplicates are allowed.
-    pub fn kept_the_promise(&self) -> bool {
-        self.lost == 0 && self.inverted == 0 && self.foreign == 0
+    pub fn meets_guarantees(&self) -> bool {
+        self.lost == 0 && self.inverted == 0 && self.spurious == 0
     }
 }
 
@@ -47,18 +47,18 @@ impl Tally {
     }
 
     /// Counts the next message of a partition, and returns its event number unless it is spurious.
-    pub fn take(&mut self, partition: i32, id: &[u8], key: &[u8], revision: &[u8]) -> Option<u64> {
+    pub fn record(&mut self, partition: i32, id: &[u8], key: &[u8], revision: &[u8]) -> Option<u64> {
         let keys = self.newest.len() as u64;
         let event = number_of(id).filter(|n| {
             *n < self.events && decimal(key) == Some(n % keys) && decimal(revision) == Some(n / keys + 1)
         });
         let Some(n) = event else {
-            self.counts.foreign += 1;
+            self.counts.spurious += 1;
             return None;
         };
         let (word, bit) = ((n / 64) as usize, 1 << (n % 64));
         if self.seen[word] & bit != 0 {
-            self.counts.repeats += 1;
+            self.counts.duplicates += 1;
             return Some(n);
         }
         self.seen[word] |= bit;

@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use super::bed::Bed;
+use super::test_env::TestEnv;
 use super::servers::{Kafka, free_port};
 
 /// Operation codes from Kafka's protocol (`AclOperation`).
@@ -28,13 +28,13 @@ const TOPIC: Resource = (2, 3);
 const TRANSACTIONAL_IDS: Resource = (5, 4);
 
 /// A broker with an authorizer. Clients on its plaintext listener are superusers.
-pub struct Guarded {
+pub struct SecuredKafka {
     pub kafka: Arc<Kafka>,
     /// The port of the SASL listener.
     pub port: u16,
 }
 
-impl Guarded {
+impl SecuredKafka {
     /// Starts a broker with these users, who share one password, and with additional broker
     /// `properties`.
     pub fn start(users: &[&str], properties: &[&str]) -> Self {
@@ -51,11 +51,11 @@ impl Guarded {
             "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
             "super.users=User:ANONYMOUS",
         ];
-        Guarded { kafka: Arc::new(Kafka::start(&[&own, properties].concat())), port }
+        SecuredKafka { kafka: Arc::new(Kafka::start(&[&own, properties].concat())), port }
     }
 
     /// Configures the environment's worker and commands to authenticate as `user`.
-    pub fn log_in(&self, bed: &mut Bed, user: &str) {
+    pub fn log_in(&self, bed: &mut TestEnv, user: &str) {
         bed.settings.kafka = "sasl_password = 'S3cr3t'".to_owned();
         bed.settings.properties = format!(
             "'security.protocol' = 'SASL_PLAINTEXT'\n'sasl.mechanism' = 'PLAIN'\n'sasl.username' = '{user}'"

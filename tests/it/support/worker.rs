@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::patience::out_of_time;
+use super::timeouts::fail_timed_out;
 use super::poll;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_outbox-tailer");
 
 /// The exit code and output of a finished command.
 #[derive(Debug)]
-pub struct Ended {
+pub struct CommandOutput {
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
 }
 
-impl Ended {
+impl CommandOutput {
     /// Returns the error line that the command printed.
     pub fn line(&self) -> &str {
         self.stderr.trim()
@@ -49,14 +49,14 @@ pub fn program(config: &Path, arguments: &[&str]) -> Command {
 }
 
 /// Runs a command to its end.
-pub fn run(config: &Path, arguments: &[&str]) -> Ended {
-    let output = end(&mut program(config, arguments));
+pub fn run(config: &Path, arguments: &[&str]) -> CommandOutput {
+    let output = run_to_completion(&mut program(config, arguments));
     assert_no_advice_to_run_itself(arguments, &output);
     output
 }
 
 /// Fails if a command advises running exactly itself, other than "again" after some other step.
-fn assert_no_advice_to_run_itself(arguments: &[&str], output: &Ended) {
+fn assert_no_advice_to_run_itself(arguments: &[&str], output: &CommandOutput) {
     let arguments = arguments.strip_prefix(&["--log", "error"]).unwrap_or(arguments);
     let itself = format!("`outbox-tailer {}`", arguments.join(" "));
     for text in [&output.stdout, &output.stderr] {
@@ -66,13 +66,13 @@ fn assert_no_advice_to_run_itself(arguments: &[&str], output: &Ended) {
 }
 
 /// Runs a command that finds its settings in the environment, with no configuration file.
-pub fn run_in(environment: &[(&str, &str)], arguments: &[&str]) -> Ended {
+pub fn run_in(environment: &[(&str, &str)], arguments: &[&str]) -> CommandOutput {
     let mut command = command();
-    end(command.env_clear().envs(environment.iter().copied()).args(arguments).stdin(Stdio::null()))
+    run_to_completion(command.env_clear().envs(environment.iter().copied()).args(arguments).stdin(Stdio::null()))
 }
 
 /// Runs a command, and kills it after five minutes so that a hang fails the test.
-fn end(command: &mut Command) -> Ended {
+fn run_to_completion(command: &mut Command) -> CommandOutput {
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = child.id().to_string();
     let (ended, watched) = std::sync::mpsc::channel::<()>();
@@ -84,7 +84,7 @@ fn end(command: &mut Command) -> Ended {
     let output = child.wait_with_output().unwrap();
     drop(ended);
     watchdog.join().unwrap();
-    Ended {
+    CommandOutput {
         code: output.status.code(),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -144,13 +144,13 @@ impl Worker {
     }
 
     /// Waits until the log has a message that contains the text.
-    pub fn says(&mut self, text: &str) -> Value {
-        self.waits(text, |worker| worker.logged(text).into_iter().next())
+    pub fn wait_for_log(&mut self, text: &str) -> Value {
+        self.wait_until(text, |worker| worker.logged(text).into_iter().next())
     }
 
     /// Waits until the worker has started streaming for the `n`th time.
-    pub fn streams_again(&mut self, n: usize) {
-        self.waits("streaming", |worker| (worker.stream_starts().len() >= n).then_some(()));
+    pub fn wait_for_session(&mut self, n: usize) {
+        self.wait_until("streaming", |worker| (worker.stream_starts().len() >= n).then_some(()));
     }
 
     /// Returns the log lines that report the start or the resumption of streaming.
@@ -161,36 +161,36 @@ impl Worker {
         lines
     }
 
-    fn waits<T>(&mut self, text: &str, found: impl Fn(&Self) -> Option<T>) -> T {
+    fn wait_until<T>(&mut self, text: &str, found: impl Fn(&Self) -> Option<T>) -> T {
         let began = Instant::now();
         loop {
-            let ended = self.has_ended();
+            let ended = self.try_wait();
             if let Some(found) = found(self) {
                 return found;
             }
             let silent = || format!("the worker ({ended:?}) does not say {text:?}: {:#?}", self.log());
             assert!(ended.is_none(), "{}", silent());
             if began.elapsed() > Duration::from_secs(180) {
-                out_of_time(&silent());
+                fail_timed_out(&silent());
             }
             poll(began);
         }
     }
 
-    pub fn streams(&mut self) {
-        self.streams_again(1);
+    pub fn wait_until_streaming(&mut self) {
+        self.wait_for_session(1);
     }
 
     /// Waits until the worker halts with this refusal and stays running. Returns the message.
-    pub fn refuses(&mut self, reason: &str) -> String {
-        let line = self.says("refused: ");
+    pub fn wait_for_refusal(&mut self, reason: &str) -> String {
+        let line = self.wait_for_log("refused: ");
         assert_eq!(line["refusal"], reason, "{line:#}");
         assert!(self.child.try_wait().unwrap().is_none(), "a refused worker stays up");
         line["message"].as_str().unwrap().to_owned()
     }
 
     /// Returns the exit status if the worker has exited. Its log is then complete.
-    pub fn has_ended(&mut self) -> Option<ExitStatus> {
+    pub fn try_wait(&mut self) -> Option<ExitStatus> {
         let status = self.child.try_wait().unwrap()?;
         if let Some(reader) = self.reader.take() {
             reader.join().unwrap();
@@ -208,12 +208,12 @@ impl Worker {
     }
 
     pub fn wait_for(&mut self, limit: Duration) -> ExitStatus {
-        super::within(limit, "the worker ends", &mut || self.has_ended())
+        super::within(limit, "the worker ends", &mut || self.try_wait())
     }
 
     /// Returns the `host:port` of the worker's HTTP server.
     pub fn address(&mut self) -> String {
-        let line = self.says("metrics, health and status page");
+        let line = self.wait_for_log("metrics, health and status page");
         let url = line["address"].as_str().unwrap();
         url.trim_start_matches("http://").trim_end_matches('/').to_owned()
     }
