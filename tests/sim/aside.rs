@@ -20,28 +20,28 @@ use crate::wire::OUTBOX_OID;
 use crate::worker;
 use crate::world::Env;
 
-pub const LETTERS: &str = "dead";
+pub const DEAD_LETTER_TOPIC: &str = "dead";
 /// A payload size that the router rejects until the operator raises the topic's limit.
 pub const TOO_LARGE: u16 = 4000;
 /// A payload size that the router accepts and the broker rejects.
-pub const REFUSED: u16 = 1500;
+pub const REJECTED_BY_BROKER: u16 = 1500;
 
 /// The key that marks a dead letter in the broker's log.
-const LETTER: u8 = 255;
+const DEAD_LETTER_KEY: u8 = 255;
 
 impl Event {
-    pub fn is_letter(&self) -> bool {
-        self.key == LETTER
+    pub fn is_dead_letter(&self) -> bool {
+        self.key == DEAD_LETTER_KEY
     }
 
     /// Returns this event as it appears in the dead-letter topic.
-    pub fn letter(self) -> Self {
-        Event { key: LETTER, ..self }
+    pub fn dead_letter(self) -> Self {
+        Event { key: DEAD_LETTER_KEY, ..self }
     }
 }
 
 /// Generates unpublishable events, and the operator's reactions to them.
-pub struct Poisoning {
+pub struct UnpublishableEvents {
     pub on_poison: OnPoison,
     /// Whether the topic's size limit is unknown, so that an oversized event shares a batch with
     /// others.
@@ -51,24 +51,24 @@ pub struct Poisoning {
     rng: Rng,
 }
 
-impl Poisoning {
+impl UnpublishableEvents {
     /// Returns a generator for one in three seeds.
     pub fn new(seed: u64) -> Option<Self> {
         let mut rng = Rng::with_seed(seed.rotate_left(17) ^ 0x5eed);
         let on_poison = match rng.u8(..6) {
             0 => OnPoison::ParkKey,
-            1 => OnPoison::DeadLetter(LETTERS.to_owned()),
+            1 => OnPoison::DeadLetter(DEAD_LETTER_TOPIC.to_owned()),
             _ => return None,
         };
         let limit_unknown = Rng::with_seed(seed.rotate_left(31) ^ 0xba7c).u8(..3) == 0;
-        Some(Poisoning { on_poison, limit_unknown, rng })
+        Some(UnpublishableEvents { on_poison, limit_unknown, rng })
     }
 
     /// Returns the payload size of the next event.
     pub fn bytes(&mut self) -> u16 {
         match self.rng.u8(..24) {
             0 => TOO_LARGE,
-            1 => REFUSED,
+            1 => REJECTED_BY_BROKER,
             _ => 0,
         }
     }
@@ -79,7 +79,7 @@ impl Poisoning {
             0 => *is_mended = true,
             1..12 => {
                 if let Some(key) = self.rng.choice(&server.parked).map(|parked| parked.event.key) {
-                    server.want(key);
+                    server.request_retry(key);
                 }
             }
             _ => {}
@@ -92,37 +92,37 @@ impl Poisoning {
 pub struct Parked {
     pub event: Event,
     copy: Arc<QuarantinedEvent>,
-    pub is_wanted: bool,
+    pub is_retry_requested: bool,
 }
 
 /// An event that the broker has rejected, which the next session quarantines when it reaches it.
 #[derive(Debug, Clone)]
-pub struct Refused {
+pub struct RejectedEvent {
     place: EventPosition,
     event_id: String,
     why: String,
 }
 
-impl From<UnpublishableEvent> for Refused {
+impl From<UnpublishableEvent> for RejectedEvent {
     fn from(poison: UnpublishableEvent) -> Self {
-        Refused { place: poison.place, event_id: poison.event_id, why: poison.why.to_string() }
+        RejectedEvent { place: poison.place, event_id: poison.event_id, why: poison.why.to_string() }
     }
 }
 
 impl Server {
-    fn want(&mut self, key: u8) {
+    fn request_retry(&mut self, key: u8) {
         self.parked
             .iter_mut()
             .filter(|parked| parked.event.key == key)
-            .for_each(|parked| parked.is_wanted = true);
+            .for_each(|parked| parked.is_retry_requested = true);
     }
 
-    pub fn want_all(&mut self) {
-        self.parked.iter_mut().for_each(|parked| parked.is_wanted = true);
+    pub fn request_retry_of_all(&mut self) {
+        self.parked.iter_mut().for_each(|parked| parked.is_retry_requested = true);
     }
 
-    pub fn is_asked(&self) -> bool {
-        self.parked.iter().any(|parked| parked.is_wanted)
+    pub fn has_retry_request(&self) -> bool {
+        self.parked.iter().any(|parked| parked.is_retry_requested)
     }
 
     /// Stores the parked events that are committed with the statement that advances the position to
@@ -130,7 +130,7 @@ impl Server {
     ///
     /// # Panics
     /// Panics if a publishable event is parked although no earlier event of its key is.
-    pub fn keep(&mut self, asides: &[Arc<QuarantinedEvent>], to: u64) {
+    pub fn store_parked(&mut self, asides: &[Arc<QuarantinedEvent>], to: u64) {
         self.refused.retain(|refused| u64::from(refused.place.commit_lsn) >= to);
         for aside in asides.iter().filter(|aside| aside.way == Disposition::Parked) {
             let number = |text: &[u8]| std::str::from_utf8(text).unwrap().parse::<u32>().unwrap();
@@ -138,21 +138,21 @@ impl Server {
             let waits = self.parked.iter().any(|parked| parked.event.key == key);
             assert!(aside.why.is_some() || waits, "event {id} is parked, but no earlier event of key {key} is");
             let event = Event { id, key, bytes: 0 };
-            self.parked.push(Parked { event, copy: Arc::clone(aside), is_wanted: false });
+            self.parked.push(Parked { event, copy: Arc::clone(aside), is_retry_requested: false });
         }
     }
 
-    pub fn last_kept(&self, position: Lsn) -> Option<Lsn> {
+    pub fn last_parked_lsn(&self, position: Lsn) -> Option<Lsn> {
         self.parked.iter().map(|parked| parked.copy.place.commit_lsn).filter(|lsn| *lsn < position).max()
     }
 
     /// Returns the quarantine that a session loads before its first event.
-    pub fn asides(&self) -> Quarantine {
+    pub fn load_quarantine(&self) -> Quarantine {
         let mut asides = Quarantine::new(Limit::new(1_000_000, u64::MAX));
         for parked in &self.parked {
             asides.record_parked(OUTBOX_OID, Some(parked.event.key.to_string().into_bytes()), 1);
         }
-        for Refused { place, event_id, why } in &self.refused {
+        for RejectedEvent { place, event_id, why } in &self.refused {
             asides.record_rejection(*place, event_id.clone(), why.clone());
         }
         asides
@@ -161,17 +161,17 @@ impl Server {
 
 /// Models `parked --retry`, which publishes the parked events through the same driver as the real
 /// command.
-pub struct Delivery {
+pub struct ParkedRetry {
     pub producer: usize,
     driver: Driver,
     /// Whether the driver knows the raised size limits.
-    is_mended: bool,
+    has_raised_limits: bool,
     /// The number and id of each event from the oldest unacknowledged one on.
     sent: VecDeque<(u64, u32)>,
     rows: u64,
 }
 
-impl Delivery {
+impl ParkedRetry {
     pub fn new(sources: Sources, env: &mut Env) -> Self {
         let bounds = env.settings.bounds;
         let limits = WindowLimits {
@@ -180,10 +180,10 @@ impl Delivery {
             alone_over_bytes: bounds.alone_over_bytes,
             knows_topic_limits: bounds.knows_limits,
         };
-        Delivery {
+        ParkedRetry {
             producer: env.broker.connect(),
             driver: Driver::new(Router::new(sources, RouterOptions::default()), Some(limits)),
-            is_mended: env.broker.is_mended,
+            has_raised_limits: env.broker.has_raised_limits,
             sent: VecDeque::new(),
             rows: 0,
         }
@@ -201,7 +201,7 @@ impl Delivery {
             self.sent.pop_front();
         }
         let is_unsent = |parked: &&Parked| self.sent.iter().all(|(_, id)| *id != parked.event.id);
-        let wanted = server.parked.iter().filter(is_unsent).find(|parked| parked.is_wanted);
+        let wanted = server.parked.iter().filter(is_unsent).find(|parked| parked.is_retry_requested);
         let key = wanted.map(|parked| parked.event.key);
         let next =
             server.parked.iter().filter(is_unsent).find(|parked| Some(parked.event.key) == key).cloned();
@@ -212,12 +212,12 @@ impl Delivery {
             NextStep::Commit => unreachable!("the producer has no transactions"),
         }
         let Some(next) = next else { return Ok(true) };
-        if self.is_mended != broker.is_mended {
+        if self.has_raised_limits != broker.has_raised_limits {
             return Err("the limits were raised meanwhile");
         }
-        if !self.is_mended {
+        if !self.has_raised_limits {
             let of_key = server.parked.iter_mut().filter(|parked| parked.event.key == next.event.key);
-            of_key.for_each(|parked| parked.is_wanted = false); // the key stays parked
+            of_key.for_each(|parked| parked.is_retry_requested = false); // the key stays parked
             return Ok(false);
         }
         let (relation, insert) = next.copy.messages.as_ref().expect("a parked event has a copy");

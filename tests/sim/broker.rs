@@ -35,7 +35,7 @@ pub struct Broker {
     /// The ids of the events that were acknowledged to any producer.
     pub acked: Vec<u32>,
     /// Whether the topic's size limit has been raised, so that it accepts events of any size.
-    pub is_mended: bool,
+    pub has_raised_limits: bool,
     /// Whether large events share batches with other events.
     pub mixes: bool,
     pub transactions: Transactions,
@@ -146,7 +146,7 @@ impl Broker {
         let fills = event.bytes > 0 && !self.mixes;
         let record =
             Queued { seq, bytes: if fills { BATCH_BYTES } else { 1 }, since: Duration::ZERO, record: event };
-        producer.batches.push("t", partition as i32, record, fills && !event.is_letter());
+        producer.batches.push("t", partition as i32, record, fills && !event.is_dead_letter());
         producer.waiting += 1;
         producer.dispatch();
         Ok(())
@@ -253,11 +253,11 @@ impl Broker {
         let batch = &mut batches[at];
         let transaction = producer.transaction;
         let is_fenced = transaction.is_some() && self.transactions.state(transaction) != TransactionState::Open;
-        let is_large = |(_, event): &(Seq, Event)| event.bytes > 0 && !event.is_letter();
+        let is_large = |(_, event): &(Seq, Event)| event.bytes > 0 && !event.is_dead_letter();
         batch.state = match fault {
             Some(fault) => fault,
             None if is_fenced => State::Rejected(Rejected::Fatal),
-            None if !self.is_mended && batch.records.iter().any(is_large) => {
+            None if !self.has_raised_limits && batch.records.iter().any(is_large) => {
                 State::Rejected(Rejected::TooLarge)
             }
             None => self.partitions[partition].append(id, transaction, batch, now),
@@ -466,7 +466,7 @@ impl Producer {
         (self.waiting, self.fatal) = (0, true);
     }
 
-    pub fn has_given_up(&self) -> bool {
+    pub fn has_failed(&self) -> bool {
         self.fatal || self.failed_locally || self.gone
     }
 

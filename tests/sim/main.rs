@@ -14,7 +14,7 @@
 //! make sim SEEDS=1 SEED=4711 TRACE=1 trace one history step by step
 //! ```
 
-mod aside;
+mod quarantine;
 mod broker;
 mod recovery;
 mod server;
@@ -31,7 +31,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use world::{Ended, Foreign, World};
+use world::{HistoryStats, ExternalChange, World};
 
 thread_local! {
     static LAST_PANIC: RefCell<String> = const { RefCell::new(String::new()) };
@@ -44,7 +44,7 @@ struct Totals {
     repeats: u64,
     sessions: u64,
     set_aside: u64,
-    foreign: BTreeMap<Foreign, (u64, u64)>,
+    foreign: BTreeMap<ExternalChange, (u64, u64)>,
     violations: Vec<(u64, String)>,
 }
 
@@ -52,7 +52,7 @@ fn variable(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(default)
 }
 
-fn history(seed: u64, exactly_once: bool, trace: bool) -> Result<Ended, String> {
+fn history(seed: u64, exactly_once: bool, trace: bool) -> Result<HistoryStats, String> {
     let world = World::new(seed, exactly_once, trace);
     catch_unwind(AssertUnwindSafe(|| world.run())).map_err(|_| LAST_PANIC.with_borrow(String::clone))
 }

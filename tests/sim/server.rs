@@ -10,7 +10,7 @@ use outbox_tailer::core::session_state::StatusUpdate;
 use outbox_tailer::core::start_check::consistent_point::Signal;
 use outbox_tailer::core::start_check::{self, Persisted, System};
 
-use crate::aside::{Parked, Refused};
+use crate::quarantine::{Parked, RejectedEvent};
 use crate::recovery::Counters;
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
 
@@ -77,7 +77,7 @@ pub struct Server {
     pub row: Row,
     /// `outbox_tailer.set_aside`.
     pub parked: Vec<Parked>,
-    pub refused: Vec<Refused>,
+    pub refused: Vec<RejectedEvent>,
     /// A counter that changes whenever all existing connections are lost.
     pub incarnation: u32,
     /// Whether a transaction without published rows is streamed as Begin and Commit, as in
@@ -337,7 +337,7 @@ impl Connection {
     }
 
     /// Processes one status update, and returns the slot's new confirmed LSN if it has advanced.
-    pub fn hear(&mut self, server: &mut Server, rng: &mut Rng) -> Option<u64> {
+    pub fn receive_status(&mut self, server: &mut Server, rng: &mut Rng) -> Option<u64> {
         let status = self.statuses.pop_front()?;
         let slot = server.slot.as_mut()?;
         let flushed = u64::from(status.flushed);

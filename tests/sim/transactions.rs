@@ -30,7 +30,7 @@ pub enum State {
 }
 
 /// A commit request that may still arrive although its session has ended.
-pub struct Late {
+pub struct LateCommit {
     transaction: usize,
     pub record: Checkpoint,
 }
@@ -81,7 +81,7 @@ impl Broker {
     /// in flight.
     pub fn commit(&mut self, producer: usize) -> Option<bool> {
         let transaction = self.producers[producer].transaction?;
-        if self.producers[producer].has_given_up()
+        if self.producers[producer].has_failed()
             || self.transactions.state(Some(transaction)) != State::Open
         {
             return Some(false);
@@ -103,10 +103,10 @@ impl Broker {
     }
 
     /// Returns the commit request of a session that has ended, if all of its records had arrived.
-    pub fn late_commit(&self, producer: usize, record: Checkpoint) -> Option<Late> {
-        let is_sent = self.producers[producer].is_idle() && !self.producers[producer].has_given_up();
+    pub fn late_commit(&self, producer: usize, record: Checkpoint) -> Option<LateCommit> {
+        let is_sent = self.producers[producer].is_idle() && !self.producers[producer].has_failed();
         let transaction = self.producers[producer].transaction.filter(|_| is_sent)?;
-        Some(Late { transaction, record })
+        Some(LateCommit { transaction, record })
     }
 
     /// Notes that the commit that has just succeeded was a retry. The worker would now replace its producer; the model
@@ -123,7 +123,7 @@ impl Broker {
     }
 
     /// Delivers a late commit request, and returns whether its transaction was still open.
-    pub fn arrives(&mut self, late: &Late) -> bool {
+    pub fn arrives(&mut self, late: &LateCommit) -> bool {
         self.mark_committed(late.transaction)
     }
 }

@@ -19,7 +19,7 @@ use outbox_tailer::core::start_check::{Checkpoint, StartError, Server};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Lsn, Outbox, UnpublishableEvent, Relay, RelayError, Source, Sources};
 
-use crate::aside::{Delivery, LETTERS};
+use crate::quarantine::{ParkedRetry, DEAD_LETTER_TOPIC};
 use crate::broker::PARTITIONS;
 use crate::server::{Event, Message, Row, walsender};
 use crate::wire::OUTBOX_OID;
@@ -33,7 +33,7 @@ pub struct Worker {
     pub server: usize,
     pub phase: Phase,
     pub stalled: bool,
-    opening: Startup<()>,
+    startup: Startup<()>,
     /// The position that the previous session persisted, as far as this worker knows.
     published: Lsn,
     wait_until: Duration,
@@ -54,24 +54,24 @@ pub struct Start {
     row: Option<Row>,
     witnessed: Lsn,
     connection: Option<usize>,
-    taken: Option<Claim>,
-    asides: Option<Quarantine>,
-    delivery: Option<Delivery>,
+    claim: Option<Claim>,
+    quarantine: Option<Quarantine>,
+    delivery: Option<ParkedRetry>,
     /// The producer that owns the `transactional.id`.
     producer: Option<usize>,
 }
 
 pub struct Session {
-    pub line: SessionState,
+    pub state: SessionState,
     pub connection: usize,
     pub producer: usize,
     pub epoch: i64,
     incarnation: u32,
     /// The last known value of the position row, which the next compare-and-swap expects.
     position: u64,
-    pub keeper: Option<Task<Advance>>,
+    pub position_write: Option<Task<Advance>>,
     /// The witness write in progress, with its record.
-    pub notary: Option<Task<Checkpoint>>,
+    pub witness_write: Option<Task<Checkpoint>>,
     pub commit: Option<Task<Checkpoint>>,
     buffer: VecDeque<Message>,
     /// The reason to report when the session ends.
@@ -105,7 +105,7 @@ impl Worker {
             server,
             phase: Phase::Idle,
             stalled: false,
-            opening: Startup::new("s", settings.witness).fencing(settings.exactly_once),
+            startup: Startup::new("s", settings.witness).fencing(settings.exactly_once),
             published: Lsn::from(0),
             wait_until: Duration::ZERO,
         }
@@ -118,10 +118,10 @@ impl Worker {
         match &mut self.phase {
             Phase::Down | Phase::Refused => {}
             Phase::Idle => {
-                self.opening.begin();
+                self.startup.begin();
                 self.phase = Phase::Starting(Box::new(Start::new(env, self.server)));
             }
-            Phase::Starting(start) => match start.step(env, self.server, &mut self.opening, self.published) {
+            Phase::Starting(start) => match start.step(env, self.server, &mut self.startup, self.published) {
                 Ok(None) => {}
                 Ok(Some(session)) => {
                     note!(env, "{} streams from {}, epoch {}", self.name, session.position, session.epoch);
@@ -151,8 +151,8 @@ impl Worker {
     fn end(&mut self, env: &mut Env, end: End) {
         let Phase::Streaming(session) = &mut self.phase else { return };
         note!(env, "{} ends its session: {end}", self.name);
-        self.opening.ended(session.line.ended());
-        self.published = session.line.flush.position();
+        self.startup.ended(session.state.ended());
+        self.published = session.state.flush.position();
         let (refused, is_restarting) = (session.refused.take(), session.is_restarting);
         session.drop_all(env);
         if let Some(poison) = refused
@@ -196,8 +196,8 @@ impl Worker {
         match &mut self.phase {
             Phase::Streaming(session) => {
                 let now = env.now - session.began;
-                if !session.line.is_ending() {
-                    session.line.stop(now);
+                if !session.state.is_ending() {
+                    session.state.stop(now);
                 }
             }
             _ => self.kill(env),
@@ -229,8 +229,8 @@ impl Start {
             row: None,
             witnessed: Lsn::from(0),
             connection: None,
-            taken: None,
-            asides: None,
+            claim: None,
+            quarantine: None,
             delivery: None,
             producer: None,
         }
@@ -257,7 +257,7 @@ impl Start {
             return not_yet("the connection is lost");
         }
         if let Some(delivery) = &mut self.delivery {
-            let epoch = self.taken.as_ref().map(|taken| taken.record.epoch);
+            let epoch = self.claim.as_ref().map(|taken| taken.record.epoch);
             if epoch != Some(env.servers[at].row.epoch) {
                 return not_yet("another worker claimed the position row");
             }
@@ -272,7 +272,7 @@ impl Start {
             return Ok(Some(session));
         }
         // In histories without quarantined events, the last steps run without interruption.
-        while self.taken.is_some() && env.settings.poisoning.is_none() {
+        while self.claim.is_some() && env.settings.unpublishable.is_none() {
             if let Some(session) = self.next(env, at, opening, published)? {
                 return Ok(Some(session));
             }
@@ -323,8 +323,8 @@ impl Start {
                 self.producer = Some(env.broker.fence());
             }
             Step::Take => self.take(env, at, opening, published)?,
-            Step::Parked => self.delivery = server.is_asked().then(|| Delivery::new(sources(env), env)),
-            Step::SetAside => self.asides = Some(server.asides()),
+            Step::Parked => self.delivery = server.has_retry_request().then(|| ParkedRetry::new(sources(env), env)),
+            Step::SetAside => self.quarantine = Some(server.load_quarantine()),
             Step::Begin => return Ok(Some(self.session(env, at, opening))),
             other => panic!("the simulator does not model {other:?}"),
         }
@@ -350,7 +350,7 @@ impl Start {
             return Err(StartError::Gap(gap.explain("s", position)));
         }
         let (instance, is_reply_lost) = (env.instance(), env.faulty(4));
-        let kept = env.servers[at].last_kept(position);
+        let kept = env.servers[at].last_parked_lsn(position);
         let row = &mut env.servers[at].row;
         if (row.epoch, row.position) != (seen.epoch, seen.position) {
             return not_yet("another worker claimed the position row at the same time");
@@ -362,18 +362,18 @@ impl Start {
         if is_reply_lost {
             return not_yet("no reply to the statement that claims the position row");
         }
-        self.taken = Some(opening.claimed(row.epoch, instance, kept));
+        self.claim = Some(opening.claimed(row.epoch, instance, kept));
         env.started(at, connection, position.into(), phantom, published.max(self.witnessed));
         Ok(())
     }
 
     fn session(&mut self, env: &mut Env, at: usize, opening: &Startup<()>) -> Session {
-        let (Some(taken), Some(connection)) = (self.taken.take(), self.connection) else {
+        let (Some(taken), Some(connection)) = (self.claim.take(), self.connection) else {
             panic!("the session begins without having claimed the position row");
         };
         let mut relay =
             Relay::with_options(sources(env), RouterOptions { apply_on_poison: true, ..RouterOptions::default() }, false);
-        relay.set_quarantine(self.asides.take().expect("the quarantine was loaded"));
+        relay.set_quarantine(self.quarantine.take().expect("the quarantine was loaded"));
         note!(env, "replay filter: {:?}", opening.start().passing);
         if let Some(passing) = &opening.start().passing {
             relay.set_replay_filter(passing.clone());
@@ -385,7 +385,7 @@ impl Start {
             line.publish_in_transactions(Duration::from_millis(50));
         }
         Session {
-            line,
+            state: line,
             connection,
             producer: self.producer.unwrap_or_else(|| env.broker.connect()),
             epoch,
@@ -393,8 +393,8 @@ impl Start {
             position,
             refused: None,
             is_restarting: false,
-            keeper: None,
-            notary: None,
+            position_write: None,
+            witness_write: None,
             commit: None,
             buffer: VecDeque::new(),
             why: None,
@@ -437,11 +437,11 @@ impl Session {
     fn turn(&mut self, env: &mut Env) -> Option<End> {
         let now = env.now - self.began;
         self.publish_buffered(env);
-        self.line.caught_up(self.buffer.is_empty() && self.line.relay.waiting_for().is_none());
+        self.state.caught_up(self.buffer.is_empty() && self.state.relay.waiting_for().is_none());
         let reading = loop {
-            match self.line.next_action(now) {
+            match self.state.next_action(now) {
                 SessionAction::Persist(advance) => self.persist(env, advance),
-                SessionAction::Witness(record) => self.notary = Some(Task { request: *record, result: None }),
+                SessionAction::Witness(record) => self.witness_write = Some(Task { request: *record, result: None }),
                 SessionAction::Commit(record) => self.commit = Some(Task { request: *record, result: None }),
                 SessionAction::Tell(status) => self.send_status(env, status),
                 SessionAction::Wait { reads, .. } => break reads,
@@ -452,16 +452,16 @@ impl Session {
         let ready = self.ready(env, reading);
         match *env.rng.choice(&ready)? {
             Ready::PositionWrite => {
-                let Task { request, result } = self.keeper.take()?;
+                let Task { request, result } = self.position_write.take()?;
                 match result {
                     Some(Outcome::Done) => {
                         self.position = request.position.lsn.into();
-                        self.line.persisted(request.position.lsn, now);
+                        self.state.persisted(request.position.lsn, now);
                     }
-                    Some(Outcome::Busy) => self.line.not_persisted(now),
+                    Some(Outcome::Busy) => self.state.not_persisted(now),
                     _ => match self.explain(env) {
                         refused @ End::Refused(_) => {
-                            self.line.end_without_position(now);
+                            self.state.end_without_position(now);
                             self.why = self.why.take().or(Some(refused));
                         }
                         failed => return Some(failed),
@@ -469,11 +469,11 @@ impl Session {
                 }
             }
             Ready::WitnessWrite => {
-                let Task { request, result } = self.notary.take()?;
+                let Task { request, result } = self.witness_write.take()?;
                 if result != Some(Outcome::Done) {
                     return Some(End::Failed("the witness cannot be written".to_owned()));
                 }
-                self.line.witnessed(request.lsn);
+                self.state.witnessed(request.lsn);
             }
             Ready::Commit => {
                 let Task { result, .. } = self.commit.take()?;
@@ -486,7 +486,7 @@ impl Session {
                         .is_none()
                         .then(|| End::Failed("the transaction is not committed".to_owned()));
                 }
-                self.line.committed();
+                self.state.committed();
             }
             Ready::Reports => {
                 for report in env.broker.take_reports(self.producer) {
@@ -496,11 +496,11 @@ impl Session {
             Ready::Tick => {
                 self.ticked = env.now;
                 let at = env.connections[self.connection].server;
-                if env.servers[at].is_asked() && !self.line.is_ending() {
+                if env.servers[at].has_retry_request() && !self.state.is_ending() {
                     self.is_restarting = true;
-                    self.line.stop(now);
+                    self.state.stop(now);
                 }
-                match self.line.tick(now) {
+                match self.state.tick(now) {
                     Ok(status) => status.into_iter().for_each(|status| self.send_status(env, status)),
                     Err(lost) => return Some(End::Failed(format!("{lost:?}"))),
                 }
@@ -512,7 +512,7 @@ impl Session {
                 }
                 let some = env.rng.usize(1..=connection.socket.len());
                 self.buffer.extend(connection.socket.drain(..some));
-                self.line.reset_silence(now);
+                self.state.reset_silence(now);
             }
             Ready::SqlGone => return Some(End::Failed("the SQL session has ended".to_owned())),
         }
@@ -520,11 +520,11 @@ impl Session {
     }
 
     fn persist(&mut self, env: &mut Env, advance: Advance) {
-        env.persist_asked(self.connection, advance.position.lsn.into());
+        env.check_position_write(self.connection, advance.position.lsn.into());
         if advance.if_awaited && !env.is_awaited(self.connection) {
-            self.line.persisted(Lsn::from(self.position), env.now - self.began);
+            self.state.persisted(Lsn::from(self.position), env.now - self.began);
         } else {
-            self.keeper = Some(Task { request: advance, result: None });
+            self.position_write = Some(Task { request: advance, result: None });
         }
     }
 
@@ -533,8 +533,8 @@ impl Session {
         let readable = !connection.black_hole && (connection.closed || !connection.socket.is_empty());
         let at = connection.server;
         let candidates = [
-            (Ready::PositionWrite, self.keeper.as_ref().is_some_and(|task| task.result.is_some())),
-            (Ready::WitnessWrite, self.notary.as_ref().is_some_and(|task| task.result.is_some())),
+            (Ready::PositionWrite, self.position_write.as_ref().is_some_and(|task| task.result.is_some())),
+            (Ready::WitnessWrite, self.witness_write.as_ref().is_some_and(|task| task.result.is_some())),
             (Ready::Commit, self.commit.as_ref().is_some_and(|task| task.result.is_some())),
             (Ready::Reports, env.broker.has_reports(self.producer)),
             (Ready::Tick, env.now >= self.ticked + TICK),
@@ -546,19 +546,19 @@ impl Session {
 
     fn publish_buffered(&mut self, env: &mut Env) {
         let now = env.now - self.began;
-        while self.line.has_room(now) {
+        while self.state.has_room(now) {
             let message;
-            let outcome = if self.line.relay.waiting_for().is_some() {
-                Ok(Some(self.line.relay.resume(now)))
+            let outcome = if self.state.relay.waiting_for().is_some() {
+                Ok(Some(self.state.relay.resume(now)))
             } else {
                 match self.buffer.pop_front() {
                     None => return,
                     Some(Message::Wal { lsn, bytes }) => {
                         message = bytes;
-                        self.line.read(Lsn::from(lsn), &message, now)
+                        self.state.read(Lsn::from(lsn), &message, now)
                     }
                     Some(Message::Keepalive { wal_end, reply_requested }) => {
-                        self.line.keepalive(Lsn::from(wal_end), reply_requested).map(|()| None)
+                        self.state.keepalive(Lsn::from(wal_end), reply_requested).map(|()| None)
                     }
                 }
             };
@@ -585,7 +585,7 @@ impl Session {
                 ) => {}
                 Err(unmet @ RelayError::Unmet(_)) => {
                     self.why = Some(End::Refused(StartError::Identity(unmet.to_string())));
-                    self.line.end(now, false);
+                    self.state.end(now, false);
                     return;
                 }
                 other => panic!("{other:?}"),
@@ -594,7 +594,7 @@ impl Session {
     }
 
     fn report(&mut self, env: &mut Env, report: Report) {
-        if let Err(fault) = self.line.report(report, env.now - self.began) {
+        if let Err(fault) = self.state.report(report, env.now - self.began) {
             env.broker.purge(self.producer);
             self.why = Some(End::Failed(format!("{fault:?}")));
             if let DeliveryFault::ToSetAside(poison) = fault {
@@ -623,7 +623,7 @@ impl Session {
     }
 
     fn requested(&self) -> u64 {
-        self.line.flush.requested().into()
+        self.state.flush.requested().into()
     }
 
     /// Drops the session's in-flight state. Requests that were already sent may still take effect.
@@ -634,31 +634,31 @@ impl Session {
         env.broker.purge(self.producer);
         env.connections[self.connection].abandoned = true;
         env.left.extend(self.statement(env));
-        if let Some(Task { request, result: None }) = self.notary.take() {
+        if let Some(Task { request, result: None }) = self.witness_write.take() {
             env.late_witness.push(request);
         }
     }
 
     /// Returns the statement for the position write in progress, if the server can still run it.
     pub fn statement(&self, env: &Env) -> Option<Statement> {
-        let task = self.keeper.as_ref().filter(|task| task.result.is_none())?;
+        let task = self.position_write.as_ref().filter(|task| task.result.is_none())?;
         let server = env.connections[self.connection].server;
         let to = task.request.position.lsn.into();
-        let asides = self.line.relay.quarantine().events_before(task.request.position.lsn);
+        let asides = self.state.relay.quarantine().events_before(task.request.position.lsn);
         (env.servers[server].incarnation == self.incarnation).then_some(Statement {
             server,
             epoch: self.epoch,
             from: self.position,
             to,
-            asides,
+            quarantined: asides,
         })
     }
 
     /// Lets time pass with occasional keepalives, and returns whether the session survives.
     fn survives_idle(&mut self, env: &mut Env) -> bool {
         let now = env.now - self.began;
-        self.line.reset_silence(now);
-        match self.line.tick(now) {
+        self.state.reset_silence(now);
+        match self.state.tick(now) {
             Ok(status) => status.into_iter().for_each(|status| self.send_status(env, status)),
             Err(_) => return false,
         }
@@ -667,18 +667,18 @@ impl Session {
 }
 
 fn sources(env: &Env) -> Sources {
-    let limit = if env.broker.is_mended { 100_000 } else { 3000 };
+    let limit = if env.broker.has_raised_limits { 100_000 } else { 3000 };
     let topic = |name: &str, limit| {
         let limits = Limits { topic: Some(limit), client: 100_000, compressed: false };
         TopicMetadata { name: name.into(), partitions: PARTITIONS as i32, limits }
     };
     let mut outbox = Outbox::new("public", "outbox", TopicPattern::constant("t"));
     outbox.key = ColumnName::new("key");
-    if let Some(poisoning) = &env.settings.poisoning {
+    if let Some(poisoning) = &env.settings.unpublishable {
         outbox.on_poison = poisoning.on_poison.clone();
     }
     let source = Source::new(outbox, OUTBOX_OID);
-    let topics = vec![topic("t", limit), topic(LETTERS, 100_000)];
+    let topics = vec![topic("t", limit), topic(DEAD_LETTER_TOPIC, 100_000)];
     Sources::new(vec![source], topics)
 }
 
@@ -687,7 +687,7 @@ pub fn event(record: &Record<'_>) -> Event {
     let id = record.headers[0].1.and_then(number).expect("an id");
     let bytes = record.value.map_or(0, |value| value.len() as u16);
     let event = Event { id, key: number(record.key).expect("a key") as u8, bytes };
-    if record.topic == LETTERS { event.letter() } else { event }
+    if record.topic == DEAD_LETTER_TOPIC { event.dead_letter() } else { event }
 }
 
 /// Picks random limits for a session.

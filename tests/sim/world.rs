@@ -12,11 +12,11 @@ use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::session_state::SessionLimits;
 use outbox_tailer::core::start_check::{Checkpoint, StartError};
 
-use crate::aside::Poisoning;
+use crate::quarantine::UnpublishableEvents;
 use crate::broker::{Broker, PARTITIONS};
 use crate::recovery::recover;
 use crate::server::{Connection, Event, Server};
-use crate::transactions::{Late, State};
+use crate::transactions::{LateCommit, State};
 use crate::worker::{self, Outcome, Phase, Task, Worker};
 
 /// Prints one line of the trace, if tracing is enabled.
@@ -34,7 +34,7 @@ const KEYS: u8 = 4;
 /// An external change that happens once in some histories, after which the worker is expected to
 /// halt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Foreign {
+pub enum ExternalChange {
     AdvanceSlot,
     RecreateSlot,
     DropSlot,
@@ -50,15 +50,15 @@ pub enum Foreign {
     Seal,
 }
 
-const FOREIGN: [Foreign; 8] = [
-    Foreign::AdvanceSlot,
-    Foreign::RecreateSlot,
-    Foreign::DropSlot,
-    Foreign::PromoteWithoutSlot,
-    Foreign::Fork,
-    Foreign::Restore,
-    Foreign::Clone,
-    Foreign::Seal,
+const EXTERNAL_CHANGES: [ExternalChange; 8] = [
+    ExternalChange::AdvanceSlot,
+    ExternalChange::RecreateSlot,
+    ExternalChange::DropSlot,
+    ExternalChange::PromoteWithoutSlot,
+    ExternalChange::Fork,
+    ExternalChange::Restore,
+    ExternalChange::Clone,
+    ExternalChange::Seal,
 ];
 
 /// The parameters of one history. Each fault is disabled in some histories, so that the other
@@ -70,10 +70,10 @@ pub struct Settings {
     pub exactly_once: bool,
     /// Whether the server counts the worker as a synchronous standby.
     standby: bool,
-    foreign: Option<Foreign>,
+    foreign: Option<ExternalChange>,
     steps: usize,
     workers: usize,
-    pub poisoning: Option<Poisoning>,
+    pub unpublishable: Option<UnpublishableEvents>,
     faults: [u32; FAULTS.len()],
 }
 
@@ -109,12 +109,12 @@ const FAULTS: [Fault; 11] = [
 
 impl Settings {
     fn new(seed: u64, rng: &mut Rng, standby: bool, exactly_once: bool) -> Self {
-        let foreign = if rng.u8(..) < 80 { rng.choice(FOREIGN) } else { None };
+        let foreign = if rng.u8(..) < 80 { rng.choice(EXTERNAL_CHANGES) } else { None };
         let mut faults = FAULTS.map(|_| if rng.bool() { rng.u32(1..8) } else { 0 });
-        if foreign == Some(Foreign::Fork) {
+        if foreign == Some(ExternalChange::Fork) {
             faults[Fault::Promote as usize] = 12; // there has to be a timeline 2 first
         }
-        let poisoning = Poisoning::new(seed);
+        let poisoning = UnpublishableEvents::new(seed);
         let mut bounds = worker::bounds(rng);
         if poisoning.as_ref().is_some_and(|poisoning| poisoning.limit_unknown) {
             (bounds.knows_limits, bounds.alone_over_bytes) = (false, usize::MAX);
@@ -127,7 +127,7 @@ impl Settings {
             foreign,
             steps: rng.usize(200..1500),
             workers: rng.usize(1..=2),
-            poisoning,
+            unpublishable: poisoning,
             faults,
         }
     }
@@ -135,7 +135,7 @@ impl Settings {
 
 impl Settings {
     fn uses_dead_letters(&self) -> bool {
-        let on_poison = self.poisoning.as_ref().map(|poisoning| &poisoning.on_poison);
+        let on_poison = self.unpublishable.as_ref().map(|poisoning| &poisoning.on_poison);
         matches!(on_poison, Some(OnPoison::DeadLetter(_)))
     }
 }
@@ -148,7 +148,7 @@ pub struct Statement {
     pub from: u64,
     pub to: u64,
     /// The quarantined events that are committed with the position.
-    pub asides: Vec<Arc<QuarantinedEvent>>,
+    pub quarantined: Vec<Arc<QuarantinedEvent>>,
 }
 
 /// The state of everything outside the workers.
@@ -167,7 +167,7 @@ pub struct Env {
     /// and commits.
     pub left: Vec<Statement>,
     pub late_witness: Vec<Checkpoint>,
-    pub late_commits: Vec<Late>,
+    pub late_commits: Vec<LateCommit>,
     /// Each event's key, and the value that it got from its server's sequence.
     pub issued: HashMap<u32, (u8, u32)>,
     healing: bool,
@@ -175,7 +175,7 @@ pub struct Env {
     standby: Option<Server>,
     backup: Option<Server>,
     events: u32,
-    known: Oracle,
+    oracle: Oracle,
 }
 
 /// The true state of the history, which only the invariant checks may use.
@@ -206,7 +206,7 @@ struct Oracle {
     /// The timeline switch point and the end of the published events that a promotion has lost.
     phantom: Option<(u64, u64)>,
     promoted: bool,
-    foreign: Option<Foreign>,
+    foreign: Option<ExternalChange>,
     /// The reason why no stream may start, for each server.
     must_refuse: [Option<&'static str>; 2],
     refusals: u32,
@@ -221,12 +221,12 @@ pub struct World {
 }
 
 /// The statistics of a finished history.
-pub struct Ended {
+pub struct HistoryStats {
     pub steps: u64,
     pub events: u64,
     pub repeats: u64,
     pub sessions: u64,
-    pub foreign: Option<Foreign>,
+    pub foreign: Option<ExternalChange>,
     pub refused: bool,
     pub set_aside: u64,
 }
@@ -263,7 +263,7 @@ impl Env {
         phantom: Option<(Lsn, Lsn)>,
         remembered: Lsn,
     ) {
-        if let Some(why) = self.known.must_refuse[at] {
+        if let Some(why) = self.oracle.must_refuse[at] {
             panic!("a stream starts, although {why}");
         }
         let start = self.connections[connection].start;
@@ -272,33 +272,33 @@ impl Env {
             for event in transaction.events() {
                 let id = event.id;
                 assert!(
-                    self.known.acked.contains(&id) || waits.contains(&id),
+                    self.oracle.acked.contains(&id) || waits.contains(&id),
                     "the stream starts at {start}, event {id} is not published"
                 );
             }
         }
         assert!(start == position, "the stream starts at {start}, the position is {position}");
-        if let Some((left, to)) = self.known.phantom
+        if let Some((left, to)) = self.oracle.phantom
             && u64::from(remembered) >= to
         {
             let is_reported = phantom.is_some_and(|(from, until)| u64::from(from) <= left && u64::from(until) >= to);
             assert!(is_reported, "events in ({left}, {to}] are lost, but the start check reports {phantom:?}");
-            self.known.phantom = None;
+            self.oracle.phantom = None;
         }
     }
 
     pub fn refused(&mut self, at: usize, why: &StartError) {
-        self.known.refusals += 1;
+        self.oracle.refusals += 1;
         // After a promotion, only a witness record can prove that a worker confirmed a slot that is
         // ahead of the position row.
-        let unproven = self.known.promoted && !self.settings.witness && matches!(why, StartError::Ahead(_));
-        let unproven = unproven || (self.known.lost_quarantined && matches!(why, StartError::Gap(_)));
+        let unproven = self.oracle.promoted && !self.settings.witness && matches!(why, StartError::Ahead(_));
+        let unproven = unproven || (self.oracle.lost_quarantined && matches!(why, StartError::Gap(_)));
         let unproven = unproven || (self.servers[at].skips_commits() && matches!(why, StartError::Gap(_)));
-        let expected = self.known.foreign.is_some() || self.known.must_refuse[at].is_some() || unproven;
+        let expected = self.oracle.foreign.is_some() || self.oracle.must_refuse[at].is_some() || unproven;
         assert!(expected, "refused without a cause: {why}");
     }
 
-    pub fn persist_asked(&mut self, connection: usize, to: u64) {
+    pub fn check_position_write(&mut self, connection: usize, to: u64) {
         let confirmable = &self.connections[connection].confirmable;
         assert!(
             confirmable.contains(&to),
@@ -315,24 +315,24 @@ impl Env {
     /// Runs a position update, and checks that every event before the new position is acknowledged
     /// or parked.
     fn execute(&mut self, statement: Statement) -> bool {
-        let Statement { server, epoch, from, to, asides } = statement;
+        let Statement { server, epoch, from, to, quarantined: asides } = statement;
         let server = &mut self.servers[server];
         if !server.advance(epoch, from, to) {
             return false;
         }
-        assert!(!self.known.must_not_advance, "position {to} is persisted on a restored copy");
-        server.keep(&asides, to);
+        assert!(!self.oracle.must_not_advance, "position {to} is persisted on a restored copy");
+        server.store_parked(&asides, to);
         for aside in &asides {
             note!(self, "event {} is quarantined at {}: {:?}", aside.event_id, aside.place, aside.why);
         }
-        self.known.set_aside += asides.len() as u64;
-        self.known.parked.extend(server.parked.iter().map(|parked| parked.event.id));
+        self.oracle.set_aside += asides.len() as u64;
+        self.oracle.parked.extend(server.parked.iter().map(|parked| parked.event.id));
         let waits: HashSet<u32> = server.parked.iter().map(|parked| parked.event.id).collect();
         let passed = server.committed.iter().skip_while(|t| t.commit_lsn < from);
         for event in passed.take_while(|t| t.commit_lsn < to).flat_map(|t| t.events()) {
             let id = event.id;
             assert!(
-                self.known.acked.contains(&id) || waits.contains(&id) || self.known.foreign.is_some(),
+                self.oracle.acked.contains(&id) || waits.contains(&id) || self.oracle.foreign.is_some(),
                 "position {to} is persisted, event {id} before it is not acknowledged"
             );
         }
@@ -347,31 +347,31 @@ impl Env {
         if let Some(at) = at {
             let persisted = self.servers[at].row.position;
             assert!(
-                position <= persisted || self.known.promoted || self.known.foreign.is_some(),
+                position <= persisted || self.oracle.promoted || self.oracle.foreign.is_some(),
                 "the witness has {position}, the row {persisted}"
             );
         }
         note!(self, "the witness has {position} of epoch {}, published {:?}", record.epoch, record.published);
-        self.known.witnessed = self.known.witnessed.max(reached);
+        self.oracle.witnessed = self.oracle.witnessed.max(reached);
         // This is the check in `promote`, for a Kafka transaction that commits only after the
         // promotion.
         let (timeline, row) = (self.servers[0].timeline, self.servers[0].row.position);
         let is_late = self.settings.exactly_once && record.timeline < timeline;
-        self.known.lost_quarantined |= is_late && record.set_aside.is_some_and(|at| u64::from(at) >= row);
+        self.oracle.lost_quarantined |= is_late && record.set_aside.is_some_and(|at| u64::from(at) >= row);
         let rank = |record: &Checkpoint| (record.epoch, record.timeline, record.lsn);
-        self.known.best = self.known.best.take().into_iter().chain([record.clone()]).max_by_key(rank);
+        self.oracle.best = self.oracle.best.take().into_iter().chain([record.clone()]).max_by_key(rank);
         self.witness = self.witness.take().into_iter().chain([record]).max_by_key(Checkpoint::rank);
     }
 
     /// Processes one status update, and checks that the confirmed LSN is both persisted and
     /// witnessed.
-    fn hear(&mut self, connection: usize) {
+    fn receive_status(&mut self, connection: usize) {
         let at = &mut self.connections[connection];
         let server = &mut self.servers[at.server];
-        let Some(confirmed) = at.hear(server, &mut self.rng) else { return };
-        let (persisted, witnessed) = (server.row.position, self.known.witnessed);
+        let Some(confirmed) = at.receive_status(server, &mut self.rng) else { return };
+        let (persisted, witnessed) = (server.row.position, self.oracle.witnessed);
         note!(self, "the slot is confirmed up to {confirmed}");
-        if self.known.foreign.is_none() {
+        if self.oracle.foreign.is_none() {
             assert!(confirmed <= persisted, "confirmed is {confirmed}, persisted only {persisted}");
             let fits = !self.settings.witness || confirmed <= witnessed;
             assert!(fits, "confirmed is {confirmed}, witnessed only {witnessed}");
@@ -385,7 +385,7 @@ impl Env {
             return;
         }
         for _ in 0..self.rng.usize(..=self.connections[connection].statuses.len()) {
-            self.hear(connection);
+            self.receive_status(connection);
         }
         let at = &mut self.connections[connection];
         at.statuses.clear();
@@ -413,39 +413,39 @@ impl Env {
 
     /// Checks that the topic has only committed events, and each key's events in commit order.
     fn check_topic(&mut self) {
-        self.known.acked.extend(self.broker.acked.drain(..));
-        for (partition, checked_offsets) in self.broker.partitions.iter().zip(&mut self.known.checked_offsets) {
+        self.oracle.acked.extend(self.broker.acked.drain(..));
+        for (partition, checked_offsets) in self.broker.partitions.iter().zip(&mut self.oracle.checked_offsets) {
             for at in *checked_offsets..partition.high {
                 match self.broker.transactions.state(partition.written_in[at]) {
                     State::Open => break, // a read_committed consumer stops here
                     State::Committed => {}
                     State::Aborted => {
                         *checked_offsets = at + 1;
-                        self.known.aborted += 1;
+                        self.oracle.aborted += 1;
                         continue;
                     }
                 }
                 *checked_offsets = at + 1;
                 let event @ Event { id, key, .. } = &partition.log[at];
-                assert!(self.known.committed.contains(id), "event {id} was never committed");
+                assert!(self.oracle.committed.contains(id), "event {id} was never committed");
                 note!(self, "event {id} of key {key} is in Kafka");
-                let is_new = self.known.visible.insert(*id);
+                let is_new = self.oracle.visible.insert(*id);
                 assert!(
                     is_new
                         || !self.settings.exactly_once
-                        || self.known.foreign.is_some()
-                        || self.known.torn
-                        || self.known.parked.contains(id),
+                        || self.oracle.foreign.is_some()
+                        || self.oracle.torn
+                        || self.oracle.parked.contains(id),
                     "event {id} is duplicated"
                 );
-                if !is_new || self.known.foreign.is_some() || event.is_letter() {
+                if !is_new || self.oracle.foreign.is_some() || event.is_dead_letter() {
                     continue;
                 }
-                let order = self.known.order.get(key).map_or(&[][..], Vec::as_slice);
+                let order = self.oracle.order.get(key).map_or(&[][..], Vec::as_slice);
                 // An event that was lost in a promotion has no place in the order.
                 let Some(at) = order.iter().position(|other| other == id) else { continue };
                 let is_missing =
-                    |other: &&u32| !self.known.visible.contains(other) && !self.known.letters.contains(other);
+                    |other: &&u32| !self.oracle.visible.contains(other) && !self.oracle.letters.contains(other);
                 let earlier = order[..at].iter().find(is_missing);
                 assert!(earlier.is_none(), "event {id} comes before event {earlier:?} of the same key");
             }
@@ -463,11 +463,11 @@ impl Env {
                 for _ in 0..self.rng.usize(1..4) {
                     self.events += 1;
                     let key = self.rng.u8(..KEYS);
-                    let poisoning = self.settings.poisoning.as_mut();
-                    let bytes = poisoning.map_or(0, Poisoning::bytes);
+                    let poisoning = self.settings.unpublishable.as_mut();
+                    let bytes = poisoning.map_or(0, UnpublishableEvents::bytes);
                     let event = Event { id: self.events, key, bytes };
                     if bytes > 0 && self.settings.uses_dead_letters() {
-                        self.known.letters.insert(event.id);
+                        self.oracle.letters.insert(event.id);
                     }
                     self.issued.insert(event.id, (key, server.nextval()));
                     server.insert(transaction, (self.rng.u8(..8) > 0).then_some(event));
@@ -478,9 +478,9 @@ impl Env {
                 server.commit(transaction);
                 let committed = server.committed.last().expect("just committed");
                 for event in committed.events() {
-                    self.known.committed.insert(event.id);
+                    self.oracle.committed.insert(event.id);
                     if at == 0 {
-                        self.known.order.entry(event.key).or_default().push(event.id);
+                        self.oracle.order.entry(event.key).or_default().push(event.id);
                     }
                 }
             }
@@ -491,7 +491,7 @@ impl Env {
                     slot.saved = slot.confirmed; // a checkpoint
                 }
             }
-            14 if self.known.foreign.is_none() && self.rng.bool() => {
+            14 if self.oracle.foreign.is_none() && self.rng.bool() => {
                 note!(self, "a standby has everything up to {}", self.servers[0].end);
                 self.standby = Some(self.copy());
             }
@@ -520,46 +520,46 @@ impl Env {
         note!(self, "promoted: timeline {} from {:?}", standby.timeline, standby.history);
         let left = u64::from(standby.history.last().expect("just left").1);
         // A record of an older timeline says nothing about this one's WAL.
-        if let Some(witness) = &self.known.best
+        if let Some(witness) = &self.oracle.best
             && witness.timeline == self.servers[0].timeline
         {
             let published = u64::from(witness.lsn);
             let mut lost =
                 self.servers[0].committed.iter().filter(|t| t.commit_lsn >= left && t.end_lsn <= published);
             let last = lost.rfind(|t| t.events().next().is_some());
-            let earlier = self.known.phantom.take();
-            self.known.phantom = last.map(|t| (left, t.end_lsn)).or(earlier);
+            let earlier = self.oracle.phantom.take();
+            self.oracle.phantom = last.map(|t| (left, t.end_lsn)).or(earlier);
         }
         // The model does not distinguish whether the slot has already passed the lost parked
         // events.
         let behind = self.servers[0].committed.iter().filter(|t| t.commit_lsn >= standby.row.position);
-        let is_lost = behind.flat_map(|t| t.events()).any(|event| self.known.parked.contains(&event.id));
+        let is_lost = behind.flat_map(|t| t.events()).any(|event| self.oracle.parked.contains(&event.id));
         // The witness record may list a quarantined event that the position row was only about to
         // pass.
         let last = self.witness.as_ref().and_then(|witness| witness.set_aside);
         let may_be =
             self.settings.exactly_once && last.is_some_and(|at| u64::from(at) >= standby.row.position);
-        self.known.lost_quarantined |= is_lost || may_be;
-        self.known.promoted = true;
-        self.known.witnessed = self.known.witnessed.min(left);
+        self.oracle.lost_quarantined |= is_lost || may_be;
+        self.oracle.promoted = true;
+        self.oracle.witnessed = self.oracle.witnessed.min(left);
         self.replace(standby);
     }
 
     fn replace(&mut self, server: Server) {
-        self.known.order.clear();
+        self.oracle.order.clear();
         for event in server.committed.iter().flat_map(|t| t.events()) {
-            self.known.order.entry(event.key).or_default().push(event.id);
+            self.oracle.order.entry(event.key).or_default().push(event.id);
         }
         self.servers[0] = server;
     }
 
-    fn foreign(&mut self, foreign: Foreign) -> bool {
+    fn foreign(&mut self, foreign: ExternalChange) -> bool {
         let end = self.servers[0].end;
         let position = self.servers[0].row.position;
         let free = self.walsender(0).is_none();
         match foreign {
             // PostgreSQL does not allow changes to a slot that is in use.
-            Foreign::AdvanceSlot if free && end > position => {
+            ExternalChange::AdvanceSlot if free && end > position => {
                 let to = self.rng.u64(position + 1..=end);
                 // The slot always stops between two WAL records.
                 let cut = self.servers[0].committed.iter().find(|t| (t.commit_lsn..t.end_lsn).contains(&to));
@@ -567,23 +567,23 @@ impl Env {
                 let Some(slot) = &mut self.servers[0].slot else { return false };
                 slot.confirmed = slot.confirmed.max(to);
             }
-            Foreign::RecreateSlot if free && end > position => {
+            ExternalChange::RecreateSlot if free && end > position => {
                 let Some(slot) = &mut self.servers[0].slot else { return false };
                 (slot.confirmed, slot.saved) = (end, end);
             }
-            Foreign::DropSlot if free => {
+            ExternalChange::DropSlot if free => {
                 self.servers[0].slot = None;
-                self.known.must_refuse[0] = Some("the slot is gone");
+                self.oracle.must_refuse[0] = Some("the slot is gone");
             }
-            Foreign::PromoteWithoutSlot => {
+            ExternalChange::PromoteWithoutSlot => {
                 let Some(standby) = &mut self.standby else { return false };
                 standby.slot = None;
                 self.promote();
-                self.known.must_refuse[0] = Some("the slot is gone");
+                self.oracle.must_refuse[0] = Some("the slot is gone");
             }
-            Foreign::Fork => {
+            ExternalChange::Fork => {
                 let Some(mut other) = self.backup.take() else { return false };
-                let Some(witness) = &self.known.best else { return false };
+                let Some(witness) = &self.oracle.best else { return false };
                 let Some((_, left)) =
                     witness.history.iter().find(|(timeline, _)| *timeline == other.timeline)
                 else {
@@ -596,11 +596,11 @@ impl Env {
                 while other.timeline < self.servers[0].timeline {
                     other.promote(self.servers[0].incarnation + 1);
                 }
-                self.known.must_refuse[0] = Some("the timeline is another one of the same number");
+                self.oracle.must_refuse[0] = Some("the timeline is another one of the same number");
                 self.replace(other);
             }
-            Foreign::Restore => {
-                let (Some(mut backup), Some(witness)) = (self.backup.take(), &self.known.best) else {
+            ExternalChange::Restore => {
+                let (Some(mut backup), Some(witness)) = (self.backup.take(), &self.oracle.best) else {
                     return false;
                 };
                 let is_old = u64::from(witness.lsn) > backup.row.position || witness.epoch > backup.row.epoch;
@@ -617,26 +617,26 @@ impl Env {
                 backup.incarnation = self.servers[0].incarnation + 1;
                 backup.end += self.rng.u64(0..10_000);
                 if is_old {
-                    self.known.must_refuse[0] = Some("the database is a restored copy");
+                    self.oracle.must_refuse[0] = Some("the database is a restored copy");
                 } else {
-                    self.known.must_not_advance = true;
+                    self.oracle.must_not_advance = true;
                 }
                 self.replace(backup);
             }
-            Foreign::Clone if self.witness.is_some() => {
+            ExternalChange::Clone if self.witness.is_some() => {
                 let clone = self.copy();
                 self.servers.push(clone);
             }
-            Foreign::Seal => {
+            ExternalChange::Seal => {
                 let row = &mut self.servers[0].row;
                 (row.sealed, row.epoch) = (true, row.epoch + 1);
-                self.known.must_refuse[0] = Some("the stream is sealed");
+                self.oracle.must_refuse[0] = Some("the stream is sealed");
             }
             _ => return false,
         }
         note!(self, "external change: {foreign:?}");
         (self.standby, self.backup) = (None, None); // no promotion or restore follows an external change
-        self.known.foreign = Some(foreign);
+        self.oracle.foreign = Some(foreign);
         true
     }
 }
@@ -669,13 +669,13 @@ impl World {
             standby: None,
             backup: None,
             events: 0,
-            known: Oracle::default(),
+            oracle: Oracle::default(),
         };
         World { env, workers }
     }
 
     /// Runs the history to its end, and panics if an invariant is violated.
-    pub fn run(mut self) -> Ended {
+    pub fn run(mut self) -> HistoryStats {
         let steps = self.env.settings.steps;
         let mut foreign_from = self.env.rng.usize(..steps);
         let backup_at = self.env.rng.usize(..steps / 2);
@@ -688,8 +688,8 @@ impl World {
             // Take a backup that is barely older than the witness record, so that only the last
             // event distinguishes them.
             let is_copied =
-                self.env.settings.exactly_once && self.env.settings.foreign == Some(Foreign::Restore);
-            if is_copied && self.env.known.foreign.is_none() && self.env.rng.u8(..) < 2 {
+                self.env.settings.exactly_once && self.env.settings.foreign == Some(ExternalChange::Restore);
+            if is_copied && self.env.oracle.foreign.is_none() && self.env.rng.u8(..) < 2 {
                 self.env.backup = Some(self.env.copy());
             }
             if step >= foreign_from
@@ -697,7 +697,7 @@ impl World {
                 && self.env.foreign(foreign)
             {
                 foreign_from = usize::MAX;
-                if foreign == Foreign::Clone {
+                if foreign == ExternalChange::Clone {
                     self.workers.push(Worker::new('C', 1, &self.env.settings));
                 }
             }
@@ -707,25 +707,25 @@ impl World {
         let healed = self.heal();
         // `recover` does not apply to a clone that publishes alongside the original.
         if self.env.servers.len() == 1 {
-            recover(&self.env, self.env.known.torn);
+            recover(&self.env, self.env.oracle.torn);
         }
-        Ended {
+        HistoryStats {
             steps: (steps + healed) as u64,
-            events: self.env.known.visible.len() as u64,
-            repeats: (self.env.known.checked_offsets.iter().sum::<usize>()
-                - self.env.known.aborted
-                - self.env.known.visible.len()) as u64,
+            events: self.env.oracle.visible.len() as u64,
+            repeats: (self.env.oracle.checked_offsets.iter().sum::<usize>()
+                - self.env.oracle.aborted
+                - self.env.oracle.visible.len()) as u64,
             sessions: self.env.broker.producers.len() as u64,
-            foreign: self.env.known.foreign,
-            refused: self.env.known.refusals > 0,
-            set_aside: self.env.known.set_aside,
+            foreign: self.env.oracle.foreign,
+            refused: self.env.oracle.refusals > 0,
+            set_aside: self.env.oracle.set_aside,
         }
     }
 
     fn step(&mut self) {
         let env = &mut self.env;
-        if let Some(poisoning) = &mut env.settings.poisoning {
-            poisoning.operate(&mut env.servers[0], &mut env.broker.is_mended);
+        if let Some(poisoning) = &mut env.settings.unpublishable {
+            poisoning.operate(&mut env.servers[0], &mut env.broker.has_raised_limits);
         }
         match self.env.rng.u8(..100) {
             0..12 => self.env.work(),
@@ -769,7 +769,7 @@ impl World {
         } else if at.abandoned && env.rng.u8(..) < 60 {
             env.close(connection);
         } else {
-            env.hear(connection);
+            env.receive_status(connection);
         }
     }
 
@@ -786,7 +786,7 @@ impl World {
         let worker = env.rng.usize(..self.workers.len());
         let Some(session) = self.workers[worker].session() else { return };
         let Some(statement) = session.statement(env) else {
-            if let Some(task) = &mut session.keeper {
+            if let Some(task) = &mut session.position_write {
                 task.result = task.result.or(Some(Outcome::Error)); // the server is gone
             }
             return;
@@ -801,7 +801,7 @@ impl World {
             _ if env.execute(statement) => Outcome::Done,
             _ => Outcome::Error,
         };
-        if let Some(task) = &mut session.keeper {
+        if let Some(task) = &mut session.position_write {
             task.result = Some(outcome);
         }
     }
@@ -817,14 +817,14 @@ impl World {
         }
         let worker = env.rng.usize(..self.workers.len());
         let Some(session) = self.workers[worker].session() else { return };
-        let Some(Task { request, result: None }) = &session.notary else { return };
+        let Some(Task { request, result: None }) = &session.witness_write else { return };
         let fails = env.settings.faults[Fault::Witness as usize] > 0 && !env.healing;
         let roll = env.rng.u8(..);
         if !fails || roll >= 10 {
             let at = env.connections[session.connection].server;
             env.write_witness(Some(at), request.clone());
         }
-        if let Some(task) = &mut session.notary {
+        if let Some(task) = &mut session.witness_write {
             task.result = Some(if fails && roll < 20 { Outcome::Error } else { Outcome::Done });
         }
     }
@@ -854,7 +854,7 @@ impl World {
             );
             match record {
                 Some(task) => env.write_witness(None, task.request.clone()),
-                None => env.known.torn = true,
+                None => env.oracle.torn = true,
             }
             return;
         }
@@ -942,10 +942,10 @@ impl World {
     fn heal(&mut self) -> usize {
         note!(self.env, "healing");
         self.env.healing = true;
-        self.env.broker.is_mended = true;
+        self.env.broker.has_raised_limits = true;
         self.workers.iter_mut().for_each(|worker| worker.stalled = false);
         // A worker only checks the server's history at startup, so force some restarts.
-        let restarts = if self.env.known.foreign.is_some() { 6 } else { 0 };
+        let restarts = if self.env.oracle.foreign.is_some() { 6 } else { 0 };
         for restart in 0..restarts {
             let index = restart % self.workers.len();
             if let Some(session) = self.workers[index].session() {
@@ -963,7 +963,7 @@ impl World {
             }
             self.step_without_faults();
             if round % 100 == 99 {
-                self.env.servers[0].want_all();
+                self.env.servers[0].request_retry_of_all();
                 self.env.now += Duration::from_secs(10);
             }
         }
@@ -987,7 +987,7 @@ impl World {
                 env.close(connection);
             }
             while !env.connections[connection].closed && !env.connections[connection].statuses.is_empty() {
-                env.hear(connection);
+                env.receive_status(connection);
             }
         }
         env.broker.heal(env.now);
@@ -1005,15 +1005,15 @@ impl World {
     }
 
     fn is_done(&self) -> bool {
-        if self.env.known.foreign == Some(Foreign::Clone) {
-            return self.env.known.refusals > 0;
+        if self.env.oracle.foreign == Some(ExternalChange::Clone) {
+            return self.env.oracle.refusals > 0;
         }
         if self.workers.iter().any(|worker| matches!(worker.phase, Phase::Refused)) {
             return true;
         }
         let server = &self.env.servers[0];
         let end = server.last_event_end();
-        self.env.known.must_refuse[0].is_none()
+        self.env.oracle.must_refuse[0].is_none()
             && self.missing().is_empty()
             && server.parked.is_empty()
             && server.row.position >= end
@@ -1024,6 +1024,6 @@ impl World {
 
     fn missing(&self) -> Vec<u32> {
         let events = self.env.servers[0].committed.iter().flat_map(|t| t.events());
-        events.map(|event| event.id).filter(|id| !self.env.known.visible.contains(id)).collect()
+        events.map(|event| event.id).filter(|id| !self.env.oracle.visible.contains(id)).collect()
     }
 }
