@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use postgres::Client;
 use postgres::types::PgLsn;
 
-use crate::figures::Figures;
+use crate::results::Results;
 use crate::load::{self, Load};
 use crate::support::bed::{self, Bed, EVENTS, POSITIONS};
 use crate::support::eventually;
@@ -36,7 +36,7 @@ pub fn run(
     failovers: usize,
     exactly_once: bool,
     mut random: fastrand::Rng,
-    figures: &mut Figures,
+    figures: &mut Results,
 ) {
     let began = Instant::now();
     let tables = format!(

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use crate::ground::Kind;
+use crate::environment::FaultKind;
 use crate::support::oracle::Findings;
 
 #[derive(Default)]
-pub struct Figures {
+pub struct Results {
     pub events: usize,
     pub lost: usize,
     pub inverted: usize,
@@ -28,11 +28,11 @@ pub struct Figures {
     pub samples: usize,
     /// Descriptions of all other violations.
     pub broken: Vec<String>,
-    pub of_kind: BTreeMap<Kind, OfKind>,
+    pub by_kind: BTreeMap<FaultKind, FaultResults>,
 }
 
 #[derive(Default)]
-pub struct OfKind {
+pub struct FaultResults {
     pub faults: usize,
     /// The number of duplicates that each fault caused.
     pub repeats: Vec<usize>,
@@ -40,7 +40,7 @@ pub struct OfKind {
     pub recoveries: Vec<Duration>,
 }
 
-impl Figures {
+impl Results {
     pub fn add(&mut self, events: usize, found: &Findings) {
         self.events += events;
         self.lost += found.lost.len();
@@ -59,12 +59,12 @@ impl Figures {
         }
     }
 
-    pub fn kept_the_promise(&self) -> bool {
+    pub fn has_passed(&self) -> bool {
         self.broken.is_empty() && self.lost + self.inverted + self.invented == 0
     }
 
     pub fn verdict(&self) -> String {
-        let Figures { events, lost, inverted, invented, samples, .. } = self;
+        let Results { events, lost, inverted, invented, samples, .. } = self;
         let broken = self.broken.len();
         format!(
             "events={events} lost={lost} inverted={inverted} invented={invented} samples={samples} broken={broken}"
@@ -72,7 +72,7 @@ impl Figures {
     }
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for Results {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.verdict())?;
         write!(f, " events_per_s={:.0}", self.events as f64 / self.seconds.max(1.0))?;
@@ -85,16 +85,16 @@ impl fmt::Display for Figures {
         if self.phantoms > 0 {
             write!(f, " phantoms={} unnamed={}", self.phantoms, self.unnamed)?;
         }
-        for (kind, of) in &self.of_kind {
+        for (kind, of) in &self.by_kind {
             let name = kind.name();
             write!(f, " {name}={}", of.faults)?;
             let repeats = sorted(&of.repeats);
             if let Some(most) = repeats.last() {
-                write!(f, " {name}_repeats={}/{most}", at(&repeats, 50))?;
+                write!(f, " {name}_repeats={}/{most}", percentile(&repeats, 50))?;
             }
             let ms = sorted(&of.recoveries.iter().map(Duration::as_millis).collect::<Vec<_>>());
             if let Some(most) = ms.last() {
-                write!(f, " {name}_recovery_ms={}/{}/{most}", at(&ms, 50), at(&ms, 95))?;
+                write!(f, " {name}_recovery_ms={}/{}/{most}", percentile(&ms, 50), percentile(&ms, 95))?;
             }
         }
         Ok(())
@@ -108,6 +108,6 @@ fn sorted<T: Ord + Copy>(values: &[T]) -> Vec<T> {
 }
 
 /// Returns a percentile of sorted values.
-fn at<T: Copy>(sorted: &[T], per_cent: usize) -> T {
+fn percentile<T: Copy>(sorted: &[T], per_cent: usize) -> T {
     sorted[(sorted.len() * per_cent).div_ceil(100).max(1) - 1]
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use postgres::types::PgLsn;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
-use crate::figures::Figures;
+use crate::results::Results;
 use crate::load::{self, Load};
 use crate::promotion;
 use crate::requests;
@@ -22,7 +22,7 @@ use crate::support::worker::Worker;
 use crate::watch::Watch;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum FaultKind {
     /// SIGKILL of the worker.
     Kill,
     /// Immediate stop of PostgreSQL.
@@ -35,35 +35,35 @@ pub enum Kind {
     Promotion,
 }
 
-impl Kind {
-    pub const ALL: [Kind; 5] = [Kind::Kill, Kind::Postgres, Kind::Broker, Kind::Requests, Kind::Promotion];
+impl FaultKind {
+    pub const ALL: [FaultKind; 5] = [FaultKind::Kill, FaultKind::Postgres, FaultKind::Broker, FaultKind::Requests, FaultKind::Promotion];
 
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Kill => "kills",
-            Kind::Postgres => "pg",
-            Kind::Broker => "broker",
-            Kind::Requests => "requests",
-            Kind::Promotion => "promotions",
+            FaultKind::Kill => "kills",
+            FaultKind::Postgres => "pg",
+            FaultKind::Broker => "broker",
+            FaultKind::Requests => "requests",
+            FaultKind::Promotion => "promotions",
         }
     }
 
     pub fn variable(self) -> &'static str {
         match self {
-            Kind::Kill => "KILLS",
-            Kind::Postgres => "PG",
-            Kind::Broker => "BROKER",
-            Kind::Requests => "REQUESTS",
-            Kind::Promotion => "PROMOTIONS",
+            FaultKind::Kill => "KILLS",
+            FaultKind::Postgres => "PG",
+            FaultKind::Broker => "BROKER",
+            FaultKind::Requests => "REQUESTS",
+            FaultKind::Promotion => "PROMOTIONS",
         }
     }
 
     /// Returns the number of faults in one round, which shares a database and a topic.
-    pub fn round(self) -> usize {
+    pub fn faults_per_round(self) -> usize {
         match self {
-            Kind::Kill => 200,
-            Kind::Postgres => 100,
-            Kind::Broker | Kind::Requests | Kind::Promotion => 20,
+            FaultKind::Kill => 200,
+            FaultKind::Postgres => 100,
+            FaultKind::Broker | FaultKind::Requests | FaultKind::Promotion => 20,
         }
     }
 }
@@ -75,12 +75,12 @@ const LIMIT_BYTES: &str = "100000";
 /// The interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(30);
 
-pub struct Ground<'a> {
+pub struct TortureEnv<'a> {
     pub bed: Bed,
     pub worker: Worker,
     pub standby: Option<Postgres>,
     pub random: fastrand::Rng,
-    pub figures: &'a mut Figures,
+    pub figures: &'a mut Results,
     /// Ids of events that are in the topic but were lost with an old primary.
     pub phantoms: HashSet<String>,
     cluster: Vec<Arc<Kafka>>,
@@ -91,7 +91,7 @@ pub struct Ground<'a> {
     /// The write load, which must stop before the servers do.
     load: Option<Load>,
     watch: Watch,
-    last: Option<Fault>,
+    last: Option<InjectedFault>,
     /// Whether the worker had caught up since the last fault.
     steady: bool,
     /// Whether this round mixes all kinds of faults. They can overlap, so they are not measured.
@@ -101,8 +101,8 @@ pub struct Ground<'a> {
     began: Instant,
 }
 
-struct Fault {
-    kind: Kind,
+struct InjectedFault {
+    kind: FaultKind,
     at: Instant,
     /// The number of duplicates before the fault.
     repeats: usize,
@@ -110,17 +110,17 @@ struct Fault {
     steady: bool,
 }
 
-impl<'a> Ground<'a> {
+impl<'a> TortureEnv<'a> {
     pub fn new(
         cluster: Vec<Arc<Kafka>>,
-        faults: &[Kind],
+        faults: &[FaultKind],
         mixed: bool,
         poison: Option<u32>,
         exactly_once: bool,
         mut random: fastrand::Rng,
-        figures: &'a mut Figures,
+        figures: &'a mut Results,
     ) -> Self {
-        let with_standby = faults.contains(&Kind::Promotion);
+        let with_standby = faults.contains(&FaultKind::Promotion);
         let tables = format!(
             "CREATE TABLE sales_order (order_id bigint PRIMARY KEY, revision bigint NOT NULL DEFAULT 0);
              INSERT INTO sales_order SELECT generate_series(1, {}); {}",
@@ -132,13 +132,13 @@ impl<'a> Ground<'a> {
         let limit = [("max.message.bytes", LIMIT_BYTES)];
         let limits = if poison.is_some() { &limit[..] } else { &[] };
         let mut bed = Bed::with(postgres, Arc::clone(&cluster[0]), &tables, limits);
-        let proxy = faults.contains(&Kind::Requests).then(|| KafkaProxy::start(&bed.brokers));
+        let proxy = faults.contains(&FaultKind::Requests).then(|| KafkaProxy::start(&bed.brokers));
         if let Some(proxy) = &proxy {
             bed.brokers = proxy.brokers();
             bed.write_config();
         }
         if poison.is_some() {
-            parks(&mut bed);
+            enable_parking(&mut bed);
         }
         if exactly_once {
             bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
@@ -155,7 +155,7 @@ impl<'a> Ground<'a> {
         let watch = Watch::start(&bed.topic);
         let load = Some(Load::start(&bed.sessions, poison, &mut random));
         let worker = bed.streaming();
-        let mut ground = Ground {
+        let mut ground = TortureEnv {
             bed,
             worker,
             standby,
@@ -177,28 +177,28 @@ impl<'a> Ground<'a> {
         if ground.standby.is_some() {
             ground.synchronise();
         }
-        ground.watch.fault();
-        ground.flows(true);
-        ground.catches_up();
+        ground.watch.record_fault();
+        ground.wait_for_new_messages(true);
+        ground.wait_for_catch_up();
         ground
     }
 
-    pub fn run(&mut self, faults: &[Kind]) {
-        let mut told = Instant::now();
+    pub fn run(&mut self, faults: &[FaultKind]) {
+        let mut last_progress = Instant::now();
         for (number, kind) in faults.iter().enumerate() {
             // Without retries, every order would eventually be parked.
             if self.poison.is_some() && number % 8 == 7 {
-                self.has_parked_delivered();
+                self.retry_parked();
             }
             match kind {
-                Kind::Kill => self.kill(),
-                Kind::Postgres => self.postgres(),
-                Kind::Broker => self.broker(),
-                Kind::Requests => self.requests(),
-                Kind::Promotion => self.promotion(),
+                FaultKind::Kill => self.kill(),
+                FaultKind::Postgres => self.postgres(),
+                FaultKind::Broker => self.broker(),
+                FaultKind::Requests => self.requests(),
+                FaultKind::Promotion => self.promotion(),
             }
-            if told.elapsed() > PROGRESS {
-                told = Instant::now();
+            if last_progress.elapsed() > PROGRESS {
+                last_progress = Instant::now();
                 let seconds = self.began.elapsed().as_secs();
                 eprintln!(
                     "{}/{} faults, {} events, {seconds} s",
@@ -212,7 +212,7 @@ impl<'a> Ground<'a> {
 
     /// Raises the topic's size limit and retries the parked events, as an operator would. The next
     /// fault may interrupt the retry.
-    fn has_parked_delivered(&mut self) {
+    fn retry_parked(&mut self) {
         self.figures.retries += 1;
         self.bed.topic.set("max.message.bytes", "10000000");
         let wait = if self.random.bool() { "0" } else { "30" };
@@ -223,58 +223,58 @@ impl<'a> Ground<'a> {
     }
 
     fn kill(&mut self) {
-        self.moment(400);
+        self.random_pause(400);
         self.worker.kill();
-        self.fault(Kind::Kill);
+        self.record_fault(FaultKind::Kill);
         self.worker = self.bed.start();
         // Some workers are killed again while they start or catch up.
         match self.random.u8(0..8) {
             0 => {}
-            1 => self.recovers(false),
+            1 => self.wait_for_recovery(false),
             _ => {
-                self.recovers(false);
-                self.catches_up();
+                self.wait_for_recovery(false);
+                self.wait_for_catch_up();
             }
         }
     }
 
     fn postgres(&mut self) {
-        self.moment(400);
+        self.random_pause(400);
         self.bed.postgres.stop("immediate");
-        self.fault(Kind::Postgres);
+        self.record_fault(FaultKind::Postgres);
         self.bed.postgres.start_again();
         self.bed.client = self.bed.connect();
-        self.recovers(false);
-        self.catches_up();
+        self.wait_for_recovery(false);
+        self.wait_for_catch_up();
     }
 
     fn broker(&mut self) {
-        self.replicated();
-        self.moment(400);
+        self.wait_for_replicas();
+        self.random_pause(400);
         let broker = Arc::clone(&self.cluster[self.random.usize(0..self.cluster.len())]);
         broker.signal("KILL");
-        self.fault(Kind::Broker);
+        self.record_fault(FaultKind::Broker);
         self.returning = Some(std::thread::spawn(move || {
             broker.stop("KILL");
             broker.start_again();
         }));
         // In a mixed round, the next fault is injected while the broker is down.
         if !self.mixed {
-            self.recovers(true);
-            self.catches_up();
+            self.wait_for_recovery(true);
+            self.wait_for_catch_up();
         }
     }
 
     fn requests(&mut self) {
-        self.fault(Kind::Requests);
+        self.record_fault(FaultKind::Requests);
         let proxy = self.proxy.as_ref().expect("a round with request faults has a proxy");
         requests::inject_each(proxy, self.exactly_once, self.random.fork());
-        self.recovers(true);
-        self.catches_up();
+        self.wait_for_recovery(true);
+        self.wait_for_catch_up();
     }
 
     /// Waits until every broker is running and every replica is in sync.
-    fn replicated(&mut self) {
+    fn wait_for_replicas(&mut self) {
         if let Some(returning) = self.returning.take() {
             returning.join().expect("the broker starts again");
         }
@@ -287,16 +287,16 @@ impl<'a> Ground<'a> {
         });
     }
 
-    pub fn moment(&mut self, within_ms: u64) {
+    pub fn random_pause(&mut self, within_ms: u64) {
         std::thread::sleep(Duration::from_millis(self.random.u64(0..within_ms))); // randomizes the time of the fault
     }
 
     /// Records that a fault has been injected, and starts timing the recovery.
-    pub fn fault(&mut self, kind: Kind) {
-        self.figures.of_kind.entry(kind).or_default().faults += 1;
+    pub fn record_fault(&mut self, kind: FaultKind) {
+        self.figures.by_kind.entry(kind).or_default().faults += 1;
         self.count_repeats();
-        self.watch.fault();
-        self.last = Some(Fault {
+        self.watch.record_fault();
+        self.last = Some(InjectedFault {
             kind,
             at: Instant::now(),
             repeats: self.watch.repeats(),
@@ -310,30 +310,30 @@ impl<'a> Ground<'a> {
         let Some(fault) = self.last.take() else { return };
         if self.watch.recovered(false).is_some() && fault.steady && !self.mixed {
             let repeats = self.watch.repeats() - fault.repeats;
-            self.figures.of_kind.entry(fault.kind).or_default().repeats.push(repeats);
+            self.figures.by_kind.entry(fault.kind).or_default().repeats.push(repeats);
         }
     }
 
     /// Waits until new messages arrive in one partition, or in `all`, and records the recovery
     /// time.
-    pub fn recovers(&mut self, all: bool) {
-        let at = self.flows(all);
+    pub fn wait_for_recovery(&mut self, all: bool) {
+        let at = self.wait_for_new_messages(all);
         if let Some(fault) = &self.last
             && !self.mixed
         {
-            let recoveries = &mut self.figures.of_kind.entry(fault.kind).or_default().recoveries;
+            let recoveries = &mut self.figures.by_kind.entry(fault.kind).or_default().recoveries;
             recoveries.push(at.saturating_duration_since(fault.at));
         }
     }
 
     /// Waits until the position has passed everything that is committed now.
-    pub fn catches_up(&mut self) {
+    pub fn wait_for_catch_up(&mut self) {
         let end: PgLsn = self.bed.value("SELECT pg_current_wal_flush_lsn()");
         eventually("the worker catches up", || (self.bed.positions().1 >= end.into()).then_some(()));
         self.steady = true;
     }
 
-    fn flows(&mut self, all: bool) -> Instant {
+    fn wait_for_new_messages(&mut self, all: bool) -> Instant {
         let deadline = Instant::now() + LIMIT;
         loop {
             if let Some(at) = self.watch.recovered(all) {
@@ -356,7 +356,7 @@ impl<'a> Ground<'a> {
 
     /// Stops the load, waits for all events, and verifies the topic.
     pub fn finish(mut self) {
-        self.replicated();
+        self.wait_for_replicas();
         drop(self.load.take());
         self.bed.client = self.bed.connect();
         let committed = self.bed.committed();
@@ -372,7 +372,7 @@ impl<'a> Ground<'a> {
                 self.bed.run(&["parked"]).stdout.contains("no events are parked or dead-lettered").then_some(())
             });
         }
-        self.arrived(&committed);
+        self.wait_for_all(&committed);
         self.count_repeats();
         let last = committed.events.last().map_or(0, |event| event.end_lsn);
         eventually("everything is confirmed", || (self.bed.positions().0 >= last).then_some(()));
@@ -398,7 +398,7 @@ impl<'a> Ground<'a> {
 
     /// Waits until the consumer has every event or stops making progress. Missing events are later
     /// counted as lost.
-    fn arrived(&mut self, committed: &oracle::Committed) {
+    fn wait_for_all(&mut self, committed: &oracle::Committed) {
         let mut progress = (0, Instant::now());
         while !self.watch.has_all(committed.ids()) && progress.1.elapsed() < LIMIT / 2 {
             let events = self.watch.events();
@@ -427,7 +427,7 @@ impl<'a> Ground<'a> {
 
 /// Enables `park_key`. With compression, the worker cannot detect every oversized event, so the
 /// broker rejects some.
-fn parks(bed: &mut Bed) {
+fn enable_parking(bed: &mut Bed) {
     let topic = &bed.topic.name;
     bed.settings.outbox =
         format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n");

@@ -27,7 +27,7 @@ const POISON: &str =
       (SELECT string_agg(md5(n || random()::text), '') FROM generate_series(1, $2) n)) FROM changed";
 /// Payload sizes, in md5 hashes. The worker detects the first (above 1 MB); only the broker rejects
 /// the second.
-const SEEN_BY: [i32; 2] = [40_000, 6_250];
+const POISON_SIZES: [i32; 2] = [40_000, 6_250];
 
 pub struct Load {
     stop: Arc<AtomicBool>,
@@ -68,7 +68,7 @@ fn write(url: &str, poison: Option<u32>, mut random: fastrand::Rng, stop: &Atomi
         let is_poison = poison.is_some_and(|one_of| random.u32(0..one_of) == 0);
         let written = session.as_mut().map(|(client, event)| match is_poison {
             true => client
-                .execute(POISON, &[&random.i64(1..=POISONED), random.choice(&SEEN_BY).unwrap()])
+                .execute(POISON, &[&random.i64(1..=POISONED), random.choice(&POISON_SIZES).unwrap()])
                 .map(drop),
             false => transaction(client, event, &mut random),
         });

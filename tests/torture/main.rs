@@ -3,8 +3,8 @@
 //! Under `cargo test` it injects a few faults of each kind.
 
 mod copied_slot;
-mod figures;
-mod ground;
+mod results;
+mod environment;
 mod load;
 mod promotion;
 mod requests;
@@ -19,14 +19,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use figures::Figures;
-use ground::{Ground, Kind};
+use results::Results;
+use environment::{TortureEnv, FaultKind};
 use support::servers::{self, Kafka};
 
 /// The options of a run, read from environment variables.
 struct Plan {
     /// `KILLS`, `PG`, `BROKER`, `REQUESTS`, `PROMOTIONS`: the number of faults of each kind.
-    faults: Vec<(Kind, usize)>,
+    faults: Vec<(FaultKind, usize)>,
     /// `COPIED_SLOTS`: the number of failovers with a copied slot, which run in a round of their
     /// own.
     copied_slots: usize,
@@ -49,12 +49,12 @@ impl Plan {
             let text = std::env::var(name).ok().filter(|text| !text.is_empty())?;
             Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name}={text}: not a number")))
         };
-        let asked: Vec<Option<u64>> = Kind::ALL.iter().map(|kind| number(kind.variable())).collect();
+        let asked: Vec<Option<u64>> = FaultKind::ALL.iter().map(|kind| number(kind.variable())).collect();
         let copied_slots = number("COPIED_SLOTS");
         let some = copied_slots.is_some() || asked.iter().any(Option::is_some);
         let count = |asked: &Option<u64>| asked.unwrap_or(if some { 0 } else { 2 }) as usize;
         Plan {
-            faults: Kind::ALL.into_iter().zip(asked.iter().map(count)).collect(),
+            faults: FaultKind::ALL.into_iter().zip(asked.iter().map(count)).collect(),
             copied_slots: count(&copied_slots),
             seed: number("SEED").unwrap_or_else(|| fastrand::u64(..)),
             poison: number("POISON").map(|one_of| one_of.try_into().expect("POISON is small")),
@@ -73,8 +73,8 @@ impl Plan {
             let apart = if several { count / 4 } else { 0 };
             mixed.extend(std::iter::repeat_n(kind, apart));
             let alone = vec![kind; count - apart];
-            let round = |faults: &[Kind]| Round { name: kind.name(), faults: faults.to_vec() };
-            rounds.extend(alone.chunks(kind.round()).map(round));
+            let round = |faults: &[FaultKind]| Round { name: kind.name(), faults: faults.to_vec() };
+            rounds.extend(alone.chunks(kind.faults_per_round()).map(round));
         }
         random.shuffle(&mut mixed);
         rounds.extend(mixed.chunks(40).map(|faults| Round { name: MIXED, faults: faults.to_vec() }));
@@ -87,7 +87,7 @@ const MIXED: &str = "mixed";
 /// A series of faults on one database and one topic, which is verified at its end.
 struct Round {
     name: &'static str,
-    faults: Vec<Kind>,
+    faults: Vec<FaultKind>,
 }
 
 fn main() -> ExitCode {
@@ -99,7 +99,7 @@ fn main() -> ExitCode {
             None => ExitCode::SUCCESS,
         };
     }
-    let mut figures = Figures::default();
+    let mut figures = Results::default();
     let kept = catch_unwind(AssertUnwindSafe(|| {
         match (plan.rows, plan.backlog) {
             (Some(rows), _) => rows::one_transaction(rows),
@@ -112,17 +112,17 @@ fn main() -> ExitCode {
     if kept.unwrap_or(false) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn torture(plan: &Plan, figures: &mut Figures) -> bool {
+fn torture(plan: &Plan, figures: &mut Results) -> bool {
     eprintln!("SEED={}", plan.seed);
     let mut random = fastrand::Rng::with_seed(plan.seed);
     let rounds = plan.rounds(&mut random);
-    let has_requests = plan.faults.iter().any(|(kind, count)| *kind == Kind::Requests && *count > 0);
+    let has_requests = plan.faults.iter().any(|(kind, count)| *kind == FaultKind::Requests && *count > 0);
     let short_expiry = requests::short_expiry(plan.exactly_once);
     let cluster: Vec<Arc<Kafka>> = Kafka::cluster(if has_requests { &short_expiry } else { &[] });
     for (number, round) in rounds.iter().enumerate() {
         let ran = catch_unwind(AssertUnwindSafe(|| {
             let mixed = round.name == MIXED;
-            let mut ground = Ground::new(
+            let mut environment = TortureEnv::new(
                 cluster.clone(),
                 &round.faults,
                 mixed,
@@ -131,11 +131,11 @@ fn torture(plan: &Plan, figures: &mut Figures) -> bool {
                 random.fork(),
                 figures,
             );
-            ground.run(&round.faults);
-            ground.finish();
+            environment.run(&round.faults);
+            environment.finish();
         }));
         if let Err(why) = ran {
-            figures.broken.push(words(&*why));
+            figures.broken.push(panic_message(&*why));
         }
         eprintln!(
             "round {}/{}: {} x {}: {}",
@@ -145,26 +145,26 @@ fn torture(plan: &Plan, figures: &mut Figures) -> bool {
             round.name,
             figures.verdict()
         );
-        if !figures.kept_the_promise() {
+        if !figures.has_passed() {
             break;
         }
     }
-    if plan.copied_slots > 0 && figures.kept_the_promise() {
+    if plan.copied_slots > 0 && figures.has_passed() {
         let kafka = Arc::clone(&cluster[0]);
         let run = || copied_slot::run(kafka, plan.copied_slots, plan.exactly_once, random.fork(), figures);
         if let Err(why) = catch_unwind(AssertUnwindSafe(run)) {
-            figures.broken.push(words(&*why));
+            figures.broken.push(panic_message(&*why));
         }
     }
     for why in &figures.broken {
         eprintln!("{why}");
     }
     println!("seed={} {figures}", plan.seed);
-    figures.kept_the_promise()
+    figures.has_passed()
 }
 
 /// Returns the message of a panic.
-fn words(payload: &(dyn Any + Send)) -> String {
+fn panic_message(payload: &(dyn Any + Send)) -> String {
     let text = payload.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic without a message").to_owned()
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use postgres::types::PgLsn;
 
-use crate::ground::{Ground, Kind};
+use crate::environment::{TortureEnv, FaultKind};
 use crate::support::bed::Bed;
 use crate::support::oracle::Event;
 use crate::support::servers::{self, Postgres};
@@ -20,7 +20,7 @@ const ALARM: &str = "no longer in the database";
 /// Creates the first standby, whose slots are not synchronized yet, and adds it to all connection
 /// URLs.
 pub fn first_standby(bed: &mut Bed) -> Postgres {
-    let standby = make_standby(bed, servers::free_port());
+    let standby = create_standby(bed, servers::free_port());
     bed.settings.url = format!(
         "postgres://postgres@127.0.0.1:{},127.0.0.1:{}/{}",
         bed.postgres.port, standby.port, bed.database
@@ -30,7 +30,7 @@ pub fn first_standby(bed: &mut Bed) -> Postgres {
     standby
 }
 
-fn make_standby(bed: &mut Bed, port: u16) -> Postgres {
+fn create_standby(bed: &mut Bed, port: u16) -> Postgres {
     bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
     let mut standby = Postgres::stopped_standby_of(&bed.postgres, SETTINGS);
     standby.port = port;
@@ -38,14 +38,14 @@ fn make_standby(bed: &mut Bed, port: u16) -> Postgres {
     standby
 }
 
-impl Ground<'_> {
+impl TortureEnv<'_> {
     /// Waits until the standby has the slots, then makes the primary stream only WAL that the
     /// standby has received.
     pub fn synchronise(&mut self) {
         let standby = self.standby.as_ref().expect("there is a standby");
-        let (bed, mut there) = (&mut self.bed, standby.connect("postgres"));
+        let (bed, mut standby_client) = (&mut self.bed, standby.connect("postgres"));
         let slots = [bed.slot.clone(), bed.observer()];
-        within(crate::ground::LIMIT, "the slots are on the standby", &mut || {
+        within(crate::environment::LIMIT, "the slots are on the standby", &mut || {
             // The standby persists a slot only once the slot needs no WAL from before the base
             // backup.
             bed.take_committed();
@@ -53,7 +53,7 @@ impl Ground<'_> {
             std::thread::sleep(std::time::Duration::from_millis(100)); // polls a condition
             let synced = "SELECT count(*) FROM pg_replication_slots
                           WHERE synced AND NOT temporary AND slot_name::text = ANY($1)";
-            (there.query_one(synced, &[&&slots[..]]).unwrap().get::<_, i64>(0) == 2).then_some(())
+            (standby_client.query_one(synced, &[&&slots[..]]).unwrap().get::<_, i64>(0) == 2).then_some(())
         });
         self.bed.reload("SET synchronized_standby_slots = 'standby'");
     }
@@ -61,13 +61,13 @@ impl Ground<'_> {
     /// Promotes the standby, which is lagging every second time. Some workers are killed with the
     /// primary; the others must find the new one.
     pub fn promotion(&mut self) {
-        let promoted = self.figures.of_kind.get(&Kind::Promotion).map_or(0, |of| of.faults);
+        let promoted = self.figures.by_kind.get(&FaultKind::Promotion).map_or(0, |of| of.faults);
         let (lags, dies) = (promoted % 2 == 1, self.random.bool());
         let standby = self.standby.take().expect("there is a standby");
         if lags {
             self.fall_behind(&standby);
         }
-        self.moment(400);
+        self.random_pause(400);
         self.bed.postgres.stop("immediate");
         let samples = self.bed.unwatch();
         self.figures.samples += samples.count();
@@ -79,18 +79,18 @@ impl Ground<'_> {
         let port = old.port;
         let mut committed = None;
         if lags {
-            committed = Some(self.last_words(old));
+            committed = Some(self.committed_on_old_primary(old));
             self.bed.postgres.start_again();
         }
 
-        self.fault(Kind::Promotion);
+        self.record_fault(FaultKind::Promotion);
         self.bed.client = self.bed.postgres.connect(&self.bed.database);
         self.bed.sql("SELECT pg_promote()");
         self.bed.reload("RESET synchronized_standby_slots");
         if dies {
             self.worker = Worker::start(&self.bed.config, &[]);
         }
-        self.recovers(false);
+        self.wait_for_recovery(false);
 
         let committed = committed.unwrap_or_else(|| self.bed.take_committed());
         let messages = self.messages();
@@ -101,12 +101,12 @@ impl Ground<'_> {
             let gone = self.bed.forget_past(end);
             let alarms = if dies { 0 } else { alarms };
             let there = messages.iter().map(|message| message.id()).collect();
-            self.phantoms(gone, &there, samples.confirmed(), alarms);
+            self.check_phantoms(gone, &there, samples.confirmed(), alarms);
         }
         self.bed.watch();
-        self.standby = Some(make_standby(&mut self.bed, port));
+        self.standby = Some(create_standby(&mut self.bed, port));
         self.synchronise();
-        self.catches_up();
+        self.wait_for_catch_up();
     }
 
     /// Stops the standby, and waits until the worker has confirmed WAL that the standby lacks.
@@ -121,7 +121,7 @@ impl Ground<'_> {
 
     /// Returns everything that the old primary had committed. It is restarted on a port that
     /// neither the worker nor the load knows.
-    fn last_words(&mut self, primary: Arc<Postgres>) -> crate::support::oracle::Committed {
+    fn committed_on_old_primary(&mut self, primary: Arc<Postgres>) -> crate::support::oracle::Committed {
         let mut primary = Arc::into_inner(primary).expect("no other reference to the old primary remains");
         primary.port = servers::free_port();
         primary.start_again();
@@ -143,14 +143,14 @@ impl Ground<'_> {
     /// Checks that the worker has reported the published events that were lost with the old
     /// primary. It must report all that were confirmed to the slot, but may miss those published
     /// just before the failure.
-    fn phantoms(
+    fn check_phantoms(
         &mut self,
-        gone: Vec<Event>,
-        there: &std::collections::HashSet<String>,
+        lost: Vec<Event>,
+        in_topic: &std::collections::HashSet<String>,
         confirmed: u64,
         alarms: usize,
     ) {
-        let ids: Vec<&String> = gone.iter().map(|event| &event.id).collect();
+        let ids: Vec<&String> = lost.iter().map(|event| &event.id).collect();
         let sql = "SELECT count(*) FROM outbox_event WHERE event_id::text = ANY($1)";
         let left: i64 = self.bed.client.query_one(sql, &[&ids]).unwrap().get(0);
         assert_eq!(left, 0, "an event past the end of the old history is still in the table");
@@ -158,13 +158,13 @@ impl Ground<'_> {
         assert!(said.len() > alarms, "the worker did not report the events lost with the old primary: {:#?}", self.worker.log());
         let lsn = |name: &str| u64::from(said[alarms][name].as_str().unwrap().parse::<PgLsn>().unwrap());
         let named = lsn("phantom_from") + 1..=lsn("phantom_to");
-        for event in gone.iter().filter(|event| there.contains(&event.id)) {
+        for event in lost.iter().filter(|event| in_topic.contains(&event.id)) {
             self.figures.phantoms += 1;
             if !named.contains(&event.end_lsn) {
                 assert!(event.end_lsn > confirmed, "{:X} was confirmed, not in {named:X?}", event.end_lsn);
                 self.figures.unnamed += 1;
             }
         }
-        self.phantoms.extend(gone.into_iter().map(|event| event.id));
+        self.phantoms.extend(lost.into_iter().map(|event| event.id));
     }
 }

@@ -17,7 +17,7 @@ const KEYS: u64 = 1000;
 const TABLE: &str = "CREATE TABLE outbox_event (
     event_id uuid NOT NULL, order_id bigint NOT NULL, revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL)";
 
-fn bed() -> Bed {
+fn new_env() -> Bed {
     let settings = ["max_wal_size=8GB", "checkpoint_timeout=1h", "synchronous_commit=off"];
     let (postgres, kafka) = (Postgres::start(&settings), Kafka::start(&[]));
     let mut bed = Bed::with(Arc::new(postgres), Arc::new(kafka), TABLE, &[]);
@@ -36,7 +36,7 @@ fn insert(from: u64, to: u64) -> String {
 
 /// Commits `rows` events in one transaction, and returns whether all arrived.
 pub fn one_transaction(rows: u64) -> bool {
-    let mut bed = bed();
+    let mut bed = new_env();
     let worker = bed.streaming();
     let began = Instant::now();
     bed.sql(&insert(0, rows));
@@ -46,7 +46,7 @@ pub fn one_transaction(rows: u64) -> bool {
 /// Commits `rows` events in transactions of 100 while Kafka is down, and returns whether all
 /// arrived.
 pub fn backlog(rows: u64) -> bool {
-    let mut bed = bed();
+    let mut bed = new_env();
     let worker = bed.streaming();
     bed.kafka.stop("KILL");
     let began = Instant::now();

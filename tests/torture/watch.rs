@@ -48,7 +48,7 @@ impl Watch {
     }
 
     /// Starts waiting for the first new messages after a fault.
-    pub fn fault(&self) {
+    pub fn record_fault(&self) {
         let mut seen = self.seen.lock().unwrap();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
         seen.fault_ms = i64::try_from(now.as_millis()).unwrap();
