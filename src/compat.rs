@@ -4,5 +4,6 @@
 #![allow(deprecated)]
 
 pub(crate) mod handle;
+pub(crate) mod names;
 pub mod relay;
 pub(crate) mod route;

@@ -57,3 +57,6 @@ pub use event_position::{Lsn, EventPosition};
 pub use plan::{Source, Sources};
 pub use relay::{Checks, Ignored, Input, Output, UnpublishableEvent, Relay, RelayError, Table, Wait};
 pub use explanation::Explanation;
+
+#[allow(deprecated)]
+pub use crate::compat::names::{Place, Poison, Why, aside, letter, line, opening, place, why};

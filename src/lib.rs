@@ -23,7 +23,7 @@
 //!
 //! # Modules
 //!
-//! Each module uses only those above it, and no two files need each other (`tests/house.rs` checks both). Other programs
+//! Each module uses only those above it, and no two files need each other (`tests/structure.rs` checks both). Other programs
 //! may build on [`core`] and [`relay`].
 //!
 //! - [`core`]: all decisions, without I/O, clock or tasks. It builds without the `worker` feature.

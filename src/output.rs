@@ -69,13 +69,13 @@ pub(crate) fn print_verbatim(text: &str) -> Result<bool> {
 
 /// Prints one line of a command's result. Unlike `println!`, it does not panic on a closed pipe.
 macro_rules! outln {
-    ($($text:tt)*) => { $crate::output::tell_line(format_args!($($text)*)) };
+    ($($text:tt)*) => { $crate::output::print_line(format_args!($($text)*)) };
 }
 pub(crate) use outln;
 
 /// Prints the SQL of a dry run, which may have several lines. `outln!` would escape the newlines.
 macro_rules! out_sql {
-    ($($text:tt)*) => { $crate::output::tell_lines(&$crate::core::quote::sql_script(&format!($($text)*))) };
+    ($($text:tt)*) => { $crate::output::print_lines(&$crate::core::quote::sql_script(&format!($($text)*))) };
 }
 pub(crate) use out_sql;
 

@@ -1,6 +1,7 @@
 //! Deprecated aliases for the modules, types, constants, functions and methods of the core that have been renamed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::core::event_position::{EventPosition, Lsn, RowPosition};
 use crate::core::explanation::Explanation;
@@ -11,7 +12,7 @@ use crate::core::quarantine::{Quarantine, QuarantinedEvent};
 use crate::core::relay::{Relay, Wait};
 use crate::core::router::TopicMetadata;
 use crate::core::routing::UnpublishableEvent;
-use crate::core::session_state::{SessionLimits, SessionState};
+use crate::core::session_state::{SessionAction, SessionLimits, SessionState};
 use crate::core::start_check::{self, Checkpoint, Facts, Persisted, Server, Slot, Start, StartError};
 use crate::core::startup::{Claim, Startup};
 use crate::core::topics::TopicPattern;
@@ -47,6 +48,30 @@ pub mod opening {
     pub type Taken = startup::Claim;
 }
 
+#[deprecated(note = "renamed to `session_state`")]
+pub mod line {
+    pub use crate::core::driver::{DeliveryError, Report};
+    pub use crate::core::session_state::Advance;
+    use crate::core::{driver, session_state};
+
+    #[deprecated(note = "renamed to `driver::DeliveryFault`")]
+    pub type Fault = driver::DeliveryFault;
+    #[deprecated(note = "renamed to `session_state::SessionAction`")]
+    pub type Act = session_state::SessionAction;
+    #[deprecated(note = "renamed to `session_state::SessionLimits`")]
+    pub type Bounds = session_state::SessionLimits;
+    #[deprecated(note = "renamed to `session_state::SessionSummary`")]
+    pub type Ended = session_state::SessionSummary;
+    #[deprecated(note = "renamed to `session_state::SessionState`")]
+    pub type Line = session_state::SessionState;
+    #[deprecated(note = "renamed to `session_state::SessionTimeout`")]
+    pub type Lost = session_state::SessionTimeout;
+    #[deprecated(note = "renamed to `session_state::StatusUpdate`")]
+    pub type Status = session_state::StatusUpdate;
+    #[deprecated(note = "renamed to `session_state::PositionWrite`")]
+    pub type Write = session_state::PositionWrite;
+}
+
 #[deprecated(note = "renamed to `event_position`")]
 pub mod place {
     pub use super::{Place, RowAt};
@@ -58,6 +83,8 @@ pub mod why {
     pub use super::Why;
 }
 
+#[deprecated(note = "renamed to `Format`")]
+pub type Form = crate::core::convert::Format;
 #[deprecated(note = "renamed to `Checkpoint`")]
 pub type Held = Checkpoint;
 #[deprecated(note = "renamed to `StartError`")]
@@ -197,6 +224,28 @@ impl Server {
     #[deprecated(note = "renamed to `check_start`")]
     pub fn judge(&self, slot_name: &str, slot: Option<&Slot>, row: Option<Persisted<'_>>, checkpoints: &[Checkpoint]) -> Result<Start, StartError> {
         self.check_start(slot_name, slot, row, checkpoints)
+    }
+}
+
+impl SessionState {
+    #[deprecated(note = "renamed to `set_checkpoint`")]
+    pub fn bear_witness(&mut self, record: Checkpoint) {
+        self.set_checkpoint(record);
+    }
+
+    #[deprecated(note = "renamed to `send_one_by_one`")]
+    pub fn go_one_by_one(&mut self) {
+        self.send_one_by_one();
+    }
+
+    #[deprecated(note = "renamed to `next_action`")]
+    pub fn next_act(&mut self, now: Duration) -> SessionAction {
+        self.next_action(now)
+    }
+
+    #[deprecated(note = "renamed to `reset_silence`")]
+    pub fn heard(&mut self, now: Duration) {
+        self.reset_silence(now);
     }
 }
 

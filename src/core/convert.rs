@@ -35,4 +35,7 @@ pub use format::{ConvertError, Decimals, EmptyArrays, Format, Nulls, Precision, 
 pub use headers::{span_context, spread};
 pub use time::time_ms;
 pub use write::{is_blank, write, write_envelope};
+
+#[allow(deprecated)]
+pub use crate::compat::names::Form;
 pub(super) use write::{write_payload, write_payload_envelope};

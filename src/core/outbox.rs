@@ -6,6 +6,9 @@
 use crate::core::pgoutput::{Relation, Tuple, Value};
 use crate::core::event_position::Lsn;
 
+#[allow(deprecated)]
+pub use crate::compat::names::{HELD, OURS, Shared};
+
 /// The columns of one outbox table that hold an event's id, key, payload and headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mapping {

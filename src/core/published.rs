@@ -9,6 +9,9 @@
 use crate::core::quarantine::Disposition;
 use crate::core::event_position::{Lsn, RowPosition};
 
+#[allow(deprecated)]
+pub use crate::compat::names::{Passing, Published};
+
 /// The last event that a committed Kafka transaction published, as the witness record stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]

@@ -30,6 +30,9 @@ pub use crate::core::routing::UnpublishableEvent;
 use crate::core::routing::{RouterOptions, Router};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 
+#[allow(deprecated)]
+pub use crate::compat::names::Poison;
+
 /// Counts the replication messages that did not produce a Kafka record, by reason.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Ignored {

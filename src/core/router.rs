@@ -7,6 +7,9 @@ use crate::core::outbox::ColumnName;
 use crate::core::plural::counted;
 use crate::core::quote;
 
+#[allow(deprecated)]
+pub use crate::compat::names::TopicName;
+
 /// A topic's name, partition count and record size limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicMetadata {

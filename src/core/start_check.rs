@@ -14,6 +14,9 @@ use crate::core::published::{ReplayFilter, LastPublished};
 use crate::core::quote;
 use crate::core::explanation::Explanation;
 
+#[allow(deprecated)]
+pub use crate::compat::names::{Held, NoStart, judge};
+
 /// The `application_name` of the worker's PostgreSQL connections.
 pub const WORKER_NAME: &str = "outbox-tailer";
 

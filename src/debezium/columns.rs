@@ -38,24 +38,24 @@ const TYPE_SETTINGS: &[(&str, &str, &str, &str)] = &[
     ("value.converter.decimal.format", "BASE64", "numeric", "Debezium writes numeric as a number"),
 ];
 
-pub(crate) fn read(ledger: &mut SettingTracker, tables: &[String], outbox: &mut OutboxSection) {
-    column_lists(ledger, tables, outbox);
-    masks(ledger, tables, outbox);
+pub(crate) fn read(tracker: &mut SettingTracker, tables: &[String], outbox: &mut OutboxSection) {
+    column_lists(tracker, tables, outbox);
+    masks(tracker, tables, outbox);
 }
 
 /// Consumes the type-dependent settings and returns those with a non-default value. Call it before
 /// the converters consume their options.
-pub(crate) fn options(ledger: &mut SettingTracker) -> Vec<TypeSetting> {
+pub(crate) fn options(tracker: &mut SettingTracker) -> Vec<TypeSetting> {
     let mut by_type = Vec::new();
     for (name, default, kind, why) in TYPE_SETTINGS {
-        if !ledger.remaining.contains_key(*name) {
+        if !tracker.remaining.contains_key(*name) {
             continue;
         }
-        if ledger.is(name, default) {
-            ledger.note(name, "not needed");
+        if tracker.is(name, default) {
+            tracker.note(name, "not needed");
             continue;
         }
-        ledger.note(name, &format!("matters only if a published column has type {kind}: {why}"));
+        tracker.note(name, &format!("matters only if a published column has type {kind}: {why}"));
         by_type.push(TypeSetting { setting: (*name).to_owned(), type_name: kind, why });
     }
     by_type
@@ -63,13 +63,13 @@ pub(crate) fn options(ledger: &mut SettingTracker) -> Vec<TypeSetting> {
 
 /// Translates `decimal.handling.mode` to `outbox.decimals`. The mode also affects `money`, for
 /// which the worker has no equivalent.
-pub(crate) fn decimals(ledger: &mut SettingTracker, by_type: &mut Vec<TypeSetting>) -> Option<String> {
+pub(crate) fn decimals(tracker: &mut SettingTracker, by_type: &mut Vec<TypeSetting>) -> Option<String> {
     const MODE: &str = "decimal.handling.mode";
-    if ledger.is(MODE, "precise") {
-        ledger.note(MODE, "not needed");
+    if tracker.is(MODE, "precise") {
+        tracker.note(MODE, "not needed");
         return None;
     }
-    let mode = ledger.becomes(MODE, "outbox.decimals")?;
+    let mode = tracker.becomes(MODE, "outbox.decimals")?;
     let why = "Debezium encodes money differently in this mode";
     by_type.push(TypeSetting { setting: MODE.to_owned(), type_name: "money", why });
     Some(mode.trim().to_lowercase())
@@ -85,33 +85,33 @@ fn matches(list: &str, tables: &[String], column: &str) -> bool {
     })
 }
 
-fn column_lists(ledger: &mut SettingTracker, tables: &[String], outbox: &mut OutboxSection) {
+fn column_lists(tracker: &mut SettingTracker, tables: &[String], outbox: &mut OutboxSection) {
     for (name, shows) in [("column.include.list", true), ("column.exclude.list", false)] {
-        let Some(list) = ledger.remaining.get(name).cloned() else { continue };
+        let Some(list) = tracker.remaining.get(name).cloned() else { continue };
         let hides = |column: &str| matches(&list, tables, column) != shows;
         if !outbox.published_columns().any(hides) {
-            ledger.note(name, "not needed: it excludes no column that the records use");
+            tracker.note(name, "not needed: it excludes no column that the records use");
         } else if outbox.missing_ignored && !hides(&outbox.payload) && !hides(&outbox.id) {
             outbox.headers.retain(|header| !matches!(&header.from, HeaderSource::Column(column) if hides(column)));
             outbox.envelope.retain(|(_, column)| !hides(column));
-            ledger.note(name, "the excluded columns are also left out of outbox.headers and outbox.envelope");
+            tracker.note(name, "the excluded columns are also left out of outbox.headers and outbox.envelope");
         } else {
-            ledger.differs(name, "excludes a column that the records use; outbox-tailer will publish that column");
+            tracker.differs(name, "excludes a column that the records use; outbox-tailer will publish that column");
         }
     }
 }
 
 /// Reports masking and truncation settings, such as `column.mask.with.12.chars`.
-fn masks(ledger: &mut SettingTracker, tables: &[String], outbox: &OutboxSection) {
+fn masks(tracker: &mut SettingTracker, tables: &[String], outbox: &OutboxSection) {
     let kinds = ["column.mask.", "column.truncate."];
     let names: Vec<String> =
-        ledger.remaining.keys().filter(|name| kinds.iter().any(|kind| name.starts_with(kind))).cloned().collect();
+        tracker.remaining.keys().filter(|name| kinds.iter().any(|kind| name.starts_with(kind))).cloned().collect();
     for name in names {
-        let list = ledger.remaining.get(&name).cloned().unwrap_or_default();
+        let list = tracker.remaining.get(&name).cloned().unwrap_or_default();
         if outbox.published_columns().chain([outbox.key.as_str()]).any(|column| matches(&list, tables, column)) {
-            ledger.differs(&name, "not supported: outbox-tailer does not mask or truncate values");
+            tracker.differs(&name, "not supported: outbox-tailer does not mask or truncate values");
         } else {
-            ledger.note(&name, "not needed: it matches no column that the records use");
+            tracker.note(&name, "not needed: it matches no column that the records use");
         }
     }
 }

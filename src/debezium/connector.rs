@@ -173,21 +173,21 @@ fn plan(connector: ConnectorFile, mut tables: ConnectorTables, brokers: Option<&
         .map(|(settings, tables)| translate_router(settings, &worker, way, tables, brokers, has_predicates));
     let plans = plans.collect::<Result<Vec<_>, _>>()?.into_iter().reduce(AdoptionPlan::merge);
     let mut plan = plans.ok_or("no outbox event router receives the events of the connector's tables")?;
-    let mut ledger = SettingTracker::new(settings);
+    let mut tracker = SettingTracker::new(settings);
     for table in own {
-        ledger
+        tracker
             .lines
             .push(format!("  {table}: not needed: Debezium uses this table for its heartbeats or signals"));
     }
     for table in left {
-        ledger.differs("transforms", &format!("Debezium also publishes change events for table {table}, which does not go through the outbox event router; outbox-tailer will not publish them"));
+        tracker.differs("transforms", &format!("Debezium also publishes change events for table {table}, which does not go through the outbox event router; outbox-tailer will not publish them"));
     }
-    tables::report_future_tables(&mut ledger);
-    tables::excluded(&mut ledger);
+    tables::report_future_tables(&mut tracker);
+    tables::excluded(&mut tracker);
     let topics: Vec<&str> = plan.routers.iter().map(|part| part.outbox.topic_pattern()).collect();
-    plan.file.push_str(&new_topics::read(&mut ledger, &topics));
-    plan.lines.extend(ledger.lines);
-    plan.differences.extend(ledger.differences);
+    plan.file.push_str(&new_topics::read(&mut tracker, &topics));
+    plan.lines.extend(tracker.lines);
+    plan.differences.extend(tracker.differences);
     let sections = plan.routers.iter().map(|part| part.outbox.sections(&part.tables));
     plan.file = sections.fold(plan.file.clone(), |file, section| file + &section);
     Ok(plan)
@@ -202,45 +202,45 @@ fn translate_router(
     brokers: Option<&str>,
     has_predicates: bool,
 ) -> Result<AdoptionPlan, String> {
-    let mut ledger = SettingTracker::new(settings);
-    ledger.take(new_topics::PREFIX); // topic creation is translated once, for all routers
-    let chain = transforms::find(&mut ledger)?;
-    let connector = ledger.remaining.get("name").cloned().unwrap_or_else(|| "?".to_owned());
-    let database = ledger.remaining.get("database.dbname").cloned();
+    let mut tracker = SettingTracker::new(settings);
+    tracker.take(new_topics::PREFIX); // topic creation is translated once, for all routers
+    let chain = transforms::find(&mut tracker)?;
+    let connector = tracker.remaining.get("name").cloned().unwrap_or_else(|| "?".to_owned());
+    let database = tracker.remaining.get("database.dbname").cloned();
     let mut file = String::from("[postgres]\n");
-    let plugin = ledger.get("plugin.name").unwrap_or("decoderbufs").to_owned();
+    let plugin = tracker.get("plugin.name").unwrap_or("decoderbufs").to_owned();
     let other_plugin = Some(plugin).filter(|plugin| plugin != "pgoutput");
-    let slot = server(&mut ledger, &mut file, other_plugin.as_deref());
+    let slot = server(&mut tracker, &mut file, other_plugin.as_deref());
     let publication =
-        ledger.explain("publication.name", "left unchanged so that you can switch back to Debezium; outbox-tailer uses its own publication (postgres.publication)");
-    let exactly_once = delivery::exactly_once(&mut ledger, worker);
-    kafka(&mut ledger, &mut file, brokers, exactly_once);
-    ledger.becomes("table.include.list", "outbox.table");
+        tracker.explain("publication.name", "left unchanged so that you can switch back to Debezium; outbox-tailer uses its own publication (postgres.publication)");
+    let exactly_once = delivery::exactly_once(&mut tracker, worker);
+    kafka(&mut tracker, &mut file, brokers, exactly_once);
+    tracker.becomes("table.include.list", "outbox.table");
     let ConnectorTables { names: tables, captured } = tables;
-    let sources = source_topics(&ledger.remaining, &captured);
-    let mut by_type = columns::options(&mut ledger);
-    let decimals = columns::decimals(&mut ledger, &mut by_type);
-    let set: Vec<String> = ledger.remaining.keys().chain(worker.keys()).cloned().collect();
+    let sources = source_topics(&tracker.remaining, &captured);
+    let mut by_type = columns::options(&mut tracker);
+    let decimals = columns::decimals(&mut tracker, &mut by_type);
+    let set: Vec<String> = tracker.remaining.keys().chain(worker.keys()).cloned().collect();
     // Comparing records can settle a setting that the file omits, but not a delivery guarantee.
     let is_set = |name: &String| set.contains(name) || name.starts_with("exactly.once.");
-    let forms = converters::read(&mut ledger, worker);
-    let unsure = ledger.differences.iter().filter(|name| !is_set(name)).cloned().collect();
-    let mut outbox = event_router::read(&mut ledger, &chain.router, forms, way);
-    outbox.prefix = ledger.get("topic.prefix").unwrap_or_default().to_owned();
-    transforms::read(&mut ledger, &chain, &sources, forms, &mut outbox);
-    event_router::check_topic(&mut ledger, &chain.router, &outbox);
-    columns::read(&mut ledger, &tables, &mut outbox);
+    let forms = converters::read(&mut tracker, worker);
+    let unsure = tracker.differences.iter().filter(|name| !is_set(name)).cloned().collect();
+    let mut outbox = event_router::read(&mut tracker, &chain.router, forms, way);
+    outbox.prefix = tracker.get("topic.prefix").unwrap_or_default().to_owned();
+    transforms::read(&mut tracker, &chain, &sources, forms, &mut outbox);
+    event_router::check_topic(&mut tracker, &chain.router, &outbox);
+    columns::read(&mut tracker, &tables, &mut outbox);
     outbox.decimals = decimals;
     outbox.keep_routing_value_for_schema();
-    if ledger.remaining.contains_key("time.precision.mode") {
-        let mode = ledger.becomes("time.precision.mode", "outbox.time_precision");
+    if tracker.remaining.contains_key("time.precision.mode") {
+        let mode = tracker.becomes("time.precision.mode", "outbox.time_precision");
         outbox.time_precision = mode.filter(|mode| mode != "adaptive");
     }
-    auxiliary_records(&mut ledger);
-    delivery::read(&mut ledger, has_predicates || outbox.has_envelope_schema());
-    error_tolerance(&mut ledger);
-    remaining_settings(&mut ledger, &chain.router, &outbox);
-    let SettingTracker { lines, differences, .. } = ledger;
+    auxiliary_records(&mut tracker);
+    delivery::read(&mut tracker, has_predicates || outbox.has_envelope_schema());
+    error_tolerance(&mut tracker);
+    remaining_settings(&mut tracker, &chain.router, &outbox);
+    let SettingTracker { lines, differences, .. } = tracker;
     Ok(AdoptionPlan {
         lines,
         differences,
@@ -257,7 +257,7 @@ fn translate_router(
     })
 }
 
-fn kafka(ledger: &mut SettingTracker, file: &mut String, brokers: Option<&str>, exactly_once: bool) {
+fn kafka(tracker: &mut SettingTracker, file: &mut String, brokers: Option<&str>, exactly_once: bool) {
     file.push_str("\n[kafka]\n");
     match brokers {
         Some(brokers) => set(file, "brokers", brokers),
@@ -269,7 +269,7 @@ fn kafka(ledger: &mut SettingTracker, file: &mut String, brokers: Option<&str>, 
     let mut properties = String::new();
     for name in PRODUCER {
         let theirs = format!("producer.override.{name}");
-        if let Some(value) = ledger.becomes(&theirs, "kafka.properties") {
+        if let Some(value) = tracker.becomes(&theirs, "kafka.properties") {
             let _ = writeln!(properties, "\"{name}\" = {}", toml_string(&value));
         }
     }
@@ -277,15 +277,15 @@ fn kafka(ledger: &mut SettingTracker, file: &mut String, brokers: Option<&str>, 
         let _ = write!(file, "\n[kafka.properties]\n{properties}");
     }
     let others: Vec<String> =
-        ledger.remaining.keys().filter(|name| name.starts_with("producer.override.")).cloned().collect();
+        tracker.remaining.keys().filter(|name| name.starts_with("producer.override.")).cloned().collect();
     for name in others {
         if name.starts_with("producer.override.partitioner.") {
-            ledger.differs(
+            tracker.differs(
                 &name,
                 "keys might move to other partitions, because outbox-tailer uses the Java client's default partitioner",
             );
         } else {
-            ledger.note(&name, "not copied: if you need it, add the equivalent librdkafka property to kafka.properties");
+            tracker.note(&name, "not copied: if you need it, add the equivalent librdkafka property to kafka.properties");
         }
     }
 }
@@ -302,19 +302,19 @@ fn source_topics(settings: &ConnectSettings, tables: &[String]) -> Vec<String> {
 }
 
 /// Reports `errors.tolerance = all`, with which Kafka Connect skips records that it cannot convert.
-fn error_tolerance(ledger: &mut SettingTracker) {
-    if ledger.is("errors.tolerance", "all") {
-        ledger.note("errors.tolerance", "Kafka Connect skips a record that it cannot convert; outbox-tailer halts at such an event and reports it, until you run `outbox-tailer skip`");
+fn error_tolerance(tracker: &mut SettingTracker) {
+    if tracker.is("errors.tolerance", "all") {
+        tracker.note("errors.tolerance", "Kafka Connect skips a record that it cannot convert; outbox-tailer halts at such an event and reports it, until you run `outbox-tailer skip`");
     }
 }
 
 /// Reports the settings for Debezium's additional output, such as heartbeats and transaction
 /// metadata.
-fn auxiliary_records(ledger: &mut SettingTracker) {
-    let prefix = ledger.get("topic.prefix").unwrap_or_default().to_owned();
-    if ledger.get("heartbeat.interval.ms").is_some_and(|interval| interval != "0") {
-        let before = ledger.get("topic.heartbeat.prefix").unwrap_or("__debezium-heartbeat").to_owned();
-        ledger.note(
+fn auxiliary_records(tracker: &mut SettingTracker) {
+    let prefix = tracker.get("topic.prefix").unwrap_or_default().to_owned();
+    if tracker.get("heartbeat.interval.ms").is_some_and(|interval| interval != "0") {
+        let before = tracker.get("topic.heartbeat.prefix").unwrap_or("__debezium-heartbeat").to_owned();
+        tracker.note(
             "heartbeat.interval.ms",
             &format!(
                 "not needed: outbox-tailer writes no heartbeats to topic {}",
@@ -322,24 +322,24 @@ fn auxiliary_records(ledger: &mut SettingTracker) {
             ),
         );
     }
-    if ledger.remaining.contains_key("heartbeat.action.query") {
-        ledger.note("heartbeat.action.query", "not needed: outbox-tailer does not run this statement");
+    if tracker.remaining.contains_key("heartbeat.action.query") {
+        tracker.note("heartbeat.action.query", "not needed: outbox-tailer does not run this statement");
     }
-    if ledger.is("provide.transaction.metadata", "true") {
-        let topic = ledger.get("topic.transaction").unwrap_or("transaction").to_owned();
-        ledger.note(
+    if tracker.is("provide.transaction.metadata", "true") {
+        let topic = tracker.get("topic.transaction").unwrap_or("transaction").to_owned();
+        tracker.note(
             "provide.transaction.metadata",
             &format!("outbox-tailer writes no transaction metadata to topic {}", visible(&format!("{prefix}.{topic}"))),
         );
     }
-    if ledger.remaining.contains_key("message.key.columns") {
+    if tracker.remaining.contains_key("message.key.columns") {
         let why = "not needed: it only sets the key of change events. If an UPDATE changes that key, Debezium publishes the event again and outbox-tailer does not";
-        ledger.note("message.key.columns", why);
+        tracker.note("message.key.columns", why);
     }
-    if ledger.is("extended.headers.enabled", "false") {
-        ledger.note("extended.headers.enabled", "not needed");
+    if tracker.is("extended.headers.enabled", "false") {
+        tracker.note("extended.headers.enabled", "not needed");
     } else {
-        ledger.note(
+        tracker.note(
             "extended.headers.enabled",
             "outbox-tailer does not write the __debezium.context.* headers that newer Debezium versions add",
         );
@@ -347,7 +347,7 @@ fn auxiliary_records(ledger: &mut SettingTracker) {
 }
 
 /// Reports every remaining setting as not needed, unsupported or unknown.
-fn remaining_settings(ledger: &mut SettingTracker, router: &str, outbox: &OutboxSection) {
+fn remaining_settings(tracker: &mut SettingTracker, router: &str, outbox: &OutboxSection) {
     let known = |name: &str| {
         let matches = |list: &[&str], name: &str| {
             list.iter().any(|known| name == *known || (known.ends_with('.') && name.starts_with(known)))
@@ -359,24 +359,24 @@ fn remaining_settings(ledger: &mut SettingTracker, router: &str, outbox: &Outbox
         .iter()
         .any(|form| form.ends_with("-schema"));
     let has_members = outbox.payload_format.starts_with("expanded");
-    let names: BTreeSet<String> = ledger.remaining.keys().cloned().collect();
+    let names: BTreeSet<String> = tracker.remaining.keys().cloned().collect();
     for name in names {
         let own = name.strip_prefix(router).unwrap_or(&name);
-        let is_off = ledger.is(&name, "none") || ledger.is(&name, "false");
+        let is_off = tracker.is(&name, "none") || tracker.is(&name, "false");
         if known(&name) || (NAMING.contains(&own) && (is_off || !(has_schemas || has_members))) {
-            ledger.note(&name, "not needed");
+            tracker.note(&name, "not needed");
         } else if own.starts_with("tracing.") {
-            ledger.note(&name, "Debezium writes trace headers only if OpenTelemetry is installed; if your consumers receive traceparent, add { column = \"tracingspancontext\", span_context = true } to outbox.headers");
+            tracker.note(&name, "Debezium writes trace headers only if OpenTelemetry is installed; if your consumers receive traceparent, add { column = \"tracingspancontext\", span_context = true } to outbox.headers");
         } else if NAMING.contains(&own) {
-            ledger.differs(&name, "outbox-tailer does not adjust field or schema names");
+            tracker.differs(&name, "outbox-tailer does not adjust field or schema names");
         } else if own.ends_with(".propagate.source.type") {
             if has_schemas {
-                ledger.differs(&name, "outbox-tailer does not add the source column types to schemas");
+                tracker.differs(&name, "outbox-tailer does not add the source column types to schemas");
             } else {
-                ledger.note(&name, "not needed");
+                tracker.note(&name, "not needed");
             }
         } else {
-            ledger.differs(&name, "unknown setting; check whether it affects the records");
+            tracker.differs(&name, "unknown setting; check whether it affects the records");
         }
     }
 }

@@ -41,23 +41,23 @@ impl ConverterFormat {
 
 /// Consumes the converter settings and returns their formats. `worker` holds the Connect worker's
 /// settings, or is empty if they are unknown.
-pub(crate) fn read(ledger: &mut SettingTracker, worker: &ConnectSettings) -> ConverterFormats {
+pub(crate) fn read(tracker: &mut SettingTracker, worker: &ConnectSettings) -> ConverterFormats {
     ConverterFormats {
-        key: converter(ledger, worker, "key.converter"),
-        value: converter(ledger, worker, "value.converter"),
-        header: converter(ledger, worker, "header.converter"),
+        key: converter(tracker, worker, "key.converter"),
+        value: converter(tracker, worker, "value.converter"),
+        header: converter(tracker, worker, "header.converter"),
     }
 }
 
-fn converter(ledger: &mut SettingTracker, worker: &ConnectSettings, name: &str) -> ConverterFormat {
-    let mut options = ledger.take(&format!("{name}."));
-    let (class, place) = match (ledger.remaining.remove(name), worker.get(name)) {
+fn converter(tracker: &mut SettingTracker, worker: &ConnectSettings, name: &str) -> ConverterFormat {
+    let mut options = tracker.take(&format!("{name}."));
+    let (class, place) = match (tracker.remaining.remove(name), worker.get(name)) {
         (Some(class), _) => (class, ""),
         (None, theirs) => {
             // Connect reads a converter's options only from the configuration that sets the
             // converter (`Plugins.newConverter`).
             for option in options.keys() {
-                ledger.note(&format!("{name}.{option}"), &format!("has no effect without {name}"));
+                tracker.note(&format!("{name}.{option}"), &format!("has no effect without {name}"));
             }
             let before = format!("{name}.");
             let own = |(option, value): (&String, &String)| {
@@ -66,7 +66,7 @@ fn converter(ledger: &mut SettingTracker, worker: &ConnectSettings, name: &str) 
             options = worker.iter().filter_map(own).collect();
             match theirs {
                 Some(class) => (class.clone(), " of the Connect worker"),
-                None => return not_set(ledger, name),
+                None => return not_set(tracker, name),
             }
         }
     };
@@ -76,7 +76,7 @@ fn converter(ledger: &mut SettingTracker, worker: &ConnectSettings, name: &str) 
     if class.ends_with("StringConverter")
         && options.get("converter.encoding").is_some_and(|name| !is_utf_8(name))
     {
-        ledger.differs(&format!("outbox-tailer always encodes text as UTF-8"), "here all text is UTF-8");
+        tracker.differs(&format!("outbox-tailer always encodes text as UTF-8"), "here all text is UTF-8");
     }
     let form = match class.trim().rsplit('.').next().unwrap_or_default() {
         "StringConverter" => ConverterFormat::Text,
@@ -85,7 +85,7 @@ fn converter(ledger: &mut SettingTracker, worker: &ConnectSettings, name: &str) 
         "ShortConverter" | "IntegerConverter" | "LongConverter" => ConverterFormat::Integer,
         "ByteArrayConverter" | "ByteBufferConverter" | "BinaryDataConverter" => ConverterFormat::Bytes,
         _ => {
-            ledger.differs(name, &format!("{} is not supported; outbox-tailer writes the value as text instead", visible(&class)));
+            tracker.differs(name, &format!("{} is not supported; outbox-tailer writes the value as text instead", visible(&class)));
             return ConverterFormat::Text;
         }
     };
@@ -96,21 +96,21 @@ fn converter(ledger: &mut SettingTracker, worker: &ConnectSettings, name: &str) 
         ConverterFormat::Json { schema: false } => "written as JSON without schemas",
         ConverterFormat::Json { schema: true } => "written as JSON with schemas",
     };
-    ledger.lines.push(format!("  {name} = {}{place}: {what}", visible(&class)));
+    tracker.lines.push(format!("  {name} = {}{place}: {what}", visible(&class)));
     form
 }
 
 /// Returns the format to assume for a converter that is not set. Kafka's
 /// `connect-distributed.properties` and Debezium's image use `JsonConverter` with schemas for keys
 /// and values. Headers have a default in Connect (`WorkerConfig`).
-fn not_set(ledger: &mut SettingTracker, name: &str) -> ConverterFormat {
+fn not_set(tracker: &mut SettingTracker, name: &str) -> ConverterFormat {
     if name == "header.converter" {
-        ledger.note(name, "not set; assuming Kafka Connect's default, SimpleHeaderConverter");
+        tracker.note(name, "not set; assuming Kafka Connect's default, SimpleHeaderConverter");
         return ConverterFormat::Header;
     }
     let what =
         if name == "key.converter" { "the key's bytes and its partition" } else { "the value's bytes" };
-    ledger.differs(
+    tracker.differs(
         name,
         &format!(
             "not set in the connector, so the Kafka Connect worker's setting determines {what}; assuming JsonConverter with schemas, as in Kafka's connect-distributed.properties. If yours differs, pass the Connect worker's configuration file with --worker"

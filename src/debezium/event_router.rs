@@ -11,21 +11,21 @@ use crate::core::topics::TopicPattern;
 const ID: &str = "id";
 
 /// Translates the event router's settings, whose names start with the prefix `router`.
-pub(crate) fn read(ledger: &mut SettingTracker, router: &str, forms: ConverterFormats, way: ConnectorRuntime) -> OutboxSection {
+pub(crate) fn read(tracker: &mut SettingTracker, router: &str, forms: ConverterFormats, way: ConnectorRuntime) -> OutboxSection {
     let mut outbox = OutboxSection::default();
-    topic(ledger, router, &mut outbox);
+    topic(tracker, router, &mut outbox);
     let mut column = |theirs: &str, default: &str, ours: &str| {
-        let value = ledger.becomes(&format!("{router}table.field.event.{theirs}"), &format!("outbox.{ours}"));
+        let value = tracker.becomes(&format!("{router}table.field.event.{theirs}"), &format!("outbox.{ours}"));
         value.map_or(default.to_owned(), |value| value.trim().to_owned())
     };
     outbox.id = column("id", "id", "id");
     outbox.key = column("key", "aggregateid", "key");
     outbox.payload = column("payload", "payload", "payload");
-    ledger.remaining.remove(&format!("{router}table.field.event.type")); // Debezium never reads it
-    placements(ledger, router, way, &mut outbox);
-    missing_columns(ledger, router, &mut outbox);
-    timestamp(ledger, router, way, &mut outbox);
-    if is_enabled(ledger, &format!("{router}route.tombstone.on.empty.payload"), "outbox.empty_payload") {
+    tracker.remaining.remove(&format!("{router}table.field.event.type")); // Debezium never reads it
+    placements(tracker, router, way, &mut outbox);
+    missing_columns(tracker, router, &mut outbox);
+    timestamp(tracker, router, way, &mut outbox);
+    if is_enabled(tracker, &format!("{router}route.tombstone.on.empty.payload"), "outbox.empty_payload") {
         outbox.tombstones = true;
     }
     outbox.key_format = forms.key.name();
@@ -33,28 +33,28 @@ pub(crate) fn read(ledger: &mut SettingTracker, router: &str, forms: ConverterFo
         outbox.key_format = "text"; // "text" writes a bytea key as raw bytes
     }
     outbox.header_format = forms.header.name();
-    payload(ledger, router, forms.value, &mut outbox);
+    payload(tracker, router, forms.value, &mut outbox);
     outbox
 }
 
 /// Consumes a boolean setting and returns whether it is true. False is the default and needs no
 /// translation.
-fn is_enabled(ledger: &mut SettingTracker, name: &str, ours: &str) -> bool {
-    if ledger.is(name, "true") {
-        return ledger.becomes(name, ours).is_some();
+fn is_enabled(tracker: &mut SettingTracker, name: &str, ours: &str) -> bool {
+    if tracker.is(name, "true") {
+        return tracker.becomes(name, ours).is_some();
     }
-    if ledger.remaining.contains_key(name) {
-        ledger.note(name, "not needed");
+    if tracker.remaining.contains_key(name) {
+        tracker.note(name, "not needed");
     }
     false
 }
 
-fn topic(ledger: &mut SettingTracker, router: &str, outbox: &mut OutboxSection) {
+fn topic(tracker: &mut SettingTracker, router: &str, outbox: &mut OutboxSection) {
     let regex_name = format!("{router}route.topic.regex");
-    let column = ledger.becomes(&format!("{router}route.by.field"), "outbox.topic");
+    let column = tracker.becomes(&format!("{router}route.by.field"), "outbox.topic");
     let column = column.map_or("aggregatetype".to_owned(), |column| column.trim().to_owned());
-    let regex = ledger.becomes(&regex_name, "outbox.topic");
-    let replacement = ledger.becomes(&format!("{router}route.topic.replacement"), "outbox.topic");
+    let regex = tracker.becomes(&regex_name, "outbox.topic");
+    let replacement = tracker.becomes(&format!("{router}route.topic.replacement"), "outbox.topic");
     let regex = regex.unwrap_or_else(|| "(?<routedByValue>.*)".to_owned());
     let replacement = replacement.unwrap_or_else(|| "outbox.event.${routedByValue}".to_owned());
     outbox.routed_by.clone_from(&column);
@@ -62,7 +62,7 @@ fn topic(ledger: &mut SettingTracker, router: &str, outbox: &mut OutboxSection) 
         Some(topic) => outbox.topic = topic,
         None => {
             outbox.topic = format!("{{{column}}}");
-            rewrite(ledger, &regex_name, regex, replacement, outbox);
+            rewrite(tracker, &regex_name, regex, replacement, outbox);
         }
     }
 }
@@ -70,7 +70,7 @@ fn topic(ledger: &mut SettingTracker, router: &str, outbox: &mut OutboxSection) 
 /// Applies a regex replacement to the topic. A Java-only expression is still written to the
 /// generated file, where `init` will reject it.
 pub(crate) fn rewrite(
-    ledger: &mut SettingTracker,
+    tracker: &mut SettingTracker,
     name: &str,
     regex: String,
     replacement: String,
@@ -83,7 +83,7 @@ pub(crate) fn rewrite(
             None => outbox.rewrite = Some((regex, replacement)),
         },
         Err(why) => {
-            ledger
+            tracker
                 .differs(name, &format!("outbox-tailer cannot apply this regular expression or its replacement ({why}); rewrite outbox.topic_regex"));
             outbox.rewrite = Some((regex, replacement));
         }
@@ -91,14 +91,14 @@ pub(crate) fn rewrite(
 }
 
 /// Marks a topic that the configuration would reject, after all transforms have been applied to it.
-pub(crate) fn check_topic(ledger: &mut SettingTracker, router: &str, outbox: &OutboxSection) {
+pub(crate) fn check_topic(tracker: &mut SettingTracker, router: &str, outbox: &OutboxSection) {
     let topic = TopicPattern::parse(&outbox.topic).and_then(|topic| match &outbox.rewrite {
         Some((regex, replacement)) => topic.rewritten(regex, replacement),
         None => Ok(topic),
     });
     if let Ok(Err(why)) = topic.map(|topic| topic.check_constant_text()) {
         let why = format!("the topic name is invalid: {why}; correct it in the generated configuration");
-        ledger.differs(&format!("{router}route.topic.replacement"), &why);
+        tracker.differs(&format!("{router}route.topic.replacement"), &why);
     }
 }
 
@@ -137,9 +137,9 @@ fn as_topic_pattern(column: &str, regex: &str, replacement: &str) -> Option<Stri
 
 /// Translates `table.fields.additional.placement`, a comma-separated list of
 /// `column:placement:alias`.
-fn placements(ledger: &mut SettingTracker, router: &str, way: ConnectorRuntime, outbox: &mut OutboxSection) {
+fn placements(tracker: &mut SettingTracker, router: &str, way: ConnectorRuntime, outbox: &mut OutboxSection) {
     let name = format!("{router}table.fields.additional.placement");
-    let placements = ledger.remaining.get(&name).cloned().unwrap_or_default();
+    let placements = tracker.remaining.get(&name).cloned().unwrap_or_default();
     let lower = placements.to_lowercase();
     let places = [("header", "headers"), ("envelope", "envelope"), ("partition", "partition")];
     let ours: Vec<String> = places
@@ -148,77 +148,77 @@ fn placements(ledger: &mut SettingTracker, router: &str, way: ConnectorRuntime, 
         .map(|(_, ours)| format!("outbox.{ours}"))
         .collect();
     let ours = if ours.is_empty() { "no setting".to_owned() } else { ours.join(", ") };
-    ledger.becomes(&name, &ours);
+    tracker.becomes(&name, &ours);
     for placement in split_list(&placements) {
         let mut parts = placement.split(':').map(str::trim);
         let (column, place) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
         let alias = parts.next().unwrap_or(column).to_owned();
         match place.to_ascii_lowercase().as_str() {
             "header" => {
-                header(ledger, &name, SectionHeader { name: alias, from: HeaderSource::Column(column.to_owned()) }, outbox);
+                header(tracker, &name, SectionHeader { name: alias, from: HeaderSource::Column(column.to_owned()) }, outbox);
             }
             "envelope" => outbox.envelope.push((alias, column.to_owned())),
-            "partition" if way == ConnectorRuntime::Server => ledger
+            "partition" if way == ConnectorRuntime::Server => tracker
                 .lines
                 .push(format!("  {column}:partition: not needed: Debezium Server ignores this placement and partitions by key, as outbox-tailer does")),
             "partition" => outbox.partition = Some(column.to_owned()),
-            _ => ledger.differs(&name, &format!("{placement} has an unknown placement (expected header, envelope or partition)")),
+            _ => tracker.differs(&name, &format!("{placement} has an unknown placement (expected header, envelope or partition)")),
         }
     }
 }
 
 /// Adds a header, replacing an earlier one of the same name. Connect would write both, but
 /// consumers read the last one.
-pub(crate) fn header(ledger: &mut SettingTracker, setting: &str, header: SectionHeader, outbox: &mut OutboxSection) {
+pub(crate) fn header(tracker: &mut SettingTracker, setting: &str, header: SectionHeader, outbox: &mut OutboxSection) {
     let name = &header.name;
     if name == ID {
-        ledger.differs(
+        tracker.differs(
             setting,
             "a second header named id is omitted; outbox.id_header can rename the header with the event id",
         );
         return;
     }
     if outbox.headers.iter().any(|other| other.name == *name) {
-        ledger.differs(setting, &format!("header {name} is defined twice; outbox-tailer writes only the last one"));
+        tracker.differs(setting, &format!("header {name} is defined twice; outbox-tailer writes only the last one"));
         outbox.headers.retain(|other| other.name != *name);
     }
     outbox.headers.push(header);
 }
 
-fn missing_columns(ledger: &mut SettingTracker, router: &str, outbox: &mut OutboxSection) {
+fn missing_columns(tracker: &mut SettingTracker, router: &str, outbox: &mut OutboxSection) {
     let current_name = format!("{router}table.field.additional.missing");
     let legacy_name = format!("{router}table.fields.additional.error.on.missing");
-    outbox.missing_ignored = ledger.is(&current_name, "ignore") || ledger.is(&legacy_name, "false");
+    outbox.missing_ignored = tracker.is(&current_name, "ignore") || tracker.is(&legacy_name, "false");
     for name in [current_name, legacy_name] {
-        ledger.becomes(&name, "outbox.missing_columns");
+        tracker.becomes(&name, "outbox.missing_columns");
     }
 }
 
-fn timestamp(ledger: &mut SettingTracker, router: &str, way: ConnectorRuntime, outbox: &mut OutboxSection) {
+fn timestamp(tracker: &mut SettingTracker, router: &str, way: ConnectorRuntime, outbox: &mut OutboxSection) {
     let name = format!("{router}table.field.event.timestamp");
     if way == ConnectorRuntime::Server {
-        if ledger.remaining.contains_key(&name) {
-            ledger.note(&name, "not needed: Debezium Server does not use it as the record timestamp");
+        if tracker.remaining.contains_key(&name) {
+            tracker.note(&name, "not needed: Debezium Server does not use it as the record timestamp");
         }
         return;
     }
     outbox.timestamp_column =
-        ledger.becomes(&name, "outbox.timestamp_column").map(|column| column.trim().to_owned());
+        tracker.becomes(&name, "outbox.timestamp_column").map(|column| column.trim().to_owned());
 }
 
-fn payload(ledger: &mut SettingTracker, router: &str, form: ConverterFormat, outbox: &mut OutboxSection) {
+fn payload(tracker: &mut SettingTracker, router: &str, form: ConverterFormat, outbox: &mut OutboxSection) {
     let name = format!("{router}table.expand.json.payload");
     let expanded = is_enabled(
-        ledger,
+        tracker,
         &name,
         "outbox.payload_format, which matches Debezium's output: null fields and empty arrays are dropped, numbers are formatted as in Java, and field order can vary in an array of objects with different fields; use \"text\" to publish the payload as stored",
     );
     let enveloped = !outbox.envelope.is_empty();
     if form == ConverterFormat::Text && (expanded || enveloped) {
-        ledger.lines.push("  value.converter: StringConverter writes an object as Struct{...}, which is not JSON, and outbox-tailer does the same; set outbox.payload_format = \"expanded\" for JSON".to_owned());
+        tracker.lines.push("  value.converter: StringConverter writes an object as Struct{...}, which is not JSON, and outbox-tailer does the same; set outbox.payload_format = \"expanded\" for JSON".to_owned());
     }
     if form == ConverterFormat::Bytes && enveloped {
-        ledger.differs("value.converter", "a byte converter cannot write an envelope; outbox-tailer writes it as JSON");
+        tracker.differs("value.converter", "a byte converter cannot write an envelope; outbox-tailer writes it as JSON");
     }
     let schema = form == ConverterFormat::Json { schema: true };
     outbox.payload_format = match form {
@@ -234,16 +234,16 @@ fn payload(ledger: &mut SettingTracker, router: &str, form: ConverterFormat, out
         ("table.json.payload.empty.array.behavior", "optional_string", "empty_arrays"),
     ] {
         let name = format!("{router}{option}");
-        if expanded && ledger.is(&name, value) {
-            ledger.becomes(&name, "outbox.expanded_keeps");
+        if expanded && tracker.is(&name, value) {
+            tracker.becomes(&name, "outbox.expanded_keeps");
             outbox.expanded_keeps.push(kept);
         }
     }
     if enveloped && schema {
-        ledger.lines.push(format!("  outbox-tailer names the value schema after each event's {}; Debezium keeps the name from the first event after it starts", outbox.routed_by));
+        tracker.lines.push(format!("  outbox-tailer names the value schema after each event's {}; Debezium keeps the name from the first event after it starts", outbox.routed_by));
     }
     let version = format!("{router}table.field.event.schema.version");
-    if ledger.remaining.contains_key(&version) && enveloped && schema {
-        ledger.differs(&version, "outbox-tailer omits \"version\" from the value schema; the rest is identical");
+    if tracker.remaining.contains_key(&version) && enveloped && schema {
+        tracker.differs(&version, "outbox-tailer omits \"version\" from the value schema; the rest is identical");
     }
 }

@@ -17,13 +17,13 @@ const COMMENTED_OUT: &str = "\n# Uncomment to create missing topics with the bro
 
 /// Returns the `[kafka.new_topics]` section of the generated file. `topics` are the outbox topic
 /// patterns, with columns in braces.
-pub(crate) fn read(ledger: &mut SettingTracker, topics: &[&str]) -> String {
-    let group = group(ledger, topics);
+pub(crate) fn read(tracker: &mut SettingTracker, topics: &[&str]) -> String {
+    let group = group(tracker, topics);
     let mut section = String::from("\n[kafka.new_topics]\n");
-    if !ledger.remaining.keys().any(|name| name.starts_with(DEFAULT)) {
+    if !tracker.remaining.keys().any(|name| name.starts_with(DEFAULT)) {
         // Without these settings Connect creates no topics, but its producer lets the brokers
         // auto-create them. The worker's producer never does.
-        ledger.note(
+        tracker.note(
             "topic.creation.*",
             "not set. If the brokers create your topics (auto.create.topics.enable), add [kafka.new_topics] to the configuration; without it, publishing waits at the first event whose topic does not exist",
         );
@@ -31,48 +31,48 @@ pub(crate) fn read(ledger: &mut SettingTracker, topics: &[&str]) -> String {
     }
     for (theirs, ours) in [("partitions", "partitions"), ("replication.factor", "replication_factor")] {
         let own = format!("{group}{theirs}");
-        let name = if ledger.remaining.contains_key(&own) { own } else { format!("{DEFAULT}{theirs}") };
-        let Some(value) = ledger.becomes(&name, &format!("kafka.new_topics.{ours}")) else { continue };
+        let name = if tracker.remaining.contains_key(&own) { own } else { format!("{DEFAULT}{theirs}") };
+        let Some(value) = tracker.becomes(&name, &format!("kafka.new_topics.{ours}")) else { continue };
         match value.trim().parse::<i32>() {
             Ok(-1) => {} // -1 means the brokers' default, which the worker also uses
             Ok(count) => drop(writeln!(section, "{ours} = {count}")),
             Err(_) => {
-                ledger.lines.push(format!("  {name} is a placeholder, not a number; write its actual value into the generated configuration"))
+                tracker.lines.push(format!("  {name} is a placeholder, not a number; write its actual value into the generated configuration"))
             }
         }
     }
-    let mut settings = ledger.take(&group);
+    let mut settings = tracker.take(&group);
     settings.retain(|name, _| !["include", "exclude", "partitions", "replication.factor"].contains(&&**name));
     if !settings.is_empty() {
         let settings: Vec<String> =
             settings.iter().map(|(name, value)| format!("{} = {}", toml_string(name), toml_string(value))).collect();
-        ledger.lines.push(format!("  {group}*: becomes kafka.new_topics.settings"));
+        tracker.lines.push(format!("  {group}*: becomes kafka.new_topics.settings"));
         let _ = writeln!(section, "settings = {{ {} }}", settings.join(", "));
     }
-    ledger.take(PREFIX);
+    tracker.take(PREFIX);
     section
 }
 
 /// Returns the settings prefix of the group that applies to all outbox topics. Connect uses the
 /// first group that matches a topic.
-fn group(ledger: &mut SettingTracker, topics: &[&str]) -> String {
-    let groups = ledger.remaining.remove(&format!("{PREFIX}groups")).unwrap_or_default();
+fn group(tracker: &mut SettingTracker, topics: &[&str]) -> String {
+    let groups = tracker.remaining.remove(&format!("{PREFIX}groups")).unwrap_or_default();
     let mut chosen = None;
     for group in split_list(&groups).filter(|group| *group != "default") {
         let before = format!("{PREFIX}{group}.");
-        let list = |name: &str| ledger.get(&format!("{before}{name}")).unwrap_or_default();
+        let list = |name: &str| tracker.get(&format!("{before}{name}")).unwrap_or_default();
         let means =
             if chosen.is_some() { Some(false) } else { group_matches(list("include"), list("exclude"), topics) };
         if means == Some(true) {
             chosen = Some(before);
             continue;
         }
-        ledger.take(&before);
+        tracker.take(&before);
         let name = format!("{before}*");
         if means == Some(false) {
-            ledger.note(&name, "not needed: this group applies to no outbox topic");
+            tracker.note(&name, "not needed: this group applies to no outbox topic");
         } else {
-            ledger.differs(
+            tracker.differs(
                 &name,
                 "this group might match only some outbox topics, but outbox-tailer creates all topics with the same settings; create the group's topics manually",
             );
@@ -149,10 +149,10 @@ mod tests {
     fn read(settings: &str, topics: &[&str]) -> (String, Vec<String>) {
         let settings = settings.split_whitespace().map(|line| line.split_once('=').unwrap());
         let settings = settings.map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned()));
-        let mut ledger = SettingTracker::new(settings.collect());
-        let section = super::read(&mut ledger, topics);
-        assert!(ledger.remaining.is_empty(), "{:?}", ledger.remaining);
-        (section.trim_start().replace('\n', ";"), ledger.differences)
+        let mut tracker = SettingTracker::new(settings.collect());
+        let section = super::read(&mut tracker, topics);
+        assert!(tracker.remaining.is_empty(), "{:?}", tracker.remaining);
+        (section.trim_start().replace('\n', ";"), tracker.differences)
     }
 
     #[test]

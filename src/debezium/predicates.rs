@@ -62,15 +62,15 @@ pub(crate) fn assign_tables(
 
 /// Returns the connector's settings without the other routers.
 fn settings_for_router(settings: &ConnectSettings, transforms: &str, router: &str, is_other: impl Fn(&&str) -> bool) -> ConnectSettings {
-    let mut ledger = SettingTracker::new(settings.clone());
+    let mut tracker = SettingTracker::new(settings.clone());
     for name in split_list(transforms).filter(&is_other) {
-        ledger.take(&format!("transforms.{name}."));
+        tracker.take(&format!("transforms.{name}."));
     }
     // The router receives all events of its assigned tables, so its predicate is redundant.
     for option in ["predicate", "negate"] {
-        ledger.remaining.remove(&format!("transforms.{router}.{option}"));
+        tracker.remaining.remove(&format!("transforms.{router}.{option}"));
     }
     let kept: Vec<&str> = split_list(transforms).filter(|name| !is_other(name)).collect();
-    ledger.remaining.insert("transforms".to_owned(), kept.join(","));
-    ledger.remaining
+    tracker.remaining.insert("transforms".to_owned(), kept.join(","));
+    tracker.remaining
 }

@@ -13,10 +13,10 @@ pub(crate) fn login(settings: &ConnectSettings) -> String {
     if let Some(password) = settings.get("database.password").filter(|password| !password.contains("${")) {
         set(&mut section, "password", password);
     }
-    let mut ledger = SettingTracker::new(settings.clone());
-    ledger.remaining.remove("slot.name");
-    ledger.remaining.remove("slot.failover");
-    server(&mut ledger, &mut section, Some("any"));
+    let mut tracker = SettingTracker::new(settings.clone());
+    tracker.remaining.remove("slot.name");
+    tracker.remaining.remove("slot.failover");
+    server(&mut tracker, &mut section, Some("any"));
     section
 }
 
@@ -36,17 +36,17 @@ fn url(settings: &ConnectSettings) -> String {
 
 /// Appends the keys of the `[postgres]` section to `file`, and returns the name of the connector's
 /// slot.
-pub(crate) fn server(ledger: &mut SettingTracker, file: &mut String, other_plugin: Option<&str>) -> String {
-    set(file, "url", &url(&ledger.remaining));
+pub(crate) fn server(tracker: &mut SettingTracker, file: &mut String, other_plugin: Option<&str>) -> String {
+    set(file, "url", &url(&tracker.remaining));
     for (theirs, _) in URL {
-        if let Some(value) = ledger.becomes(theirs, "postgres.url")
+        if let Some(value) = tracker.becomes(theirs, "postgres.url")
             && value.contains("${")
         {
-            ledger.lines.push(format!("  {theirs} contains a placeholder; write its actual value into the generated configuration"));
+            tracker.lines.push(format!("  {theirs} contains a placeholder; write its actual value into the generated configuration"));
         }
     }
-    if ledger.remaining.contains_key("database.password") {
-        ledger
+    if tracker.remaining.contains_key("database.password") {
+        tracker
             .note("database.password", "not copied; store it in a file and set postgres.password_file to that file");
         file.push_str("# password_file = \"/run/secrets/postgres\"\n");
     }
@@ -57,19 +57,19 @@ pub(crate) fn server(ledger: &mut SettingTracker, file: &mut String, other_plugi
         ("database.sslkey", "tls_key_file"),
     ];
     for (theirs, ours) in tls {
-        if let Some(value) = ledger.becomes(theirs, &format!("postgres.{ours}")) {
+        if let Some(value) = tracker.becomes(theirs, &format!("postgres.{ours}")) {
             set(file, ours, &value);
         }
     }
     let slot = match other_plugin {
-        Some(_) => ledger.explain("slot.name", "not taken over; outbox-tailer creates its own replication slot"),
-        None => ledger.becomes("slot.name", "postgres.slot"),
+        Some(_) => tracker.explain("slot.name", "not taken over; outbox-tailer creates its own replication slot"),
+        None => tracker.becomes("slot.name", "postgres.slot"),
     };
     let slot = slot.unwrap_or_else(|| "debezium".to_owned());
     if other_plugin.is_none() {
         set(file, "slot", &slot);
     }
-    if let Some(failover) = ledger.becomes("slot.failover", "postgres.failover") {
+    if let Some(failover) = tracker.becomes("slot.failover", "postgres.failover") {
         let _ = writeln!(file, "failover = {}", failover.trim() == "true");
     }
     slot

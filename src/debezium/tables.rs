@@ -105,27 +105,27 @@ pub(crate) fn find(settings: &ConnectSettings, all: &[CapturableTable]) -> Resul
 
 /// Reports that a pattern also matches future tables, whereas the worker publishes only the tables
 /// that it is configured with.
-pub(crate) fn report_future_tables(ledger: &mut SettingTracker) {
+pub(crate) fn report_future_tables(tracker: &mut SettingTracker) {
     const LIST: &str = "table.include.list";
-    let Some(list) = ledger.remaining.get(LIST).filter(|_| named(&ledger.remaining).is_none()).cloned() else { return };
+    let Some(list) = tracker.remaining.get(LIST).filter(|_| named(&tracker.remaining).is_none()).cloned() else { return };
     if split_list(&list).all(names_schema) {
         let why = "the pattern was resolved to the tables that match now; add future tables to [[outbox]] and run `outbox-tailer init`";
-        ledger.note(LIST, why);
+        tracker.note(LIST, why);
     } else {
         let why = "the pattern also matches outbox tables in future schemas, which outbox-tailer will not publish automatically; add each to [[outbox]] and run `outbox-tailer init` before its first event";
-        ledger.differs(LIST, why);
+        tracker.differs(LIST, why);
     }
 }
 
 /// Marks each table that `table.include.list` names but that another list keeps Debezium from capturing.
-pub(crate) fn excluded(ledger: &mut SettingTracker) {
-    let rule = TableFilter::of(&ledger.remaining);
-    for name in named(&ledger.remaining).map(|tables| tables.names).unwrap_or_default() {
+pub(crate) fn excluded(tracker: &mut SettingTracker) {
+    let rule = TableFilter::of(&tracker.remaining);
+    for name in named(&tracker.remaining).map(|tables| tables.names).unwrap_or_default() {
         if name.split_once('.').is_some_and(|(schema, table)| !rule.includes(schema, table)) {
             let why = format!(
                 "the connector's schema and table lists exclude {name}, but outbox-tailer would publish it; remove it from [[outbox]]"
             );
-            ledger.differs("table.include.list", &why);
+            tracker.differs("table.include.list", &why);
         }
     }
 }
@@ -215,9 +215,9 @@ mod tests {
             (r"tenant_\d+\.outbox", true),
             (r"public.outbox, (a|b.*)\.outbox", true),
         ] {
-            let mut ledger = SettingTracker::new(settings(&[("table.include.list", list)]));
-            report_future_tables(&mut ledger);
-            assert_eq!(!ledger.differences.is_empty(), named, "{list}: {:?}", ledger.lines);
+            let mut tracker = SettingTracker::new(settings(&[("table.include.list", list)]));
+            report_future_tables(&mut tracker);
+            assert_eq!(!tracker.differences.is_empty(), named, "{list}: {:?}", tracker.lines);
         }
     }
 

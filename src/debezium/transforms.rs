@@ -29,69 +29,69 @@ enum PredicateMatch {
 }
 
 /// Splits the connector's transforms at the outbox event router. Fails if there is no router.
-pub(crate) fn find(ledger: &mut SettingTracker) -> Result<TransformChain, String> {
-    let names = ledger.remaining.remove("transforms").unwrap_or_default();
+pub(crate) fn find(tracker: &mut SettingTracker) -> Result<TransformChain, String> {
+    let names = tracker.remaining.remove("transforms").unwrap_or_default();
     let mut transforms: Vec<String> = split_list(&names).map(|name| format!("transforms.{name}.")).collect();
-    let is_router = |prefix: &String| ledger.is(&format!("{prefix}type"), ROUTER);
+    let is_router = |prefix: &String| tracker.is(&format!("{prefix}type"), ROUTER);
     let at = transforms.iter().position(is_router).ok_or_else(|| {
         format!("the connector has no {ROUTER} transform, so it publishes row changes and not outbox events")
     })?;
     let after = transforms.split_off(at + 1);
     let router = transforms.pop().unwrap_or_default();
-    ledger.remaining.remove(&format!("{router}type"));
+    tracker.remaining.remove(&format!("{router}type"));
     Ok(TransformChain { before: transforms, router, after })
 }
 
 /// Translates the other transforms, and reports whether the router receives all events. `sources`
 /// are the topics to which Debezium would publish the tables' change events.
 pub(crate) fn read(
-    ledger: &mut SettingTracker,
+    tracker: &mut SettingTracker,
     chain: &TransformChain,
     sources: &[String],
     forms: ConverterFormats,
     outbox: &mut OutboxSection,
 ) {
-    let predicates = ledger.take("predicates");
-    let gets = |ledger: &mut SettingTracker, prefix: &str, topics: Option<&[String]>| {
-        consume_predicate(ledger, &predicates, prefix, topics)
+    let predicates = tracker.take("predicates");
+    let gets = |tracker: &mut SettingTracker, prefix: &str, topics: Option<&[String]>| {
+        consume_predicate(tracker, &predicates, prefix, topics)
     };
     let name = format!("{}predicate", chain.router);
-    let is_there = ledger.remaining.contains_key(&name);
-    match gets(ledger, &chain.router, Some(sources)) {
-        PredicateMatch::All if is_there => ledger.note(&name, "not needed: it selects all outbox events"),
+    let is_there = tracker.remaining.contains_key(&name);
+    match gets(tracker, &chain.router, Some(sources)) {
+        PredicateMatch::All if is_there => tracker.note(&name, "not needed: it selects all outbox events"),
         PredicateMatch::All => {}
-        _ => ledger.differs(
+        _ => tracker.differs(
             &name,
             "some outbox rows might bypass the event router and go to Debezium's change topics; outbox-tailer publishes all of them as events",
         ),
     }
     for prefix in &chain.before {
-        let gets = gets(ledger, prefix, Some(sources));
-        transform(ledger, prefix, gets, true, forms, outbox);
+        let gets = gets(tracker, prefix, Some(sources));
+        transform(tracker, prefix, gets, true, forms, outbox);
     }
     for prefix in &chain.after {
         let fixed = (!outbox.topic.contains('{')).then(|| vec![outbox.topic.clone()]);
-        let gets = gets(ledger, prefix, fixed.as_deref());
-        transform(ledger, prefix, gets, false, forms, outbox);
+        let gets = gets(tracker, prefix, fixed.as_deref());
+        transform(tracker, prefix, gets, false, forms, outbox);
     }
 }
 
 /// Returns whether transform `name` applies to the change events for `topic`, or `None` if that
 /// cannot be determined.
 pub(crate) fn applies_to_topic(settings: &ConnectSettings, name: &str, topic: &str) -> Option<bool> {
-    let mut ledger = SettingTracker::new(settings.clone());
-    let predicates = ledger.take("predicates");
-    match consume_predicate(&mut ledger, &predicates, &format!("transforms.{name}."), Some(&[topic.to_owned()])) {
+    let mut tracker = SettingTracker::new(settings.clone());
+    let predicates = tracker.take("predicates");
+    match consume_predicate(&mut tracker, &predicates, &format!("transforms.{name}."), Some(&[topic.to_owned()])) {
         PredicateMatch::All => Some(true),
         PredicateMatch::None => Some(false),
         PredicateMatch::Some => None,
     }
 }
 
-fn consume_predicate(ledger: &mut SettingTracker, predicates: &ConnectSettings, prefix: &str, topics: Option<&[String]>) -> PredicateMatch {
+fn consume_predicate(tracker: &mut SettingTracker, predicates: &ConnectSettings, prefix: &str, topics: Option<&[String]>) -> PredicateMatch {
     let of = |option: &str| predicates.get(option).map(|value| value.trim());
-    let predicate = ledger.remaining.remove(&format!("{prefix}predicate"));
-    let negated = ledger.remaining.remove(&format!("{prefix}negate")).is_some_and(|value| value.trim() == "true");
+    let predicate = tracker.remaining.remove(&format!("{prefix}predicate"));
+    let negated = tracker.remaining.remove(&format!("{prefix}negate")).is_some_and(|value| value.trim() == "true");
     let Some(predicate) = predicate else { return PredicateMatch::All };
     let predicate = predicate.trim();
     let kind = of(&format!(".{predicate}.type")).unwrap_or_default();
@@ -118,57 +118,57 @@ fn evaluate_predicate(kind: &str, pattern: Option<&str>, topics: Option<&[String
     }
 }
 
-fn transform(ledger: &mut SettingTracker, prefix: &str, gets: PredicateMatch, before: bool, forms: ConverterFormats, outbox: &mut OutboxSection) {
-    let settings = ledger.take(prefix);
+fn transform(tracker: &mut SettingTracker, prefix: &str, gets: PredicateMatch, before: bool, forms: ConverterFormats, outbox: &mut OutboxSection) {
+    let settings = tracker.take(prefix);
     let of = |name: &str| settings.get(name).map(String::as_str).unwrap_or_default();
     let setting = prefix.trim_end_matches('.');
     let class = of("type").trim();
     let kind = class.rsplit('.').next().unwrap_or_default().trim_end_matches("$Value").to_owned();
     match (kind.as_str(), gets) {
-        (_, PredicateMatch::None) => ledger.note(setting, "not needed: its predicate selects no outbox events"),
+        (_, PredicateMatch::None) => tracker.note(setting, "not needed: its predicate selects no outbox events"),
         ("InsertHeader", PredicateMatch::All) => {
             // Connect trims every setting (`ConfigDef.parseType`).
             let (name, literal) = (of("header").trim().to_owned(), of("value.literal").trim());
-            ledger.note(setting, "becomes outbox.headers");
+            tracker.note(setting, "becomes outbox.headers");
             let value = constant(literal, forms.header).unwrap_or_else(|| {
-                ledger.differs(setting, &format!("Kafka Connect might format the literal {} differently from outbox-tailer", visible(literal)));
+                tracker.differs(setting, &format!("Kafka Connect might format the literal {} differently from outbox-tailer", visible(literal)));
                 literal.to_owned()
             });
-            event_router::header(ledger, setting, SectionHeader { name, from: HeaderSource::Constant(value) }, outbox);
+            event_router::header(tracker, setting, SectionHeader { name, from: HeaderSource::Constant(value) }, outbox);
             if before {
-                ledger.differs(setting, "Debezium writes this header before the id header, but outbox-tailer writes it after");
+                tracker.differs(setting, "Debezium writes this header before the id header, but outbox-tailer writes it after");
             }
         }
-        ("DropHeaders", PredicateMatch::All) if before => ledger.note(setting, "not needed: records have no headers before the event router"),
+        ("DropHeaders", PredicateMatch::All) if before => tracker.note(setting, "not needed: records have no headers before the event router"),
         ("DropHeaders", PredicateMatch::All) => {
             let dropped: Vec<&str> = split_list(of("headers")).collect();
             outbox.headers.retain(|header| !dropped.contains(&header.name.as_str()));
             if dropped.contains(&"id") {
-                ledger.differs(setting, "outbox-tailer keeps the id header, because `outbox-tailer recover` identifies events by it");
+                tracker.differs(setting, "outbox-tailer keeps the id header, because `outbox-tailer recover` identifies events by it");
             } else {
-                ledger.note(setting, "the dropped headers are left out of outbox.headers");
+                tracker.note(setting, "the dropped headers are left out of outbox.headers");
             }
         }
         ("RegexRouter", PredicateMatch::All) if !before && outbox.rewrite.is_none() => {
-            ledger.note(setting, "becomes outbox.topic_regex");
+            tracker.note(setting, "becomes outbox.topic_regex");
             let (regex, replacement) =
                 (trimmed(of("regex")).to_owned(), trimmed(of("replacement")).to_owned());
-            event_router::rewrite(ledger, setting, regex, replacement, outbox);
+            event_router::rewrite(tracker, setting, regex, replacement, outbox);
         }
         ("RegexRouter" | "TimestampRouter" | "ByLogicalTableRouter", _) if before => {
-            ledger.note(setting, "not needed: the outbox event router chooses the topic");
+            tracker.note(setting, "not needed: the outbox event router chooses the topic");
         }
         // This transform unwraps change events and leaves outbox events unchanged.
         ("ExtractNewRecordState", _) if !before => {
-            ledger.note(setting, "not needed: it does not change events")
+            tracker.note(setting, "not needed: it does not change events")
         }
         ("SetSchemaMetadata" | "SetSchemaMetadata$Key", _) if !has_schema(class, forms) => {
-            ledger.note(setting, "not needed: the records have no schemas")
+            tracker.note(setting, "not needed: the records have no schemas")
         }
         _ if class.is_empty() => {
-            ledger.differs(setting, "this transform has no type setting, so its effect is unknown")
+            tracker.differs(setting, "this transform has no type setting, so its effect is unknown")
         }
-        _ => ledger.differs(setting, &format!("transform {} is not supported", visible(class))),
+        _ => tracker.differs(setting, &format!("transform {} is not supported", visible(class))),
     }
 }
 

@@ -216,13 +216,13 @@ END"
                 "
 BEGIN{marked}
   IF TG_OP = 'INSERT' THEN
-    NEW.{column} := {mode};
+    NEW.{column} := {owner};
   ELSIF OLD.{column} IS NOT NULL OR NEW.{column} IN ({ours}, {held}) THEN
     NEW.{column} := OLD.{column};
   END IF;{sync_flag}
   RETURN NEW;
 END",
-                stamp = if mode == TriggerMode::StreamOwned { &ours } else { &held }
+                owner = if mode == TriggerMode::StreamOwned { &ours } else { &held }
             ),
         };
         let (function, body) = (&self.function, escape_literal(&body));

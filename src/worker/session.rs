@@ -174,7 +174,7 @@ impl Session {
     pub(crate) async fn run(mut self, stop: &mut watch::Receiver<bool>) -> SessionOutcome {
         let now = Instant::now();
         let before = self.state.flush.position();
-        let mut course = SessionStats {
+        let mut stats = SessionStats {
             began: now,
             counts: EventCounts::default(),
             published: self.published_before,
@@ -198,11 +198,11 @@ impl Session {
             restart_requested: false,
             result: Ok(()),
         };
-        if let Err(error) = self.serve(&mut course, stop).await {
-            course.fail(error);
+        if let Err(error) = self.serve(&mut stats, stop).await {
+            stats.fail(error);
         }
-        let mut result = std::mem::replace(&mut course.result, Ok(()));
-        let blocked = self.state.untaken.then(|| self.oldest_unacknowledged(&course)).flatten();
+        let mut result = std::mem::replace(&mut stats.result, Ok(()));
+        let blocked = self.state.untaken.then(|| self.oldest_unacknowledged(&stats)).flatten();
         if let (Err(error), Some(event)) = (&mut result, &blocked)
             && error.kind == ErrorKind::Transient
         {
@@ -221,9 +221,9 @@ impl Session {
         let set_aside = self.state.relay.quarantine().counts();
         let some = |count: u64| (count > 0).then_some(count);
         tracing::info!(
-            published = course.counts.published,
-            acknowledged = course.counts.acknowledged,
-            repeated = course.counts.duplicates,
+            published = stats.counts.published,
+            acknowledged = stats.counts.acknowledged,
+            repeated = stats.counts.duplicates,
             undelivered,
             position = %self.state.flush.position(),
             ignored_updates = some(ignored.updates),
@@ -248,28 +248,28 @@ impl Session {
             advanced: self.state.flush.position() > before,
             undelivered,
             is_rejected: self.state.untaken,
-            published: if in_transactions { course.committed } else { course.published },
-            last_sent: course.last_sent,
+            published: if in_transactions { stats.committed } else { stats.published },
+            last_sent: stats.last_sent,
             blocked,
-            batch_limit: course.batch_limit,
-            server_silent: course.server_silent,
-            witness_failed: course.witness_failed,
-            rejected_event: course.rejected_event,
-            restart_requested: course.restart_requested && !*stop.borrow(),
+            batch_limit: stats.batch_limit,
+            server_silent: stats.server_silent,
+            witness_failed: stats.witness_failed,
+            rejected_event: stats.rejected_event,
+            restart_requested: stats.restart_requested && !*stop.borrow(),
         }
     }
 
-    async fn serve(&mut self, course: &mut SessionStats, stop: &mut watch::Receiver<bool>) -> Result<()> {
+    async fn serve(&mut self, stats: &mut SessionStats, stop: &mut watch::Receiver<bool>) -> Result<()> {
         let mut ticks = interval(self.tick_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reports = Vec::new();
         loop {
-            self.take_reports(course, &mut reports);
-            let more = self.publish(course, &mut reports).await?;
+            self.take_reports(stats, &mut reports);
+            let more = self.publish(stats, &mut reports).await?;
             let behind =
                 u64::from(self.server_end).saturating_sub(self.state.received().into()) > BEHIND_BYTES;
             self.state.caught_up(!more && !behind && self.state.relay.waiting_for().is_none());
-            let Some(Idle { mut reads, until }) = self.perform_actions(course).await? else {
+            let Some(Idle { mut reads, until }) = self.perform_actions(stats).await? else {
                 return Ok(());
             };
             let is_full = self.position_writer.is_full(self.state.relay.quarantine());
@@ -280,37 +280,37 @@ impl Session {
             }
             if self.is_paused() {
                 reads = false;
-                self.reset_silence(course); // the server is not silent; the worker has stopped reading
+                self.reset_silence(stats); // the server is not silent; the worker has stopped reading
             }
             if self.transactions.is_some() {
                 self.producer.dispatch(reads && (more || behind));
             }
             // A lagging session is awake anyway, and polling for reports costs less than a wakeup
             // for each.
-            let looks = behind && !course.stuck && !self.state.is_committing();
+            let looks = behind && !stats.stuck && !self.state.is_committing();
             self.producer.set_caller_polls(looks);
-            self.update_status(course, behind);
+            self.update_status(stats, behind);
             tokio::select! {
                 biased;
-                _ = stop.changed(), if !self.state.is_ending() => self.stop(course),
-                moved = self.position_writer.results.recv(), if self.state.moves_position() => self.on_position_result(course, moved)?,
-                met = self.topic_resolver.resolved() => self.on_topics_resolved(course, met)?,
+                _ = stop.changed(), if !self.state.is_ending() => self.stop(stats),
+                moved = self.position_writer.results.recv(), if self.state.moves_position() => self.on_position_result(stats, moved)?,
+                met = self.topic_resolver.resolved() => self.on_topics_resolved(stats, met)?,
                 written = witness_result(&mut self.witness_writer) => {
-                    course.witness_failed = written.is_err();
+                    stats.witness_failed = written.is_err();
                     self.state.witnessed(written?);
                 }
-                done = transactions::done(&mut self.transactions) => self.committed(course, done)?,
+                done = transactions::done(&mut self.transactions) => self.committed(stats, done)?,
                 () = self.producer.reported(), if !looks => {}
                 () = sleep(REPORT_POLL_INTERVAL), if looks && !reads => {}
-                Ok(()) = self.kafka.changed() => self.on_kafka_health(course),
-                _ = ticks.tick() => self.tick(course).await?,
+                Ok(()) = self.kafka.changed() => self.on_kafka_health(stats),
+                _ = ticks.tick() => self.tick(stats).await?,
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
                 () = yield_now(), if more => {}
                 filled = self.stream.fill(behind), if reads && !more => match filled {
-                    Err(_) if self.state.is_ending() => self.state.end(course.now(), true),
+                    Err(_) if self.state.is_ending() => self.state.end(stats.now(), true),
                     filled => {
                         filled?;
-                        self.reset_silence(course);
+                        self.reset_silence(stats);
                     }
                 }
             }
@@ -319,9 +319,9 @@ impl Session {
 
     /// Performs the actions that the session state asks for. Returns `None` when the session is
     /// over.
-    async fn perform_actions(&mut self, course: &SessionStats) -> Result<Option<Idle>> {
+    async fn perform_actions(&mut self, stats: &SessionStats) -> Result<Option<Idle>> {
         loop {
-            match self.state.next_action(course.now()) {
+            match self.state.next_action(stats.now()) {
                 // The writer is idle, so sending does not block. If it has ended, its result
                 // reports why.
                 SessionAction::Persist(advance) => {
@@ -336,7 +336,7 @@ impl Session {
                 SessionAction::Commit(record) => self.commit(*record)?,
                 SessionAction::Tell(status) => self.send_status(status).await?,
                 SessionAction::Wait { reads, until } => {
-                    return Ok(Some(Idle { reads, until: until.map(|until| course.began + until) }));
+                    return Ok(Some(Idle { reads, until: until.map(|until| stats.began + until) }));
                 }
                 SessionAction::End => return Ok(None),
             }
@@ -348,28 +348,28 @@ impl Session {
         self.topic_resolver.is_resolving() || self.position_writer.is_full(self.state.relay.quarantine())
     }
 
-    fn stop(&mut self, course: &SessionStats) {
+    fn stop(&mut self, stats: &SessionStats) {
         let in_flight = self.state.progress().in_flight_events();
         tracing::info!(in_flight, "stopping: waiting for Kafka to acknowledge the events in flight");
-        self.state.stop(course.now());
+        self.state.stop(stats.now());
         self.shared_status.set_state(WorkerState::Stopping, "");
     }
 
     /// Handles a result of the position writer. `None` means that its task has ended.
-    fn on_position_result(&mut self, course: &mut SessionStats, moved: Option<Result<WriterEvent>>) -> Result<()> {
+    fn on_position_result(&mut self, stats: &mut SessionStats, moved: Option<Result<WriterEvent>>) -> Result<()> {
         match moved.unwrap_or_else(|| Err(Error::bug("the position writer task ended unexpectedly"))) {
             Ok(WriterEvent::Committed { lsn, wal_end }) => {
-                self.state.persisted(lsn, course.now());
+                self.state.persisted(lsn, stats.now());
                 self.server_end = wal_end;
-                course.busy = None;
-                course.busy_log.reset();
+                stats.busy = None;
+                stats.busy_log.reset();
             }
             Ok(WriterEvent::Busy(why)) => {
-                self.state.not_persisted(course.now());
-                if course.busy_log.allows("") {
+                self.state.not_persisted(stats.now());
+                if stats.busy_log.allows("") {
                     tracing::warn!(position = %self.state.flush.position(), "the position row cannot be updated: {why}");
                 }
-                course.busy = Some(why);
+                stats.busy = Some(why);
             }
             Ok(WriterEvent::Staged(last)) => {
                 self.position_writer.is_staging = false;
@@ -380,42 +380,42 @@ impl Session {
                 tracing::info!(
                     "an operator skipped the blocked event: restarting the stream without it"
                 );
-                course.restart_requested = true;
-                self.state.end(course.now(), false);
+                stats.restart_requested = true;
+                self.state.end(stats.now(), false);
             }
             Ok(WriterEvent::ParkedRequest) => {
                 tracing::info!("an operator requested a retry of parked events: restarting the stream to publish them first");
-                course.restart_requested = true;
-                self.state.stop(course.now());
+                stats.restart_requested = true;
+                self.state.stop(stats.now());
             }
             Err(error) if matches!(error.kind, ErrorKind::Refusal(_)) => {
-                self.state.end_without_position(course.now());
-                self.refuse(course, error);
+                self.state.end_without_position(stats.now());
+                self.refuse(stats, error);
             }
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    fn on_kafka_health(&mut self, course: &mut SessionStats) {
+    fn on_kafka_health(&mut self, stats: &mut SessionStats) {
         match &self.kafka.borrow_and_update().fault {
             None => {
-                course.reachable_since = course.now();
-                tracing::info!(ready = !course.stuck, "Kafka is reachable again");
+                stats.reachable_since = stats.now();
+                tracing::info!(ready = !stats.stuck, "Kafka is reachable again");
             }
             Some(fault) => tracing::warn!(ready = false, "{fault}"),
         }
     }
 
-    fn reset_silence(&mut self, course: &SessionStats) {
-        self.state.reset_silence(course.now());
+    fn reset_silence(&mut self, stats: &SessionStats) {
+        self.state.reset_silence(stats.now());
         self.shared_status.record_received();
     }
 
     /// Records a refusal, which takes effect when the events in flight are settled.
-    fn refuse(&self, course: &mut SessionStats, error: Error) {
-        let is_first = !matches!(course.result, Err(Error { kind: ErrorKind::Refusal(_), .. }));
-        if course.result.is_ok() || (is_first && error.kind != ErrorKind::Refusal(Refusal::Poison)) {
+    fn refuse(&self, stats: &mut SessionStats, error: Error) {
+        let is_first = !matches!(stats.result, Err(Error { kind: ErrorKind::Refusal(_), .. }));
+        if stats.result.is_ok() || (is_first && error.kind != ErrorKind::Refusal(Refusal::Poison)) {
             match error.kind {
                 // Only the next startup check can determine whether the change has omitted a row.
                 ErrorKind::Refusal(Refusal::Publication) => {
@@ -423,7 +423,7 @@ impl Session {
                 }
                 _ => self.shared_status.set_state(WorkerState::Blocked, error.diagnostic()),
             }
-            course.result = Err(error);
+            stats.result = Err(error);
         }
     }
 

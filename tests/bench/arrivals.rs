@@ -51,7 +51,7 @@ pub fn create_topics(brokers: &str, names: &[String], partitions: i32) -> Vec<To
 /// Adds a record to the tally, and returns its event number.
 pub fn take(tally: &mut Tally, message: &BorrowedMessage<'_>) -> Option<u64> {
     let header = |name| message.headers()?.iter().find(|h| h.key == name)?.value;
-    tally.take(
+    tally.record(
         message.partition(),
         header("id").unwrap_or_default(),
         message.key().unwrap_or_default(),

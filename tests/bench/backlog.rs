@@ -12,7 +12,7 @@ use postgres::types::PgLsn;
 
 use crate::site::Veth;
 use crate::support::servers::Postgres;
-use crate::support::{bed, tally};
+use crate::support::{tally, test_env};
 
 pub const PUBLICATION: &str = "outbox";
 const DATABASE: &str = "bench";
@@ -66,7 +66,7 @@ impl Backlog {
     pub fn empty(server: Postgres, workload: Workload) -> Self {
         server.connect("postgres").batch_execute(&format!("CREATE DATABASE {DATABASE}")).unwrap();
         let mut client = server.connect(DATABASE);
-        client.batch_execute(bed::OUTBOX).unwrap();
+        client.batch_execute(test_env::OUTBOX).unwrap();
         let publish = format!(
             "CREATE PUBLICATION {PUBLICATION} FOR TABLE outbox_event WITH (publish = 'insert', publish_via_partition_root = true)"
         );

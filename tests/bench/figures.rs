@@ -73,9 +73,9 @@ impl Figure {
     pub fn count(&mut self, counts: Counts) {
         self.lost = Some(counts.lost);
         self.inverted = Some(counts.inverted);
-        self.repeats = Some(counts.repeats);
-        self.foreign = Some(counts.foreign);
-        if !counts.kept_the_promise() {
+        self.repeats = Some(counts.duplicates);
+        self.foreign = Some(counts.spurious);
+        if !counts.meets_guarantees() {
             self.fail(&format!("{counts:?}"));
         }
     }

@@ -48,7 +48,7 @@ pub fn stop_servers_on_signals() {
         });
         eprintln!("{name}: stopping the servers");
         let ours = format!("{}-", std::process::id());
-        for entry in std::fs::read_dir(servers::ground()).into_iter().flatten().flatten() {
+        for entry in std::fs::read_dir(servers::scratch_root()).into_iter().flatten().flatten() {
             let folder = entry.path();
             if entry.file_name().to_string_lossy().starts_with(&ours) {
                 stop("postgres.sh", &folder.join("data"), "immediate");

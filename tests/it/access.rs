@@ -12,23 +12,23 @@ use crate::support::users::SecuredKafka;
 #[apply(test)]
 fn the_worker_retries_while_its_topic_acl_is_revoked() {
     let broker = SecuredKafka::start(&["tailer"], &["allow.everyone.if.no.acl.found=true"]);
-    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
-    bed.init();
-    broker.log_in(&mut bed, "tailer");
-    let mut worker = bed.start_and_deliver(10);
-    broker.deny("tailer", &bed.topic.name, true);
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
+    env.init();
+    broker.log_in(&mut env, "tailer");
+    let mut worker = env.start_and_deliver(10);
+    broker.deny("tailer", &env.topic.name, true);
     // The broker may apply a new ACL shortly after acknowledging it.
     eventually("the worker notices", || {
-        bed.insert(1, 1);
+        env.insert(1, 1);
         worker.logged("not authorized to describe topic").into_iter().find(|said| said["ready"] == false)
     });
-    let committed = bed.committed().events;
+    let committed = env.committed().events;
     assert!(
-        bed.topic.count() < committed.len() as i64 && bed.positions().1 < committed.last().unwrap().end_lsn
+        env.topic.count() < committed.len() as i64 && env.positions().1 < committed.last().unwrap().end_lsn
     );
-    broker.deny("tailer", &bed.topic.name, false);
+    broker.deny("tailer", &env.topic.name, false);
     worker.wait_for_session(2);
-    assert_eq!(wait_until_confirmed(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut env), 0);
     worker.stop();
 }
 
@@ -37,38 +37,38 @@ fn the_worker_retries_while_its_topic_acl_is_revoked() {
 fn a_rotated_certificate_and_password_are_read_at_the_next_connection() {
     let folder = servers::folder("certificates");
     let (old, new) = (TestCa::new(&folder, "old"), TestCa::new(&folder, "new"));
-    let mut bed = TestEnv::on(Arc::new(server_with_tls(&old)), servers::shared_kafka());
-    let (port, database) = (bed.postgres.port, bed.database.clone());
+    let mut env = TestEnv::on(Arc::new(server_with_tls(&old)), servers::shared_kafka());
+    let (port, database) = (env.postgres.port, env.database.clone());
     let (trusted, password) = (folder.join("trusted.crt"), folder.join("password"));
     std::fs::copy(&old.file, &trusted).unwrap();
     std::fs::write(&password, "before").unwrap();
     let user = format!("app_{database}");
-    bed.sql(&format!("CREATE ROLE {user} LOGIN SUPERUSER REPLICATION PASSWORD 'before'"));
-    bed.settings.url = format!("postgres://{user}@localhost:{port}/{database}");
-    bed.settings.postgres = format!(
+    env.sql(&format!("CREATE ROLE {user} LOGIN SUPERUSER REPLICATION PASSWORD 'before'"));
+    env.settings.url = format!("postgres://{user}@localhost:{port}/{database}");
+    env.settings.postgres = format!(
         "tls_mode = 'verify-full'\ntls_ca_file = '{}'\npassword_file = '{}'",
         trusted.display(),
         password.display()
     );
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 10);
-    bed.wait_delivered();
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 10);
+    env.wait_delivered();
     // Rotate on the server first. The worker retries until its own files are updated too.
     let (certificate, key) = new.certify("localhost");
-    std::fs::write(bed.postgres.data.join("server.crt"), certificate).unwrap();
-    std::fs::write(bed.postgres.data.join("server.key"), key).unwrap();
-    bed.sql(&format!("ALTER ROLE {user} PASSWORD 'after'"));
-    bed.sql("SELECT pg_reload_conf()");
-    bed.terminate("walsender");
+    std::fs::write(env.postgres.data.join("server.crt"), certificate).unwrap();
+    std::fs::write(env.postgres.data.join("server.key"), key).unwrap();
+    env.sql(&format!("ALTER ROLE {user} PASSWORD 'after'"));
+    env.sql("SELECT pg_reload_conf()");
+    env.terminate("walsender");
     assert_eq!(worker.wait_for_log("TLS")["ready"], false);
     std::fs::copy(&new.file, &trusted).unwrap();
     assert_eq!(worker.wait_for_log("password authentication failed")["ready"], false);
     std::fs::write(&password, "after").unwrap();
     worker.wait_for_session(2);
-    bed.insert(1, 10);
-    wait_until_confirmed(&mut bed);
+    env.insert(1, 10);
+    wait_until_confirmed(&mut env);
     assert!(!format!("{:?}", worker.log()).contains("after\""), "a secret was printed");
     worker.stop();
 }

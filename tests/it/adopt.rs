@@ -48,17 +48,17 @@ fn connect() -> Result<PathBuf, String> {
 }
 
 /// Creates Debezium's publication and slot, and writes its connector file. Returns the file's path.
-fn with_connector(bed: &mut TestEnv) -> String {
-    bed.use_separate_publication();
-    let (slot, database) = (bed.slot.clone(), bed.database.clone());
-    bed.sql("CREATE PUBLICATION dbz_publication FOR TABLE outbox_event");
-    bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
-    bed.create_observer();
+fn with_connector(env: &mut TestEnv) -> String {
+    env.use_separate_publication();
+    let (slot, database) = (env.slot.clone(), env.database.clone());
+    env.sql("CREATE PUBLICATION dbz_publication FOR TABLE outbox_event");
+    env.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
+    env.create_observer();
     let connector = json!({ "name": "shop", "config": {
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
         "tasks.max": "1",
         "database.hostname": "127.0.0.1",
-        "database.port": bed.postgres.port.to_string(),
+        "database.port": env.postgres.port.to_string(),
         "database.user": "postgres",
         "database.password": "S3cr3t",
         "database.dbname": database,
@@ -78,9 +78,9 @@ fn with_connector(bed: &mut TestEnv) -> String {
         "transforms.outbox.table.field.event.key": "order_id",
         "transforms.outbox.table.fields.additional.placement": "event_type:header:eventType,revision:header:revision",
         "transforms.outbox.route.by.field": "event_type",
-        "transforms.outbox.route.topic.replacement": bed.topic.name,
+        "transforms.outbox.route.topic.replacement": env.topic.name,
     }});
-    let file = bed.config.with_file_name("connector.json");
+    let file = env.config.with_file_name("connector.json");
     std::fs::write(&file, connector.to_string()).unwrap();
     file.to_str().unwrap().to_owned()
 }
@@ -92,8 +92,8 @@ struct AdoptProcess {
 }
 
 impl AdoptProcess {
-    fn start(bed: &TestEnv, connector: &str) -> Self {
-        let mut process = worker::spawn(&bed.config, &["adopt", connector, "--wait", "300"]);
+    fn start(env: &TestEnv, connector: &str) -> Self {
+        let mut process = worker::spawn(&env.config, &["adopt", connector, "--wait", "300"]);
         let output = BufReader::new(process.stdout.take().unwrap());
         AdoptProcess { process, output }
     }
@@ -125,9 +125,9 @@ impl AdoptProcess {
 }
 
 /// Runs a complete takeover without any events.
-fn take_over(bed: &mut TestEnv, connector: &str) {
-    let stand_in = StandIn::start(bed);
-    let mut adopting = AdoptProcess::start(bed, connector);
+fn take_over(env: &mut TestEnv, connector: &str) {
+    let stand_in = StandIn::start(env);
+    let mut adopting = AdoptProcess::start(env, connector);
     adopting.wait_for_output("connector shop now");
     drop(stand_in);
     adopting.assert_succeeds();
@@ -138,17 +138,17 @@ fn take_over(bed: &mut TestEnv, connector: &str) {
 struct StandIn(Child);
 
 impl StandIn {
-    fn start(bed: &mut TestEnv) -> Self {
+    fn start(env: &mut TestEnv) -> Self {
         let child = Command::new(Postgres::programs().join("pg_recvlogical"))
-            .args(["--start", "-f", "/dev/null", "-U", "postgres", "-h", "127.0.0.1", "-d", &bed.database])
-            .args(["-p", &bed.postgres.port.to_string(), "--slot", &bed.slot])
+            .args(["--start", "-f", "/dev/null", "-U", "postgres", "-h", "127.0.0.1", "-d", &env.database])
+            .args(["-p", &env.postgres.port.to_string(), "--slot", &env.slot])
             .args(["--status-interval", "1", "--fsync-interval", "1"])
             .args(["-o", "proto_version=1", "-o", "publication_names=dbz_publication"])
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let active = format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
-        eventually("pg_recvlogical holds the slot", || bed.value::<bool>(&active).then_some(()));
+        let active = format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
+        eventually("pg_recvlogical holds the slot", || env.value::<bool>(&active).then_some(()));
         StandIn(child)
     }
 
@@ -248,13 +248,13 @@ fn properties_are_parsed_as_in_java() {
 
 #[apply(test)]
 fn a_connector_becomes_a_configuration_file() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
-    let file = bed.config.with_file_name("made.toml");
-    let write = ["--brokers", &bed.brokers, "adopt", &connector, "--write", file.to_str().unwrap()];
+    let mut env = calm();
+    let connector = with_connector(&mut env);
+    let file = env.config.with_file_name("made.toml");
+    let write = ["--brokers", &env.brokers, "adopt", &connector, "--write", file.to_str().unwrap()];
     let made = worker::run_in(&[], &write);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
-    assert!(made.stdout.contains(&format!("slot.name = {}: becomes postgres.slot", bed.slot)), "{}", made.stdout);
+    assert!(made.stdout.contains(&format!("slot.name = {}: becomes postgres.slot", env.slot)), "{}", made.stdout);
     let text = std::fs::read_to_string(&file).unwrap();
     assert!(!made.stdout.contains("S3cr3t") && !text.contains("S3cr3t"));
     let again = worker::run_in(&[], &write);
@@ -262,28 +262,28 @@ fn a_connector_becomes_a_configuration_file() {
     assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
 
     // The generated file is complete enough to take over the slot.
-    bed.config = file;
-    let before = bed.inventory();
-    let dry = bed.run(&["adopt", &connector, "--dry-run"]);
+    env.config = file;
+    let before = env.inventory();
+    let dry = env.run(&["adopt", &connector, "--dry-run"]);
     assert_eq!(dry.code, Some(0), "{}", dry.stderr);
     assert!(dry.stdout.contains("CREATE PUBLICATION \"outbox_tailer\""), "{}", dry.stdout);
-    assert_eq!(bed.inventory(), before);
-    bed.assert_usage_error(&["--publication", "dbz_publication", "adopt", &connector], &["which is Debezium's"]);
-    bed.assert_usage_error(&["--slot", "another", "adopt", &connector], &["postgres.slot is another"]);
+    assert_eq!(env.inventory(), before);
+    env.assert_usage_error(&["--publication", "dbz_publication", "adopt", &connector], &["which is Debezium's"]);
+    env.assert_usage_error(&["--slot", "another", "adopt", &connector], &["postgres.slot is another"]);
     let text = std::fs::read_to_string(&connector).unwrap();
     std::fs::write(&connector, text.replace("dbz_publication", "of_another")).unwrap();
-    bed.assert_usage_error(&["adopt", &connector], &["outbox_event is not in the connector's publication of_another"]);
+    env.assert_usage_error(&["adopt", &connector], &["outbox_event is not in the connector's publication of_another"]);
 }
 
 #[apply(test)]
 fn a_slot_with_another_plugin_requires_a_second_slot() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
+    let mut env = calm();
+    let connector = with_connector(&mut env);
     let text = std::fs::read_to_string(&connector).unwrap();
     std::fs::write(&connector, text.replace("\"pgoutput\"", "\"decoderbufs\"")).unwrap();
-    bed.assert_usage_error(&["adopt", &connector], &["output plugin decoderbufs", "init --from-now"]);
-    let file = bed.config.with_file_name("made.toml");
-    let write = ["--brokers", &bed.brokers, "adopt", &connector, "--write", file.to_str().unwrap()];
+    env.assert_usage_error(&["adopt", &connector], &["output plugin decoderbufs", "init --from-now"]);
+    let file = env.config.with_file_name("made.toml");
+    let write = ["--brokers", &env.brokers, "adopt", &connector, "--write", file.to_str().unwrap()];
     let made = worker::run_in(&[], &write);
     assert!(made.stdout.contains("stop the connector permanently and start the worker"), "{made:#?}");
     let text = std::fs::read_to_string(&file).unwrap();
@@ -292,8 +292,8 @@ fn a_slot_with_another_plugin_requires_a_second_slot() {
 
 #[apply(test)]
 fn differences_visible_to_consumers_must_be_accepted() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
+    let mut env = calm();
+    let connector = with_connector(&mut env);
     let text = std::fs::read_to_string(&connector).unwrap();
     for (from, to, says) in [
         ("\"order_id\"", "\"revision\"", "because of outbox.key;"),
@@ -304,44 +304,44 @@ fn differences_visible_to_consumers_must_be_accepted() {
             "because of table.include.list;",
         ),
         (
-            &format!("\"database.dbname\":\"{}\"", bed.database),
+            &format!("\"database.dbname\":\"{}\"", env.database),
             "\"database.dbname\":\"elsewhere\"",
             "the connector reads database elsewhere",
         ),
     ] {
         assert!(text.contains(from));
         std::fs::write(&connector, text.replace(from, to)).unwrap();
-        bed.assert_usage_error(&["adopt", &connector], &[says]);
+        env.assert_usage_error(&["adopt", &connector], &[says]);
     }
     std::fs::write(&connector, text).unwrap();
-    bed.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL, ALTER revision TYPE numeric");
+    env.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL, ALTER revision TYPE numeric");
     let differs = "because of public.outbox_event.order_id, public.outbox_event.revision;";
-    let refused = bed.assert_usage_error(&["adopt", &connector], &[differs]);
+    let refused = env.assert_usage_error(&["adopt", &connector], &[differs]);
     assert!(refused.stdout.contains("! public.outbox_event.order_id: the key column allows NULL"), "{refused:#?}");
-    let accepted = bed.run(&["adopt", &connector, "--accept-differences", "--dry-run"]);
+    let accepted = env.run(&["adopt", &connector, "--accept-differences", "--dry-run"]);
     assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
-    bed.sql("ALTER TABLE outbox_event ALTER order_id SET NOT NULL, ALTER revision TYPE int");
-    bed.sql(
+    env.sql("ALTER TABLE outbox_event ALTER order_id SET NOT NULL, ALTER revision TYPE int");
+    env.sql(
         "CREATE TYPE kind AS ENUM ('a'); ALTER TABLE outbox_event ALTER event_type TYPE kind[] USING NULL",
     );
-    let refused = bed.assert_usage_error(&["adopt", &connector], &["because of public.outbox_event.event_type;"]);
+    let refused = env.assert_usage_error(&["adopt", &connector], &["because of public.outbox_event.event_type;"]);
     assert!(refused.stdout.contains("[] in a way that no outbox-tailer format reproduces"), "{refused:#?}");
 
     // A byte converter writes a bytea key unchanged, so there is no difference.
-    bed.sql("ALTER TABLE outbox_event ALTER event_type TYPE text USING NULL, ALTER order_id TYPE bytea USING NULL");
+    env.sql("ALTER TABLE outbox_event ALTER event_type TYPE text USING NULL, ALTER order_id TYPE bytea USING NULL");
     let text = std::fs::read_to_string(&connector).unwrap();
     let strings = "\"key.converter\":\"org.apache.kafka.connect.storage.StringConverter\"";
     assert!(text.contains(strings));
     let bytes = "\"key.converter\":\"org.apache.kafka.connect.converters.ByteArrayConverter\"";
     std::fs::write(&connector, text.replace(strings, bytes)).unwrap();
-    let same = bed.run(&["adopt", &connector, "--dry-run"]);
+    let same = env.run(&["adopt", &connector, "--dry-run"]);
     assert_eq!(same.code, Some(0), "{same:#?}");
 }
 
 #[apply(test)]
 fn the_connectors_database_reveals_differences_that_its_file_does_not() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
+    let mut env = calm();
+    let connector = with_connector(&mut env);
     let text = std::fs::read_to_string(&connector).unwrap();
     let made = |text: &str| {
         std::fs::write(&connector, text).unwrap();
@@ -360,35 +360,35 @@ fn the_connectors_database_reveals_differences_that_its_file_does_not() {
     );
 
     // PostgreSQL 14 has no row filters or column lists.
-    if bed.value::<i32>("SELECT current_setting('server_version_num')::int") >= 150_000 {
-        bed.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event WHERE (order_id <> 7)");
+    if env.value::<i32>("SELECT current_setting('server_version_num')::int") >= 150_000 {
+        env.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event WHERE (order_id <> 7)");
         let (_, marked) = made(&text);
         assert!(
             marked[0].starts_with("publication.name: ") && marked[0].contains("order_id <> 7"),
             "{marked:?}"
         );
-        bed.assert_usage_error(&["adopt", &connector], &["because of publication.name"]);
-        bed.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event (event_id, order_id, event_type, payload)");
+        env.assert_usage_error(&["adopt", &connector], &["because of publication.name"]);
+        env.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event (event_id, order_id, event_type, payload)");
         let (_, marked) = made(&text);
         assert!(marked.len() == 1 && marked[0].contains("omits column \"revision\""), "{marked:?}");
-        bed.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event");
+        env.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event");
     }
-    bed.sql("ALTER TABLE outbox_event ADD place point");
+    env.sql("ALTER TABLE outbox_event ADD place point");
     let more = text.replace("revision:header:revision", "revision:header:revision,place:header");
     let (_, marked) = made(&more);
     assert!(marked.iter().any(|line| line.starts_with("public.outbox_event.place: ")), "{marked:?}");
     // StringConverter does not write a `numeric` without a scale as a number.
-    bed.sql("ALTER TABLE outbox_event ADD price numeric");
+    env.sql("ALTER TABLE outbox_event ADD price numeric");
     let strings =
         "\"header.converter\":\"org.apache.kafka.connect.storage.StringConverter\",\"key.converter\"";
     let priced = text.replace("revision:header:revision", "revision:header:revision,price:header");
     let (_, marked) = made(&priced.replace("\"key.converter\"", strings));
     assert!(marked.len() == 1 && marked[0].contains("decimals = \"string\""), "{marked:?}");
     // Debezium parses the server's text output, which follows the database's `intervalstyle`.
-    bed.sql("ALTER TABLE outbox_event ADD lasts interval");
+    env.sql("ALTER TABLE outbox_event ADD lasts interval");
     let lasting = text.replace("revision:header:revision", "revision:header:revision,lasts:header");
     let (_, before) = made(&lasting);
-    bed.sql(&format!("ALTER DATABASE {} SET intervalstyle = 'iso_8601'", bed.database));
+    env.sql(&format!("ALTER DATABASE {} SET intervalstyle = 'iso_8601'", env.database));
     let (_, marked) = made(&lasting);
     let new: Vec<&String> = marked.iter().filter(|line| !before.contains(line)).collect();
     assert!(new.len() == 1 && new[0].starts_with("intervalstyle: "), "{marked:?}");
@@ -397,11 +397,11 @@ fn the_connectors_database_reveals_differences_that_its_file_does_not() {
 }
 
 /// Publishes the newest event as Debezium would, with `value` instead of the payload if given.
-fn publish_as_debezium(bed: &mut TestEnv, value: Option<&str>) {
+fn publish_as_debezium(env: &mut TestEnv, value: Option<&str>) {
     let row =
         "SELECT event_id::text, order_id::text, event_type, revision::text, payload::text FROM outbox_event
                ORDER BY revision DESC LIMIT 1";
-    let row = bed.client.query_one(row, &[]).unwrap();
+    let row = env.client.query_one(row, &[]).unwrap();
     let text = |at| row.get::<_, String>(at);
     let mut headers = OwnedHeaders::new();
     let context = "__debezium.context.connectorName".to_owned();
@@ -413,20 +413,20 @@ fn publish_as_debezium(bed: &mut TestEnv, value: Option<&str>) {
     }
     let (key, payload) = (text(1), text(4));
     let producer: BaseProducer = ClientConfig::new()
-        .set("bootstrap.servers", &bed.topic.brokers)
+        .set("bootstrap.servers", &env.topic.brokers)
         .set("partitioner", "murmur2_random")
         .create()
         .unwrap();
     let record =
-        BaseRecord::to(&bed.topic.name).key(&key).payload(value.unwrap_or(&payload)).headers(headers);
+        BaseRecord::to(&env.topic.name).key(&key).payload(value.unwrap_or(&payload)).headers(headers);
     producer.send(record).unwrap();
     producer.flush(Duration::from_secs(60)).unwrap();
 }
 
 #[apply(test)]
 fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
+    let mut env = calm();
+    let connector = with_connector(&mut env);
     let text = std::fs::read_to_string(&connector).unwrap();
     let settings: serde_json::Value = serde_json::from_str(&text).unwrap();
     let mut unset = settings.clone();
@@ -437,42 +437,42 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
         .retain(|name, _| name != "key.converter" && name != "value.converter");
     let last = |ended: &CommandOutput| ended.stdout.lines().last().unwrap().to_owned();
 
-    let none = bed.run(&["adopt", &connector, "--dry-run"]);
+    let none = env.run(&["adopt", &connector, "--dry-run"]);
     assert_eq!(none.code, Some(0), "{}", none.stderr);
     assert!(last(&none).starts_with("compared no records: the outbox has no rows"), "{}", none.stdout);
     for revision in 1..=3 {
-        bed.sql(&format!(
+        env.sql(&format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, {revision}, 'A', '{{\"a\": 1.50}}')"
         ));
         if revision == 1 {
-            let none = bed.run(&["adopt", &connector, "--dry-run"]);
+            let none = env.run(&["adopt", &connector, "--dry-run"]);
             assert!(
                 last(&none).starts_with("compared no records: ") && last(&none).ends_with("newest 1 outbox row"),
                 "{}",
                 none.stdout
             );
             std::fs::write(&connector, unset.to_string()).unwrap();
-            bed.assert_usage_error(&["adopt", &connector, "--dry-run"], &["because of key.converter, value.converter"]);
+            env.assert_usage_error(&["adopt", &connector, "--dry-run"], &["because of key.converter, value.converter"]);
         }
-        publish_as_debezium(&mut bed, None);
+        publish_as_debezium(&mut env, None);
     }
     for settings in [&unset, &settings] {
         std::fs::write(&connector, settings.to_string()).unwrap();
-        let equal = bed.run(&["adopt", &connector, "--dry-run"]);
+        let equal = env.run(&["adopt", &connector, "--dry-run"]);
         assert_eq!(equal.code, Some(0), "{}{}", equal.stdout, equal.stderr);
-        let compared = format!("compared 3 of Debezium's newest records in {} ", bed.topic.name);
+        let compared = format!("compared 3 of Debezium's newest records in {} ", env.topic.name);
         assert!(last(&equal).starts_with(&compared) && last(&equal).contains("all are equal"), "{}", equal.stdout);
     }
 
-    bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, 4, 'B', '{\"a\": 1.50}')");
-    publish_as_debezium(&mut bed, Some("{\"a\":1.5}"));
-    let refused = bed.assert_usage_error(&["adopt", &connector], &["because of event "]);
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, 4, 'B', '{\"a\": 1.50}')");
+    publish_as_debezium(&mut env, Some("{\"a\":1.5}"));
+    let refused = env.assert_usage_error(&["adopt", &connector], &["because of event "]);
     assert!(
         refused.stdout.contains("the value {\"a\":1.5}, but outbox-tailer would write {\"a\": 1.50}"),
         "{}",
         refused.stdout
     );
-    let accepted = bed.run(&["adopt", &connector, "--dry-run", "--accept-differences"]);
+    let accepted = env.run(&["adopt", &connector, "--dry-run", "--accept-differences"]);
     assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
     assert!(
         last(&accepted).starts_with("compared 4 ") && last(&accepted).ends_with(": 1 differs"),
@@ -483,9 +483,9 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
 
 #[apply(test)]
 fn a_table_pattern_is_resolved_against_the_database() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
-    bed.sql(
+    let mut env = calm();
+    let connector = with_connector(&mut env);
+    env.sql(
         "CREATE TABLE outbox_log (event_id uuid, at date, payload text) PARTITION BY RANGE (at);
          CREATE TABLE outbox_log_old PARTITION OF outbox_log DEFAULT;
          CREATE TABLE outbox_notes (note text)",
@@ -505,70 +505,70 @@ fn a_table_pattern_is_resolved_against_the_database() {
 
 #[apply(test)]
 fn adopt_can_be_rerun_after_a_kill_at_any_step() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
-    let stand_in = StandIn::start(&mut bed);
+    let mut env = calm();
+    let connector = with_connector(&mut env);
+    let stand_in = StandIn::start(&mut env);
     stand_in.signal("STOP");
-    bed.insert(1, 5);
-    let publication = format!("publication {}", bed.publication);
+    env.insert(1, 5);
+    let publication = format!("publication {}", env.publication);
     for step in ["created schema outbox_tailer", &publication, "an idle outbox needs two more"] {
-        AdoptProcess::start(&bed, &connector).kill_after(step);
+        AdoptProcess::start(&env, &connector).kill_after(step);
     }
     stand_in.signal("CONT");
-    let delivered = bed.committed();
+    let delivered = env.committed();
     let last = delivered.events.last().unwrap().end_lsn;
     let confirmed = format!(
         "SELECT confirmed_flush_lsn - '0/0'::pg_lsn >= {last} FROM pg_replication_slots WHERE slot_name = '{}'",
-        bed.slot
+        env.slot
     );
-    eventually("they are confirmed", || bed.value::<bool>(&confirmed).then_some(()));
-    bed.skipped_ids.extend(delivered.ids().cloned());
-    AdoptProcess::start(&bed, &connector).kill_after("connector shop now");
+    eventually("they are confirmed", || env.value::<bool>(&confirmed).then_some(()));
+    env.skipped_ids.extend(delivered.ids().cloned());
+    AdoptProcess::start(&env, &connector).kill_after("connector shop now");
     drop(stand_in);
     // Debezium never publishes these events, so `adopt` must not wait for them.
-    bed.insert(2, 5);
-    let mut worker = bed.start();
+    env.insert(2, 5);
+    let mut worker = env.start();
     assert!(worker.wait_for_refusal("gap").contains("if it belongs to a Debezium connector"));
-    AdoptProcess::start(&bed, &connector).kill_after("adopted replication slot");
+    AdoptProcess::start(&env, &connector).kill_after("adopted replication slot");
     worker.wait_until_streaming();
-    let again = bed.run(&["adopt", &connector]);
+    let again = env.run(&["adopt", &connector]);
     assert!(again.stdout.contains("is already adopted"), "{again:#?}");
-    bed.insert(2, 5);
-    let mut committed = bed.committed();
-    committed.events.retain(|event| !bed.skipped_ids.contains(&event.id));
-    assert_eq!(bed.topic.wait_for(committed.ids()).len(), 10);
+    env.insert(2, 5);
+    let mut committed = env.committed();
+    committed.events.retain(|event| !env.skipped_ids.contains(&event.id));
+    assert_eq!(env.topic.wait_for(committed.ids()).len(), 10);
 }
 
 #[apply(test)]
 fn a_slot_is_adopted_only_once_debezium_has_confirmed() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
+    let mut env = calm();
+    let connector = with_connector(&mut env);
     // The slot is inactive and has no pending changes, as it is during Debezium's first snapshot.
-    AdoptProcess::start(&bed, &connector).kill_after("the slot is inactive");
-    let stand_in = StandIn::start(&mut bed);
-    let mut adopting = AdoptProcess::start(&bed, &connector);
+    AdoptProcess::start(&env, &connector).kill_after("the slot is inactive");
+    let stand_in = StandIn::start(&mut env);
+    let mut adopting = AdoptProcess::start(&env, &connector);
     adopting.wait_for_output("connector shop now");
     stand_in.signal("STOP"); // otherwise it would confirm the next events
-    bed.insert(1, 5);
+    env.insert(1, 5);
     drop(stand_in);
     adopting.assert_succeeds();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 5);
-    let (messages, _) = bed.wait_delivered();
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    let (messages, _) = env.wait_delivered();
     assert_eq!(messages.len(), 10);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_slot_that_is_still_being_created_is_not_adopted() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
-    let slot = bed.slot.clone();
-    bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
-    let mut client = bed.connect();
+    let mut env = calm();
+    let connector = with_connector(&mut env);
+    let slot = env.slot.clone();
+    env.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
+    let mut client = env.connect();
     let mut open = client.transaction().unwrap();
     open.execute("CREATE TABLE other (n int)", &[]).unwrap();
-    let (mut maker, name) = (bed.connect(), slot.clone());
+    let (mut maker, name) = (env.connect(), slot.clone());
     // Creating the slot waits for the open transaction.
     let making = std::thread::spawn(move || {
         maker
@@ -578,8 +578,8 @@ fn a_slot_that_is_still_being_created_is_not_adopted() {
     let made = format!(
         "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND active AND confirmed_flush_lsn IS NULL)"
     );
-    eventually("the slot is being created", || bed.value::<bool>(&made).then_some(()));
-    let ended = bed.run(&["adopt", &connector]);
+    eventually("the slot is being created", || env.value::<bool>(&made).then_some(()));
+    let ended = env.run(&["adopt", &connector]);
     open.commit().unwrap();
     making.join().unwrap();
     assert!(ended.code == Some(4) && ended.line().contains("is still being created"), "{ended:#?}");
@@ -587,21 +587,21 @@ fn a_slot_that_is_still_being_created_is_not_adopted() {
 
 #[apply(test)]
 fn a_slot_recreated_between_two_runs_is_not_adopted_during_its_snapshot() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
-    let stand_in = StandIn::start(&mut bed);
-    bed.insert(1, 5);
-    AdoptProcess::start(&bed, &connector).kill_after("connector shop now");
+    let mut env = calm();
+    let connector = with_connector(&mut env);
+    let stand_in = StandIn::start(&mut env);
+    env.insert(1, 5);
+    AdoptProcess::start(&env, &connector).kill_after("connector shop now");
     drop(stand_in);
-    bed.wait_slot_released();
-    let slot = bed.slot.clone();
-    bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
-    bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
+    env.wait_slot_released();
+    let slot = env.slot.clone();
+    env.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
+    env.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
     // Debezium would now take a snapshot, whose rows the slot does not cover.
-    AdoptProcess::start(&bed, &connector).kill_after("the slot is inactive");
-    let stand_in = StandIn::start(&mut bed);
-    bed.insert(1, 5);
-    let mut adopting = AdoptProcess::start(&bed, &connector);
+    AdoptProcess::start(&env, &connector).kill_after("the slot is inactive");
+    let stand_in = StandIn::start(&mut env);
+    env.insert(1, 5);
+    let mut adopting = AdoptProcess::start(&env, &connector);
     adopting.wait_for_output("connector shop now");
     drop(stand_in);
     adopting.assert_succeeds();
@@ -609,91 +609,91 @@ fn a_slot_recreated_between_two_runs_is_not_adopted_during_its_snapshot() {
 
 #[apply(test)]
 fn adopt_waits_for_transactions_that_are_older_than_its_publication() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
-    bed.sql("CREATE TABLE other (n int)");
-    let mut clients = [bed.connect(), bed.connect()];
+    let mut env = calm();
+    let connector = with_connector(&mut env);
+    env.sql("CREATE TABLE other (n int)");
+    let mut clients = [env.connect(), env.connect()];
     let open = clients.each_mut().map(|client| {
         let mut transaction = client.transaction().unwrap();
         transaction.execute("INSERT INTO other VALUES (1)", &[]).unwrap();
         transaction
     });
-    let stand_in = StandIn::start(&mut bed);
-    let mut adopting = AdoptProcess::start(&bed, &connector);
+    let stand_in = StandIn::start(&mut env);
+    let mut adopting = AdoptProcess::start(&env, &connector);
     adopting.wait_for_output("waiting for transactions that are older than publication");
     open.into_iter().for_each(|transaction| transaction.commit().unwrap());
     adopting.wait_for_output("connector shop now");
     drop(stand_in);
     adopting.assert_succeeds();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 5);
-    assert_eq!(bed.wait_delivered().0.len(), 5);
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    assert_eq!(env.wait_delivered().0.len(), 5);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_slot_that_debezium_takes_back_is_detected() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
-    take_over(&mut bed, &connector);
-    let says = |bed: &TestEnv, text: &str| {
-        let ended = bed.run(&["adopt", &connector]);
+    let mut env = calm();
+    let connector = with_connector(&mut env);
+    take_over(&mut env, &connector);
+    let says = |env: &TestEnv, text: &str| {
+        let ended = env.run(&["adopt", &connector]);
         assert!(ended.code != Some(0) && ended.line().contains(text), "{ended:#?}");
         assert!(ended.line().contains("drop --keep-slot") && ended.line().contains("run this command again"), "{ended:#?}");
     };
-    let stand_in = StandIn::start(&mut bed);
-    bed.insert(1, 5);
-    says(&bed, "is in use again by PID");
-    let delivered = bed.committed();
+    let stand_in = StandIn::start(&mut env);
+    env.insert(1, 5);
+    says(&env, "is in use again by PID");
+    let delivered = env.committed();
     let last = delivered.events.last().unwrap().end_lsn;
-    eventually("they are confirmed", || (bed.positions().0 >= last).then_some(()));
-    bed.skipped_ids.extend(delivered.ids().cloned());
+    eventually("they are confirmed", || (env.positions().0 >= last).then_some(()));
+    env.skipped_ids.extend(delivered.ids().cloned());
     drop(stand_in);
     eventually("the slot is released", || {
-        bed.run(&["adopt", &connector]).line().contains("was used by another client").then_some(())
+        env.run(&["adopt", &connector]).line().contains("was used by another client").then_some(())
     });
-    says(&bed, "was used by another client");
-    assert_eq!(bed.run(&["drop", "--keep-slot"]).code, Some(0));
-    take_over(&mut bed, &connector);
-    let mut worker = bed.start_streaming();
-    bed.insert(2, 5);
-    assert_eq!(bed.topic.wait_for_count(5).len(), 5);
+    says(&env, "was used by another client");
+    assert_eq!(env.run(&["drop", "--keep-slot"]).code, Some(0));
+    take_over(&mut env, &connector);
+    let mut worker = env.start_streaming();
+    env.insert(2, 5);
+    assert_eq!(env.topic.wait_for_count(5).len(), 5);
     worker.stop();
 }
 
 #[apply(test)]
 fn returning_to_debezium_requires_a_complete_publication() {
-    let mut bed = calm();
-    assert_eq!(bed.run(&["init"]).code, Some(0));
-    bed.assert_usage_error(&["drop", "--keep-slot"], &["only to an adopted replication slot"]);
-    assert_eq!(bed.run(&["drop"]).code, Some(0));
+    let mut env = calm();
+    assert_eq!(env.run(&["init"]).code, Some(0));
+    env.assert_usage_error(&["drop", "--keep-slot"], &["only to an adopted replication slot"]);
+    assert_eq!(env.run(&["drop"]).code, Some(0));
 
-    let connector = with_connector(&mut bed);
-    take_over(&mut bed, &connector);
-    bed.sql("DROP PUBLICATION dbz_publication");
+    let connector = with_connector(&mut env);
+    take_over(&mut env, &connector);
+    env.sql("DROP PUBLICATION dbz_publication");
     let make = "CREATE PUBLICATION dbz_publication FOR TABLE public.outbox_event";
-    bed.assert_usage_error(&["drop", "--keep-slot"], &[&format!("run `{make}`")]);
-    bed.sql(make);
-    let early = bed.run(&["drop", "--keep-slot"]);
+    env.assert_usage_error(&["drop", "--keep-slot"], &[&format!("run `{make}`")]);
+    env.sql(make);
+    let early = env.run(&["drop", "--keep-slot"]);
     assert!(early.line().contains("was created or altered after the position"), "{early:#?}");
-    let mut worker = bed.start_streaming();
+    let mut worker = env.start_streaming();
     let passed = format!(
         "SELECT age(p.xmin) > age(s.catalog_xmin) FROM pg_publication p, pg_replication_slots s
          WHERE p.pubname = 'dbz_publication' AND s.slot_name = '{}'",
-        bed.slot
+        env.slot
     );
     eventually("the slot is past the new publication", || {
-        bed.insert(1, 1);
-        bed.sql("CHECKPOINT"); // logs the running transactions, which lets the slot's catalog_xmin advance
-        bed.value::<bool>(&passed).then_some(())
+        env.insert(1, 1);
+        env.sql("CHECKPOINT"); // logs the running transactions, which lets the slot's catalog_xmin advance
+        env.value::<bool>(&passed).then_some(())
     });
     worker.stop();
-    bed.wait_slot_released();
-    let left = bed.run(&["drop", "--keep-slot"]);
+    env.wait_slot_released();
+    let left = env.run(&["drop", "--keep-slot"]);
     assert_eq!(left.code, Some(0), "{left:#?}");
-    let confirmed: i64 = bed.value(&format!(
+    let confirmed: i64 = env.value(&format!(
         "SELECT (confirmed_flush_lsn - '0/0'::pg_lsn)::bigint FROM pg_replication_slots WHERE slot_name = '{}'",
-        bed.slot
+        env.slot
     ));
     assert!(left.stdout.contains(&format!("lsn_commit in its offset to {confirmed} ")), "{}", left.stdout);
 }
@@ -702,11 +702,11 @@ fn returning_to_debezium_requires_a_complete_publication() {
 struct Debezium(Child);
 
 impl Debezium {
-    fn start(bed: &TestEnv, connector: &str) -> Self {
-        let (connect, folder) = (connect().unwrap(), bed.config.parent().unwrap());
+    fn start(env: &TestEnv, connector: &str) -> Self {
+        let (connect, folder) = (connect().unwrap(), env.config.parent().unwrap());
         let mut settings = String::new();
         for (name, value) in [
-            ("bootstrap.servers", bed.brokers.as_str()),
+            ("bootstrap.servers", env.brokers.as_str()),
             ("key.converter", "org.apache.kafka.connect.storage.StringConverter"),
             ("value.converter", "org.apache.kafka.connect.storage.StringConverter"),
             ("offset.storage.file.filename", folder.join("offsets").to_str().unwrap()),
@@ -752,11 +752,11 @@ impl Drop for Debezium {
 
 /// Checks that each record matches its row, whichever program published it. Returns the number that
 /// Debezium published.
-fn check_bytes(bed: &mut TestEnv, messages: &[Message]) -> usize {
+fn check_bytes(env: &mut TestEnv, messages: &[Message]) -> usize {
     let sql =
         "SELECT event_id::text, order_id::text, payload::text, event_type, revision::text FROM outbox_event";
     let text = |row: &postgres::Row, at| row.get::<_, String>(at);
-    let rows = bed.client.query(sql, &[]).unwrap();
+    let rows = env.client.query(sql, &[]).unwrap();
     let rows: std::collections::HashMap<String, postgres::Row> =
         rows.into_iter().map(|row| (text(&row, 0), row)).collect();
     let mut of_debezium = 0;
@@ -780,51 +780,51 @@ fn check_bytes(bed: &mut TestEnv, messages: &[Message]) -> usize {
 #[apply(test)]
 #[unless(missing)]
 fn debezium_is_taken_over_under_load_and_gets_its_slot_back() {
-    let mut bed = calm();
-    let connector = with_connector(&mut bed);
-    let debezium = Debezium::start(&bed, &connector);
-    bed.insert(1, 5);
-    eventually("Debezium publishes", || (bed.topic.count() == 5).then_some(()));
+    let mut env = calm();
+    let connector = with_connector(&mut env);
+    let debezium = Debezium::start(&env, &connector);
+    env.insert(1, 5);
+    eventually("Debezium publishes", || (env.topic.count() == 5).then_some(()));
     // On an idle outbox, Debezium confirms after two more events.
-    let mut adopting = AdoptProcess::start(&bed, &connector);
+    let mut adopting = AdoptProcess::start(&env, &connector);
     adopting.wait_for_output("waiting until Debezium has confirmed");
     for count in 6..=7 {
-        bed.insert(1, 1);
-        eventually("Debezium publishes one more", || (bed.topic.count() == count).then_some(()));
+        env.insert(1, 1);
+        eventually("Debezium publishes one more", || (env.topic.count() == count).then_some(()));
     }
     adopting.wait_for_output("connector shop now");
-    let load = Load::start(&bed, 3, Duration::from_millis(10));
-    eventually("Debezium is busy", || (bed.topic.count() > 200).then_some(()));
+    let load = Load::start(&env, 3, Duration::from_millis(10));
+    eventually("Debezium is busy", || (env.topic.count() > 200).then_some(()));
     debezium.stop();
-    let stopped_at: String = bed.value("SELECT pg_current_wal_lsn()::text");
+    let stopped_at: String = env.value("SELECT pg_current_wal_lsn()::text");
     adopting.assert_succeeds();
-    let before = bed.topic.count();
-    let mut worker = bed.start_streaming();
-    eventually("the worker publishes", || (bed.topic.count() > before + 200).then_some(()));
+    let before = env.topic.count();
+    let mut worker = env.start_streaming();
+    eventually("the worker publishes", || (env.topic.count() > before + 200).then_some(()));
     let forgotten = format!(
         "SELECT restart_lsn > '{stopped_at}' FROM pg_replication_slots WHERE slot_name = '{}'",
-        bed.slot
+        env.slot
     );
     eventually("the slot no longer retains WAL for Debezium's stored offset", || {
-        bed.sql("CHECKPOINT");
-        bed.value::<bool>(&forgotten).then_some(())
+        env.sql("CHECKPOINT");
+        env.value::<bool>(&forgotten).then_some(())
     });
     worker.stop();
-    bed.wait_slot_released();
+    env.wait_slot_released();
 
-    let left = bed.run(&["drop", "--keep-slot"]);
+    let left = env.run(&["drop", "--keep-slot"]);
     assert_eq!(left.code, Some(0), "{}", left.stderr);
     assert!(left.stdout.contains("offset.mismatch.strategy = trust_slot"), "{}", left.stdout);
     let mut settings: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(&connector).unwrap()).unwrap();
     settings["config"]["offset.mismatch.strategy"] = "trust_slot".into();
     std::fs::write(&connector, settings.to_string()).unwrap();
-    let before = bed.topic.count();
-    let debezium = Debezium::start(&bed, &connector);
-    eventually("Debezium resumes", || (bed.topic.count() > before + 200).then_some(()));
+    let before = env.topic.count();
+    let debezium = Debezium::start(&env, &connector);
+    eventually("Debezium resumes", || (env.topic.count() > before + 200).then_some(()));
     load.stop();
-    let (messages, verdict) = bed.wait_delivered();
-    let of_debezium = check_bytes(&mut bed, &messages);
+    let (messages, verdict) = env.wait_delivered();
+    let of_debezium = check_bytes(&mut env, &messages);
     assert!(of_debezium > 400 && of_debezium < messages.len());
     eprintln!("{} messages, {of_debezium} of them Debezium's, {} repeats", messages.len(), verdict.duplicates);
     debezium.stop();
@@ -838,14 +838,14 @@ fn debezium_with_decoderbufs_is_replaced_under_load_using_a_second_slot() {
     let path = format!("dynamic_library_path=$libdir:{}", plugin.display());
     let postgres = Postgres::stopped("15", &[&path]);
     postgres.start_in(&[("LD_LIBRARY_PATH", library.to_str().unwrap())]);
-    let mut bed = TestEnv::on(Arc::new(postgres), servers::shared_kafka());
-    bed.create_observer_now();
+    let mut env = TestEnv::on(Arc::new(postgres), servers::shared_kafka());
+    env.create_observer_now();
     let connector = json!({ "name": "shop", "config": {
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
         "database.hostname": "127.0.0.1",
-        "database.port": bed.postgres.port.to_string(),
+        "database.port": env.postgres.port.to_string(),
         "database.user": "postgres",
-        "database.dbname": bed.database,
+        "database.dbname": env.database,
         "topic.prefix": "shop",
         "snapshot.mode": "no_data",
         "table.include.list": "public.outbox_event",
@@ -858,42 +858,42 @@ fn debezium_with_decoderbufs_is_replaced_under_load_using_a_second_slot() {
         "transforms.outbox.table.field.event.key": "order_id",
         "transforms.outbox.table.fields.additional.placement": "event_type:header:eventType,revision:header:revision",
         "transforms.outbox.route.by.field": "event_type",
-        "transforms.outbox.route.topic.replacement": bed.topic.name,
+        "transforms.outbox.route.topic.replacement": env.topic.name,
     }});
-    let file = bed.config.with_file_name("connector.json");
+    let file = env.config.with_file_name("connector.json");
     std::fs::write(&file, connector.to_string()).unwrap();
     let file = file.to_str().unwrap();
-    let debezium = Debezium::start(&bed, file);
+    let debezium = Debezium::start(&env, file);
     eventually("Debezium has a slot", || {
-        bed.value::<bool>(
+        env.value::<bool>(
             "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = 'debezium' AND active)",
         )
         .then_some(())
     });
-    let load = Load::start(&bed, 3, Duration::from_millis(10));
-    eventually("Debezium publishes", || (bed.topic.count() > 200).then_some(()));
+    let load = Load::start(&env, 3, Duration::from_millis(10));
+    eventually("Debezium publishes", || (env.topic.count() > 200).then_some(()));
 
-    let made = bed.config.with_file_name("made.toml");
-    let write = ["--brokers", &bed.brokers, "adopt", file, "--write", made.to_str().unwrap()];
+    let made = env.config.with_file_name("made.toml");
+    let write = ["--brokers", &env.brokers, "adopt", file, "--write", made.to_str().unwrap()];
     let written = worker::run_in(&[], &write);
     assert!(written.stdout.contains("slot debezium uses output plugin decoderbufs"), "{written:#?}");
     let text = std::fs::read_to_string(&made).unwrap();
     std::fs::write(&made, text + "\n[observe]\nlisten = '127.0.0.1:0'\n").unwrap();
-    (bed.config, bed.slot) = (made, "outbox_tailer".to_owned());
-    let init = bed.run_ok(&["init", "--from-now", "--wait", "100"]);
+    (env.config, env.slot) = (made, "outbox_tailer".to_owned());
+    let init = env.run_ok(&["init", "--from-now", "--wait", "100"]);
     let position = init.stdout.split_once("created replication slot outbox_tailer, position ").unwrap().1;
     let position = position.lines().next().unwrap();
     let confirmed = format!(
         "SELECT confirmed_flush_lsn > '{position}' FROM pg_replication_slots WHERE slot_name = 'debezium'"
     );
-    eventually("Debezium's slot is confirmed past it", || bed.value::<bool>(&confirmed).then_some(()));
+    eventually("Debezium's slot is confirmed past it", || env.value::<bool>(&confirmed).then_some(()));
     debezium.stop();
-    let before = bed.topic.count();
-    let mut worker = bed.start_streaming();
-    eventually("the worker publishes", || (bed.topic.count() > before + 200).then_some(()));
+    let before = env.topic.count();
+    let mut worker = env.start_streaming();
+    eventually("the worker publishes", || (env.topic.count() > before + 200).then_some(()));
     load.stop();
-    let (messages, verdict) = bed.wait_delivered();
-    let of_debezium = check_bytes(&mut bed, &messages);
+    let (messages, verdict) = env.wait_delivered();
+    let of_debezium = check_bytes(&mut env, &messages);
     assert!(of_debezium > 200 && of_debezium < messages.len());
     println!("{} messages, {of_debezium} of them Debezium's, {} repeats", messages.len(), verdict.duplicates);
     worker.stop();

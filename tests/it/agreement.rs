@@ -28,44 +28,44 @@ const PROBLEMS: &[(&str, i32, &str)] = &[
     ("publication_changed", 3, "ALTER PUBLICATION {publication} DROP TABLE outbox_event"),
 ];
 
-fn sql(bed: &mut TestEnv, statements: &str) {
-    let statements = statements.replace("{slot}", &bed.slot).replace("{publication}", &bed.publication);
-    statements.split(';').for_each(|statement| bed.sql(statement));
+fn sql(env: &mut TestEnv, statements: &str) {
+    let statements = statements.replace("{slot}", &env.slot).replace("{publication}", &env.publication);
+    statements.split(';').for_each(|statement| env.sql(statement));
 }
 
 /// Returns an environment in which `check` and `status` can ask the worker.
 fn with_reachable_worker() -> TestEnv {
-    let mut bed = TestEnv::on(short_transaction_postgres(), shared_kafka());
-    bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
-    bed.write_config();
-    bed
+    let mut env = TestEnv::on(short_transaction_postgres(), shared_kafka());
+    env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
+    env.write_config();
+    env
 }
 
 /// Returns the exit code and the first line of `status`.
-fn status(bed: &TestEnv) -> (Option<i32>, String) {
+fn status(env: &TestEnv) -> (Option<i32>, String) {
     eventually("both servers answer in time", || {
-        let ended = bed.run(&["status", "--lag-seconds", "600"]);
+        let ended = env.run(&["status", "--lag-seconds", "600"]);
         (ended.code != Some(4)).then(|| (ended.code, ended.stdout.lines().next().unwrap().to_owned()))
     })
 }
 
-fn finding(bed: &TestEnv, name: &str) -> Value {
-    let found = findings(bed, &[]);
+fn finding(env: &TestEnv, name: &str) -> Value {
+    let found = findings(env, &[]);
     found.iter().find(|found| found["name"] == name).unwrap_or_else(|| panic!("{name}: {found:#?}")).clone()
 }
 
 #[apply(test)]
 fn status_check_and_the_worker_give_the_same_diagnosis() {
-    let mut bed = TestEnv::new();
-    bed.run_ok(&["init", "--wait", "100"]);
-    sql(&mut bed, "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')");
-    sql(&mut bed, "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position");
+    let mut env = TestEnv::new();
+    env.run_ok(&["init", "--wait", "100"]);
+    sql(&mut env, "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')");
+    sql(&mut env, "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position");
     for (name, code, cause) in PROBLEMS {
-        sql(&mut bed, cause);
+        sql(&mut env, cause);
         // The worker comes last: the others must not depend on the refusal that it records.
-        let finding = finding(&bed, name);
-        let (status_code, status) = status(&bed);
-        let worker = bed.run(&["run", "--exit-on-refusal"]);
+        let finding = finding(&env, name);
+        let (status_code, status) = status(&env);
+        let worker = env.run(&["run", "--exit-on-refusal"]);
         assert_eq!((status_code, worker.code), (Some(*code), Some(*code)), "{name}: {status}: {worker:#?}");
         assert_eq!(finding["severity"], "fault");
         // Compare in parts, because the end of WAL moves and the SQL of a fix appears in the middle
@@ -80,7 +80,7 @@ fn status_check_and_the_worker_give_the_same_diagnosis() {
             );
         }
         sql(
-            &mut bed,
+            &mut env,
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{slot}';
              SELECT pg_copy_logical_replication_slot('kept_{slot}', '{slot}');
              DELETE FROM outbox_tailer.position; INSERT INTO outbox_tailer.position SELECT * FROM kept_position",
@@ -90,81 +90,81 @@ fn status_check_and_the_worker_give_the_same_diagnosis() {
 
 #[apply(test)]
 fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
-    let mut bed = with_reachable_worker();
-    bed.init();
-    sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'insert, truncate')");
-    let (code, first) = status(&bed);
+    let mut env = with_reachable_worker();
+    env.init();
+    sql(&mut env, "ALTER PUBLICATION {publication} SET (publish = 'insert, truncate')");
+    let (code, first) = status(&env);
     assert!(code == Some(0) && first.starts_with("WAITING: ") && first.contains("was altered"), "{first}");
-    let finding = finding(&bed, "publication_changed");
+    let finding = finding(&env, "publication_changed");
     assert!(
         finding["severity"] == "warning" && first.contains(finding["fix"].as_str().unwrap()),
         "{finding:#}"
     );
     assert!(!first.contains("recover"), "{first}");
 
-    let mut worker = bed.start_and_deliver(1);
-    sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'insert')");
-    bed.insert(1, 1);
-    assert_eq!(status(&bed).0, Some(0));
+    let mut worker = env.start_and_deliver(1);
+    sql(&mut env, "ALTER PUBLICATION {publication} SET (publish = 'insert')");
+    env.insert(1, 1);
+    assert_eq!(status(&env).0, Some(0));
     eventually("the worker has settled the change", || {
-        let found = findings(&bed, &[]);
+        let found = findings(&env, &[]);
         assert!(found.iter().all(|finding| finding["name"] != "worker_blocked"), "{found:#?}");
-                (worker.logged("streaming").iter().filter(|line| line["message"] == "streaming").count() >= 2).then_some(())
+                (worker.stream_starts().iter().filter(|line| line["message"] == "streaming").count() >= 2).then_some(())
     });
-    bed.wait_delivered();
+    env.wait_delivered();
     worker.stop();
     assert!(worker.logged("recover").is_empty(), "{:#?}", worker.log());
 }
 
 #[apply(test)]
 fn a_change_that_excluded_a_row_is_a_refusal_everywhere_once_the_worker_has_checked() {
-    let mut bed = TestEnv::on(short_transaction_postgres(), shared_kafka());
-    bed.run_ok(&["init", "--wait", "100"]);
-    sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'truncate')");
-    bed.insert(1, 1);
-    sql(&mut bed, "ALTER PUBLICATION {publication} SET (publish = 'insert')");
-    assert!(status(&bed).1.starts_with("WAITING: "));
-    assert_eq!(bed.run(&["run", "--exit-on-refusal"]).code, Some(3));
-    let (code, first) = status(&bed);
+    let mut env = TestEnv::on(short_transaction_postgres(), shared_kafka());
+    env.run_ok(&["init", "--wait", "100"]);
+    sql(&mut env, "ALTER PUBLICATION {publication} SET (publish = 'truncate')");
+    env.insert(1, 1);
+    sql(&mut env, "ALTER PUBLICATION {publication} SET (publish = 'insert')");
+    assert!(status(&env).1.starts_with("WAITING: "));
+    assert_eq!(env.run(&["run", "--exit-on-refusal"]).code, Some(3));
+    let (code, first) = status(&env);
     assert!(code == Some(3) && first.contains("run `outbox-tailer recover`"), "{first}");
-    let finding = finding(&bed, "publication_changed");
+    let finding = finding(&env, "publication_changed");
     assert!(finding["severity"] == "fault" && finding["fix"] == "run `outbox-tailer recover`", "{finding:#}");
 }
 
 #[apply(test)]
 fn check_reports_a_refusal_for_a_column_that_was_renamed_back() {
-    let mut bed = with_reachable_worker();
-    bed.init();
-    let mut worker = bed.start_and_deliver(1);
-    bed.exempt(EVENTS, "the last one is never published");
-    bed.sql(
+    let mut env = with_reachable_worker();
+    env.init();
+    let mut worker = env.start_and_deliver(1);
+    env.exempt(EVENTS, "the last one is never published");
+    env.sql(
         "ALTER TABLE outbox_event RENAME event_type TO kind;
          INSERT INTO outbox_event (order_id, revision, kind, payload) VALUES (99, 1, 'OrderPaid', '{}');
          ALTER TABLE outbox_event RENAME kind TO event_type",
     );
     worker.wait_for_refusal("columns");
-    assert_eq!(status(&bed).0, Some(3));
-    assert_eq!(finding(&bed, "worker_blocked")["severity"], "fault");
+    assert_eq!(status(&env).0, Some(3));
+    assert_eq!(finding(&env, "worker_blocked")["severity"], "fault");
     worker.stop();
 }
 
 #[apply(test)]
 fn the_documented_role_can_verify_a_change_after_a_write_to_another_schema() {
-    let mut bed = TestEnv::on(short_transaction_postgres(), shared_kafka());
-    bed.sql("CREATE SCHEMA \"The App\"; CREATE TABLE \"The App\".t (n int)");
-    bed.init();
-    bed.log_in_as_tailer();
+    let mut env = TestEnv::on(short_transaction_postgres(), shared_kafka());
+    env.sql("CREATE SCHEMA \"The App\"; CREATE TABLE \"The App\".t (n int)");
+    env.init();
+    env.log_in_as_tailer();
     sql(
-        &mut bed,
+        &mut env,
         "INSERT INTO \"The App\".t VALUES (1); ALTER PUBLICATION {publication} SET (publish = 'insert')",
     );
-    bed.insert(1, 1);
-    let mut worker = bed.start();
+    env.insert(1, 1);
+    let mut worker = env.start();
     let has_settled = eventually("the worker has checked the WAL", || {
         let has_settled = !worker.logged("no row was excluded").is_empty();
         (has_settled || !worker.logged("refused: ").is_empty()).then_some(has_settled)
     });
     assert!(has_settled, "{:#?}", worker.log());
-    bed.wait_delivered();
+    env.wait_delivered();
     worker.stop();
 }

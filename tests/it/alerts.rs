@@ -222,11 +222,11 @@ fn the_alert_rules_pass_their_promtool_tests() {
 #[apply(test)]
 #[unless(missing)]
 fn a_live_worker_has_the_metrics_of_the_manual() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 3);
-    bed.wait_delivered();
+    let mut env = TestEnv::new();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 3);
+    env.wait_delivered();
     let (status, text) = worker.get("/metrics");
     assert_eq!(status, 200);
     let samples = text.lines().filter(|line| !line.starts_with('#'));
@@ -249,13 +249,13 @@ fn a_live_worker_has_the_metrics_of_the_manual() {
 #[unless(missing)]
 fn alerts_fire_and_clear_and_the_dashboard_has_data() {
     // Use dedicated servers, because the WAL of other tests would look like lag.
-    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), Arc::new(Kafka::start(&[])));
+    let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), Arc::new(Kafka::start(&[])));
     let port = servers::free_port();
-    bed.settings.observe = format!("listen = '127.0.0.1:{port}'");
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let exporter = exporter(&bed);
+    env.settings.observe = format!("listen = '127.0.0.1:{port}'");
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    let exporter = exporter(&env);
     let prometheus = Prometheus::start(&[
         ("outbox-tailer", &format!("127.0.0.1:{port}")),
         ("postgres", &exporter.address),
@@ -263,8 +263,8 @@ fn alerts_fire_and_clear_and_the_dashboard_has_data() {
     for metric in rules::exported() {
         eventually(&metric, || (prometheus.series(&metric) == 1).then_some(()));
     }
-    bed.insert(1, 10);
-    bed.wait_delivered();
+    env.insert(1, 10);
+    env.wait_delivered();
     for (title, expr) in rules::dashboard() {
         // The alerts panel is empty while nothing fires, and a slot without a limit has no headroom
         // to draw.
@@ -278,35 +278,35 @@ fn alerts_fire_and_clear_and_the_dashboard_has_data() {
 
     // Kill the broker instead of suspending it: one that is its own controller may not survive a 30
     // s suspension.
-    bed.kafka.stop("KILL");
-    bed.insert(2, 10);
+    env.kafka.stop("KILL");
+    env.insert(2, 10);
     prometheus.fires(&["OutboxTailerLag", "OutboxTailerOldEvent", "OutboxTailerNotReady"]);
-    bed.kafka.start_again();
-    bed.wait_delivered();
+    env.kafka.start_again();
+    env.wait_delivered();
     prometheus.is_quiet();
 
     worker.kill();
     prometheus.fires(&["OutboxTailerAbsent", "OutboxSlotUnread"]);
-    let mut worker = bed.start_streaming();
+    let mut worker = env.start_streaming();
     prometheus.is_quiet();
 
-    bed.sql("ALTER TABLE outbox_event RENAME payload TO body");
-    bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, body) VALUES (3, 1, 'x', '{}')");
+    env.sql("ALTER TABLE outbox_event RENAME payload TO body");
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, body) VALUES (3, 1, 'x', '{}')");
     prometheus.fires(&["OutboxTailerRefused"]);
-    bed.exempt(EVENTS, "the last event is never published");
+    env.exempt(EVENTS, "the last event is never published");
     worker.stop();
 }
 
 /// Starts postgres_exporter with the shipped queries, applied to the test's slot.
-fn exporter(bed: &TestEnv) -> Server {
+fn exporter(env: &TestEnv) -> Server {
     let queries = rules::text("docker/prometheus/slot-queries.yaml")
-        .replace("'outbox_tailer'", &format!("'{}'", bed.slot));
+        .replace("'outbox_tailer'", &format!("'{}'", env.slot));
     let arguments = [
         "--extend.query-path={folder}/queries.yaml",
         "--disable-default-metrics",
         "--web.listen-address={address}",
     ];
-    let source = format!("{}?sslmode=disable", bed.postgres.url(&bed.database));
+    let source = format!("{}?sslmode=disable", env.postgres.url(&env.database));
     let environment = [("DATA_SOURCE_NAME", source.as_str())];
     Server::start(&program(EXPORTER, EXPORTER), &[("queries.yaml", queries)], &arguments, &environment)
 }
@@ -390,30 +390,30 @@ fn the_slot_query_returns_no_row_on_a_standby() {
 #[apply(test)]
 #[unless(missing)]
 fn the_runbook_recovers_the_unstreamed_events_of_a_lost_slot() {
-    let mut bed = TestEnv::with_small_wal_limit();
-    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is written");
-    bed.init();
-    let mut worker = bed.start_and_deliver(5);
+    let mut env = TestEnv::with_small_wal_limit();
+    env.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is written");
+    env.init();
+    let mut worker = env.start_and_deliver(5);
     worker.stop();
-    bed.insert(1, 5);
-    bed.insert(2, 5);
-    bed.lose_slot();
-    let mut worker = bed.start();
+    env.insert(1, 5);
+    env.insert(2, 5);
+    env.lose_slot();
+    let mut worker = env.start();
     worker.wait_for_refusal("gap");
 
     let manual = rules::text("docs/operations.md");
     let section = manual.split("\n### ").find(|section| section.starts_with("OutboxTailerSlotLost")).unwrap();
     let command = section.split("`outbox-tailer ").nth(1).unwrap().split('`').next().unwrap();
-    let ended = bed.run(&command.split(' ').collect::<Vec<_>>());
+    let ended = env.run(&command.split(' ').collect::<Vec<_>>());
     assert_eq!(ended.code, Some(0), "{command}: {}", ended.stderr);
 
-    let rows = bed
+    let rows = env
         .client
         .query("SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision", &[]);
     let event = |row: &postgres::Row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 };
     let committed = Committed { events: rows.unwrap().iter().map(event).collect() };
     assert_eq!(committed.events.len(), 15);
-    let messages = bed.topic.wait_for(committed.ids());
+    let messages = env.topic.wait_for(committed.ids());
     oracle::check(&committed, &messages);
     worker.stop();
 }

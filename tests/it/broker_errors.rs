@@ -12,8 +12,8 @@ use crate::support::servers::{self, Kafka};
 use crate::support::users::{send, string};
 
 /// Inserts one event of key 2 with `bytes` bytes of random payload.
-fn insert_large(bed: &mut TestEnv, bytes: usize) {
-    bed.sql(&format!(
+fn insert_large(env: &mut TestEnv, bytes: usize) {
+    env.sql(&format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          SELECT 2, 1, 'Large', jsonb_build_object('large', string_agg(md5(random()::text), '')) FROM generate_series(1, {})",
         bytes / 32
@@ -23,13 +23,13 @@ fn insert_large(bed: &mut TestEnv, bytes: usize) {
 #[apply(test)]
 fn an_event_larger_than_a_log_segment_halts_the_worker_and_is_named() {
     let settings = [("max.message.bytes", "5000000"), ("segment.bytes", "1048576")];
-    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &settings);
-    bed.exempt(EVENTS, "the last event is unpublishable");
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.insert_many(1, 20_000); // spans several segments, but each batch fits into one
-    eventually("they are in the topic", || (bed.topic.count() >= 20_000).then_some(()));
-    insert_large(&mut bed, 2_000_000);
+    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &settings);
+    env.exempt(EVENTS, "the last event is unpublishable");
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert_many(1, 20_000); // spans several segments, but each batch fits into one
+    eventually("they are in the topic", || (env.topic.count() >= 20_000).then_some(()));
+    insert_large(&mut env, 2_000_000);
     let said = worker.wait_for_refusal("poison");
     for text in ["key 2", "segment.bytes is 1048576", "max.message.bytes is 5000000", "outbox-tailer skip"] {
         assert!(said.contains(text), "{text:?} is not in {said}");
@@ -40,13 +40,13 @@ fn an_event_larger_than_a_log_segment_halts_the_worker_and_is_named() {
 #[apply(test)]
 fn an_oversized_compressed_event_is_reported_with_both_limits() {
     let limit = [("max.message.bytes", "100000")];
-    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
-    bed.exempt(EVENTS, "the event is unpublishable");
-    bed.settings.properties = "\"compression.type\" = \"lz4\"".to_owned();
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    insert_large(&mut bed, 200_000);
+    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    env.exempt(EVENTS, "the event is unpublishable");
+    env.settings.properties = "\"compression.type\" = \"lz4\"".to_owned();
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    insert_large(&mut env, 200_000);
     let said = worker.wait_for_refusal("poison");
     for text in
         ["key 2", "the topic's max.message.bytes is 100000", "the client's message.max.bytes is 1004096"]
@@ -58,58 +58,58 @@ fn an_oversized_compressed_event_is_reported_with_both_limits() {
 
 #[apply(test)]
 fn an_event_with_a_future_timestamp_column_halts_the_worker_and_can_be_skipped() {
-    let mut bed = TestEnv::new();
-    bed.sql("ALTER TABLE outbox_event ADD valid_from timestamptz DEFAULT now()");
-    bed.settings.outbox = format!(
+    let mut env = TestEnv::new();
+    env.sql("ALTER TABLE outbox_event ADD valid_from timestamptz DEFAULT now()");
+    env.settings.outbox = format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}\ntimestamp_column = 'valid_from'",
-        bed.topic.name
+        env.topic.name
     );
-    bed.write_config();
-    bed.init();
-    bed.insert(1, 3);
+    env.write_config();
+    env.init();
+    env.insert(1, 3);
     let ahead = "INSERT INTO outbox_event (order_id, revision, event_type, payload, valid_from)
                  VALUES (2, 1, 'Price', '{}', now() + interval '1 year') RETURNING event_id::text";
-    let id: String = bed.value(ahead);
-    bed.insert(1, 3);
-    let mut worker = bed.start();
+    let id: String = env.value(ahead);
+    env.insert(1, 3);
+    let mut worker = env.start();
     let said = worker.wait_for_refusal("poison");
     for text in ["too far in the future", "message.timestamp.after.max.ms", &format!("skip {id}")] {
         assert!(said.contains(text), "{said}");
     }
-    bed.skipped_ids.insert(id.clone());
-    bed.wait_refusal_recorded();
-    bed.run_ok(&["skip", &id]);
-    bed.wait_delivered_except_skipped();
+    env.skipped_ids.insert(id.clone());
+    env.wait_refusal_recorded();
+    env.run_ok(&["skip", &id]);
+    env.wait_delivered_except_skipped();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
     let limit = [("message.timestamp.before.max.ms", "4000")];
-    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
-    bed.settings.outbox = format!(
+    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    env.settings.outbox = format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}\ntimestamp = 'commit'",
-        bed.topic.name
+        env.topic.name
     );
-    bed.write_config();
-    bed.init();
-    let checked = bed.run(&["check", "--json"]).stdout;
+    env.write_config();
+    env.init();
+    let checked = env.run(&["check", "--json"]).stdout;
     assert!(checked.contains("\"topic_time_limit\""), "{checked}");
-    bed.insert(1, 3);
+    env.insert(1, 3);
     let (committed, age) = (Instant::now(), Duration::from_secs(6));
     eventually("they are old", || (committed.elapsed() > age).then_some(()));
-    let mut worker = bed.start();
+    let mut worker = env.start();
     let said = worker.wait_for_refusal("poison");
     let at = |text: &str| said.find(text).unwrap_or_else(|| panic!("{text:?} is not in {said}"));
     assert!(at("raise message.timestamp.before.max.ms") < at("outbox-tailer skip"), "{said}");
     at("currently 4000");
     worker.stop();
-    bed.topic.set("message.timestamp.before.max.ms", "9223372036854775807");
+    env.topic.set("message.timestamp.before.max.ms", "9223372036854775807");
     // The broker may apply the new limit only after a short delay.
     let mut worker = eventually("the topic accepts the events", || {
-        let mut worker = bed.start();
+        let mut worker = env.start();
         let is_refused = eventually("the worker publishes or halts", || match worker.logged("refused: ").len() {
-            0 => (bed.topic.count() == 3).then_some(false),
+            0 => (env.topic.count() == 3).then_some(false),
             _ => Some(true),
         });
         if is_refused {
@@ -117,7 +117,7 @@ fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
         }
         (!is_refused).then_some(worker)
     });
-    bed.wait_delivered();
+    env.wait_delivered();
     worker.stop();
 }
 
@@ -155,16 +155,16 @@ fn the_worker_init_and_check_report_the_same_connection_failure() {
     run_parallel(cases.map(|(port, properties, cause, remedy)| {
         let kafka = Arc::clone(&kafka);
         move || {
-            let mut bed = TestEnv::on(servers::shared_postgres(), kafka);
-            bed.init(); // uses the working listener
-            bed.settings.kafka = "sasl_password = 'wr0ng'".to_owned();
-            bed.settings.properties = properties.to_owned();
-            bed.brokers = format!("127.0.0.1:{port}");
-            bed.write_config();
-            let mut worker = bed.start();
+            let mut env = TestEnv::on(servers::shared_postgres(), kafka);
+            env.init(); // uses the working listener
+            env.settings.kafka = "sasl_password = 'wr0ng'".to_owned();
+            env.settings.properties = properties.to_owned();
+            env.brokers = format!("127.0.0.1:{port}");
+            env.write_config();
+            let mut worker = env.start();
             let waits = worker.wait_for_log("waiting: no answer from Kafka");
-            let ended = bed.run(&["init", "--accept-kafka"]);
-            let checked = bed.run(&["check"]);
+            let ended = env.run(&["init", "--accept-kafka"]);
+            let checked = env.run(&["check"]);
             assert_eq!(ended.code, Some(4), "{ended:#?}");
             for said in [waits["message"].as_str().unwrap(), ended.line(), &checked.stdout] {
                 let words = said.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -180,22 +180,22 @@ fn the_worker_init_and_check_report_the_same_connection_failure() {
 #[apply(test)]
 fn an_outage_is_logged_when_it_begins_and_when_it_ends() {
     let kafka = Arc::new(Kafka::start(&[]));
-    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&kafka));
-    bed.init();
-    let mut worker = bed.start_and_deliver(10);
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&kafka));
+    env.init();
+    let mut worker = env.start_and_deliver(10);
     let outage = Instant::now();
     kafka.stop("KILL");
     let begins = worker.wait_for_log("Kafka does not answer: ");
     assert!(begins["message"].as_str().unwrap().contains("could not connect to"), "{begins}");
-    bed.insert(1, 10);
+    env.insert(1, 10);
     kafka.start_again();
     worker.wait_for_log("Kafka is reachable again");
-    bed.wait_delivered();
+    env.wait_delivered();
     let is_loud = |line: &serde_json::Value| line["level"] == "WARN" || line["level"] == "ERROR";
     let loud: Vec<_> = worker.log().into_iter().filter(is_loud).collect();
     // A long outage is logged again periodically.
     assert!(loud.len() as u64 <= 2 + outage.elapsed().as_secs() / 30, "{loud:#?}");
-    assert_eq!(worker.logged("streaming").len(), 1);
+    assert_eq!(worker.stream_starts().len(), 1);
     worker.stop();
 }
 
@@ -219,14 +219,14 @@ fn limit_producers(kafka: &Kafka, bytes_per_second: f64) {
 #[before_release]
 fn quota_throttling_is_distinguished_from_an_outage() {
     let kafka = Arc::new(Kafka::start(&[]));
-    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&kafka));
-    bed.exempt(EVENTS, "the quota delays some events");
-    bed.init();
-    let mut worker = bed.start_streaming();
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&kafka));
+    env.exempt(EVENTS, "the quota delays some events");
+    env.init();
+    let mut worker = env.start_streaming();
     limit_producers(&kafka, 1000.0);
-    bed.insert(1, 1000);
-    bed.topic.wait_for_count(1000); // the broker throttles later requests for the bytes it has accepted
-    bed.insert(1, 1000);
+    env.insert(1, 1000);
+    env.topic.wait_for_count(1000); // the broker throttles later requests for the bytes it has accepted
+    env.insert(1, 1000);
     worker.wait_for_log("quota is throttling");
     worker.kill();
 }

@@ -11,21 +11,21 @@ use crate::support::{eventually, env_number, oracle};
 
 fn cluster() -> (Vec<Arc<Kafka>>, TestEnv) {
     let brokers = Kafka::cluster(&[]);
-    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&brokers[0]));
-    bed.init();
-    (brokers, bed)
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&brokers[0]));
+    env.init();
+    (brokers, env)
 }
 
 /// Waits until the partition with the fewest in-sync replicas has `replicas` of them.
-fn wait_for_isr(bed: &TestEnv, replicas: usize) {
+fn wait_for_isr(env: &TestEnv, replicas: usize) {
     eventually("the replicas are in sync", || {
-        oracle::replicas_in_sync(&bed.topic).filter(|least| *least == replicas)
+        oracle::replicas_in_sync(&env.topic).filter(|least| *least == replicas)
     });
 }
 
-fn wait_for_leadership(bed: &TestEnv, broker: &Kafka, expected: bool) {
+fn wait_for_leadership(env: &TestEnv, broker: &Kafka, expected: bool) {
     eventually("the leaders have moved", || {
-        (oracle::led_by(&bed.topic, broker.port)?.is_empty() != expected).then_some(())
+        (oracle::led_by(&env.topic, broker.port)?.is_empty() != expected).then_some(())
     });
 }
 
@@ -36,36 +36,36 @@ fn wait_for_leadership(bed: &TestEnv, broker: &Kafka, expected: bool) {
 fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
     const TERM: usize = 0;
     const KILL: usize = 1;
-    let (brokers, mut bed) = cluster();
+    let (brokers, mut env) = cluster();
     // Every sample asks each partition's leader for its end offset.
-    bed.exempt(&[Invariant::PositionBehindTopic], "a resumed or new leader may report a stale end offset");
+    env.exempt(&[Invariant::PositionBehindTopic], "a resumed or new leader may report a stale end offset");
     // Makes librdkafka log its epoch bumps.
-    bed.settings.properties = "debug = 'eos'".to_owned();
-    bed.write_config();
-    let mut worker = bed.start_with(&["--log", "debug"]);
+    env.settings.properties = "debug = 'eos'".to_owned();
+    env.write_config();
+    let mut worker = env.start_with(&["--log", "debug"]);
     worker.wait_until_streaming();
-    let load = Load::start(&bed, 3, Duration::from_millis(2));
+    let load = Load::start(&env, 3, Duration::from_millis(2));
     // After nine rounds, every broker has had every fault.
     for round in 0..usize::try_from(env_number("OUTBOX_BROKER_FAULTS", 3)).unwrap() {
         let (broker, fault) = (&brokers[round % 3], (round + round / 3) % 3);
-        wait_for_leadership(&bed, broker, true);
-        wait_for_more_events(&bed, 100);
+        wait_for_leadership(&env, broker, true);
+        wait_for_more_events(&env, 100);
         match fault {
             TERM => broker.stop("TERM"),
             KILL => broker.stop("KILL"),
             _ => broker.signal("STOP"),
         }
-        wait_for_leadership(&bed, broker, false);
-        wait_for_more_events(&bed, 100);
+        wait_for_leadership(&env, broker, false);
+        wait_for_more_events(&env, 100);
         match fault {
             TERM | KILL => broker.start_again(),
             _ => broker.signal("CONT"),
         }
-        wait_for_isr(&bed, 3);
+        wait_for_isr(&env, 3);
     }
-    wait_for_more_events(&bed, 100);
+    wait_for_more_events(&env, 100);
     load.stop();
-    let repeats = wait_until_confirmed(&mut bed);
+    let repeats = wait_until_confirmed(&mut env);
     assert!(worker.logged("session ended").is_empty(), "{:#?}", worker.logged("session ended"));
     // After an epoch bump, librdkafka resends unacknowledged records as new ones
     // (`rd_kafka_toppar_pid_change`).
@@ -78,15 +78,15 @@ fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
 fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
     // Killing two of three brokers would also lose the controller quorum, so the topic requires all
     // three replicas instead.
-    let (brokers, mut bed) = cluster();
-    bed.topic.set("min.insync.replicas", "3");
-    let mut worker = bed.start_and_deliver(10);
+    let (brokers, mut env) = cluster();
+    env.topic.set("min.insync.replicas", "3");
+    let mut worker = env.start_and_deliver(10);
     brokers[2].stop("KILL");
-    wait_for_isr(&bed, 2);
+    wait_for_isr(&env, 2);
     // The missing acknowledgement must be reported even if it began during a complete outage.
     let rest = &brokers[..2];
     rest.iter().for_each(|broker| broker.signal("STOP"));
-    bed.insert(1, 100);
+    env.insert(1, 100);
     worker.wait_for_log("does not answer");
     // The event must already be overdue when the brokers answer again.
     eventually("the oldest event is late", || {
@@ -99,11 +99,11 @@ fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
     rest.iter().for_each(|broker| broker.signal("CONT"));
     let said = worker.wait_for_log("has not acknowledged the oldest event");
     assert_eq!(said["ready"], false);
-    let end = bed.committed().events.last().unwrap().end_lsn;
-    assert!(bed.positions().1 < end);
+    let end = env.committed().events.last().unwrap().end_lsn;
+    assert!(env.positions().1 < end);
     brokers[2].start_again();
     worker.wait_for_log("Kafka acknowledges events again");
     eventually("it is ready", || (worker.get("/readyz").0 == 200).then_some(()));
-    wait_until_confirmed(&mut bed);
+    wait_until_confirmed(&mut env);
     worker.stop();
 }

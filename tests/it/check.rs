@@ -21,8 +21,8 @@ use crate::support::users::SecuredKafka;
 
 /// Runs `check --json` and returns the findings, after asserting that the exit code matches them
 /// and that stderr is empty.
-pub fn findings(bed: &TestEnv, arguments: &[&str]) -> Vec<Value> {
-    let ended = bed.run(&[&["check", "--json"], arguments].concat());
+pub fn findings(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
+    let ended = env.run(&[&["check", "--json"], arguments].concat());
     assert_eq!(ended.stderr, "");
     let found: Value = serde_json::from_str(&ended.stdout).unwrap_or_else(|e| panic!("{e}: {ended:#?}"));
     let found = found["findings"].as_array().unwrap().clone();
@@ -49,7 +49,7 @@ pub fn names(findings: &[Value]) -> BTreeSet<&str> {
 
 /// Asserts that the set of finding names is exactly `expected`, and returns the findings.
 #[track_caller]
-pub fn assert_findings(bed: &TestEnv, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
+pub fn assert_findings(env: &TestEnv, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
     // These findings can be caused by `check`'s short timeouts on a busy machine, so retry if they
     // are unexpected.
     const LATE: &[&str] = &[
@@ -64,7 +64,7 @@ pub fn assert_findings(bed: &TestEnv, arguments: &[&str], expected: &[&str]) -> 
     ];
     const YOUNGER: &str = "publication_younger_than_slot";
     let found = eventually("both servers respond in time", || {
-        let found = findings(bed, arguments);
+        let found = findings(env, arguments);
         let is_late = names(&found).iter().any(|name| LATE.contains(name) && !expected.contains(name));
         (!is_late).then_some(found)
     });
@@ -99,25 +99,25 @@ pub fn apply_fixes(url: &str, findings: &[Value], names: &[&str]) {
 fn a_correct_setup_has_no_findings() {
     let brokers = Kafka::cluster(&[]);
     let server = Postgres::start(&["max_slot_wal_keep_size=10GB"]);
-    let mut bed = TestEnv::on(Arc::new(server), Arc::clone(&brokers[0]));
-    let before = bed.inventory();
-    assert_findings(&bed, &[], &["not_set_up"]);
-    assert_eq!(bed.inventory(), before);
-    bed.init();
-    let before = bed.inventory();
-    assert_findings(&bed, &[], &[]);
-    assert_eq!(bed.inventory(), before);
+    let mut env = TestEnv::on(Arc::new(server), Arc::clone(&brokers[0]));
+    let before = env.inventory();
+    assert_findings(&env, &[], &["not_set_up"]);
+    assert_eq!(env.inventory(), before);
+    env.init();
+    let before = env.inventory();
+    assert_findings(&env, &[], &[]);
+    assert_eq!(env.inventory(), before);
     // A running worker causes no finding, however fast its position advances.
-    let mut worker = bed.start_streaming();
+    let mut worker = env.start_streaming();
     let waits = worker.logged("waiting: ").len();
-    let load = Load::start(&bed, 2, Duration::from_millis(20));
+    let load = Load::start(&env, 2, Duration::from_millis(20));
     for _ in 0..3 {
-        assert_findings(&bed, &[], &[]);
+        assert_findings(&env, &[], &[]);
     }
     load.stop();
     worker.stop();
-    bed.insert(1, 10);
-    assert_findings(&bed, &[], &[]);
+    env.insert(1, 10);
+    assert_findings(&env, &[], &[]);
     assert!(worker.logged("waiting: ").len() == waits && worker.logged("session ended").len() == 1);
 }
 
@@ -138,10 +138,10 @@ const FAULTY_TABLES: &str = "
     INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'x', '{}');
     BEGIN; INSERT INTO noise VALUES (1); PREPARE TRANSACTION 'forgot''ten'";
 
-fn configure(bed: &mut TestEnv, tables: &[&str]) {
-    let entry = |table: &&str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
-    bed.settings.outbox = tables.iter().map(entry).collect();
-    bed.write_config();
+fn configure(env: &mut TestEnv, tables: &[&str]) {
+    let entry = |table: &&str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", env.topic.name);
+    env.settings.outbox = tables.iter().map(entry).collect();
+    env.write_config();
 }
 
 /// Combines every fault of the server's settings with every fault of a publication's tables.
@@ -156,34 +156,34 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
         "autovacuum=off", // its transactions would be reported as old
     ];
     let server = Arc::new(Postgres::start(&settings));
-    let mut bed = TestEnv::with(Arc::clone(&server), servers::shared_kafka(), OUTBOX, &[]);
+    let mut env = TestEnv::with(Arc::clone(&server), servers::shared_kafka(), OUTBOX, &[]);
     // There is no standby server, so a synchronous commit would wait forever.
-    bed.sql("ALTER ROLE postgres SET synchronous_commit = local");
-    bed.client = bed.connect();
+    env.sql("ALTER ROLE postgres SET synchronous_commit = local");
+    env.client = env.connect();
     for statement in FAULTY_TABLES.split(';') {
-        bed.sql(statement);
+        env.sql(statement);
     }
-    let publication = bed.publication.clone();
-    bed.sql(&format!(
+    let publication = env.publication.clone();
+    env.sql(&format!(
         "CREATE PUBLICATION {publication} FOR TABLE outbox_event, filtered WHERE (event_type = 'A'),
            narrowed (event_id, order_id), parted, bare, odd WITH (publish = 'update, delete')"
     ));
-    bed.sql("SELECT pg_create_physical_replication_slot('standby')");
-    bed.sql("ALTER SYSTEM SET synchronized_standby_slots = 'standby'");
-    bed.reload("SET synchronous_standby_names = '*'");
+    env.sql("SELECT pg_create_physical_replication_slot('standby')");
+    env.sql("ALTER SYSTEM SET synchronized_standby_slots = 'standby'");
+    env.reload("SET synchronous_standby_names = '*'");
     eventually("the settings are in force", || {
-        bed.connect()
+        env.connect()
             .query_one("SHOW synchronous_standby_names", &[])
             .unwrap()
             .get::<_, String>(0)
             .contains('*')
             .then_some(())
     });
-    let mut forgotten = bed.connect();
+    let mut forgotten = env.connect();
     forgotten.batch_execute("BEGIN; INSERT INTO noise VALUES (2)").unwrap();
     let tables =
         ["outbox_event", "filtered", "narrowed", "left_out", "unlogged", "parted", "bare", "odd", "gone"];
-    configure(&mut bed, &tables);
+    configure(&mut env, &tables);
 
     let arguments = ["--old-transaction", "0"];
     let remain = ["column", "not_set_up", "replication_factor", "rows_before_slot", "table_missing"];
@@ -207,33 +207,33 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
         "wal_senders",
         "wal_unlimited",
     ];
-    let mut found = assert_findings(&bed, &arguments, &[&remain[..], &mended].concat());
+    let mut found = assert_findings(&env, &arguments, &[&remain[..], &mended].concat());
     // The finding must also appear for a role without pg_read_all_stats, which cannot see
     // sync_state.
-    let role = format!("sees_little_{}", bed.database);
-    bed.sql(&format!("CREATE ROLE {role} LOGIN"));
-    bed.log_in_as(&role);
-    assert!(names(&findings(&bed, &arguments)).contains("synchronous_standby"));
-    bed.log_in_as("postgres");
+    let role = format!("sees_little_{}", env.database);
+    env.sql(&format!("CREATE ROLE {role} LOGIN"));
+    env.log_in_as(&role);
+    assert!(names(&findings(&env, &arguments)).contains("synchronous_standby"));
+    env.log_in_as("postgres");
     for finding in &mut found {
         if finding["name"] == "synchronous_standby" {
             let fix = finding["fix"].as_str().unwrap().replace("<the names of your standbys, or ''>", "''");
             finding["fix"] = fix.into(); // fill in the fix's placeholder
         }
     }
-    apply_fixes(&server.url(&bed.database), &found, &mended);
+    apply_fixes(&server.url(&env.database), &found, &mended);
     server.stop("fast");
     server.start_again();
     // The formerly unlogged table can now be added to the publication.
-    let found = assert_findings(&bed, &arguments, &[&remain[..], &["publication_without_table"]].concat());
-    apply_fixes(&server.url(&bed.database), &found, &mended);
-    assert_findings(&bed, &arguments, &remain);
+    let found = assert_findings(&env, &arguments, &[&remain[..], &["publication_without_table"]].concat());
+    apply_fixes(&server.url(&env.database), &found, &mended);
+    assert_findings(&env, &arguments, &remain);
 
     // The remaining findings need a configuration change and `init --from-now`.
-    configure(&mut bed, &tables[..7]);
-    let made = bed.run(&["init", "--from-now", "--wait", "100"]);
+    configure(&mut env, &tables[..7]);
+    let made = env.run(&["init", "--from-now", "--wait", "100"]);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
-    assert_findings(&bed, &arguments, &["replication_factor"]);
+    assert_findings(&env, &arguments, &["replication_factor"]);
 }
 
 /// A fault in the objects that `init` creates: the finding's name, the SQL that causes it, and the
@@ -319,68 +319,68 @@ const RESTORE_POSITION: &str =
 
 #[apply(test)]
 fn faults_of_slot_and_position_are_found() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let (slot, publication, topic) = (bed.slot.clone(), bed.publication.clone(), bed.topic.name.clone());
-    let sql = |bed: &mut TestEnv, text: &str| {
+    let mut env = TestEnv::new();
+    env.init();
+    let (slot, publication, topic) = (env.slot.clone(), env.publication.clone(), env.topic.name.clone());
+    let sql = |env: &mut TestEnv, text: &str| {
         let text = text.replace("{slot}", &slot).replace("{publication}", &publication);
-        bed.sql(&text.replace("{topic}", &topic));
+        env.sql(&text.replace("{topic}", &topic));
     };
-    sql(&mut bed, "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')");
-    sql(&mut bed, "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position");
+    sql(&mut env, "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')");
+    sql(&mut env, "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position");
     // The shared test servers always cause these warnings.
     let always = ["replication_factor", "wal_unlimited"];
-    assert_findings(&bed, &[], &always);
+    assert_findings(&env, &[], &always);
     // A copied slot does not have the failover option.
-    sql(&mut bed, "SELECT pg_drop_replication_slot('{slot}')");
-    sql(&mut bed, COPY_BACK);
-    let found = assert_findings(&bed, &[], &[&always[..], &["slot_failover"]].concat());
-    apply_fixes(&format!("{}?replication=database", bed.settings.url), &found, &["slot_failover"]);
-    assert_findings(&bed, &[], &always);
+    sql(&mut env, "SELECT pg_drop_replication_slot('{slot}')");
+    sql(&mut env, COPY_BACK);
+    let found = assert_findings(&env, &[], &[&always[..], &["slot_failover"]].concat());
+    apply_fixes(&format!("{}?replication=database", env.settings.url), &found, &["slot_failover"]);
+    assert_findings(&env, &[], &always);
 
-    bed.settings.postgres = "failover = false".to_owned();
-    bed.write_config();
+    env.settings.postgres = "failover = false".to_owned();
+    env.write_config();
     for Fault { name, seed, undo } in FAULTS {
-        sql(&mut bed, seed);
-        let found = assert_findings(&bed, &[], &[&always[..], &[name]].concat());
+        sql(&mut env, seed);
+        let found = assert_findings(&env, &[], &[&always[..], &[name]].concat());
         assert!(!found.iter().any(|f| f["fix"].as_str().unwrap().contains("{")), "{found:#?}");
-        sql(&mut bed, undo);
+        sql(&mut env, undo);
     }
     // The problem that stopped the stream is listed before the privileges needed to repair it.
-    let role = format!("sees_little_{}", bed.database);
-    sql(&mut bed, "SELECT pg_drop_replication_slot('{slot}')");
-    bed.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION; GRANT USAGE ON SCHEMA outbox_tailer TO {role}; GRANT SELECT ON ALL TABLES IN SCHEMA outbox_tailer TO {role}"));
-    bed.log_in_as(&role);
-    let found = findings(&bed, &[]);
+    let role = format!("sees_little_{}", env.database);
+    sql(&mut env, "SELECT pg_drop_replication_slot('{slot}')");
+    env.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION; GRANT USAGE ON SCHEMA outbox_tailer TO {role}; GRANT SELECT ON ALL TABLES IN SCHEMA outbox_tailer TO {role}"));
+    env.log_in_as(&role);
+    let found = findings(&env, &[]);
     assert!(found[0]["name"] == "slot_missing" && names(&found).contains("privileges"), "{found:#?}");
     assert!(found.iter().any(|found| found["needed"].as_str().unwrap().contains("`outbox-tailer recover`")), "{found:#?}");
-    bed.log_in_as("postgres");
-    sql(&mut bed, COPY_BACK);
-    let again = bed.run(&["recover"]); // the fix of the last fault above
+    env.log_in_as("postgres");
+    sql(&mut env, COPY_BACK);
+    let again = env.run(&["recover"]); // the fix of the last fault above
     assert_eq!(again.code, Some(0), "{}", again.stderr);
-    bed.settings.witness = "topic = 'none'".to_owned();
-    bed.write_config();
-    assert_findings(&bed, &[], &[&always[..], &["witness_topic"]].concat());
-    bed.settings.witness = "kind = 'file'\nfile = '/no/folder/witness'".to_owned();
-    bed.write_config();
-    assert_findings(&bed, &[], &[&always[..], &["witness"]].concat());
+    env.settings.witness = "topic = 'none'".to_owned();
+    env.write_config();
+    assert_findings(&env, &[], &[&always[..], &["witness_topic"]].concat());
+    env.settings.witness = "kind = 'file'\nfile = '/no/folder/witness'".to_owned();
+    env.write_config();
+    assert_findings(&env, &[], &[&always[..], &["witness"]].concat());
 }
 
 #[apply(test)]
 #[before_release]
 fn an_unreserved_slot_and_a_lost_slot_have_different_findings() {
     let server = Arc::new(Postgres::start(&["max_slot_wal_keep_size=16MB"]));
-    let mut bed = TestEnv::on(server, servers::shared_kafka());
-    assert_eq!(bed.run(&["init", "--wait", "100"]).code, Some(0));
+    let mut env = TestEnv::on(server, servers::shared_kafka());
+    assert_eq!(env.run(&["init", "--wait", "100"]).code, Some(0));
     let always = ["replication_factor", "wal_limit"];
-    assert_findings(&bed, &[], &always);
+    assert_findings(&env, &[], &always);
     for _ in 0..4 {
-        bed.insert(1, 1);
-        bed.sql("SELECT pg_switch_wal()");
+        env.insert(1, 1);
+        env.sql("SELECT pg_switch_wal()");
     }
-    assert_findings(&bed, &[], &[&always[..], &["slot_unreserved"]].concat());
-    bed.sql("CHECKPOINT");
-    assert_findings(&bed, &[], &[&always[..], &["slot_lost"]].concat());
+    assert_findings(&env, &[], &[&always[..], &["slot_unreserved"]].concat());
+    env.sql("CHECKPOINT");
+    assert_findings(&env, &[], &[&always[..], &["slot_lost"]].concat());
 }
 
 /// Produces a record in the wrong partition for its key, as a different partitioner would.
@@ -395,29 +395,29 @@ fn misplace(topic: &Topic) {
 
 #[apply(test)]
 fn faults_of_topics_are_found_and_gone_after_their_fix() {
-    let mut bed = TestEnv::new();
-    bed.init();
+    let mut env = TestEnv::new();
+    env.init();
     let faults = [
         ("topic_size_limit", "max.message.bytes", "50000"),
         ("topic_compacted", "cleanup.policy", "compact"),
         ("unclean_election", "unclean.leader.election.enable", "true"),
         ("min_insync_replicas", "min.insync.replicas", "2"),
     ];
-    let brokers = bed.kafka.brokers();
+    let brokers = env.kafka.brokers();
     let topics: Vec<Topic> = faults
         .iter()
         .map(|(name, setting, value)| {
-            Topic::create(&brokers, &format!("{}-{name}", bed.database), 2, &[(setting, value)])
+            Topic::create(&brokers, &format!("{}-{name}", env.database), 2, &[(setting, value)])
         })
         .collect();
-    misplace(&bed.topic);
+    misplace(&env.topic);
     // The tables do not exist either, which causes separate findings.
     let entry = |(n, topic): (usize, &str)| format!("[[outbox]]\ntable = 'outbox{n}'\ntopic = '{topic}'\n");
     let of_faults = topics.iter().map(|topic| topic.name.as_str());
-    let all = of_faults.chain([bed.topic.name.as_str(), "no-such-topic"]);
-    bed.settings.outbox = all.enumerate().map(entry).collect();
-    bed.settings.properties = "\"message.max.bytes\" = 40000".to_owned();
-    bed.write_config();
+    let all = of_faults.chain([env.topic.name.as_str(), "no-such-topic"]);
+    env.settings.outbox = all.enumerate().map(entry).collect();
+    env.settings.properties = "\"message.max.bytes\" = 40000".to_owned();
+    env.write_config();
     let of_kafka = |found: &[Value]| {
         let others = ["table_missing", "outbox_tables", "wal_unlimited", "publication_changed"];
         names(found).into_iter().filter(|name| !others.contains(name)).map(str::to_owned).collect::<Vec<_>>()
@@ -426,7 +426,7 @@ fn faults_of_topics_are_found_and_gone_after_their_fix() {
     let mut expected: Vec<&str> = faults.iter().map(|(name, ..)| *name).chain(remain).collect();
     expected.sort_unstable();
     let found = eventually("all of them are found", || {
-        let found = findings(&bed, &[]);
+        let found = findings(&env, &[]);
         (of_kafka(&found) == expected).then_some(found)
     });
     // The test broker's distribution has no kafka-configs.sh, so apply each fix through the admin
@@ -438,74 +438,74 @@ fn faults_of_topics_are_found_and_gone_after_their_fix() {
         let (setting, value) = change.split(' ').next().unwrap().split_once('=').unwrap();
         topic.set(setting, value);
     }
-    eventually("the topics are fixed", || (of_kafka(&findings(&bed, &[])) == remain).then_some(()));
-    bed.settings.properties = "\"no.such.property\" = 1".to_owned();
-    bed.write_config();
-    assert!(names(&findings(&bed, &[])).contains("kafka_settings"));
+    eventually("the topics are fixed", || (of_kafka(&findings(&env, &[])) == remain).then_some(()));
+    env.settings.properties = "\"no.such.property\" = 1".to_owned();
+    env.write_config();
+    assert!(names(&findings(&env, &[])).contains("kafka_settings"));
 }
 
 #[apply(test)]
 fn a_missing_topic_is_not_reported_once_its_only_event_is_skipped() {
-    let mut bed = TestEnv::new();
-    bed.exempt(EVENTS, "the only event is skipped");
-    let typo = format!("{}.typo", bed.topic.name);
-    bed.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{event_type}'\n".to_owned();
-    bed.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let id: String = bed.value(&format!(
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the only event is skipped");
+    let typo = format!("{}.typo", env.topic.name);
+    env.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{event_type}'\n".to_owned();
+    env.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    let id: String = env.value(&format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          VALUES (1, 1, '{typo}', '1') RETURNING event_id::text"
     ));
     // `check` reports nothing about topics if Kafka times out.
-    let is_reported = |bed: &TestEnv| {
-        let found = findings(bed, &[]);
+    let is_reported = |env: &TestEnv| {
+        let found = findings(env, &[]);
         (!names(&found).contains("kafka_unreachable")).then(|| names(&found).contains("topic_missing"))
     };
-    eventually("the topic is reported", || is_reported(&bed).filter(|reported| *reported));
-    eventually("the event is skipped", || (bed.run(&["skip", &id]).code == Some(0)).then_some(()));
-    assert!(!eventually("Kafka responds in time", || is_reported(&bed)));
+    eventually("the topic is reported", || is_reported(&env).filter(|reported| *reported));
+    eventually("the event is skipped", || (env.run(&["skip", &id]).code == Some(0)).then_some(()));
+    assert!(!eventually("Kafka responds in time", || is_reported(&env)));
     worker.stop();
 }
 
 #[apply(test)]
 fn missing_privileges_are_reported_for_each_command() {
-    let mut bed = TestEnv::new();
-    let (role, superuser) = (format!("r_{}", bed.database), bed.settings.url.clone());
-    bed.sql(&format!("CREATE ROLE {role} LOGIN"));
-    bed.log_in_as(&role);
+    let mut env = TestEnv::new();
+    let (role, superuser) = (format!("r_{}", env.database), env.settings.url.clone());
+    env.sql(&format!("CREATE ROLE {role} LOGIN"));
+    env.log_in_as(&role);
     let always = ["replication_factor", "wal_unlimited"];
-    bed.sql(&format!("ALTER TABLE outbox_event OWNER TO {role}"));
+    env.sql(&format!("ALTER TABLE outbox_event OWNER TO {role}"));
     let lacks = ["privileges", "role_replication"];
-    let found = assert_findings(&bed, &[], &[&always[..], &["not_set_up"], &lacks].concat());
+    let found = assert_findings(&env, &[], &[&always[..], &["not_set_up"], &lacks].concat());
     apply_fixes(&superuser, &found, &lacks);
-    assert_findings(&bed, &[], &[&always[..], &["not_set_up"]].concat());
-    bed.init();
-    assert_findings(&bed, &[], &always);
+    assert_findings(&env, &[], &[&always[..], &["not_set_up"]].concat());
+    env.init();
+    assert_findings(&env, &[], &always);
 
-    let worker = format!("w_{}", bed.database);
-    bed.sql(&format!("CREATE ROLE {worker} LOGIN REPLICATION"));
-    bed.log_in_as(&worker);
+    let worker = format!("w_{}", env.database);
+    env.sql(&format!("CREATE ROLE {worker} LOGIN REPLICATION"));
+    env.log_in_as(&worker);
     for command in ["run", "skip", "prune", "backfill", "recover", "init"] {
-        let found = assert_findings(&bed, &["--for", command], &[&always[..], &["privileges"]].concat());
+        let found = assert_findings(&env, &["--for", command], &[&always[..], &["privileges"]].concat());
         apply_fixes(&superuser, &found, &["privileges"]);
-        assert_findings(&bed, &["--for", command], &always);
+        assert_findings(&env, &["--for", command], &always);
     }
-    let mut worker = bed.start_streaming();
+    let mut worker = env.start_streaming();
     worker.stop();
 }
 
 #[apply(test)]
 fn missing_kafka_acls_are_reported() {
     let broker = SecuredKafka::start(&["tailer"], &[]);
-    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
-    broker.log_in(&mut bed, "tailer");
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
+    broker.log_in(&mut env, "tailer");
     let found =
-        assert_findings(&bed, &[], &["kafka_write", "not_set_up", "topic_denied", "wal_unlimited", "witness_topic"]);
+        assert_findings(&env, &[], &["kafka_write", "not_set_up", "topic_denied", "wal_unlimited", "witness_topic"]);
     let allow = format!(
         "'User:tailer' --operation Write --operation Describe --operation DescribeConfigs --topic {}",
-        bed.topic.name
+        env.topic.name
     );
     assert!(found.iter().any(|finding| finding["fix"].as_str().unwrap().ends_with(&allow)), "{found:#?}");
     let write = found.iter().find(|finding| finding["name"] == "kafka_write").unwrap();
@@ -514,9 +514,9 @@ fn missing_kafka_acls_are_reported() {
         2,
         "for the witness, too: {write}"
     );
-    bed.settings.kafka = "sasl_password = 'wr0ng'".to_owned();
-    bed.write_config();
-    let found = assert_findings(&bed, &[], &["kafka_refused", "not_set_up", "wal_unlimited"]);
+    env.settings.kafka = "sasl_password = 'wr0ng'".to_owned();
+    env.write_config();
+    let found = assert_findings(&env, &[], &["kafka_refused", "not_set_up", "wal_unlimited"]);
     assert!(!format!("{found:?}").contains("wr0ng"), "{found:#?}");
 }
 
@@ -547,39 +547,39 @@ fn listener(says: Vec<u8>) -> u16 {
 
 #[apply(test)]
 fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let (silent, good) = (listener(Vec::new()), bed.settings.url.clone());
-    bed.settings.url = format!("postgres://postgres@127.0.0.1:{silent}/x");
-    bed.settings.postgres = "connect_timeout_ms = 1000".to_owned();
-    bed.write_config();
+    let mut env = TestEnv::new();
+    env.init();
+    let (silent, good) = (listener(Vec::new()), env.settings.url.clone());
+    env.settings.url = format!("postgres://postgres@127.0.0.1:{silent}/x");
+    env.settings.postgres = "connect_timeout_ms = 1000".to_owned();
+    env.write_config();
     let began = Instant::now();
-    assert_findings(&bed, &[], &["postgres_unreachable", "replication_factor"]);
-    bed.settings.url = good.clone();
-    bed.settings.postgres.clear();
-    bed.brokers = format!("127.0.0.1:{silent}");
-    bed.write_config();
-    assert_findings(&bed, &[], &["kafka_unreachable", "wal_unlimited"]);
+    assert_findings(&env, &[], &["postgres_unreachable", "replication_factor"]);
+    env.settings.url = good.clone();
+    env.settings.postgres.clear();
+    env.brokers = format!("127.0.0.1:{silent}");
+    env.write_config();
+    assert_findings(&env, &[], &["kafka_unreachable", "wal_unlimited"]);
     assert_within(began.elapsed(), Duration::from_secs(100));
-    bed.brokers = bed.kafka.brokers();
-    bed.settings.url = good.replace(&bed.database, "no_such_database");
-    bed.write_config();
-    assert_findings(&bed, &[], &["postgres_refused", "replication_factor"]);
+    env.brokers = env.kafka.brokers();
+    env.settings.url = good.replace(&env.database, "no_such_database");
+    env.write_config();
+    assert_findings(&env, &[], &["postgres_refused", "replication_factor"]);
 }
 
 #[apply(test)]
 fn standbys_poolers_and_multiple_primaries_are_reported() {
     let server = Arc::new(Postgres::start(&[]));
-    let mut bed = TestEnv::on(Arc::clone(&server), servers::shared_kafka());
+    let mut env = TestEnv::on(Arc::clone(&server), servers::shared_kafka());
     let other = servers::shared_postgres();
     // Both servers have the database `postgres`.
     let both = |first: u16, second: u16| {
         format!("host=127.0.0.1,127.0.0.1 port={first},{second} user=postgres dbname=postgres")
     };
     let mut named = |url: String, expected: &str, exists: bool| {
-        bed.settings.url = url;
-        bed.write_config();
-        let found = findings(&bed, &[]);
+        env.settings.url = url;
+        env.write_config();
+        let found = findings(&env, &[]);
         assert_eq!(names(&found).contains(expected), exists, "{expected}: {found:#?}");
     };
     named(both(server.port, other.port), "several_primaries", true);
@@ -599,14 +599,14 @@ fn standbys_poolers_and_multiple_primaries_are_reported() {
 
 #[apply(test)]
 fn the_text_output_shows_found_needed_and_fix() {
-    let bed = TestEnv::new();
+    let env = TestEnv::new();
     let ended = eventually("Kafka answers in time", || {
-        Some(bed.run(&["check"])).filter(|ended| !ended.stdout.contains("FAULT  kafka_"))
+        Some(env.run(&["check"])).filter(|ended| !ended.stdout.contains("FAULT  kafka_"))
     });
     assert_eq!((ended.code, ended.stderr.as_str()), (Some(3), ""));
     let fault = format!(
         "FAULT  not_set_up\n  found   neither replication slot {} nor its position row exists in database {}",
-        bed.slot, bed.database
+        env.slot, env.database
     );
     assert!(ended.stdout.starts_with(&fault), "{}", ended.stdout);
     for text in [

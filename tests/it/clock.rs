@@ -29,7 +29,7 @@ fn set(clock: &Path, to: &str) {
 
 /// Starts a worker whose wall clock is controlled by a file. The monotonic clock stays real,
 /// because it never jumps.
-fn with_clock(bed: &TestEnv, clock: &Path) -> Worker {
+fn with_clock(env: &TestEnv, clock: &Path) -> Worker {
     let library = library().unwrap();
     set(clock, "+0");
     let environment = [
@@ -38,7 +38,7 @@ fn with_clock(bed: &TestEnv, clock: &Path) -> Worker {
         ("FAKETIME_NO_CACHE", "1"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
-    let mut worker = Worker::start_in(&environment, &bed.config, &[]);
+    let mut worker = Worker::start_in(&environment, &env.config, &[]);
     worker.wait_until_streaming();
     worker
 }
@@ -48,19 +48,19 @@ fn with_clock(bed: &TestEnv, clock: &Path) -> Worker {
 #[apply(test)]
 #[unless(missing)]
 fn the_worker_waits_while_kafka_rejects_its_timestamps() {
-    let mut bed = TestEnv::new();
-    bed.settings.witness = "kind = 'none'".to_owned(); // the witness write would fail first
-    bed.write_config();
-    bed.init();
-    let clock = bed.config.with_file_name("clock");
-    let mut worker = with_clock(&bed, &clock);
-    bed.insert(1, 5);
-    bed.wait_delivered();
+    let mut env = TestEnv::new();
+    env.settings.witness = "kind = 'none'".to_owned(); // the witness write would fail first
+    env.write_config();
+    env.init();
+    let clock = env.config.with_file_name("clock");
+    let mut worker = with_clock(&env, &clock);
+    env.insert(1, 5);
+    env.wait_delivered();
     set(&clock, "+7200");
-    bed.insert(2, 1); // a partition's first record is sent alone, so Kafka's error refers to this one
+    env.insert(2, 1); // a partition's first record is sent alone, so Kafka's error refers to this one
     worker.wait_for_log("waiting: "); // until the clock is correct
     set(&clock, "+0");
-    bed.wait_delivered();
+    env.wait_delivered();
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
@@ -68,22 +68,22 @@ fn the_worker_waits_while_kafka_rejects_its_timestamps() {
 #[apply(test)]
 #[unless(missing)]
 fn a_clock_that_jumps_by_an_hour_has_no_effect() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let clock = bed.config.with_file_name("clock");
+    let mut env = TestEnv::new();
+    env.init();
+    let clock = env.config.with_file_name("clock");
     let jump = |to: &str| set(&clock, to);
-    let mut worker = with_clock(&bed, &clock);
-    let load = Load::start(&bed, 2, Duration::from_millis(2));
+    let mut worker = with_clock(&env, &clock);
+    let load = Load::start(&env, 2, Duration::from_millis(2));
     for time in ["+3600", "-3600", "+0"] {
-        wait_for_more_events(&bed, 200);
+        wait_for_more_events(&env, 200);
         jump(time);
     }
-    wait_for_more_events(&bed, 200);
+    wait_for_more_events(&env, 200);
     load.stop();
-    assert_eq!(wait_until_confirmed(&mut bed), 0);
-    assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
+    assert_eq!(wait_until_confirmed(&mut env), 0);
+    assert_eq!(worker.stream_starts().len(), 1, "{:#?}", worker.log());
     let of_the_future = |ms: i64| ms > now_ms() + 3_000_000;
-    let jumped = bed.topic.read().iter().any(|m| m.timestamp_ms.is_some_and(of_the_future));
+    let jumped = env.topic.read().iter().any(|m| m.timestamp_ms.is_some_and(of_the_future));
     assert!(jumped, "the clock did not jump");
     worker.stop();
 }

@@ -39,145 +39,145 @@ INSERT INTO outbox_event SELECT md5('pollers/' || n)::uuid, n, 1, 'OrderPaid', '
 const LARGEST: (&str, &str) = ("max.message.bytes", "4000");
 
 fn shop(tables: &str) -> TestEnv {
-    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), tables, &[LARGEST]);
-    bed.exempt(EVENTS, "stored events are published again; the topic is compared with the release's");
-    let name = bed.topic.name.clone();
-    bed.settings.outbox = format!(
+    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), tables, &[LARGEST]);
+    env.exempt(EVENTS, "stored events are published again; the topic is compared with the release's");
+    let name = env.topic.name.clone();
+    env.settings.outbox = format!(
         "[[outbox]]\ntable = 'outbox_event'\ntopic = '{name}'\n
          [[outbox]]\ntable = 'parcel_event'\ntopic = '{name}'\nid = 'event_id'\nkey = 'parcel'\npayload = 'payload'\nheaders = []\norder = 'sent'\n"
     );
-    bed.settings.witness = format!("topic = '{}'", stored::witness_topic(&bed));
-    bed.settings.worker =
+    env.settings.witness = format!("topic = '{}'", stored::witness_topic(&env));
+    env.settings.worker =
         "instance = 'released'\nwatermark_interval_ms = 100\nidle_interval_ms = 100".to_owned();
-    bed.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
-    bed.write_config();
-    bed
+    env.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
+    env.write_config();
+    env
 }
 
-fn id(bed: &mut TestEnv, order: i64, revision: i64) -> String {
-    bed.value(&format!("SELECT md5('{order}/{revision}')::uuid::text"))
+fn id(env: &mut TestEnv, order: i64, revision: i64) -> String {
+    env.value(&format!("SELECT md5('{order}/{revision}')::uuid::text"))
 }
 
 /// Commits one event in its own transaction, and returns its id.
-fn pay(bed: &mut TestEnv, order: i64, revision: i64, bytes: usize) -> String {
-    bed.sql(&format!(
+fn pay(env: &mut TestEnv, order: i64, revision: i64, bytes: usize) -> String {
+    env.sql(&format!(
         "INSERT INTO outbox_event VALUES
          (md5('{order}/{revision}')::uuid, {order}, {revision}, 'OrderPaid', jsonb_build_object('note', repeat('é', {}), 'n', 1.50))",
         bytes / 2
     ));
-    id(bed, order, revision)
+    id(env, order, revision)
 }
 
-fn send(bed: &mut TestEnv, parcel: &str, payload: &str) -> String {
-    bed.sql(&format!(
+fn send(env: &mut TestEnv, parcel: &str, payload: &str) -> String {
+    env.sql(&format!(
         "INSERT INTO parcel_event (event_id, parcel, region, payload)
          VALUES (md5('{parcel}')::uuid, '{parcel}', 'north', {payload})"
     ));
-    bed.value(&format!("SELECT md5('{parcel}')::uuid::text"))
+    env.value(&format!("SELECT md5('{parcel}')::uuid::text"))
 }
 
 const TOO_LARGE: usize = 6_000;
 
 /// Creates the fixture: runs a typical day, which ends with a halted worker and unpublished events.
-fn record_first_day(bed: &mut TestEnv) {
-    bed.run_ok(&["cutover", "--wait", "100"]);
-    let mut worker = bed.start();
+fn record_first_day(env: &mut TestEnv) {
+    env.run_ok(&["cutover", "--wait", "100"]);
+    let mut worker = env.start();
     worker.wait_until_streaming();
     let mut ids: Vec<String> =
-        (1..=4).flat_map(|order| [(order, 1), (order, 2)]).map(|(o, r)| pay(bed, o, r, 10)).collect();
-    ids.push(send(bed, "first", "'fragile'"));
-    bed.topic.wait_for(&ids);
+        (1..=4).flat_map(|order| [(order, 1), (order, 2)]).map(|(o, r)| pay(env, o, r, 10)).collect();
+    ids.push(send(env, "first", "'fragile'"));
+    env.topic.wait_for(&ids);
 
-    let poison = pay(bed, 1, 3, TOO_LARGE);
+    let poison = pay(env, 1, 3, TOO_LARGE);
     worker.wait_for_refusal("poison");
-    bed.run_ok(&["skip", &poison, "--reason", "too large"]);
-    let next = pay(bed, 1, 4, 10);
-    bed.topic.wait_for([&next]);
-    watermark_passed(bed);
+    env.run_ok(&["skip", &poison, "--reason", "too large"]);
+    let next = pay(env, 1, 4, 10);
+    env.topic.wait_for([&next]);
+    watermark_passed(env);
     worker.stop();
 
     // The slot is advanced past these two events, so they are never streamed.
-    pay(bed, 5, 1, 10);
-    pay(bed, 5, 2, 10);
-    let slot = bed.slot.clone();
-    bed.wait_slot_released();
-    bed.sql(&format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_insert_lsn())"));
-    let mut worker = bed.start();
+    pay(env, 5, 1, 10);
+    pay(env, 5, 2, 10);
+    let slot = env.slot.clone();
+    env.wait_slot_released();
+    env.sql(&format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_insert_lsn())"));
+    let mut worker = env.start();
     worker.wait_for_refusal("gap");
-    bed.run_ok(&["accept-gap", "--reason", "they are old"]);
+    env.run_ok(&["accept-gap", "--reason", "they are old"]);
     worker.wait_until_streaming();
 
-    let mut backfill = worker::spawn(&bed.config, &[BACKFILL, &["--rate", "1"]].concat());
+    let mut backfill = worker::spawn(&env.config, &[BACKFILL, &["--rate", "1"]].concat());
     eventually("the backfill is past the first key", || {
         let past =
             "SELECT count(*) FROM outbox_tailer.audit WHERE action = 'backfill' AND detail->>'key' > '1'";
-        (bed.value::<i64>(past) > 0).then_some(())
+        (env.value::<i64>(past) > 0).then_some(())
     });
     backfill.kill().unwrap();
     backfill.wait().unwrap();
     worker.stop();
 
-    stored::save_database(bed, surface::file);
-    insert_last_events(bed);
-    let mut worker = bed.start();
+    stored::save_database(env, surface::file);
+    insert_last_events(env);
+    let mut worker = env.start();
     worker.wait_for_refusal("poison");
     worker.stop();
-    stored::save_rows(bed, surface::file);
+    stored::save_rows(env, surface::file);
 }
 
 /// Commits an unpublishable event and two later events.
-fn insert_last_events(bed: &mut TestEnv) {
-    pay(bed, 2, 3, TOO_LARGE);
-    pay(bed, 2, 4, 10);
-    send(bed, "second", "NULL");
+fn insert_last_events(env: &mut TestEnv) {
+    pay(env, 2, 3, TOO_LARGE);
+    pay(env, 2, 4, 10);
+    send(env, "second", "NULL");
 }
 
 /// The backfill that is killed on the first day and resumed on the next.
 const BACKFILL: &[&str] = &["backfill", "--table", "outbox_event", "--from-key", "1", "--to-key", "4"];
 
 /// Returns the events of the first day that are still stored.
-fn remaining_events(bed: &mut TestEnv) -> Vec<String> {
+fn remaining_events(env: &mut TestEnv) -> Vec<String> {
     let events = "SELECT order_id || '/' || revision FROM outbox_event WHERE (order_id, revision) NOT IN ((2, 3), (2, 4), (3, 3))
                   UNION ALL SELECT parcel FROM parcel_event WHERE parcel = 'first' ORDER BY 1";
-    bed.client.query(events, &[]).unwrap().iter().map(|row| row.get(0)).collect()
+    env.client.query(events, &[]).unwrap().iter().map(|row| row.get(0)).collect()
 }
 
 /// Continues from the fixture, and compares everything that users can observe with the recording.
-fn check_next_day(bed: &mut TestEnv) {
+fn check_next_day(env: &mut TestEnv) {
     let mut seen = surface::Observations::default();
-    let before = bed.topic.end_offsets();
-    let refused = id(bed, 2, 3);
-    seen.run_command(bed, &["status", "--json"]);
-    seen.run_command(bed, &["check", "--json"]);
-    seen.run_command(bed, &["check", "--json", "--for", "run"]);
-    seen.run_command(bed, &["skip", "another"]);
-    seen.run_command(bed, &["backfill", "--not-streamed", "--dry-run", "--json"]);
+    let before = env.topic.end_offsets();
+    let refused = id(env, 2, 3);
+    seen.run_command(env, &["status", "--json"]);
+    seen.run_command(env, &["check", "--json"]);
+    seen.run_command(env, &["check", "--json", "--for", "run"]);
+    seen.run_command(env, &["skip", "another"]);
+    seen.run_command(env, &["backfill", "--not-streamed", "--dry-run", "--json"]);
 
-    let mut worker = bed.start();
+    let mut worker = env.start();
     worker.wait_for_refusal("poison");
     seen.query_endpoints(&mut worker, "refused");
-    seen.run_command(bed, &["status", "--json"]);
-    seen.run_command(bed, &["skip", &refused]);
+    seen.run_command(env, &["status", "--json"]);
+    seen.run_command(env, &["skip", &refused]);
     worker.wait_until_streaming();
-    let behind = [id(bed, 2, 4), bed.value("SELECT md5('second')::uuid::text")];
-    bed.topic.wait_for(&behind);
-    let new = [pay(bed, 3, 3, 10), send(bed, "third", "'ü'")];
-    bed.topic.wait_for(&new);
+    let behind = [id(env, 2, 4), env.value("SELECT md5('second')::uuid::text")];
+    env.topic.wait_for(&behind);
+    let new = [pay(env, 3, 3, 10), send(env, "third", "'ü'")];
+    env.topic.wait_for(&new);
     seen.query_endpoints(&mut worker, "streaming");
-    seen.run_command(bed, &["status", "--json"]);
-    seen.run_command(bed, BACKFILL);
-    seen.run_command(bed, &["backfill", "--not-streamed", "--json"]);
-    seen.run_command(bed, &["prune", "--retention", "1s", "--json"]);
-    let kept = remaining_events(bed);
-    seen.run_command(bed, &["accept-gap", "--dry-run"]);
-    seen.run_command(bed, &["recover", "--dry-run", "--json"]);
-    seen.run_command(bed, &["drop", "--dry-run"]);
-    seen.run_command(bed, &["handback", "--wait", "100"]);
+    seen.run_command(env, &["status", "--json"]);
+    seen.run_command(env, BACKFILL);
+    seen.run_command(env, &["backfill", "--not-streamed", "--json"]);
+    seen.run_command(env, &["prune", "--retention", "1s", "--json"]);
+    let kept = remaining_events(env);
+    seen.run_command(env, &["accept-gap", "--dry-run"]);
+    seen.run_command(env, &["recover", "--dry-run", "--json"]);
+    seen.run_command(env, &["drop", "--dry-run"]);
+    seen.run_command(env, &["handback", "--wait", "100"]);
     worker.stop();
 
-    surface::keys("witness", &serde_json::from_str(&stored::record(bed)).unwrap(), &mut seen.documents);
+    surface::keys("witness", &serde_json::from_str(&stored::record(env)).unwrap(), &mut seen.documents);
     expect("kept.txt", &kept);
-    expect("messages.txt", &surface::messages(bed, &before));
+    expect("messages.txt", &surface::messages(env, &before));
     expect("exit-codes.txt", &seen.codes);
     expect_at_least("documents.txt", &seen.documents);
     expect_at_least("metrics.txt", &seen.metrics);
@@ -186,42 +186,42 @@ fn check_next_day(bed: &mut TestEnv) {
 
 #[apply(test)]
 fn the_worker_resumes_from_the_state_that_the_release_stored() {
-    let mut bed = shop(if surface::is_recording() { TABLES } else { "" });
+    let mut env = shop(if surface::is_recording() { TABLES } else { "" });
     if surface::is_recording() {
-        bed.exempt(POSITIONS, "the slot is advanced by hand");
-        record_first_day(&mut bed);
+        env.exempt(POSITIONS, "the slot is advanced by hand");
+        record_first_day(&mut env);
     } else {
-        stored::restore(&mut bed, surface::file, insert_last_events);
+        stored::restore(&mut env, surface::file, insert_last_events);
     }
-    check_next_day(&mut bed);
-    stored::remove_witness(&bed);
+    check_next_day(&mut env);
+    stored::remove_witness(&env);
 }
 
 #[apply(test)]
 fn init_creates_the_same_schema_as_the_release() {
-    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, &[]);
+    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, &[]);
     let mut seen = surface::Observations::default();
-    seen.run_command(&bed, &["check", "--json"]);
+    seen.run_command(&env, &["check", "--json"]);
     expect_at_least("findings-before-init.txt", &seen.documents);
-    bed.init();
-    expect("schema.sql", &stored::schema(&bed));
+    env.init();
+    expect("schema.sql", &stored::schema(&env));
 }
 
 #[apply(test)]
 fn the_grants_of_the_release_are_enough_for_the_worker() {
-    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, &[]);
-    bed.init();
-    let role = format!("tailer_{}", bed.database);
+    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, &[]);
+    env.init();
+    let role = format!("tailer_{}", env.database);
     let readme = documents::read("README.md");
     let (_, roles) = readme.split_once("### Roles\n").unwrap();
     let grants = documents::blocks(roles, "sql").remove(0).join("\n");
     assert!(grants.starts_with("CREATE ROLE tailer LOGIN"), "{grants}");
-    bed.sql(&grants.replace(" tailer", &format!(" {role}")));
-    bed.settings.url = bed.settings.url.replace("postgres@", &format!("{role}@"));
-    bed.write_config();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 5);
-    bed.wait_delivered();
+    env.sql(&grants.replace(" tailer", &format!(" {role}")));
+    env.settings.url = env.settings.url.replace("postgres@", &format!("{role}@"));
+    env.write_config();
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    env.wait_delivered();
     worker.stop();
 }
 
@@ -235,11 +235,11 @@ fn each_command_keeps_its_released_flags() {
 #[unless(missing)]
 fn the_current_and_the_released_worker_can_alternate() {
     let released = std::env::var_os("OUTBOX_RELEASED").expect("the released program");
-    let mut bed = TestEnv::new();
-    bed.init();
+    let mut env = TestEnv::new();
+    env.init();
     for program in [None, Some(&released), None, Some(&released)] {
         let run = |arguments: &[&str]| {
-            let todays = worker::program(&bed.config, arguments);
+            let todays = worker::program(&env.config, arguments);
             let mut command =
                 Command::new(program.map_or(todays.get_program(), |program| program.as_os_str()));
             command.env_clear().args(todays.get_args()).stdin(Stdio::null()).stdout(Stdio::null());
@@ -248,14 +248,14 @@ fn the_current_and_the_released_worker_can_alternate() {
         assert!(run(&["init"]).status().unwrap().success(), "{program:?}");
         let mut worker = run(&["run"]).spawn().unwrap();
         let pid = worker.id().to_string();
-        bed.start_sampling();
-        bed.insert(1, 5);
-        bed.wait_delivered();
+        env.start_sampling();
+        env.insert(1, 5);
+        env.wait_delivered();
         assert!(Command::new("kill").args(["-s", "TERM", &pid]).status().unwrap().success());
         assert!(worker.wait().unwrap().success(), "{program:?}");
-        bed.insert(2, 5); // for the next program
+        env.insert(2, 5); // for the next program
     }
-    bed.start_streaming().stop();
+    env.start_streaming().stop();
 }
 
 /// The current build runs the first day, and the release runs the next one.

@@ -20,69 +20,69 @@ const SETTINGS: &[&str] = &["max_prepared_transactions=2", "autovacuum=off", "wa
 /// Starts a primary with an outbox, and a standby that lacks the snapshots that decoding saves from
 /// now on.
 fn cluster(version: &str, kafka: &str) -> (TestEnv, Postgres) {
-    let mut bed = TestEnv::on(Arc::new(Postgres::start_version(version, SETTINGS)), servers::shared_kafka());
-    bed.settings.kafka = kafka.to_owned();
-    let mut bed = eager(bed);
-    bed.exempt(EVENTS, "the test's own slot is not on the standby");
-    bed.exempt(POSITIONS, "there are two slots and two rows");
-    bed.sql("CREATE TABLE other (n integer)");
-    bed.init();
-    let standby = Postgres::standby_of(&bed.postgres, SETTINGS);
-    (bed, standby)
+    let mut env = TestEnv::on(Arc::new(Postgres::start_version(version, SETTINGS)), servers::shared_kafka());
+    env.settings.kafka = kafka.to_owned();
+    let mut env = eager(env);
+    env.exempt(EVENTS, "the test's own slot is not on the standby");
+    env.exempt(POSITIONS, "there are two slots and two rows");
+    env.sql("CREATE TABLE other (n integer)");
+    env.init();
+    let standby = Postgres::standby_of(&env.postgres, SETTINGS);
+    (env, standby)
 }
 
-fn open_transaction(bed: &TestEnv) -> Client {
-    let mut client = bed.connect();
+fn open_transaction(env: &TestEnv) -> Client {
+    let mut client = env.connect();
     client.batch_execute("BEGIN; INSERT INTO other VALUES (1)").unwrap();
     client
 }
 
 /// Logs which transactions are running, and moves the slot's `restart_lsn` to that record or a later one.
-fn restart_from_here(bed: &mut TestEnv) {
-    let here: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
+fn restart_from_here(env: &mut TestEnv) {
+    let here: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
     let moved =
-        format!("SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
+        format!("SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
     eventually("the restart LSN moves", || {
-        bed.sql("CHECKPOINT");
-        bed.insert(1, 1);
-        bed.value::<bool>(&moved).then_some(())
+        env.sql("CHECKPOINT");
+        env.insert(1, 1);
+        env.value::<bool>(&moved).then_some(())
     });
 }
 
 /// Leaves the slot's `restart_lsn` at a record that lists a running transaction, and returns a transaction that began
 /// after that record and is still open. No snapshot can be built from there until it has ended.
-fn overlap_transactions(bed: &mut TestEnv) -> Client {
-    restart_from_here(bed);
-    let mut short = open_transaction(bed);
-    let here: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
-    bed.sql("CHECKPOINT");
-    let long = open_transaction(bed);
+fn overlap_transactions(env: &mut TestEnv) -> Client {
+    restart_from_here(env);
+    let mut short = open_transaction(env);
+    let here: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
+    env.sql("CHECKPOINT");
+    let long = open_transaction(env);
     short.batch_execute("COMMIT").unwrap();
     let moved =
-        format!("SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
+        format!("SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
     eventually("the restart LSN reaches the overlap", || {
-        bed.sql("CHECKPOINT");
-        bed.insert(1, 1);
-        bed.value::<bool>(&moved).then_some(())
+        env.sql("CHECKPOINT");
+        env.insert(1, 1);
+        env.value::<bool>(&moved).then_some(())
     });
     long
 }
 
 /// Stops the worker once it has published everything.
-fn drain(bed: &mut TestEnv, mut worker: Worker) {
-    all_arrive(bed);
+fn drain(env: &mut TestEnv, mut worker: Worker) {
+    all_arrive(env);
     worker.stop();
-    bed.wait_slot_released();
+    env.wait_slot_released();
 }
 
 /// Copies the slots to the standby, and promotes it once it has all WAL.
-fn fail_over(bed: &mut TestEnv, standby: Postgres, slots: &[&str]) {
+fn fail_over(env: &mut TestEnv, standby: Postgres, slots: &[&str]) {
     standby.stop("fast");
     for slot in slots {
-        standby.copy_slot_from(&bed.postgres, slot);
+        standby.copy_slot_from(&env.postgres, slot);
     }
     standby.start_again();
-    let end: PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
+    let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
     let mut there = standby.connect("postgres");
     eventually("the standby has all WAL", || {
         there
@@ -91,52 +91,52 @@ fn fail_over(bed: &mut TestEnv, standby: Postgres, slots: &[&str]) {
             .get::<_, bool>(0)
             .then_some(())
     });
-    bed.postgres.stop("immediate");
+    env.postgres.stop("immediate");
     there.batch_execute("SELECT pg_promote()").unwrap();
-    bed.move_to(Arc::new(standby));
+    env.move_to(Arc::new(standby));
 }
 
 /// Fails over so that PostgreSQL skips the events of keys 2 and 3, and decodes those of key 4. `prepare` keeps the long
 /// transaction open on the new primary, where the search for a consistent point then never ends.
 fn after_a_lossy_failover(version: &str, kafka: &str, prepare: bool) -> TestEnv {
-    let (mut bed, standby) = cluster(version, kafka);
-    let worker = bed.start_streaming();
-    bed.insert(1, 5);
-    watermark_passed(&mut bed);
-    let mut long = overlap_transactions(&mut bed);
-    drain(&mut bed, worker);
+    let (mut env, standby) = cluster(version, kafka);
+    let worker = env.start_streaming();
+    env.insert(1, 5);
+    watermark_passed(&mut env);
+    let mut long = overlap_transactions(&mut env);
+    drain(&mut env, worker);
     if prepare {
         long.batch_execute("PREPARE TRANSACTION 'long'").unwrap();
     }
-    bed.insert(2, 10);
-    let slot = bed.slot.clone();
-    fail_over(&mut bed, standby, &[&slot]);
-    bed.insert(3, 10);
-    bed.sql("CHECKPOINT");
-    bed.insert(4, 10);
-    bed
+    env.insert(2, 10);
+    let slot = env.slot.clone();
+    fail_over(&mut env, standby, &[&slot]);
+    env.insert(3, 10);
+    env.sql("CHECKPOINT");
+    env.insert(4, 10);
+    env
 }
 
-fn in_table(bed: &mut TestEnv) -> Committed {
+fn in_table(env: &mut TestEnv) -> Committed {
     let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
     let event = |row: postgres::Row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 };
-    Committed { events: bed.client.query(sql, &[]).unwrap().into_iter().map(event).collect() }
+    Committed { events: env.client.query(sql, &[]).unwrap().into_iter().map(event).collect() }
 }
 
 /// Waits until the topic has every stored event in order, and returns the number of duplicates.
-fn all_arrive(bed: &mut TestEnv) -> usize {
-    let committed = in_table(bed);
-    oracle::check(&committed, &bed.topic.wait_for(committed.ids())).duplicates
+fn all_arrive(env: &mut TestEnv) -> usize {
+    let committed = in_table(env);
+    oracle::check(&committed, &env.topic.wait_for(committed.ids())).duplicates
 }
 
-fn ids(bed: &mut TestEnv, query: &str) -> BTreeSet<String> {
-    bed.client.query(query, &[]).unwrap().iter().map(|row| row.get(0)).collect()
+fn ids(env: &mut TestEnv, query: &str) -> BTreeSet<String> {
+    env.client.query(query, &[]).unwrap().iter().map(|row| row.get(0)).collect()
 }
 
 /// Starts a worker, which must halt without publishing or confirming anything.
-fn halts(bed: &mut TestEnv) -> Worker {
-    let before = (bed.positions(), bed.topic.count());
-    let mut worker = bed.start();
+fn halts(env: &mut TestEnv) -> Worker {
+    let before = (env.positions(), env.topic.count());
+    let mut worker = env.start();
     eventually("the worker halts or streams", || {
         (!worker.logged("refused: ").is_empty() || has_streamed(&worker)).then_some(())
     });
@@ -144,27 +144,27 @@ fn halts(bed: &mut TestEnv) -> Worker {
     let message = worker.wait_for_refusal("gap");
     let position = PgLsn::from(before.0.1).to_string();
     assert!(message.contains("consistent point") && message.contains(&position), "{message}");
-    bed.wait_refusal_recorded();
-    assert_eq!((bed.positions(), bed.topic.count()), before);
+    env.wait_refusal_recorded();
+    assert_eq!((env.positions(), env.topic.count()), before);
     worker
 }
 
 fn halts_and_recovers(version: &str, kafka: &str) {
-    let mut bed = after_a_lossy_failover(version, kafka, false);
-    halts(&mut bed).kill();
-    let rows = stored(&mut bed);
-    prune::refused(&bed, "consistent point");
-    assert_eq!(stored(&mut bed), rows);
-    let status = bed.run(&["status"]);
+    let mut env = after_a_lossy_failover(version, kafka, false);
+    halts(&mut env).kill();
+    let rows = stored(&mut env);
+    prune::refused(&env, "consistent point");
+    assert_eq!(stored(&mut env), rows);
+    let status = env.run(&["status"]);
     assert!(status.code == Some(3) && status.stdout.contains("outbox-tailer recover"), "{status:#?}");
 
     // The next process detects the gap again, even without the recorded refusal.
-    bed.sql("UPDATE outbox_tailer.position SET refusal = NULL");
-    let mut worker = halts(&mut bed);
-    bed.run_ok(&["recover"]);
+    env.sql("UPDATE outbox_tailer.position SET refusal = NULL");
+    let mut worker = halts(&mut env);
+    env.run_ok(&["recover"]);
     worker.wait_until_streaming();
-    bed.insert(2, 5);
-    assert_eq!(all_arrive(&mut bed), 0);
+    env.insert(2, 5);
+    assert_eq!(all_arrive(&mut env), 0);
     worker.stop();
 }
 
@@ -184,78 +184,78 @@ fn skipped_commits_are_a_gap_on_every_version() {
 
 #[apply(test)]
 fn commands_find_the_gap_before_a_worker_has_started() {
-    let mut bed = after_a_lossy_failover("18", "", false);
-    let dropped = bed.run(&["drop"]);
+    let mut env = after_a_lossy_failover("18", "", false);
+    let dropped = env.run(&["drop"]);
     assert!(dropped.code == Some(3) && dropped.stderr.contains("consistent point"), "{dropped:#?}");
-    let peeked = bed.run(&["peek"]);
+    let peeked = env.run(&["peek"]);
     assert!(peeked.code == Some(3) && peeked.stderr.contains("consistent point"), "{peeked:#?}");
-    let recovered = bed.run_ok(&["recover"]);
+    let recovered = env.run_ok(&["recover"]);
     assert!(recovered.stderr.contains("consistent point"), "{recovered:#?}");
-    assert_eq!(all_arrive(&mut bed), 0);
+    assert_eq!(all_arrive(&mut env), 0);
 }
 
 /// While the walsender waits for the transaction, it sends nothing and keeps the slot even after
 /// its client has disconnected.
 #[apply(test)]
 fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
-    let mut bed = after_a_lossy_failover("15", "", true);
-    let owner = bed.settings.url.clone();
-    bed.log_in_as_tailer();
-    let mut worker = halts(&mut bed);
-    bed.settings.url = owner;
-    bed.write_config();
-    let early = bed.run(&["accept-gap", "--wait", "1"]);
+    let mut env = after_a_lossy_failover("15", "", true);
+    let owner = env.settings.url.clone();
+    env.log_in_as_tailer();
+    let mut worker = halts(&mut env);
+    env.settings.url = owner;
+    env.write_config();
+    let early = env.run(&["accept-gap", "--wait", "1"]);
     assert!(early.code == Some(4) && early.stderr.contains("older transactions"), "{early:#?}");
 
-    bed.sql("COMMIT PREPARED 'long'");
-    bed.sql("CHECKPOINT");
-    bed.insert(5, 10);
-    bed.run_ok(&["accept-gap"]);
+    env.sql("COMMIT PREPARED 'long'");
+    env.sql("CHECKPOINT");
+    env.insert(5, 10);
+    env.run_ok(&["accept-gap"]);
     worker.wait_until_streaming();
-    let recorded = ids(&mut bed, "SELECT event_id FROM outbox_tailer.not_streamed");
-    let skipped = ids(&mut bed, "SELECT event_id::text FROM outbox_event WHERE order_id IN (2, 3, 4)");
-    let decoded = ids(&mut bed, "SELECT event_id::text FROM outbox_event WHERE order_id = 5");
+    let recorded = ids(&mut env, "SELECT event_id FROM outbox_tailer.not_streamed");
+    let skipped = ids(&mut env, "SELECT event_id::text FROM outbox_event WHERE order_id IN (2, 3, 4)");
+    let decoded = ids(&mut env, "SELECT event_id::text FROM outbox_event WHERE order_id = 5");
     assert!(recorded.is_superset(&skipped) && recorded.is_disjoint(&decoded));
-    bed.topic.wait_for(&decoded);
-    watermark_passed(&mut bed);
-    prune::prune(&bed, &[]);
-    assert_eq!(stored(&mut bed), recorded);
+    env.topic.wait_for(&decoded);
+    watermark_passed(&mut env);
+    prune::prune(&env, &[]);
+    assert_eq!(stored(&mut env), recorded);
     worker.stop();
 }
 
 /// The consistent point is before the position, but the server restores it from a snapshot that another slot has saved.
 #[apply(test)]
 fn a_transaction_that_is_open_at_another_slots_snapshot_is_not_partly_published() {
-    let (mut bed, standby) = cluster("17", "");
+    let (mut env, standby) = cluster("17", "");
     let other = "other";
-    bed.sql(&format!("SELECT pg_create_logical_replication_slot('{other}', 'pgoutput')"));
-    let worker = bed.start_streaming();
-    let mut long = overlap_transactions(&mut bed);
+    env.sql(&format!("SELECT pg_create_logical_replication_slot('{other}', 'pgoutput')"));
+    let worker = env.start_streaming();
+    let mut long = overlap_transactions(&mut env);
     let insert =
         "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'OrderPaid', '{}')";
     long.batch_execute(insert).unwrap();
-    let inserted: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
-    bed.sql("CHECKPOINT");
-    bed.insert(1, 1);
-    drain(&mut bed, worker);
+    let inserted: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
+    env.sql("CHECKPOINT");
+    env.insert(1, 1);
+    drain(&mut env, worker);
     long.batch_execute("COMMIT").unwrap();
-    let slot = bed.slot.clone();
-    fail_over(&mut bed, standby, &[&slot, other]);
+    let slot = env.slot.clone();
+    fail_over(&mut env, standby, &[&slot, other]);
     // The other slot begins earlier and saves a snapshot at each record. Keep only those after the insert.
-    bed.sql(&format!("SELECT count(*) FROM pg_logical_slot_peek_binary_changes('{other}', NULL, NULL, 'proto_version', '1', 'publication_names', '{}')", bed.publication));
-    for file in std::fs::read_dir(bed.postgres.data.join("pg_logical/snapshots")).unwrap() {
+    env.sql(&format!("SELECT count(*) FROM pg_logical_slot_peek_binary_changes('{other}', NULL, NULL, 'proto_version', '1', 'publication_names', '{}')", env.publication));
+    for file in std::fs::read_dir(env.postgres.data.join("pg_logical/snapshots")).unwrap() {
         let path = file.unwrap().path();
         let at: PgLsn = path.file_stem().unwrap().to_str().unwrap().replace('-', "/").parse().unwrap();
         if at < inserted {
             std::fs::remove_file(path).unwrap();
         }
     }
-    let mut worker = halts(&mut bed);
+    let mut worker = halts(&mut env);
     assert!(worker.wait_for_refusal("gap").contains("from another slot"), "{:#?}", worker.log());
-    bed.run_ok(&["accept-gap"]);
+    env.run_ok(&["accept-gap"]);
     worker.wait_until_streaming();
-    let torn = ids(&mut bed, "SELECT event_id::text FROM outbox_event WHERE order_id = 2");
-    assert!(ids(&mut bed, "SELECT event_id FROM outbox_tailer.not_streamed").is_superset(&torn));
+    let torn = ids(&mut env, "SELECT event_id::text FROM outbox_event WHERE order_id = 2");
+    assert!(ids(&mut env, "SELECT event_id FROM outbox_tailer.not_streamed").is_superset(&torn));
     worker.stop();
 }
 
@@ -263,24 +263,24 @@ fn a_transaction_that_is_open_at_another_slots_snapshot_is_not_partly_published(
 /// created under load.
 #[apply(test)]
 fn a_copy_that_becomes_consistent_before_the_position_keeps_streaming() {
-    let (mut bed, standby) = cluster("18", "");
-    let worker = bed.start_streaming();
-    let mut long = overlap_transactions(&mut bed);
-    bed.sql("CHECKPOINT");
+    let (mut env, standby) = cluster("18", "");
+    let worker = env.start_streaming();
+    let mut long = overlap_transactions(&mut env);
+    env.sql("CHECKPOINT");
     // Copy the slot now and never advance the copy, so that it is older than the position.
     standby.stop("fast");
-    standby.copy_slot_from(&bed.postgres, &bed.slot);
+    standby.copy_slot_from(&env.postgres, &env.slot);
     standby.start_again();
     long.batch_execute("COMMIT").unwrap();
-    bed.sql("CHECKPOINT");
-    bed.insert(1, 1);
-    drain(&mut bed, worker);
-    bed.insert(2, 10);
-    fail_over(&mut bed, standby, &[]);
-    bed.insert(3, 10);
-    let mut worker = bed.start_streaming();
-    assert_eq!(all_arrive(&mut bed), 0);
-    assert!(bed.postgres.log().contains("initial consistent point"), "{}", bed.postgres.log());
+    env.sql("CHECKPOINT");
+    env.insert(1, 1);
+    drain(&mut env, worker);
+    env.insert(2, 10);
+    fail_over(&mut env, standby, &[]);
+    env.insert(3, 10);
+    let mut worker = env.start_streaming();
+    assert_eq!(all_arrive(&mut env), 0);
+    assert!(env.postgres.log().contains("initial consistent point"), "{}", env.postgres.log());
     assert!(worker.logged("PostgreSQL sent a notice").is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
@@ -289,26 +289,26 @@ fn a_copy_that_becomes_consistent_before_the_position_keeps_streaming() {
 /// point.
 #[apply(test)]
 fn a_start_waits_for_a_synchronized_standby_and_reports_no_gap() {
-    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
-    bed.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
-    bed.write_config();
-    bed.init();
-    bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
-    bed.reload("SET synchronized_standby_slots = 'standby'");
+    let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    env.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
+    env.write_config();
+    env.init();
+    env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+    env.reload("SET synchronized_standby_slots = 'standby'");
     eventually("the setting is in force", || {
-        (bed.value::<String>("SHOW synchronized_standby_slots") == "standby").then_some(())
+        (env.value::<String>("SHOW synchronized_standby_slots") == "standby").then_some(())
     });
-    bed.insert(1, 5);
-    let mut worker = bed.start();
+    env.insert(1, 5);
+    let mut worker = env.start();
     worker.wait_for_log("PostgreSQL sent a notice");
     let (code, body) = eventually("it is not ready", || {
         Some(worker.get("/readyz")).filter(|(_, body)| body.contains("blocked"))
     });
     assert!(code == 503 && body.contains("standby"), "{body}");
-    let status = bed.run(&["status"]);
+    let status = env.run(&["status"]);
     assert!(!status.stdout.starts_with("FINE"), "{status:#?}");
-    bed.reload("RESET synchronized_standby_slots");
-    assert_eq!(bed.wait_delivered().0.len(), 5);
+    env.reload("RESET synchronized_standby_slots");
+    assert_eq!(env.wait_delivered().0.len(), 5);
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
@@ -317,25 +317,25 @@ fn a_start_waits_for_a_synchronized_standby_and_reports_no_gap() {
 #[apply(test)]
 #[before_release]
 fn a_slot_that_was_created_under_load_starts_after_a_crash() {
-    let mut bed = TestEnv::on(Arc::new(Postgres::start_version("14", &[])), servers::shared_kafka());
-    bed.exempt(POSITIONS, "a crash loses the slot's unsaved progress");
-    bed.sql("CREATE TABLE other (n integer)");
-    let mut open = open_transaction(&bed);
-    let mut init = crate::support::worker::spawn(&bed.config, &["init", "--wait", "100"]);
+    let mut env = TestEnv::on(Arc::new(Postgres::start_version("14", &[])), servers::shared_kafka());
+    env.exempt(POSITIONS, "a crash loses the slot's unsaved progress");
+    env.sql("CREATE TABLE other (n integer)");
+    let mut open = open_transaction(&env);
+    let mut init = crate::support::worker::spawn(&env.config, &["init", "--wait", "100"]);
     let waited = eventually("the slot is created", || {
-        let next = open_transaction(&bed);
+        let next = open_transaction(&env);
         std::mem::replace(&mut open, next).batch_execute("COMMIT").unwrap();
         init.try_wait().unwrap()
     });
     assert!(waited.success());
     open.batch_execute("COMMIT").unwrap();
-    bed.create_observer();
-    bed.insert(1, 5);
-    bed.postgres.stop("immediate");
-    bed.postgres.start_again();
-    bed.client = bed.connect();
-    let mut worker = bed.start_streaming();
-    assert_eq!(bed.wait_delivered().0.len(), 5);
-    assert_eq!(bed.postgres.log().matches("initial consistent point").count().min(2), 2);
+    env.create_observer();
+    env.insert(1, 5);
+    env.postgres.stop("immediate");
+    env.postgres.start_again();
+    env.client = env.connect();
+    let mut worker = env.start_streaming();
+    assert_eq!(env.wait_delivered().0.len(), 5);
+    assert_eq!(env.postgres.log().matches("initial consistent point").count().min(2), 2);
     worker.stop();
 }

@@ -33,16 +33,16 @@ const ORDERS: i64 = 100;
 
 /// Creates the sample tables with a pollers' column, on a server without long-running transactions.
 fn shop(tables: &str) -> TestEnv {
-    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), tables, &[]);
-    bed.exempt(&[Invariant::PositionBehindTopic], "the position starts before the pollers' last events");
-    bed.sql(&format!("INSERT INTO sales_order SELECT generate_series(1, {ORDERS})"));
-    bed.create_observer_now();
-    bed
+    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), tables, &[]);
+    env.exempt(&[Invariant::PositionBehindTopic], "the position starts before the pollers' last events");
+    env.sql(&format!("INSERT INTO sales_order SELECT generate_series(1, {ORDERS})"));
+    env.create_observer_now();
+    env
 }
 
 /// Starts two pollers with two sessions each.
-fn pollers(bed: &TestEnv) -> [Poller; 2] {
-    [2, 2].map(|at_once| Poller::start(&bed.settings.url, &bed.brokers, &bed.topic.name, at_once))
+fn pollers(env: &TestEnv) -> [Poller; 2] {
+    [2, 2].map(|at_once| Poller::start(&env.settings.url, &env.brokers, &env.topic.name, at_once))
 }
 
 /// Updates an order and inserts its event. Every other INSERT lists all columns, as an ORM would.
@@ -57,8 +57,8 @@ fn pay(client: &mut impl GenericClient, order: i64) {
     client.execute(insert, &[&order, &revision]).unwrap();
 }
 
-fn pay_all(bed: &mut TestEnv, orders: std::ops::Range<i64>) {
-    orders.for_each(|order| pay(&mut bed.client, order));
+fn pay_all(env: &mut TestEnv, orders: std::ops::Range<i64>) {
+    orders.for_each(|order| pay(&mut env.client, order));
 }
 
 /// Application threads that pay about 200 orders a second. Some transactions are slow, and some
@@ -69,10 +69,10 @@ struct Producers {
 }
 
 impl Producers {
-    fn start(bed: &TestEnv) -> Self {
+    fn start(env: &TestEnv) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let produce = |number: u64| {
-            let (stop, mut client) = (Arc::clone(&stop), bed.connect());
+            let (stop, mut client) = (Arc::clone(&stop), env.connect());
             std::thread::spawn(move || {
                 let mut random = fastrand::Rng::with_seed(number);
                 while !stop.load(Ordering::Relaxed) {
@@ -116,10 +116,10 @@ fn transaction(client: &mut Client, order: i64, kind: u8, is_slow: bool) {
 
 /// Reruns a command until it finishes, killing each run at the first step that no earlier run has
 /// reached. `between` receives the last line that the killed run printed.
-fn killed_after_each_step(bed: &TestEnv, arguments: &[&str], mut between: impl FnMut(&str)) {
+fn killed_after_each_step(env: &TestEnv, arguments: &[&str], mut between: impl FnMut(&str)) {
     let mut steps = HashSet::new();
     loop {
-        let mut command = worker::spawn(&bed.config, arguments);
+        let mut command = worker::spawn(&env.config, arguments);
         let mut said = BufReader::new(command.stdout.take().unwrap()).lines().map_while(Result::ok);
         // Names and numbers differ from run to run.
         let step = |line: &String| line.chars().filter(|c| c.is_alphabetic()).take(9).collect::<String>();
@@ -140,215 +140,215 @@ pub fn sessions_started(worker: &Worker) -> usize {
     worker.log().iter().filter(|line| line["message"] == "streaming").count()
 }
 /// Waits for 100 more events in the topic, from the pollers or the worker.
-fn more_arrive(bed: &TestEnv) {
-    let before = bed.topic.count();
-    eventually("more events arrive", || (bed.topic.count() > before + 100).then_some(()));
+fn more_arrive(env: &TestEnv) {
+    let before = env.topic.count();
+    eventually("more events arrive", || (env.topic.count() > before + 100).then_some(()));
 }
 
 /// Runs a cutover, starts the worker, and waits until it has published three events.
-fn taken_over(mut bed: TestEnv) -> (TestEnv, Worker) {
-    bed.run_ok(&["cutover"]);
-    let worker = bed.start_streaming();
-    pay_all(&mut bed, 1..4);
-    bed.wait_delivered();
-    (bed, worker)
+fn taken_over(mut env: TestEnv) -> (TestEnv, Worker) {
+    env.run_ok(&["cutover"]);
+    let worker = env.start_streaming();
+    pay_all(&mut env, 1..4);
+    env.wait_delivered();
+    (env, worker)
 }
 
 #[apply(test)]
 #[before_release]
 fn cutover_handback_and_cutover_again_survive_load_and_kills() {
-    let mut bed = shop(poller::TABLES);
-    let (producers, pollers) = (Producers::start(&bed), pollers(&bed));
-    more_arrive(&bed);
+    let mut env = shop(poller::TABLES);
+    let (producers, pollers) = (Producers::start(&env), pollers(&env));
+    more_arrive(&env);
     let mut started: Option<Worker> = None;
-    killed_after_each_step(&bed, &["cutover", "--wait", "60"], |said| {
+    killed_after_each_step(&env, &["cutover", "--wait", "60"], |said| {
         if said.starts_with("created replication slot") && started.is_none() {
-            let mut worker = bed.start();
+            let mut worker = env.start();
             assert_eq!(worker.wait_for_log("waiting: pollers deliver the outbox until")["ready"], false);
             started = Some(worker);
         }
     });
     let mut worker = started.expect("one step creates the slot");
     worker.wait_until_streaming();
-    more_arrive(&bed);
-    killed_after_each_step(&bed, &["handback", "--wait", "60"], |_| {});
+    more_arrive(&env);
+    killed_after_each_step(&env, &["handback", "--wait", "60"], |_| {});
     assert_eq!(worker.wait_for_log("waiting: the outbox was returned to the pollers")["ready"], false);
-    more_arrive(&bed);
+    more_arrive(&env);
     let streams = sessions_started(&worker);
-    bed.run_ok(&["cutover", "--wait", "60"]);
+    env.run_ok(&["cutover", "--wait", "60"]);
     worker.wait_for_session(streams + 1);
-    more_arrive(&bed);
+    more_arrive(&env);
     producers.stop();
-    let (messages, verdict) = bed.wait_delivered();
+    let (messages, verdict) = env.wait_delivered();
     pollers.into_iter().for_each(Poller::stop);
     assert_eq!(verdict.duplicates, 0, "of {} messages", messages.len());
     assert!(worker.logged("refused: ").is_empty());
-    bed.wait_confirmed();
+    env.wait_confirmed();
     worker.stop();
 }
 
 #[apply(test)]
 fn pollers_that_use_a_status_column_need_no_changes() {
     let status = "status text NOT NULL DEFAULT 'NEW' CHECK (status IN ('NEW', 'SENT'))";
-    let mut bed = shop(
+    let mut env = shop(
         &poller::TABLES
             .replace("published_at timestamptz", status)
             .replace("published_at IS NULL", "status = 'NEW'"),
     );
     let cutover = ["cutover", "--flag", "status", "--pending", "NEW", "--delivered", "SENT", "--wait", "60"];
-    bed.assert_usage_error(&cutover, &["no column \"published_at\"", "add the column with type timestamptz"]);
-    bed.assert_usage_error(&["cutover", "--column", "status"], &["has type text", "--flag"]);
-    bed.sql("ALTER TABLE outbox_event ADD COLUMN published_at timestamptz");
-    bed.assert_usage_error(&["cutover", "--flag", "state"], &["has no column \"state\""]);
-    bed.assert_usage_error(&["cutover", "--flag", "status"], &["constraint", "rejects", "with status = true"]);
-    (0..3).for_each(|_| pay_all(&mut bed, 1..11));
-    let (plan, before) = ([&cutover[..], &["--dry-run"]].concat(), bed.inventory());
-    let plan = bed.run_ok(&plan).stdout;
+    env.assert_usage_error(&cutover, &["no column \"published_at\"", "add the column with type timestamptz"]);
+    env.assert_usage_error(&["cutover", "--column", "status"], &["has type text", "--flag"]);
+    env.sql("ALTER TABLE outbox_event ADD COLUMN published_at timestamptz");
+    env.assert_usage_error(&["cutover", "--flag", "state"], &["has no column \"state\""]);
+    env.assert_usage_error(&["cutover", "--flag", "status"], &["constraint", "rejects", "with status = true"]);
+    (0..3).for_each(|_| pay_all(&mut env, 1..11));
+    let (plan, before) = ([&cutover[..], &["--dry-run"]].concat(), env.inventory());
+    let plan = env.run_ok(&plan).stdout;
     assert!(plan.contains("NEW.\"status\" := ''SENT''") && plan.contains("currently 30 events"), "{plan}");
     let locked = plan.rsplit_once("LOCK TABLE").unwrap().1;
     assert!(
         plan.contains("= now() WHERE") && !locked.contains("= now() WHERE"),
         "producers would wait: {plan}"
     );
-    assert_eq!(bed.inventory(), before);
+    assert_eq!(env.inventory(), before);
 
-    let producers = Producers::start(&bed);
+    let producers = Producers::start(&env);
     let pollers =
-        [2, 2].map(|at_once| Poller::by_status(&bed.settings.url, &bed.brokers, &bed.topic.name, at_once));
-    more_arrive(&bed);
-    bed.run_ok(&cutover);
-    let mut worker = bed.start_streaming();
-    more_arrive(&bed);
+        [2, 2].map(|at_once| Poller::by_status(&env.settings.url, &env.brokers, &env.topic.name, at_once));
+    more_arrive(&env);
+    env.run_ok(&cutover);
+    let mut worker = env.start_streaming();
+    more_arrive(&env);
     // An ORM writes a row back with the values that it read earlier.
-    bed.sql("UPDATE outbox_event SET status = 'NEW', published_at = NULL");
-    assert_eq!(count(&mut bed, "status = 'NEW'"), 0);
-    bed.run_ok(&["handback", "--wait", "60"]);
-    more_arrive(&bed);
+    env.sql("UPDATE outbox_event SET status = 'NEW', published_at = NULL");
+    assert_eq!(count(&mut env, "status = 'NEW'"), 0);
+    env.run_ok(&["handback", "--wait", "60"]);
+    more_arrive(&env);
     let streams = sessions_started(&worker);
-    bed.run_ok(&cutover);
+    env.run_ok(&cutover);
     worker.wait_for_session(streams + 1);
-    more_arrive(&bed);
+    more_arrive(&env);
     producers.stop();
-    let (messages, verdict) = bed.wait_delivered();
+    let (messages, verdict) = env.wait_delivered();
     pollers.into_iter().for_each(Poller::stop);
     assert_eq!(verdict.duplicates, 0, "of {} messages", messages.len());
-    bed.wait_confirmed();
+    env.wait_confirmed();
     worker.stop();
 }
 
 /// Publishes keys with librdkafka's default partitioner, which differs from the worker's.
-fn misplace_keys(bed: &TestEnv) {
-    let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", &bed.brokers).create().unwrap();
+fn misplace_keys(env: &TestEnv) {
+    let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", &env.brokers).create().unwrap();
     for key in (0..20).map(|key| key.to_string()) {
-        producer.send(BaseRecord::to(&bed.topic.name).key(&key).payload("")).unwrap();
+        producer.send(BaseRecord::to(&env.topic.name).key(&key).payload("")).unwrap();
     }
     producer.flush(Duration::from_secs(30)).unwrap();
 }
 
 /// Creates ten events, of which four are marked as delivered in a flag column.
 fn with_a_flag(server: Arc<Postgres>) -> TestEnv {
-    let mut bed = TestEnv::with(server, servers::shared_kafka(), poller::TABLES, &[]);
-    bed.sql("INSERT INTO sales_order SELECT generate_series(1, 10)");
-    pay_all(&mut bed, 1..11);
-    bed.sql("ALTER TABLE outbox_event ADD sent boolean; UPDATE outbox_event SET sent = order_id <= 4");
-    bed
+    let mut env = TestEnv::with(server, servers::shared_kafka(), poller::TABLES, &[]);
+    env.sql("INSERT INTO sales_order SELECT generate_series(1, 10)");
+    pay_all(&mut env, 1..11);
+    env.sql("ALTER TABLE outbox_event ADD sent boolean; UPDATE outbox_event SET sent = order_id <= 4");
+    env
 }
 
 #[apply(test)]
 fn a_row_with_a_pending_flag_and_a_timestamp_is_not_treated_as_delivered() {
-    let mut bed = with_a_flag(servers::short_transaction_postgres());
-    bed.sql("UPDATE outbox_event SET published_at = now()"); // as a column default would
+    let mut env = with_a_flag(servers::short_transaction_postgres());
+    env.sql("UPDATE outbox_event SET published_at = now()"); // as a column default would
     let cutover = ["cutover", "--flag", "sent", "--drain", "--wait", "60"];
-    let refused = bed.assert_usage_error(&cutover, &["6 events are pending according to column"]);
-    bed.sql(refused.line().split_once("and run ").unwrap().1);
-    bed.run_ok(&cutover);
-    assert_eq!(bed.topic.count(), 6);
+    let refused = env.assert_usage_error(&cutover, &["6 events are pending according to column"]);
+    env.sql(refused.line().split_once("and run ").unwrap().1);
+    env.run_ok(&cutover);
+    assert_eq!(env.topic.count(), 6);
 }
 
 #[apply(test)]
 fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
-    let mut bed = with_a_flag(servers::short_transaction_postgres());
-    bed.sql("ALTER TABLE outbox_event ALTER sent TYPE text USING CASE order_id WHEN 1 THEN 'FAILED' ELSE 'SENT' END");
-    bed.assert_usage_error(
+    let mut env = with_a_flag(servers::short_transaction_postgres());
+    env.sql("ALTER TABLE outbox_event ALTER sent TYPE text USING CASE order_id WHEN 1 THEN 'FAILED' ELSE 'SENT' END");
+    env.assert_usage_error(
         &["cutover", "--flag", "sent"],
         &["are 'FAILED', 'SENT'", "--pending and --delivered"],
     );
     let flag = ["cutover", "--flag", "sent", "--pending", "NEW", "--delivered", "SENT"];
     let with = |more: &[&'static str]| [&flag, more].concat();
-    bed.assert_usage_error(&with(&["--wait", "0"]), &["stuck with 'FAILED'", "\"published_at\" = now()"]);
+    env.assert_usage_error(&with(&["--wait", "0"]), &["stuck with 'FAILED'", "\"published_at\" = now()"]);
 
     // A third value is accepted if the rows leave it while the command waits.
-    let mut waits = worker::spawn(&bed.config, &with(&["--dry-run", "--wait", "600"]));
+    let mut waits = worker::spawn(&env.config, &with(&["--dry-run", "--wait", "600"]));
     let mut told = BufReader::new(waits.stderr.take().unwrap()).lines().map_while(Result::ok);
     assert!(told.any(|line| line.starts_with("waiting for the pollers to finish")));
-    bed.sql("UPDATE outbox_event SET sent = CASE order_id WHEN 2 THEN 'TAKEN' ELSE 'SENT' END");
+    env.sql("UPDATE outbox_event SET sent = CASE order_id WHEN 2 THEN 'TAKEN' ELSE 'SENT' END");
     assert!(told.any(|line| line.starts_with("warning: no row has \"sent\" = 'NEW'")));
     waits.wait().unwrap();
 
-    bed.sql("UPDATE outbox_event SET published_at = now() WHERE sent = 'TAKEN'");
-    bed.sql("ALTER TABLE outbox_event ALTER sent SET DEFAULT 'NEW'");
-    misplace_keys(&bed);
-    let ended = bed.run_ok(&with(&["--wait", "60"]));
+    env.sql("UPDATE outbox_event SET published_at = now() WHERE sent = 'TAKEN'");
+    env.sql("ALTER TABLE outbox_event ALTER sent SET DEFAULT 'NEW'");
+    misplace_keys(&env);
+    let ended = env.run_ok(&with(&["--wait", "60"]));
     assert!(!ended.stderr.contains("warning: no row"), "{ended:#?}");
-    bed.log_in_as_tailer();
-    let mut worker = Worker::start(&bed.config, &[]);
+    env.log_in_as_tailer();
+    let mut worker = Worker::start(&env.config, &[]);
     worker.wait_until_streaming();
-    let owner = bed.postgres.url(&bed.database);
-    let back = bed.run_ok(&["--database-url", &owner, "handback", "--wait", "60"]);
+    let owner = env.postgres.url(&env.database);
+    let back = env.run_ok(&["--database-url", &owner, "handback", "--wait", "60"]);
     assert_eq!(back.stderr.contains("keys will move back"), ended.stderr.contains("keys will move to"));
     worker.stop();
-    let found = findings(&bed, &[]);
+    let found = findings(&env, &[]);
     assert!(found.iter().all(|found| found["name"] != "ownership"), "`init` is not next: {found:#?}");
-    bed.assert_usage_error(&["--database-url", &owner, "cutover"], &[&flag[1..].join(" "), "--no-flag"]);
-    bed.run_ok(&["--database-url", &owner, "cutover", "--no-flag", "--dry-run"]);
+    env.assert_usage_error(&["--database-url", &owner, "cutover"], &[&flag[1..].join(" "), "--no-flag"]);
+    env.run_ok(&["--database-url", &owner, "cutover", "--no-flag", "--dry-run"]);
 }
 
 #[apply(test)]
 fn a_constraint_that_ties_the_flag_to_the_timestamp_holds_through_cutover_and_handback() {
-    let mut bed = with_a_flag(servers::short_transaction_postgres());
-    bed.sql(
+    let mut env = with_a_flag(servers::short_transaction_postgres());
+    env.sql(
         "UPDATE outbox_event SET published_at = now() WHERE sent;
          ALTER TABLE outbox_event ADD CHECK ((sent IS TRUE) = (published_at IS NOT NULL))",
     );
-    let unfenceable = |bed: &TestEnv, arguments: &[&str]| {
-        findings(bed, arguments).into_iter().find(|found| found["name"] == "unfenceable")
+    let unfenceable = |env: &TestEnv, arguments: &[&str]| {
+        findings(env, arguments).into_iter().find(|found| found["name"] == "unfenceable")
     };
-    bed.assert_usage_error(&["cutover"], &["rejects the value", "use --flag"]);
-    assert_eq!(unfenceable(&bed, &["--for", "cutover"]).unwrap()["severity"], "fault");
-    assert_eq!(unfenceable(&bed, &["--for", "cutover", "--flag", "sent"]), None);
-    bed.run_ok(&["cutover", "--flag", "sent", "--drain", "--wait", "60"]);
-    assert_eq!(unfenceable(&bed, &[]), None, "the trigger knows its flag");
-    let mut worker = Worker::start(&bed.config, &[]);
-    pay_all(&mut bed, 1..11);
-    assert_eq!(bed.topic.wait_for_count(16).len(), 16);
-    bed.run_ok(&["handback", "--wait", "60"]);
+    env.assert_usage_error(&["cutover"], &["rejects the value", "use --flag"]);
+    assert_eq!(unfenceable(&env, &["--for", "cutover"]).unwrap()["severity"], "fault");
+    assert_eq!(unfenceable(&env, &["--for", "cutover", "--flag", "sent"]), None);
+    env.run_ok(&["cutover", "--flag", "sent", "--drain", "--wait", "60"]);
+    assert_eq!(unfenceable(&env, &[]), None, "the trigger knows its flag");
+    let mut worker = Worker::start(&env.config, &[]);
+    pay_all(&mut env, 1..11);
+    assert_eq!(env.topic.wait_for_count(16).len(), 16);
+    env.run_ok(&["handback", "--wait", "60"]);
     worker.stop();
-    pay_all(&mut bed, 1..11);
-    assert_eq!((count(&mut bed, "sent"), count(&mut bed, "published_at IS NULL")), (20, 10));
+    pay_all(&mut env, 1..11);
+    assert_eq!((count(&mut env, "sent"), count(&mut env, "published_at IS NULL")), (20, 10));
 }
 
 #[apply(test)]
 fn a_likely_flag_column_causes_a_warning_and_cannot_be_added_after_the_cutover() {
-    let mut bed = with_a_flag(servers::short_transaction_postgres());
-    bed.sql("UPDATE outbox_event SET sent = true, published_at = now()");
-    let told = bed.run_ok(&["cutover", "--dry-run"]).stderr;
+    let mut env = with_a_flag(servers::short_transaction_postgres());
+    env.sql("UPDATE outbox_event SET sent = true, published_at = now()");
+    let told = env.run_ok(&["cutover", "--dry-run"]).stderr;
     assert!(told.contains("by column sent, name it with --flag"), "{told}");
-    bed.run_ok(&["cutover", "--wait", "60"]);
-    bed.assert_usage_error(&["cutover", "--flag", "sent"], &["was started without", "`outbox-tailer handback`"]);
+    env.run_ok(&["cutover", "--wait", "60"]);
+    env.assert_usage_error(&["cutover", "--flag", "sent"], &["was started without", "`outbox-tailer handback`"]);
 }
 
 #[apply(test)]
 #[before_release]
 fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
-    let mut bed = with_a_flag(servers::short_transaction_postgres());
-    let mut cutover = worker::spawn(&bed.config, &["cutover", "--flag", "sent", "--wait", "60"]);
+    let mut env = with_a_flag(servers::short_transaction_postgres());
+    let mut cutover = worker::spawn(&env.config, &["cutover", "--flag", "sent", "--wait", "60"]);
     let mut said = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
     assert!(said.any(|line| line.starts_with("6 events are still to be delivered")));
-    bed.sql("UPDATE outbox_event SET sent = nullif(order_id < 10, false)");
+    env.sql("UPDATE outbox_event SET sent = nullif(order_id < 10, false)");
     let told = BufReader::new(cutover.stderr.take().unwrap()).lines().map_while(Result::ok);
     let line = told.take(6).find(|line| line.starts_with("events are stuck with NULL")).unwrap();
     let rows = line.split_once("list them with: ").unwrap().1;
-    bed.sql(&format!(
+    env.sql(&format!(
         "UPDATE outbox_event SET published_at = now() WHERE order_id = (SELECT order_id FROM ({rows}) r)"
     ));
     assert!(cutover.wait().unwrap().success());
@@ -356,159 +356,159 @@ fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
 
 #[apply(test)]
 fn a_delivered_event_without_a_timestamp_is_not_published_again() {
-    let mut bed = with_a_flag(servers::short_transaction_postgres());
-    bed.sql(
+    let mut env = with_a_flag(servers::short_transaction_postgres());
+    env.sql(
         "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
          CREATE TRIGGER missed BEFORE UPDATE ON outbox_event FOR EACH ROW WHEN (OLD.order_id = 1) EXECUTE FUNCTION nothing()",
     );
     let cutover = ["cutover", "--flag", "sent", "--drain", "--wait", "60"];
-    let ended = bed.run_retrying_timeouts(&cutover);
+    let ended = env.run_retrying_timeouts(&cutover);
     assert!(ended.code == Some(4) && ended.stderr.contains("1 delivered event in"), "{ended:#?}");
-    bed.sql("DROP TRIGGER missed ON outbox_event");
-    bed.run_ok(&cutover);
-    assert_eq!(bed.topic.count(), 6);
+    env.sql("DROP TRIGGER missed ON outbox_event");
+    env.run_ok(&cutover);
+    assert_eq!(env.topic.count(), 6);
 }
 
 #[apply(test)]
 fn no_timestamp_is_set_while_an_open_transaction_blocks_slot_creation() {
-    let mut bed = with_a_flag(Arc::new(Postgres::start(&[])));
-    let (mut other, before) = (bed.connect(), bed.inventory());
+    let mut env = with_a_flag(Arc::new(Postgres::start(&[])));
+    let (mut other, before) = (env.connect(), env.inventory());
     other.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
-    let ended = bed.run_retrying_timeouts(&["cutover", "--flag", "sent", "--wait", "1"]);
+    let ended = env.run_retrying_timeouts(&["cutover", "--flag", "sent", "--wait", "1"]);
     assert!(ended.code == Some(4) && ended.stderr.contains("waiting for PID"), "{ended:#?}");
-    assert_eq!((count(&mut bed, "published_at IS NOT NULL"), bed.inventory()), (0, before));
+    assert_eq!((count(&mut env, "published_at IS NOT NULL"), env.inventory()), (0, before));
 }
 
 /// Counts the outbox rows that match an SQL condition.
-fn count(bed: &mut TestEnv, condition: &str) -> i64 {
-    bed.value(&format!("SELECT count(*) FROM outbox_event WHERE {condition}"))
+fn count(env: &mut TestEnv, condition: &str) -> i64 {
+    env.value(&format!("SELECT count(*) FROM outbox_event WHERE {condition}"))
 }
 
 const STREAM_OWNED: &str = "published_at = '9000-01-01 00:00:00+00'";
 
 /// Runs `write` with the cutover trigger disabled.
-fn bypassing_trigger(bed: &mut TestEnv, write: impl Fn(&mut TestEnv)) {
-    bed.sql("ALTER TABLE outbox_event DISABLE TRIGGER \"~outbox_tailer\"");
-    write(bed);
-    bed.sql("ALTER TABLE outbox_event ENABLE ALWAYS TRIGGER \"~outbox_tailer\"");
+fn bypassing_trigger(env: &mut TestEnv, write: impl Fn(&mut TestEnv)) {
+    env.sql("ALTER TABLE outbox_event DISABLE TRIGGER \"~outbox_tailer\"");
+    write(env);
+    env.sql("ALTER TABLE outbox_event ENABLE ALWAYS TRIGGER \"~outbox_tailer\"");
 }
 
 #[apply(test)]
 fn new_rows_are_stream_owned_whatever_the_application_writes() {
-    let mut bed = shop(poller::TABLES);
-    bed.settings.worker = "watermark_interval_ms = 1".to_owned();
-    bed.write_config();
-    (0..3).for_each(|_| pay_all(&mut bed, 1..11));
-    let before = bed.inventory();
-    let plan = bed.run_ok(&["cutover", "--dry-run"]);
+    let mut env = shop(poller::TABLES);
+    env.settings.worker = "watermark_interval_ms = 1".to_owned();
+    env.write_config();
+    (0..3).for_each(|_| pay_all(&mut env, 1..11));
+    let before = env.inventory();
+    let plan = env.run_ok(&["cutover", "--dry-run"]);
     assert!(
         plan.stdout.contains("CREATE OR REPLACE TRIGGER") && plan.stdout.contains("currently 30 events"),
         "{}",
         plan.stdout
     );
     let triggers = "SELECT count(*) FROM pg_trigger WHERE NOT tgisinternal";
-    assert_eq!((bed.inventory(), bed.topic.count(), bed.value::<i64>(triggers)), (before, 0, 0));
+    assert_eq!((env.inventory(), env.topic.count(), env.value::<i64>(triggers)), (before, 0, 0));
 
     // No poller is running, so the command delivers the pending rows.
-    let ended = bed.run_ok(&["cutover", "--drain"]);
+    let ended = env.run_ok(&["cutover", "--drain"]);
     assert!(ended.stdout.contains("delivered 30 events on behalf"), "{}", ended.stdout);
-    assert_eq!((bed.topic.count(), count(&mut bed, "published_at <= now()")), (30, 30));
-    assert!(bed.run_ok(&["cutover"]).stdout.starts_with("nothing to do except start the worker"));
-    let mut worker = bed.start_streaming();
+    assert_eq!((env.topic.count(), count(&mut env, "published_at <= now()")), (30, 30));
+    assert!(env.run_ok(&["cutover"]).stdout.starts_with("nothing to do except start the worker"));
+    let mut worker = env.start_streaming();
 
-    pay_all(&mut bed, 1..3);
+    pay_all(&mut env, 1..3);
     let row = "order_id, revision, event_type, payload, published_at";
-    bed.sql(&format!(
+    env.sql(&format!(
         "INSERT INTO outbox_event ({row}) VALUES (11, 1, 'x', '{{}}', now()), (11, 2, 'x', '{{}}', NULL)"
     ));
-    bed.sql(&format!(
+    env.sql(&format!(
         "INSERT INTO outbox_event ({row}) VALUES (11, 2, 'x', '{{}}', NULL)
          ON CONFLICT (order_id, revision) DO UPDATE SET published_at = excluded.published_at, payload = '[]'"
     ));
-    bed.sql("UPDATE outbox_event SET published_at = NULL"); // an ORM's value from before the cutover
-    bed.sql("UPDATE outbox_event SET published_at = now() WHERE order_id = 11");
-    bed.sql("SET session_replication_role = replica; SET TimeZone = 'Asia/Tokyo'");
-    bed.sql(&format!("INSERT INTO outbox_event ({row}) VALUES (11, 3, 'x', '{{}}', NULL)"));
-    bed.sql("RESET session_replication_role; RESET TimeZone");
-    let mut copy = bed.client.copy_in(&format!("COPY outbox_event ({row}) FROM STDIN")).unwrap();
+    env.sql("UPDATE outbox_event SET published_at = NULL"); // an ORM's value from before the cutover
+    env.sql("UPDATE outbox_event SET published_at = now() WHERE order_id = 11");
+    env.sql("SET session_replication_role = replica; SET TimeZone = 'Asia/Tokyo'");
+    env.sql(&format!("INSERT INTO outbox_event ({row}) VALUES (11, 3, 'x', '{{}}', NULL)"));
+    env.sql("RESET session_replication_role; RESET TimeZone");
+    let mut copy = env.client.copy_in(&format!("COPY outbox_event ({row}) FROM STDIN")).unwrap();
     writeln!(copy, "11\t4\tx\t{{}}\t\\N").unwrap();
     copy.finish().unwrap();
-    assert_eq!((count(&mut bed, STREAM_OWNED), count(&mut bed, "published_at <= now()")), (6, 30));
-    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!((count(&mut env, STREAM_OWNED), count(&mut env, "published_at <= now()")), (6, 30));
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (36, 0));
-    bed.wait_confirmed();
+    env.wait_confirmed();
 
     // An existing cleanup job that deletes by age must not delete undelivered rows.
     worker.stop();
-    pay_all(&mut bed, 1..3);
-    bed.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 5");
+    pay_all(&mut env, 1..3);
+    env.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 5");
     let clean = "DELETE FROM outbox_event WHERE published_at < now() - interval '7 days'";
-    assert_eq!(bed.client.execute(clean, &[]).unwrap(), 0);
+    assert_eq!(env.client.execute(clean, &[]).unwrap(), 0);
 
     // prune keeps pending rows, even one that was reset to pending manually.
-    worker = bed.start_streaming();
+    worker = env.start_streaming();
     let pending = "UPDATE outbox_event SET published_at = NULL WHERE order_id = 5 AND revision = 1";
-    bypassing_trigger(&mut bed, |bed| bed.sql(pending));
+    bypassing_trigger(&mut env, |env| env.sql(pending));
     eventually("everything delivered is pruned", || {
-        pay(&mut bed.client, 6); // moves position and watermark
-        bed.run_ok(&["prune", "--retention", "0s"]);
-        (count(&mut bed, "order_id <> 6") == 1).then_some(())
+        pay(&mut env.client, 6); // moves position and watermark
+        env.run_ok(&["prune", "--retention", "0s"]);
+        (count(&mut env, "order_id <> 6") == 1).then_some(())
     });
-    assert_eq!(count(&mut bed, "order_id = 5 AND published_at IS NULL"), 1);
+    assert_eq!(count(&mut env, "order_id = 5 AND published_at IS NULL"), 1);
     worker.stop();
 }
 
 #[apply(test)]
 fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
-    let mut bed = shop(poller::TABLES);
-    pay_all(&mut bed, 1..11);
-    bed.run_ok(&["cutover", "--drain"]);
-    let mut worker = bed.start_streaming();
-    pay_all(&mut bed, 1..11);
-    bed.wait_delivered();
-    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
-    pay_all(&mut bed, 1..4);
+    let mut env = shop(poller::TABLES);
+    pay_all(&mut env, 1..11);
+    env.run_ok(&["cutover", "--drain"]);
+    let mut worker = env.start_streaming();
+    pay_all(&mut env, 1..11);
+    env.wait_delivered();
+    bypassing_trigger(&mut env, |env| pay_all(env, 1..4));
+    pay_all(&mut env, 1..4);
     let said = worker.wait_for_refusal("fence");
     assert!(said.contains("run `outbox-tailer cutover` again"), "{said}");
-    assert_eq!(bed.topic.count(), 20);
+    assert_eq!(env.topic.count(), 20);
     eventually("check reports the refusal", || {
-        bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
+        env.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    let ended = bed.run_ok(&["cutover", "--drain"]);
+    let ended = env.run_ok(&["cutover", "--drain"]);
     assert!(ended.stdout.contains("delivered 3 events on behalf"), "{}", ended.stdout);
     worker.wait_for_session(2);
-    let (messages, verdict) = bed.wait_delivered();
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (26, 0));
-    bed.wait_confirmed();
+    env.wait_confirmed();
 
     // A leftover poller can deliver the row before the cutover is repeated.
-    bypassing_trigger(&mut bed, |bed| pay(&mut bed.client, 1));
+    bypassing_trigger(&mut env, |env| pay(&mut env.client, 1));
     worker.wait_for_refusal("fence");
-    let forgotten = pollers(&bed);
-    eventually("they deliver it", || (count(&mut bed, "published_at IS NULL") == 0).then_some(()));
+    let forgotten = pollers(&env);
+    eventually("they deliver it", || (count(&mut env, "published_at IS NULL") == 0).then_some(()));
     forgotten.into_iter().for_each(Poller::stop);
     eventually("the refusal is recorded", || {
-        bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
+        env.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    bed.run_ok(&["cutover"]);
+    env.run_ok(&["cutover"]);
     worker.wait_for_session(3);
-    bed.wait_confirmed();
+    env.wait_confirmed();
 
     // The trigger can be removed only while no worker relies on it.
-    bed.assert_usage_error(&["cutover", "--for-good"], &["in use", "stop the worker"]);
+    env.assert_usage_error(&["cutover", "--for-good"], &["in use", "stop the worker"]);
     worker.stop();
-    bed.wait_slot_released();
-    bed.assert_usage_error(&["drop"], &["outbox-tailer handback"]);
-    bed.run_ok(&["cutover", "--for-good"]);
-    bed.assert_usage_error(&["handback"], &["--for-good"]);
-    bed.sql("ALTER TABLE outbox_event DROP COLUMN published_at");
+    env.wait_slot_released();
+    env.assert_usage_error(&["drop"], &["outbox-tailer handback"]);
+    env.run_ok(&["cutover", "--for-good"]);
+    env.assert_usage_error(&["handback"], &["--for-good"]);
+    env.sql("ALTER TABLE outbox_event DROP COLUMN published_at");
     let insert =
         "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (50, 1, 'x', '{}')";
-    bed.sql(insert);
-    let mut worker = bed.start_streaming();
-    let (messages, verdict) = bed.wait_delivered();
+    env.sql(insert);
+    let mut worker = env.start_streaming();
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (28, 0));
-    bed.wait_confirmed();
+    env.wait_confirmed();
     worker.stop();
 }
 
@@ -524,94 +524,94 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_streaming_has_started() 
          {}",
         (0..3).map(part).collect::<String>()
     );
-    let mut bed = shop(&tables);
-    pay_all(&mut bed, 1..31);
+    let mut env = shop(&tables);
+    pay_all(&mut env, 1..31);
     // No poller delivers the pending rows, and the operator cancels the cutover.
-    let mut cutover = worker::spawn(&bed.config, &["cutover"]);
+    let mut cutover = worker::spawn(&env.config, &["cutover"]);
     let mut said = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
     assert!(said.any(|line| line.starts_with("30 events are still to be delivered")));
-    let mut worker = bed.start();
+    let mut worker = env.start();
     worker.wait_for_log("the pollers have delivered 30 pending events");
-    pay_all(&mut bed, 1..31);
+    pay_all(&mut env, 1..31);
     cutover.kill().unwrap();
     cutover.wait().unwrap();
-    bed.assert_usage_error(&["handover", "--seal"], &["during a cutover or handback", "`outbox-tailer cutover`"]);
-    let ended = bed.run_ok(&["handback"]);
+    env.assert_usage_error(&["handover", "--seal"], &["during a cutover or handback", "`outbox-tailer cutover`"]);
+    let ended = env.run_ok(&["handback"]);
     assert!(ended.stdout.contains("cancelled the unfinished cutover"), "{}", ended.stdout);
-    assert_eq!((count(&mut bed, "published_at IS NULL"), bed.topic.count()), (60, 0));
+    assert_eq!((count(&mut env, "published_at IS NULL"), env.topic.count()), (60, 0));
 
-    let pollers = pollers(&bed);
-    bed.run_ok(&["cutover"]);
+    let pollers = pollers(&env);
+    env.run_ok(&["cutover"]);
     worker.wait_until_streaming();
-    pay_all(&mut bed, 1..31);
+    pay_all(&mut env, 1..31);
     // Insert directly into the partitions, in replica mode as logical replication does.
-    bed.sql("SET session_replication_role = replica");
+    env.sql("SET session_replication_role = replica");
     for part in 0..3 {
         let insert = format!(
             "INSERT INTO part_{part} (order_id, revision, event_type, payload)
              SELECT order_id, 1, 'x', '{{}}' FROM sales_order WHERE order_id > 50
                AND satisfies_hash_partition('outbox_event'::regclass, 3, {part}, order_id)"
         );
-        bed.sql(&insert);
+        env.sql(&insert);
     }
-    bed.sql("RESET session_replication_role");
-    let (messages, verdict) = bed.wait_delivered();
+    env.sql("RESET session_replication_role");
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (140, 0));
-    bed.run_ok(&["handback"]);
-    pay_all(&mut bed, 1..31);
-    let (messages, verdict) = bed.wait_delivered();
+    env.run_ok(&["handback"]);
+    pay_all(&mut env, 1..31);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (170, 0));
     eventually("the pollers have marked everything", || {
-        (count(&mut bed, "published_at < '9000-01-01'") == 170).then_some(())
+        (count(&mut env, "published_at < '9000-01-01'") == 170).then_some(())
     });
     let left = "SELECT (SELECT count(*) FROM pg_replication_slots WHERE slot_name::text NOT LIKE 'observer%' AND database = current_database())
                      + (SELECT count(*) FROM pg_trigger WHERE tgname LIKE '%outbox_tailer%') + (SELECT count(*) FROM outbox_tailer.position)";
-    assert_eq!(bed.value::<i64>(left), 0);
+    assert_eq!(env.value::<i64>(left), 0);
     pollers.into_iter().for_each(Poller::stop);
     worker.stop();
 
     // The completed handback does not affect a new slot.
-    bed.slot.push_str("_anew");
-    bed.write_config();
-    bed.run_ok(&["init", "--from-now"]);
-    pay_all(&mut bed, 1..4);
-    bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
-    let recovered = bed.run_ok(&["recover"]);
+    env.slot.push_str("_anew");
+    env.write_config();
+    env.run_ok(&["init", "--from-now"]);
+    pay_all(&mut env, 1..4);
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    let recovered = env.run_ok(&["recover"]);
     assert!(recovered.stdout.contains("published 3 events"), "{}", recovered.stdout);
 }
 
 #[apply(test)]
 #[before_release]
 fn cutover_after_id_starts_streaming_without_a_gap() {
-    let mut bed = TestEnv::with(
+    let mut env = TestEnv::with(
         servers::short_transaction_postgres(),
         servers::shared_kafka(),
         "CREATE TABLE outbox_event (event_id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, order_id bigint NOT NULL,
            revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL)",
         &[],
     );
-    bed.exempt(&[Invariant::PositionBehindTopic], "the position starts after the events that the cutover publishes");
-    bed.insert_many(1, 100); // the poller has published these
-    bed.create_observer_now();
-    bed.insert_many(2, 8_000);
-    bed.assert_usage_error(&["cutover", "--after-id", "soon"], &["event_id", "soon"]);
-    let before = bed.inventory();
-    let plan = bed.run_ok(&["cutover", "--after-id", "100", "--dry-run"]);
+    env.exempt(&[Invariant::PositionBehindTopic], "the position starts after the events that the cutover publishes");
+    env.insert_many(1, 100); // the poller has published these
+    env.create_observer_now();
+    env.insert_many(2, 8_000);
+    env.assert_usage_error(&["cutover", "--after-id", "soon"], &["event_id", "soon"]);
+    let before = env.inventory();
+    let plan = env.run_ok(&["cutover", "--after-id", "100", "--dry-run"]);
     assert!(plan.stdout.contains("would publish 8000 events"), "{}", plan.stdout);
-    assert_eq!(bed.inventory(), before);
-    let mut killed = worker::spawn(&bed.config, &["cutover", "--after-id", "100"]);
-    eventually("some are published", || (bed.topic.count() > 1000).then_some(()));
+    assert_eq!(env.inventory(), before);
+    let mut killed = worker::spawn(&env.config, &["cutover", "--after-id", "100"]);
+    eventually("some are published", || (env.topic.count() > 1000).then_some(()));
     killed.kill().unwrap();
     killed.wait().unwrap();
-    bed.insert_many(3, 100);
-    bed.run_ok(&["cutover", "--after-id", "100"]);
-    bed.insert_many(4, 100);
-    let mut worker = bed.start_streaming();
-    let (_, verdict) = bed.wait_delivered();
+    env.insert_many(3, 100);
+    env.run_ok(&["cutover", "--after-id", "100"]);
+    env.insert_many(4, 100);
+    let mut worker = env.start_streaming();
+    let (_, verdict) = env.wait_delivered();
     assert_eq!(verdict.duplicates, 0, "the events of the killed run are found in the topic");
-    bed.wait_confirmed();
+    env.wait_confirmed();
     worker.stop();
-    assert!(bed.run_ok(&["cutover", "--after-id", "100"]).stdout.starts_with("nothing to do"));
+    assert!(env.run_ok(&["cutover", "--after-id", "100"]).stdout.starts_with("nothing to do"));
 }
 
 /// Returns the lines of a command's output.
@@ -621,64 +621,64 @@ fn lines(pipe: Option<impl Read>) -> impl Iterator<Item = String> {
 
 /// Opens a transaction in another session. Returns it with the text by which a command identifies
 /// it as a lock holder.
-fn in_transaction(bed: &TestEnv, statement: &str) -> (Client, String) {
-    let mut client = bed.connect();
+fn in_transaction(env: &TestEnv, statement: &str) -> (Client, String) {
+    let mut client = env.connect();
     client.batch_execute(&format!("BEGIN; {statement}")).unwrap();
     let pid: i32 = client.query_one("SELECT pg_backend_pid()", &[]).unwrap().get(0);
     (client, format!("by PID {pid} (postgres, idle in transaction, open for "))
 }
 
-fn assert_events_are_reported_as_held(bed: &TestEnv) {
-    let status = bed.run(&["status"]);
+fn assert_events_are_reported_as_held(env: &TestEnv) {
+    let status = env.run(&["status"]);
     assert!(
         status.code == Some(6) && status.stdout.starts_with("LAGGING: new events are held"),
         "{status:#?}"
     );
-    assert!(findings(bed, &[]).iter().any(|found| found["name"] == "handback_unfinished"));
+    assert!(findings(env, &[]).iter().any(|found| found["name"] == "handback_unfinished"));
 }
 
 #[apply(test)]
 fn an_interrupted_handback_is_reported_until_it_is_finished() {
-    let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
+    let (mut env, mut worker) = taken_over(shop(poller::TABLES));
     worker.signal("STOP");
-    let mut handback = worker::spawn(&bed.config, &["handback"]);
+    let mut handback = worker::spawn(&env.config, &["handback"]);
     assert!(lines(handback.stdout.take()).any(|line| line.starts_with("new events are now held")));
     handback.kill().unwrap();
     handback.wait().unwrap();
     worker.kill();
-    worker = bed.start_streaming();
+    worker = env.start_streaming();
     assert_eq!(worker.logged("new events are held back until").len(), 1);
-    pay_all(&mut bed, 1..11);
-    assert_events_are_reported_as_held(&bed);
-    bed.run_ok(&["handback"]);
-    assert_eq!(count(&mut bed, "published_at IS NULL"), 10);
-    assert!(bed.run(&["status"]).stdout.starts_with("FINE: pollers deliver the outbox"));
-    bed.exempt(EVENTS, "the last events are left to pollers, and none is running");
+    pay_all(&mut env, 1..11);
+    assert_events_are_reported_as_held(&env);
+    env.run_ok(&["handback"]);
+    assert_eq!(count(&mut env, "published_at IS NULL"), 10);
+    assert!(env.run(&["status"]).stdout.starts_with("FINE: pollers deliver the outbox"));
+    env.exempt(EVENTS, "the last events are left to pollers, and none is running");
     worker.stop();
 }
 
 #[apply(test)]
 fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
-    let mut bed = shop(poller::TABLES);
-    bed.run_ok(&["cutover"]);
-    pay_all(&mut bed, 1..11);
-    let mut worker = bed.start_streaming();
-    bed.wait_delivered();
+    let mut env = shop(poller::TABLES);
+    env.run_ok(&["cutover"]);
+    pay_all(&mut env, 1..11);
+    let mut worker = env.start_streaming();
+    env.wait_delivered();
     worker.stop();
-    bed.wait_slot_released();
+    env.wait_slot_released();
     // Without a worker, the handback could not finish, so it does not start.
-    let before = bed.inventory();
-    assert!(bed.run_ok(&["handback", "--dry-run"]).stdout.contains("-- no worker is streaming"));
-    let alone = bed.run(&["handback", "--wait", "1"]);
+    let before = env.inventory();
+    assert!(env.run_ok(&["handback", "--dry-run"]).stdout.contains("-- no worker is streaming"));
+    let alone = env.run(&["handback", "--wait", "1"]);
     assert!(alone.code == Some(4) && alone.stderr.contains("needs a running worker"), "{alone:#?}");
-    assert_eq!(bed.inventory(), before);
-    worker = bed.start_streaming();
+    assert_eq!(env.inventory(), before);
+    worker = env.start_streaming();
     worker.signal("STOP");
-    let mut handback = worker::spawn(&bed.config, &["handback"]);
+    let mut handback = worker::spawn(&env.config, &["handback"]);
     let mut said = lines(handback.stdout.take());
     assert!(said.any(|line| line.starts_with("new events are now held")));
-    pay_all(&mut bed, 1..11);
-    let (locker, named) = in_transaction(&bed, "SELECT FROM outbox_event WHERE order_id = 5 FOR UPDATE");
+    pay_all(&mut env, 1..11);
+    let (locker, named) = in_transaction(&env, "SELECT FROM outbox_event WHERE order_id = 5 FOR UPDATE");
     worker.signal("CONT");
     let mut said = lines(handback.stderr.take());
     assert!(said.any(|line| line.contains(&named)));
@@ -687,39 +687,39 @@ fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
     assert_eq!(handback.wait().unwrap().code(), Some(4));
     let last = said.last().unwrap();
     assert!(last.contains("new events are held back") && last.contains("`outbox-tailer handback`"), "{last}");
-    bed.wait_slot_released();
-    bed.assert_usage_error(&["drop"], &["has not finished", "outbox-tailer handback"]);
-    assert_events_are_reported_as_held(&bed);
+    env.wait_slot_released();
+    env.assert_usage_error(&["drop"], &["has not finished", "outbox-tailer handback"]);
+    assert_events_are_reported_as_held(&env);
 
     // The next handback waits without a limit while events are held. Afterwards, --wait applies to
     // a blocking reader.
-    let (reader, reads) = in_transaction(&bed, "SELECT count(*) FROM outbox_event");
-    handback = worker::spawn(&bed.config, &["handback", "--wait", "2"]);
+    let (reader, reads) = in_transaction(&env, "SELECT count(*) FROM outbox_event");
+    handback = worker::spawn(&env.config, &["handback", "--wait", "2"]);
     let mut said = lines(handback.stderr.take());
     assert!(said.any(|line| line.contains(&named)));
-    assert_eq!(count(&mut bed, "published_at IS NULL"), 0);
+    assert_eq!(count(&mut env, "published_at IS NULL"), 0);
     drop(locker);
     let last = said.last().unwrap();
     assert!(last.contains("position row could not be removed") && last.contains(&reads), "{last}");
     assert_eq!(handback.wait().unwrap().code(), Some(4));
     for command in ["init", "recover"] {
-        bed.assert_usage_error(&[command], &["has not finished", "run `outbox-tailer handback`"]);
+        env.assert_usage_error(&[command], &["has not finished", "run `outbox-tailer handback`"]);
     }
     eventually("nothing is lost", || {
-        bed.run(&["status"]).stdout.starts_with("FINE: pollers deliver the outbox").then_some(())
+        env.run(&["status"]).stdout.starts_with("FINE: pollers deliver the outbox").then_some(())
     });
 
     // An ORM writes back stale values of delivered rows.
-    bed.sql("UPDATE outbox_event SET published_at = NULL");
-    assert_eq!(count(&mut bed, "published_at IS NULL"), 10);
+    env.sql("UPDATE outbox_event SET published_at = NULL");
+    assert_eq!(count(&mut env, "published_at IS NULL"), 10);
     for stamp in ["9000-01-01 00:00:00+00", "9000-01-02 00:00:00+00"] {
-        bed.sql(&format!("UPDATE outbox_event SET published_at = '{stamp}'"));
-        assert_eq!(count(&mut bed, "published_at IS NULL"), 10, "{stamp}");
+        env.sql(&format!("UPDATE outbox_event SET published_at = '{stamp}'"));
+        assert_eq!(count(&mut env, "published_at IS NULL"), 10, "{stamp}");
     }
     drop(reader);
-    let pollers = pollers(&bed);
-    bed.run_ok(&["handback"]);
-    let (messages, verdict) = bed.wait_delivered();
+    let pollers = pollers(&env);
+    env.run_ok(&["handback"]);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (20, 0));
     pollers.into_iter().for_each(Poller::stop);
     worker.stop();
@@ -727,10 +727,10 @@ fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
 
 #[apply(test)]
 fn after_a_handback_no_slot_is_reported_missing_and_only_cutover_creates_one() {
-    let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    bed.exempt(POSITIONS, "there are several slots, one after the other");
+    let (mut env, mut worker) = taken_over(shop(poller::TABLES));
+    env.exempt(POSITIONS, "there are several slots, one after the other");
     wait_for_metric(&mut worker, "slot_wal_status{wal_status=\"reserved\"}", |reserved| reserved == 1.0);
-    bed.run_ok(&["handback"]);
+    env.run_ok(&["handback"]);
     wait_for_readyz(&mut worker, 503, "standby: the outbox was returned to the pollers");
     let all = wait_for_metric(&mut worker, "slot_retained_bytes", f64::is_nan);
     let told = all.iter().filter(|(name, value)| name.starts_with("slot_wal_status") && **value != 0.0);
@@ -740,33 +740,33 @@ fn after_a_handback_no_slot_is_reported_missing_and_only_cutover_creates_one() {
         assert_eq!(all[never], f64::INFINITY, "{never}");
     }
 
-    let pollers = pollers(&bed);
-    pay_all(&mut bed, 1..4);
-    let found = bed.run(&["check"]).stdout;
+    let pollers = pollers(&env);
+    pay_all(&mut env, 1..4);
+    let found = env.run(&["check"]).stdout;
     assert!(!found.contains("--from-now"), "{found}");
     for arguments in [&["init"][..], &["init", "--from-now"], &["init", "--sample"], &["recover"]] {
-        bed.assert_usage_error(arguments, &["handed back to the pollers", "`outbox-tailer cutover`"]);
+        env.assert_usage_error(arguments, &["handed back to the pollers", "`outbox-tailer cutover`"]);
     }
     for command in ["prune", "accept-gap"] {
-        bed.assert_usage_error(&[command], &["returned to the pollers"]);
+        env.assert_usage_error(&[command], &["returned to the pollers"]);
     }
     // An operator recreates the slot manually anyway.
-    let slot = bed.slot.clone();
-    bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
+    let slot = env.slot.clone();
+    env.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
     let drop = ["drop", "--give-up-undelivered", &slot];
-    bed.assert_usage_error(&["init", "--adopt-slot", &slot], &[&format!("`outbox-tailer {}`", drop.join(" "))]);
-    bed.run_ok(&drop);
-    bed.run_ok(&["cutover"]);
+    env.assert_usage_error(&["init", "--adopt-slot", &slot], &[&format!("`outbox-tailer {}`", drop.join(" "))]);
+    env.run_ok(&drop);
+    env.run_ok(&["cutover"]);
     worker.wait_for_session(2);
-    pay_all(&mut bed, 1..4);
-    let (messages, verdict) = bed.wait_delivered();
+    pay_all(&mut env, 1..4);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (9, 0));
 
     // Once their column is dropped, the pollers are assumed to be gone.
-    bed.run_ok(&["handback"]);
+    env.run_ok(&["handback"]);
     pollers.into_iter().for_each(Poller::stop);
-    bed.sql("ALTER TABLE outbox_event DROP COLUMN published_at");
-    bed.run_ok(&["init", "--from-now"]);
+    env.sql("ALTER TABLE outbox_event DROP COLUMN published_at");
+    env.run_ok(&["init", "--from-now"]);
     worker.wait_for_session(3);
     worker.stop();
 }
@@ -775,171 +775,171 @@ fn after_a_handback_no_slot_is_reported_missing_and_only_cutover_creates_one() {
 fn rerunning_a_cutover_does_not_move_the_cutover_lsn() {
     const FENCE: &str = "SELECT fence_lsn || ' ' || phase || ' ' || epoch
                          FROM outbox_tailer.ownership JOIN outbox_tailer.position USING (slot)";
-    let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    let fence: String = bed.value(FENCE);
-    assert!(bed.run_ok(&["cutover"]).stdout.starts_with("nothing to do: "));
+    let (mut env, mut worker) = taken_over(shop(poller::TABLES));
+    let fence: String = env.value(FENCE);
+    assert!(env.run_ok(&["cutover"]).stdout.starts_with("nothing to do: "));
     // A row that was reset to pending is not drained while a worker might have events in flight.
-    bypassing_trigger(&mut bed, |bed| bed.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 1"));
-    let ended = bed.run(&["cutover", "--drain"]);
+    bypassing_trigger(&mut env, |env| env.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 1"));
+    let ended = env.run(&["cutover", "--drain"]);
     assert!(ended.code == Some(2) && ended.line().contains("stop the worker"), "{ended:?}");
-    assert_eq!(bed.value::<String>(FENCE), fence);
-    bypassing_trigger(&mut bed, |bed| bed.sql(&format!("UPDATE outbox_event SET {STREAM_OWNED} WHERE order_id = 1")));
+    assert_eq!(env.value::<String>(FENCE), fence);
+    bypassing_trigger(&mut env, |env| env.sql(&format!("UPDATE outbox_event SET {STREAM_OWNED} WHERE order_id = 1")));
 
-    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
+    bypassing_trigger(&mut env, |env| pay_all(env, 1..4));
     worker.wait_for_refusal("fence");
     eventually("the refusal is recorded", || {
-        bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
+        env.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
     worker.stop();
-    bed.wait_slot_released();
-    bed.run_ok(&["cutover", "--drain"]);
-    let fence: String = bed.value(FENCE);
-    assert!(bed.run_ok(&["cutover"]).stdout.starts_with("nothing to do except start the worker"));
-    assert_eq!(bed.value::<String>(FENCE), fence);
-    worker = bed.start_streaming();
-    pay_all(&mut bed, 1..4);
-    let (messages, verdict) = bed.wait_delivered();
+    env.wait_slot_released();
+    env.run_ok(&["cutover", "--drain"]);
+    let fence: String = env.value(FENCE);
+    assert!(env.run_ok(&["cutover"]).stdout.starts_with("nothing to do except start the worker"));
+    assert_eq!(env.value::<String>(FENCE), fence);
+    worker = env.start_streaming();
+    pay_all(&mut env, 1..4);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (9, 0));
     worker.stop();
 
     // The slot cannot take over a table that it was created without.
-    bed.sql("CREATE TABLE other_event (LIKE outbox_event INCLUDING ALL)");
-    let entry = |table| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
-    bed.settings.outbox = ["outbox_event", "other_event"].map(entry).concat();
-    bed.write_config();
-    bed.assert_usage_error(&["cutover"], &["was created without table", "other_event"]);
+    env.sql("CREATE TABLE other_event (LIKE outbox_event INCLUDING ALL)");
+    let entry = |table| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", env.topic.name);
+    env.settings.outbox = ["outbox_event", "other_event"].map(entry).concat();
+    env.write_config();
+    env.assert_usage_error(&["cutover"], &["was created without table", "other_event"]);
 }
 
 #[apply(test)]
 fn a_drain_that_is_killed_is_finished_by_the_next() {
     const BATCH: i64 = 1000; // the drain's batch size
-    let mut bed = shop(poller::TABLES);
+    let mut env = shop(poller::TABLES);
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                   SELECT order_id, n, 'x', '{}' FROM sales_order, generate_series(1, 25) n";
-    bed.sql(insert);
-    let mut cutover = worker::spawn(&bed.config, &["cutover"]);
+    env.sql(insert);
+    let mut cutover = worker::spawn(&env.config, &["cutover"]);
     assert!(lines(cutover.stdout.take()).any(|line| line.starts_with("2500 events are still to be delivered")));
     cutover.kill().unwrap();
     cutover.wait().unwrap();
     for arrive in [1, BATCH] {
-        let before = bed.topic.count();
-        let (update_blocker, _) = in_transaction(&bed, "LOCK TABLE outbox_event IN SHARE MODE");
-        let mut drain = worker::spawn(&bed.config, &["cutover", "--drain"]);
-        eventually("events arrive", || (bed.topic.count() >= before + arrive).then_some(()));
+        let before = env.topic.count();
+        let (update_blocker, _) = in_transaction(&env, "LOCK TABLE outbox_event IN SHARE MODE");
+        let mut drain = worker::spawn(&env.config, &["cutover", "--drain"]);
+        eventually("events arrive", || (env.topic.count() >= before + arrive).then_some(()));
         drain.kill().unwrap();
         drain.wait().unwrap();
         drop(update_blocker);
-        assert_eq!(count(&mut bed, "published_at IS NULL"), 2500);
+        assert_eq!(count(&mut env, "published_at IS NULL"), 2500);
     }
     // The drain reports a session that holds a row lock, and waits for it.
     let (holder, named) =
-        in_transaction(&bed, "SELECT FROM outbox_event WHERE (order_id, revision) = (1, 20) FOR UPDATE");
-    let mut drain = worker::spawn(&bed.config, &["cutover", "--drain"]);
+        in_transaction(&env, "SELECT FROM outbox_event WHERE (order_id, revision) = (1, 20) FOR UPDATE");
+    let mut drain = worker::spawn(&env.config, &["cutover", "--drain"]);
     assert!(lines(drain.stderr.take()).any(|line| line.contains(&named)));
     drop(holder);
     let ended = drain.wait_with_output().unwrap();
     let said = String::from_utf8(ended.stdout).unwrap();
     assert!(ended.status.success() && said.contains("delivered 2500 events"), "{said}");
-    let mut worker = bed.start_streaming();
-    bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 26, 'x', '{}')");
-    let (_, verdict) = bed.wait_delivered();
+    let mut worker = env.start_streaming();
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 26, 'x', '{}')");
+    let (_, verdict) = env.wait_delivered();
     assert!(verdict.duplicates > 0, "events that were not marked are published again");
     worker.stop();
 }
 
 #[apply(test)]
 fn an_event_that_bypassed_the_trigger_within_a_gap_is_recovered() {
-    let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is stored");
-    bed.wait_confirmed();
+    let (mut env, mut worker) = taken_over(shop(poller::TABLES));
+    env.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is stored");
+    env.wait_confirmed();
     worker.stop();
-    bed.wait_slot_released();
-    pay_all(&mut bed, 1..4);
-    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
-    pay_all(&mut bed, 1..4);
-    let advance = format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot);
-    bed.sql(&advance);
-    bed.assert_usage_error(&["accept-gap"], &["bypassed the cutover trigger", "outbox-tailer recover"]);
-    let recovered = bed.run_ok(&["recover"]);
+    env.wait_slot_released();
+    pay_all(&mut env, 1..4);
+    bypassing_trigger(&mut env, |env| pay_all(env, 1..4));
+    pay_all(&mut env, 1..4);
+    let advance = format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", env.slot);
+    env.sql(&advance);
+    env.assert_usage_error(&["accept-gap"], &["bypassed the cutover trigger", "outbox-tailer recover"]);
+    let recovered = env.run_ok(&["recover"]);
     assert!(recovered.stdout.contains("published 9 events"), "{}", recovered.stdout);
-    assert_eq!(count(&mut bed, "published_at IS NULL"), 0);
-    let mut worker = bed.start_streaming();
-    pay_all(&mut bed, 1..4);
-    let (messages, verdict) = bed.wait_delivered();
+    assert_eq!(count(&mut env, "published_at IS NULL"), 0);
+    let mut worker = env.start_streaming();
+    pay_all(&mut env, 1..4);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (15, 0));
     worker.stop();
 }
 
 #[apply(test)]
 fn events_in_the_slot_are_published_before_those_that_bypassed_the_trigger() {
-    let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    bed.wait_confirmed();
+    let (mut env, mut worker) = taken_over(shop(poller::TABLES));
+    env.wait_confirmed();
     worker.stop();
-    bed.wait_slot_released();
-    pay_all(&mut bed, 1..4);
-    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
-    bed.assert_usage_error(&["cutover", "--drain"], &["still holds 6 events", "start the worker"]);
-    let mut worker = bed.start();
+    env.wait_slot_released();
+    pay_all(&mut env, 1..4);
+    bypassing_trigger(&mut env, |env| pay_all(env, 1..4));
+    env.assert_usage_error(&["cutover", "--drain"], &["still holds 6 events", "start the worker"]);
+    let mut worker = env.start();
     worker.wait_for_refusal("fence");
     eventually("the refusal is recorded", || {
-        bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
+        env.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    bed.run_ok(&["cutover", "--drain"]);
+    env.run_ok(&["cutover", "--drain"]);
     worker.wait_for_session(2);
-    let (messages, verdict) = bed.wait_delivered();
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (9, 0));
     worker.stop();
 }
 
 #[apply(test)]
 fn parked_events_are_not_handed_back() {
-    let mut bed = shop(poller::TABLES);
-    configure_on_poison(&mut bed, "park_key");
-    let (mut bed, mut worker) = taken_over(bed);
-    bed.topic.set("max.message.bytes", "100000");
+    let mut env = shop(poller::TABLES);
+    configure_on_poison(&mut env, "park_key");
+    let (mut env, mut worker) = taken_over(env);
+    env.topic.set("max.message.bytes", "100000");
     worker.stop();
-    let mut worker = bed.start_streaming();
-    let id = insert_large(&mut bed);
+    let mut worker = env.start_streaming();
+    let id = insert_large(&mut env);
     let parked = "SELECT count(*) FROM outbox_tailer.set_aside";
-    eventually("it is parked", || (bed.value::<i64>(parked) == 1).then_some(()));
-    let told = bed.run(&["handback"]);
+    eventually("it is parked", || (env.value::<i64>(parked) == 1).then_some(()));
+    let told = env.run(&["handback"]);
     assert!(told.code == Some(2) && told.stderr.contains("1 event is parked"), "{told:#?}");
-    bed.skipped_ids.insert(id.clone());
-    bed.run_ok(&["parked", "--give-up", &id]);
+    env.skipped_ids.insert(id.clone());
+    env.run_ok(&["parked", "--give-up", &id]);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_table_that_never_had_pollers_is_not_handed_back() {
-    let mut bed = shop(poller::TABLES);
-    bed.run_ok(&["cutover"]);
-    bed.sql("CREATE TABLE other_event (LIKE outbox_event INCLUDING ALL)");
-    let entry = |table| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
-    bed.settings.outbox = ["outbox_event", "other_event"].map(entry).concat();
-    bed.write_config();
-    bed.run_ok(&["init"]);
-    bed.assert_usage_error(&["handback"], &["other_event never had pollers"]);
+    let mut env = shop(poller::TABLES);
+    env.run_ok(&["cutover"]);
+    env.sql("CREATE TABLE other_event (LIKE outbox_event INCLUDING ALL)");
+    let entry = |table| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", env.topic.name);
+    env.settings.outbox = ["outbox_event", "other_event"].map(entry).concat();
+    env.write_config();
+    env.run_ok(&["init"]);
+    env.assert_usage_error(&["handback"], &["other_event never had pollers"]);
 }
 
 #[apply(test)]
 fn an_outbox_that_routes_by_a_column_is_handed_back() {
-    let mut bed = shop(poller::TABLES);
-    let topic = |kind: &str| Topic::create(&bed.brokers, &format!("{}.{kind}", bed.topic.name), 2, &[]);
+    let mut env = shop(poller::TABLES);
+    let topic = |kind: &str| Topic::create(&env.brokers, &format!("{}.{kind}", env.topic.name), 2, &[]);
     let topics = ["OrderPaid", "OrderLost"].map(topic);
-    bed.settings.outbox =
-        format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{}.{{event_type}}'\n", bed.topic.name);
-    bed.exempt(EVENTS, "they are in topics of their own");
-    bed.write_config();
-    bed.run_ok(&["cutover"]);
-    let mut worker = bed.start_streaming();
-    pay_all(&mut bed, 1..21);
-    bed.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) SELECT n, 9, 'OrderLost', '{}' FROM generate_series(1, 5) n");
-    bed.run_ok(&["handback"]);
+    env.settings.outbox =
+        format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{}.{{event_type}}'\n", env.topic.name);
+    env.exempt(EVENTS, "they are in topics of their own");
+    env.write_config();
+    env.run_ok(&["cutover"]);
+    let mut worker = env.start_streaming();
+    pay_all(&mut env, 1..21);
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) SELECT n, 9, 'OrderLost', '{}' FROM generate_series(1, 5) n");
+    env.run_ok(&["handback"]);
     assert_eq!(topics.each_ref().map(|topic| topic.count()), [20, 5]);
-    assert_eq!(count(&mut bed, "published_at < '9000-01-01'"), 25, "all are marked as delivered");
+    assert_eq!(count(&mut env, "published_at < '9000-01-01'"), 25, "all are marked as delivered");
     // New rows are poller-owned.
-    pay_all(&mut bed, 1..4);
-    assert_eq!(count(&mut bed, "published_at IS NULL"), 3);
+    pay_all(&mut env, 1..4);
+    assert_eq!(count(&mut env, "published_at IS NULL"), 3);
     worker.wait_for_log("waiting: the outbox was returned to the pollers");
     assert_eq!(topics.each_ref().map(|topic| topic.count()), [20, 5]);
     worker.stop();
@@ -949,44 +949,44 @@ fn an_outbox_that_routes_by_a_column_is_handed_back() {
 #[apply(test)]
 fn the_ownership_column_cannot_be_dropped_before_the_trigger() {
     const DROP: &str = "ALTER TABLE outbox_event DROP COLUMN published_at";
-    let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    bed.wait_confirmed();
-    let refused = bed.client.batch_execute(DROP).unwrap_err();
+    let (mut env, mut worker) = taken_over(shop(poller::TABLES));
+    env.wait_confirmed();
+    let refused = env.client.batch_execute(DROP).unwrap_err();
     assert!(format!("{refused:?}").contains("~outbox_tailer"), "{refused:?}");
-    bed.sql(&format!("{DROP} CASCADE"));
-    bed.insert(4, 2);
+    env.sql(&format!("{DROP} CASCADE"));
+    env.insert(4, 2);
     let said = worker.wait_for_refusal("columns");
     assert!(said.contains("run `outbox-tailer cutover --for-good`"), "{said}");
     // The server may still be ending the worker's session.
     eventually("the cutover is made permanent", || {
-        (bed.run(&["cutover", "--for-good"]).code == Some(0)).then_some(())
+        (env.run(&["cutover", "--for-good"]).code == Some(0)).then_some(())
     });
     worker.wait_for_session(2);
-    let (messages, verdict) = bed.wait_delivered();
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (5, 0));
     worker.stop();
 }
 
 #[apply(test)]
 fn rows_that_a_policy_hides_are_not_treated_as_delivered() {
-    let mut bed = shop(poller::TABLES);
-    pay_all(&mut bed, 1..11);
-    let role = format!("r_{}", bed.database);
-    bed.sql(&format!(
+    let mut env = shop(poller::TABLES);
+    pay_all(&mut env, 1..11);
+    let role = format!("r_{}", env.database);
+    env.sql(&format!(
         "CREATE ROLE {role} LOGIN REPLICATION; ALTER TABLE outbox_event OWNER TO {role};
          ALTER TABLE outbox_event ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
          CREATE POLICY nothing ON outbox_event USING (false)"
     ));
-    bed.log_in_as(&role);
-    bed.assert_usage_error(&["cutover"], &["row-level security", "BYPASSRLS"]);
-    bed.log_in_as("postgres");
-    let mut cutover = worker::spawn(&bed.config, &["cutover"]);
+    env.log_in_as(&role);
+    env.assert_usage_error(&["cutover"], &["row-level security", "BYPASSRLS"]);
+    env.log_in_as("postgres");
+    let mut cutover = worker::spawn(&env.config, &["cutover"]);
     assert!(lines(cutover.stdout.take()).any(|line| line.starts_with("10 events are still to be delivered")));
     cutover.kill().unwrap();
     cutover.wait().unwrap();
-    bed.sql(&format!("GRANT USAGE ON SCHEMA outbox_tailer TO {role}; GRANT ALL ON ALL TABLES IN SCHEMA outbox_tailer TO {role}"));
-    bed.log_in_as(&role);
-    bed.assert_usage_error(&["run"], &["row-level security"]);
+    env.sql(&format!("GRANT USAGE ON SCHEMA outbox_tailer TO {role}; GRANT ALL ON ALL TABLES IN SCHEMA outbox_tailer TO {role}"));
+    env.log_in_as(&role);
+    env.assert_usage_error(&["run"], &["row-level security"]);
 }
 
 #[apply(test)]
@@ -1014,11 +1014,11 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
          CREATE TRIGGER \"~~last\" BEFORE INSERT ON overwritten FOR EACH ROW EXECUTE FUNCTION overwrite()"
             .to_owned(),
     ];
-    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &tables.concat(), &[]);
-    bed.sql(poller::TABLES);
-    let configure = |bed: &mut TestEnv, table: &str| {
-        bed.settings.outbox = format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", bed.topic.name);
-        bed.write_config();
+    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &tables.concat(), &[]);
+    env.sql(poller::TABLES);
+    let configure = |env: &mut TestEnv, table: &str| {
+        env.settings.outbox = format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", env.topic.name);
+        env.write_config();
     };
     for (table, says) in [
         ("without", "no column \"published_at\""),
@@ -1032,33 +1032,33 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
         ("single", "unique index public.one_pending depends on"),
         ("overwritten", "\"~~last\" fires after the cutover trigger"),
     ] {
-        configure(&mut bed, table);
-        bed.assert_usage_error(&["cutover"], &[says, "cannot use the cutover trigger"]);
+        configure(&mut env, table);
+        env.assert_usage_error(&["cutover"], &[says, "cannot use the cutover trigger"]);
         if table != "without" {
-            let found = bed.run(&["check", "--json"]).stdout;
+            let found = env.run(&["check", "--json"]).stdout;
             assert!(found.contains("\"unfenceable\""), "{table}: {found}");
         }
     }
-    configure(&mut bed, "outbox_event");
-    bed.settings.postgres = "row_filter = true".to_owned();
-    bed.write_config();
-    bed.assert_usage_error(&["cutover"], &["postgres.row_filter", "take over the whole outbox"]);
-    bed.settings.postgres.clear();
-    bed.write_config();
+    configure(&mut env, "outbox_event");
+    env.settings.postgres = "row_filter = true".to_owned();
+    env.write_config();
+    env.assert_usage_error(&["cutover"], &["postgres.row_filter", "take over the whole outbox"]);
+    env.settings.postgres.clear();
+    env.write_config();
     // An existing row shows that this constraint allows the trigger's value.
-    bed.sql(
+    env.sql(
         "ALTER TABLE outbox_event ADD CHECK (published_at IS NULL OR published_at > to_timestamp(revision));
          INSERT INTO sales_order VALUES (1);
          INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'x', '{}')",
     );
-    bed.run_ok(&["cutover", "--dry-run"]);
-    bed.sql("DELETE FROM outbox_event; ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_check");
-    misplace_keys(&bed);
-    let plan = bed.run_ok(&["cutover", "--dry-run"]);
+    env.run_ok(&["cutover", "--dry-run"]);
+    env.sql("DELETE FROM outbox_event; ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_check");
+    misplace_keys(&env);
+    let plan = env.run_ok(&["cutover", "--dry-run"]);
     assert!(plan.stderr.contains("keys will move"), "{}", plan.stderr);
-    bed.run(&["init"]);
-    bed.assert_usage_error(&["cutover"], &["was created by init"]);
-    bed.assert_usage_error(&["handback"], &["was never taken over"]);
+    env.run(&["init"]);
+    env.assert_usage_error(&["cutover"], &["was created by init"]);
+    env.assert_usage_error(&["handback"], &["was never taken over"]);
 }
 
 #[apply(test)]
@@ -1067,55 +1067,55 @@ fn a_restored_outbox_keeps_its_cutover_state_and_can_be_handed_back() {
     // On the new server the table has a different OID, and the LSNs are lower.
     let old = Arc::new(Postgres::start(&["autovacuum=off"]));
     old.connect("postgres").batch_execute(ADVANCE_COUNTERS).unwrap();
-    let mut bed = TestEnv::with(old, servers::shared_kafka(), poller::TABLES, &[]);
-    bed.exempt(EVENTS, "the test compares the topic with the table at the end");
-    bed.exempt(POSITIONS, "the two servers have unrelated LSNs");
-    bed.sql("INSERT INTO sales_order SELECT generate_series(1, 10)");
-    pay_all(&mut bed, 1..11);
-    bed.run_ok(&["cutover", "--drain"]);
-    let mut worker = bed.start_streaming();
-    pay_all(&mut bed, 1..11);
+    let mut env = TestEnv::with(old, servers::shared_kafka(), poller::TABLES, &[]);
+    env.exempt(EVENTS, "the test compares the topic with the table at the end");
+    env.exempt(POSITIONS, "the two servers have unrelated LSNs");
+    env.sql("INSERT INTO sales_order SELECT generate_series(1, 10)");
+    pay_all(&mut env, 1..11);
+    env.run_ok(&["cutover", "--drain"]);
+    let mut worker = env.start_streaming();
+    pay_all(&mut env, 1..11);
     let record = "INSERT INTO outbox_tailer.not_streamed SELECT $1, 'outbox_event'::regclass, 'an id'";
-    bed.client.execute(record, &[&bed.slot]).unwrap();
-    bed.run_ok(&["handover", "--seal"]);
+    env.client.execute(record, &[&env.slot]).unwrap();
+    env.run_ok(&["handover", "--seal"]);
     worker.wait_for_refusal("sealed");
     worker.stop();
-    let new = restored(&bed, "--create");
+    let new = restored(&env, "--create");
     let table = "SELECT 'outbox_event'::regclass::oid";
-    let before: u32 = bed.value(table);
-    bed.move_to(Arc::new(new));
-    assert_ne!(before, bed.value::<u32>(table));
+    let before: u32 = env.value(table);
+    env.move_to(Arc::new(new));
+    assert_ne!(before, env.value::<u32>(table));
 
-    pay_all(&mut bed, 1..11);
-    bed.run_ok(&["handover", "--accept"]);
+    pay_all(&mut env, 1..11);
+    env.run_ok(&["handover", "--accept"]);
     let on_record =
         "SELECT count(*) FROM outbox_tailer.not_streamed WHERE table_oid = 'outbox_event'::regclass";
-    assert_eq!((bed.topic.count(), bed.value::<i64>(on_record)), (30, 1));
-    let mut worker = bed.start_streaming();
-    bed.sql("ALTER TABLE outbox_event DISABLE TRIGGER \"~outbox_tailer\"");
-    pay(&mut bed.client, 1);
-    bed.sql("ALTER TABLE outbox_event ENABLE ALWAYS TRIGGER \"~outbox_tailer\"");
+    assert_eq!((env.topic.count(), env.value::<i64>(on_record)), (30, 1));
+    let mut worker = env.start_streaming();
+    env.sql("ALTER TABLE outbox_event DISABLE TRIGGER \"~outbox_tailer\"");
+    pay(&mut env.client, 1);
+    env.sql("ALTER TABLE outbox_event ENABLE ALWAYS TRIGGER \"~outbox_tailer\"");
     worker.wait_for_refusal("fence");
     eventually("the refusal is recorded", || {
-        bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
+        env.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    bed.run_ok(&["cutover", "--drain"]);
+    env.run_ok(&["cutover", "--drain"]);
     worker.wait_for_session(2);
 
     worker.signal("STOP");
-    let mut handback = worker::spawn(&bed.config, &["handback"]);
+    let mut handback = worker::spawn(&env.config, &["handback"]);
     let mut said = BufReader::new(handback.stdout.take().unwrap()).lines().map_while(Result::ok);
     assert!(said.any(|line| line.starts_with("new events are now held")));
-    pay_all(&mut bed, 1..11);
-    assert_eq!(count(&mut bed, "published_at = '9000-01-02 00:00:00+00'"), 10);
+    pay_all(&mut env, 1..11);
+    assert_eq!(count(&mut env, "published_at = '9000-01-02 00:00:00+00'"), 10);
     worker.signal("CONT");
     assert!(said.any(|line| line.starts_with("removed the cutover trigger")));
     assert!(handback.wait().unwrap().success());
     worker.stop();
-    assert_eq!((count(&mut bed, "published_at IS NULL"), bed.topic.count()), (10, 31));
-    let pollers = pollers(&bed);
-    let committed = stored(&mut bed);
-    let messages = bed.topic.wait_for(committed.ids());
+    assert_eq!((count(&mut env, "published_at IS NULL"), env.topic.count()), (10, 31));
+    let pollers = pollers(&env);
+    let committed = stored(&mut env);
+    let messages = env.topic.wait_for(committed.ids());
     assert_eq!(oracle::check(&committed, &messages).duplicates, 0);
     pollers.into_iter().for_each(Poller::stop);
 }
@@ -1128,75 +1128,75 @@ const ADVANCE_COUNTERS: &str = "
 
 #[apply(test)]
 fn init_brings_an_older_schema_up_to_date() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    bed.sql(
+    let mut env = TestEnv::new();
+    env.init();
+    env.sql(
         "DROP TABLE outbox_tailer.ownership; DELETE FROM outbox_tailer.schema_version WHERE version > 1;
          DELETE FROM outbox_tailer.migration WHERE version > 1",
     );
-    bed.assert_usage_error(&["run"], &["has version 1", "run `outbox-tailer init`"]);
-    let ended = bed.run_ok(&["init"]);
+    env.assert_usage_error(&["run"], &["has version 1", "run `outbox-tailer init`"]);
+    let ended = env.run_ok(&["init"]);
     assert!(ended.stdout.contains("created schema outbox_tailer, version 2"), "{}", ended.stdout);
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 3);
-    bed.wait_delivered();
+    let mut worker = env.start_streaming();
+    env.insert(1, 3);
+    env.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 fn unpublished_events_are_not_handed_back_as_delivered() {
-    let (mut bed, mut worker) = taken_over(eager(shop(poller::TABLES)));
-    bed.exempt(&[Invariant::SlotBehindPosition], "the slot is advanced manually");
-    watermark_passed(&mut bed);
+    let (mut env, mut worker) = taken_over(eager(shop(poller::TABLES)));
+    env.exempt(&[Invariant::SlotBehindPosition], "the slot is advanced manually");
+    watermark_passed(&mut env);
     worker.stop();
-    bed.wait_slot_released();
-    pay_all(&mut bed, 1..4); // these fall into the gap
-    bed.sql(&format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", bed.slot));
-    bed.run_ok(&["accept-gap"]);
-    bed.assert_usage_error(&["handback"], &["3 unpublished events", "outbox-tailer backfill --not-streamed"]);
-    let mut worker = bed.start_streaming();
-    bed.run_ok(&["backfill", "--not-streamed"]);
-    bed.run_ok(&["handback"]);
-    let (messages, verdict) = bed.wait_delivered();
+    env.wait_slot_released();
+    pay_all(&mut env, 1..4); // these fall into the gap
+    env.sql(&format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", env.slot));
+    env.run_ok(&["accept-gap"]);
+    env.assert_usage_error(&["handback"], &["3 unpublished events", "outbox-tailer backfill --not-streamed"]);
+    let mut worker = env.start_streaming();
+    env.run_ok(&["backfill", "--not-streamed"]);
+    env.run_ok(&["handback"]);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (6, 0));
     worker.stop();
 }
 
 #[apply(test)]
 fn cutover_after_id_works_after_a_handback() {
-    let mut bed = shop(poller::TABLES);
-    bed.exempt(EVENTS, "the position starts after the events that the cutover publishes");
-    bed.exempt(POSITIONS, "there are two slots, one after the other");
-    bed.run_ok(&["cutover"]);
-    let mut worker = bed.start_streaming();
-    bed.run_ok(&["handback"]);
-    pay_all(&mut bed, 1..4);
-    bed.run_ok(&["cutover", "--after-id", "0", "--id-column", "revision"]);
+    let mut env = shop(poller::TABLES);
+    env.exempt(EVENTS, "the position starts after the events that the cutover publishes");
+    env.exempt(POSITIONS, "there are two slots, one after the other");
+    env.run_ok(&["cutover"]);
+    let mut worker = env.start_streaming();
+    env.run_ok(&["handback"]);
+    pay_all(&mut env, 1..4);
+    env.run_ok(&["cutover", "--after-id", "0", "--id-column", "revision"]);
     worker.wait_for_session(2);
-    pay_all(&mut bed, 1..4);
-    let (messages, verdict) = bed.wait_delivered();
+    pay_all(&mut env, 1..4);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (6, 0));
     worker.stop();
 }
 
 #[apply(test)]
 fn events_interleaved_with_those_that_bypassed_the_trigger_are_recovered_in_order() {
-    let (mut bed, mut worker) = taken_over(shop(poller::TABLES));
-    bed.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is stored");
-    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
-    pay_all(&mut bed, 1..4);
-    bypassing_trigger(&mut bed, |bed| pay_all(bed, 1..4));
+    let (mut env, mut worker) = taken_over(shop(poller::TABLES));
+    env.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is stored");
+    bypassing_trigger(&mut env, |env| pay_all(env, 1..4));
+    pay_all(&mut env, 1..4);
+    bypassing_trigger(&mut env, |env| pay_all(env, 1..4));
     worker.wait_for_refusal("fence");
     eventually("the refusal is recorded", || {
-        bed.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
+        env.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    bed.wait_slot_released();
-    bed.assert_usage_error(&["cutover", "--drain"], &["are interleaved", "outbox-tailer recover"]);
-    let recovered = bed.run_ok(&["recover"]);
+    env.wait_slot_released();
+    env.assert_usage_error(&["cutover", "--drain"], &["are interleaved", "outbox-tailer recover"]);
+    let recovered = env.run_ok(&["recover"]);
     assert!(recovered.stdout.contains("published 9 events"), "{}", recovered.stdout);
     worker.wait_for_session(2);
-    pay_all(&mut bed, 1..4);
-    let (messages, verdict) = bed.wait_delivered();
+    pay_all(&mut env, 1..4);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (15, 0));
     worker.stop();
 }
@@ -1207,11 +1207,11 @@ fn a_drain_marks_rows_with_fixed_length_ids() {
         "event_id uuid PRIMARY KEY DEFAULT gen_random_uuid()",
         "event_id char(36) PRIMARY KEY DEFAULT gen_random_uuid()::text",
     );
-    let mut bed = shop(&tables);
-    pay_all(&mut bed, 1..4);
-    let ended = bed.run_ok(&["cutover", "--drain"]);
+    let mut env = shop(&tables);
+    pay_all(&mut env, 1..4);
+    let ended = env.run_ok(&["cutover", "--drain"]);
     assert!(ended.stdout.contains("delivered 3 events on behalf"), "{}", ended.stdout);
-    let (messages, verdict) = bed.wait_delivered();
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (3, 0));
 }
 
@@ -1221,35 +1221,35 @@ fn cutover_works_with_a_custom_schema_and_ownership_column() {
                   CREATE TABLE sales.events (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, order_id bigint NOT NULL,
                                              payload jsonb, processed_at timestamptz);
                   INSERT INTO sales.events (order_id) VALUES (1)";
-    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), tables, &[]);
-    bed.settings.outbox = format!(
+    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), tables, &[]);
+    env.settings.outbox = format!(
         "[[outbox]]\ntable = 'sales.events'\ntopic = {:?}\nid = 'id'\nkey = 'order_id'\nheaders = []\n",
-        bed.topic.name
+        env.topic.name
     );
-    bed.write_config();
-    let check = |more: &[&str]| bed.run(&[&["check", "--for", "cutover"], more].concat()).stdout;
+    env.write_config();
+    let check = |more: &[&str]| env.run(&[&["check", "--for", "cutover"], more].concat()).stdout;
     assert!(check(&[]).contains("no column \"published_at\""), "{}", check(&[]));
     let fits = check(&["--column", "processed_at"]);
     assert!(!fits.contains("unfenceable") && fits.contains("fix     run `outbox-tailer cutover`"), "{fits}");
 
-    let mut cutover = worker::spawn(&bed.config, &["cutover", "--column", "processed_at"]);
+    let mut cutover = worker::spawn(&env.config, &["cutover", "--column", "processed_at"]);
     let mut output = BufReader::new(cutover.stdout.take().unwrap());
     let mut said = String::new();
     while !said.contains("1 event is still to be delivered") {
         assert!(output.read_line(&mut said).unwrap() > 0, "{said}");
     }
     // The worker's role has no access to the schema, so the worker waits for the command to finish.
-    let owner = bed.settings.url.clone();
-    bed.log_in_as_tailer();
-    let mut worker = bed.start();
+    let owner = env.settings.url.clone();
+    env.log_in_as_tailer();
+    let mut worker = env.start();
     worker.wait_for_log("lacks the privilege to read the ownership column");
-    bed.sql("UPDATE sales.events SET processed_at = now()");
+    env.sql("UPDATE sales.events SET processed_at = now()");
     output.read_to_string(&mut said).unwrap();
     assert!(cutover.wait().unwrap().success(), "{said}");
-    bed.sql("INSERT INTO sales.events (order_id) VALUES (2)");
-    assert_eq!(bed.topic.wait_for_count(1)[0].key(), "2");
+    env.sql("INSERT INTO sales.events (order_id) VALUES (2)");
+    assert_eq!(env.topic.wait_for_count(1)[0].key(), "2");
     worker.stop();
     // The column name is recorded, so a rerun does not need --column.
-    let again = bed.run(&["--database-url", &owner, "cutover"]);
+    let again = env.run(&["--database-url", &owner, "cutover"]);
     assert_eq!(again.code, Some(0), "{again:#?}");
 }

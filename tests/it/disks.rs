@@ -59,25 +59,25 @@ fn the_worker_survives_a_full_postgresql_disk() {
     let settings = ["max_wal_size=32MB", "min_wal_size=32MB"];
     let server = Postgres::stopped_in(disk.path.clone(), "18", &settings);
     server.start_again();
-    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    bed.exempt(&[Invariant::SlotForward], "a crash resets the slot to its last saved state");
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let load = Load::start(&bed, 2, Duration::from_millis(2));
-    wait_for_more_events(&bed, 100);
+    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    env.exempt(&[Invariant::SlotForward], "a crash resets the slot to its last saved state");
+    env.init();
+    let mut worker = env.start_streaming();
+    let load = Load::start(&env, 2, Duration::from_millis(2));
+    wait_for_more_events(&env, 100);
     disk.fill();
-    let mut writer = bed.connect();
+    let mut writer = env.connect();
     let grow = "CREATE TABLE IF NOT EXISTS noise (t text); INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 20000)";
     eventually("PostgreSQL cannot write", || writer.batch_execute(grow).is_err().then_some(()));
     load.stop();
     disk.free();
     // The server crashes when it cannot write WAL, and might not have restarted.
-    bed.postgres.stop("immediate");
-    bed.postgres.start_again();
-    bed.client = bed.connect();
+    env.postgres.stop("immediate");
+    env.postgres.start_again();
+    env.client = env.connect();
     worker.wait_for_session(2);
-    bed.insert(1, 10);
-    wait_until_confirmed(&mut bed);
+    env.insert(1, 10);
+    wait_until_confirmed(&mut env);
     assert!(worker.logged("refused: ").is_empty());
     worker.stop();
 }
@@ -88,19 +88,19 @@ fn the_worker_survives_a_full_postgresql_disk() {
 fn the_worker_survives_a_full_kafka_disk() {
     let disk = Disk::new(64).unwrap();
     let kafka = Kafka::start(&[&format!("log.dirs={}/data", disk.path.display())]);
-    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::new(kafka));
-    bed.init();
-    let mut worker = bed.start_and_deliver(10);
-    let before = bed.positions();
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::new(kafka));
+    env.init();
+    let mut worker = env.start_and_deliver(10);
+    let before = env.positions();
     disk.fill();
-    bed.insert_many(1, 10_000);
+    env.insert_many(1, 10_000);
     // The broker shuts down because it has no other log directory.
-    eventually("the broker shuts down", || bed.kafka.is_gone().then_some(()));
-    let end = bed.committed().events.last().unwrap().end_lsn;
-    assert!(bed.positions().1 < end && bed.positions() >= before);
+    eventually("the broker shuts down", || env.kafka.is_gone().then_some(()));
+    let end = env.committed().events.last().unwrap().end_lsn;
+    assert!(env.positions().1 < end && env.positions() >= before);
     disk.free();
-    bed.kafka.start_again();
-    wait_until_confirmed(&mut bed);
+    env.kafka.start_again();
+    wait_until_confirmed(&mut env);
     worker.stop();
 }
 
@@ -108,20 +108,20 @@ fn the_worker_survives_a_full_kafka_disk() {
 #[unless(missing)]
 fn a_full_witness_disk_delays_only_the_confirmation() {
     let disk = Disk::new(1).unwrap();
-    let mut bed = TestEnv::new();
-    bed.settings.witness = format!("kind = 'file'\nfile = '{}'", disk.path.join("witness.json").display());
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_and_deliver(10);
+    let mut env = TestEnv::new();
+    env.settings.witness = format!("kind = 'file'\nfile = '{}'", disk.path.join("witness.json").display());
+    env.write_config();
+    env.init();
+    let mut worker = env.start_and_deliver(10);
     disk.fill();
-    bed.insert(1, 10);
-    bed.wait_delivered();
-    let end = bed.committed().events.last().unwrap().end_lsn;
+    env.insert(1, 10);
+    env.wait_delivered();
+    let end = env.committed().events.last().unwrap().end_lsn;
     let said = worker.wait_for_log("could not write witness file");
     assert_eq!(said["ready"], false);
-    assert!(bed.positions().0 < end, "the slot was confirmed before the witness was written");
+    assert!(env.positions().0 < end, "the slot was confirmed before the witness was written");
     disk.free();
-    wait_until_confirmed(&mut bed);
+    wait_until_confirmed(&mut env);
     worker.stop();
 }
 
@@ -129,15 +129,15 @@ fn a_full_witness_disk_delays_only_the_confirmation() {
 #[apply(test)]
 #[unless(missing)]
 fn an_unwritable_log_has_no_effect() {
-    let mut bed = TestEnv::new();
-    bed.exempt(EVENTS, "this test starts the worker and checks the events itself");
-    bed.init();
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "this test starts the worker and checks the events itself");
+    env.init();
     let full = || File::options().write(true).open("/dev/full").unwrap();
-    let mut child = worker::program(&bed.config, &["run"]).stdout(full()).stderr(full()).spawn().unwrap();
-    bed.insert(1, 10);
-    let committed = bed.committed();
-    oracle::check(&committed, &bed.topic.wait_for(committed.ids()));
-    bed.wait_confirmed();
+    let mut child = worker::program(&env.config, &["run"]).stdout(full()).stderr(full()).spawn().unwrap();
+    env.insert(1, 10);
+    let committed = env.committed();
+    oracle::check(&committed, &env.topic.wait_for(committed.ids()));
+    env.wait_confirmed();
     assert!(child.try_wait().unwrap().is_none(), "the worker has ended");
     let asked = Command::new("kill").args(["-s", "TERM", &child.id().to_string()]).status().unwrap();
     assert!(asked.success());

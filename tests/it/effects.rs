@@ -51,11 +51,11 @@ struct Consumer {
 }
 
 impl Consumer {
-    fn start(bed: &mut TestEnv, example: &'static str) -> Self {
-        let database = format!("{}_reports", bed.database);
-        bed.sql(&format!("CREATE DATABASE {database}"));
-        let (url, log) = (bed.postgres.url(&database), bed.config.with_file_name("consumer.log"));
-        let (brokers, topic) = (bed.kafka.brokers(), bed.topic.name.clone());
+    fn start(env: &mut TestEnv, example: &'static str) -> Self {
+        let database = format!("{}_reports", env.database);
+        env.sql(&format!("CREATE DATABASE {database}"));
+        let (url, log) = (env.postgres.url(&database), env.config.with_file_name("consumer.log"));
+        let (brokers, topic) = (env.kafka.brokers(), env.topic.name.clone());
         let process = Self::spawn(example, &url, &brokers, &topic, &log);
         let client = Client::connect(&url, NoTls).unwrap();
         Consumer { example, url, client, brokers, topic, log, process }
@@ -142,10 +142,10 @@ impl Orders {
         INSERT INTO outbox_event (order_id, revision, event_type, payload)
         SELECT order_id, revision, 'OrderPaid', jsonb_build_object('amount', $2::bigint) FROM grown";
 
-    fn start(bed: &TestEnv, random: &mut fastrand::Rng) -> Self {
+    fn start(env: &TestEnv, random: &mut fastrand::Rng) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = |_| {
-            let (stop, mut client, mut random) = (Arc::clone(&stop), bed.connect(), random.fork());
+            let (stop, mut client, mut random) = (Arc::clone(&stop), env.connect(), random.fork());
             std::thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let mut transaction = client.transaction().unwrap();
@@ -186,15 +186,15 @@ fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let tables = format!("{}; {OUTBOX}", Orders::TABLE);
-    let mut bed = TestEnv::with(servers::shared_postgres(), Arc::new(Kafka::start(&[])), &tables, &[]);
-    bed.settings.kafka = format!("delivery = '{delivery}'");
-    bed.write_config();
+    let mut env = TestEnv::with(servers::shared_postgres(), Arc::new(Kafka::start(&[])), &tables, &[]);
+    env.settings.kafka = format!("delivery = '{delivery}'");
+    env.write_config();
     if delivery == "exactly_once" {
-        bed.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
+        env.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
     }
-    bed.init();
-    let orders = Orders::start(&bed, &mut random);
-    let (mut worker, mut consumer) = (bed.start_streaming(), Consumer::start(&mut bed, example));
+    env.init();
+    let orders = Orders::start(&env, &mut random);
+    let (mut worker, mut consumer) = (env.start_streaming(), Consumer::start(&mut env, example));
     consumer.wait_for_progress();
     let mut victims = Vec::new();
     for _ in 0..kills {
@@ -206,12 +206,12 @@ fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
         match victims.pop().expect("the list was refilled") {
             "worker" => {
                 worker.kill();
-                worker = bed.start();
+                worker = env.start();
             }
             "consumer" => consumer.kill(),
             _ => {
-                bed.kafka.stop("KILL");
-                bed.kafka.start_again();
+                env.kafka.stop("KILL");
+                env.kafka.start_again();
             }
         }
         // Some kills happen while the previous victim is still recovering.
@@ -220,10 +220,10 @@ fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
         }
     }
     orders.stop();
-    let expected = totals(&mut bed.client, "sales_order");
+    let expected = totals(&mut env.client, "sales_order");
     eventually("every effect is applied once", || (consumer.totals() == expected).then_some(()));
-    let repeats = wait_until_confirmed(&mut bed);
-    eprintln!("kills={kills} events={} repeats={repeats}", bed.committed().events.len());
+    let repeats = wait_until_confirmed(&mut env);
+    eprintln!("kills={kills} events={} repeats={repeats}", env.committed().events.len());
     // The totals must also match after the last duplicate has been consumed.
     assert_eq!(consumer.totals(), expected);
     assert!(!consumer.log().contains("came after"), "{}", consumer.log());
@@ -232,11 +232,11 @@ fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
 
 #[apply(test)]
 fn the_consumer_logs_a_missing_or_late_revision() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let (mut worker, mut consumer) = (bed.start_streaming(), Consumer::start(&mut bed, ONCE));
+    let mut env = TestEnv::new();
+    env.init();
+    let (mut worker, mut consumer) = (env.start_streaming(), Consumer::start(&mut env, ONCE));
     for revision in [1, 2, 5, 4] {
-        bed.sql(&format!(
+        env.sql(&format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, {revision}, 'OrderPaid', '{{\"amount\": 1}}')"
         ));
     }

@@ -158,7 +158,7 @@ impl FormatCase {
 
 /// A database with some of the format cases, whose topics share a unique prefix.
 struct FormatEnv {
-    bed: TestEnv,
+    env: TestEnv,
     forms: Vec<&'static FormatCase>,
     prefix: String,
     rounds: i64,
@@ -168,17 +168,17 @@ impl FormatEnv {
     fn new(names: &[&str]) -> Self {
         let is_wanted = |form: &&FormatCase| names.is_empty() || names.contains(&form.name);
         let forms: Vec<&FormatCase> = CASES.iter().filter(is_wanted).collect();
-        let (mut bed, prefix) = (TestEnv::new(), unique());
-        bed.exempt(EVENTS, "the events go to other topics");
-        bed.exempt(POSITIONS, "the new slot is created before the new position is written");
-        bed.sql(&forms.iter().map(|form| form.table()).collect::<String>());
-        bed.settings.outbox = forms.iter().map(|form| form.outbox(&prefix)).collect();
-        bed.settings.worker = "idle_interval_ms = 200".to_owned();
-        bed.settings.kafka = format!("new_topics = {{ partitions = {PARTITIONS} }}");
-        bed.write_config();
+        let (mut env, prefix) = (TestEnv::new(), unique());
+        env.exempt(EVENTS, "the events go to other topics");
+        env.exempt(POSITIONS, "the new slot is created before the new position is written");
+        env.sql(&forms.iter().map(|form| form.table()).collect::<String>());
+        env.settings.outbox = forms.iter().map(|form| form.outbox(&prefix)).collect();
+        env.settings.worker = "idle_interval_ms = 200".to_owned();
+        env.settings.kafka = format!("new_topics = {{ partitions = {PARTITIONS} }}");
+        env.write_config();
         let fixed = forms.iter().filter(|form| !form.is_by_column()).map(|form| form.topic(&prefix));
-        Topic::create_all(&bed.brokers, &fixed.collect::<Vec<_>>(), PARTITIONS, &[]);
-        FormatEnv { bed, forms, prefix, rounds: 0 }
+        Topic::create_all(&env.brokers, &fixed.collect::<Vec<_>>(), PARTITIONS, &[]);
+        FormatEnv { env, forms, prefix, rounds: 0 }
     }
 
     /// Returns the number of events in one round, over all tables.
@@ -189,37 +189,37 @@ impl FormatEnv {
     fn insert(&mut self) {
         self.rounds += 1;
         let all = self.forms.iter().map(|form| form.insert(self.rounds));
-        self.bed.sql(&all.collect::<String>());
+        self.env.sql(&all.collect::<String>());
     }
 
     /// Waits until every committed event has been delivered.
     fn delivered(&mut self) {
-        let end: String = self.bed.value("SELECT pg_current_wal_insert_lsn()::text");
+        let end: String = self.env.value("SELECT pg_current_wal_insert_lsn()::text");
         let passed = format!(
             "SELECT confirmed_flush_lsn >= '{end}' FROM pg_replication_slots WHERE slot_name = '{}'",
-            self.bed.slot
+            self.env.slot
         );
         eventually("the rows are delivered", || {
-            self.bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
-            self.bed.value::<bool>(&passed).then_some(())
+            self.env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
+            self.env.value::<bool>(&passed).then_some(())
         });
     }
 
     /// Returns the records of each case, with their topics.
     fn records(&self) -> Vec<(&'static FormatCase, Vec<(String, Message)>)> {
-        let (brokers, prefix, rounds) = (&*self.bed.brokers, &*self.prefix, self.rounds);
+        let (brokers, prefix, rounds) = (&*self.env.brokers, &*self.prefix, self.rounds);
         // Read concurrently, because a consumer spends most of its time waiting.
         run_parallel(self.forms.iter().map(|form| move || (*form, form.records(brokers, prefix, rounds))))
     }
 
     fn lose_slot(&mut self) {
-        self.bed.wait_slot_released();
-        self.bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", self.bed.slot));
+        self.env.wait_slot_released();
+        self.env.sql(&format!("SELECT pg_drop_replication_slot('{}')", self.env.slot));
     }
 
     /// Runs `recover`, and returns how many events it published and how many it found in Kafka.
     fn recovers(&self) -> (usize, usize) {
-        let ended = self.bed.run_ok(&["recover", "--wait", "100", "--json"]);
+        let ended = self.env.run_ok(&["recover", "--wait", "100", "--json"]);
         assert!(!ended.stderr.contains("might already be in Kafka"), "{}", ended.stderr);
         let report: Value = serde_json::from_str(ended.stdout.lines().last().unwrap()).unwrap();
         let count = |name: &str| report[name].as_u64().unwrap().try_into().unwrap();
@@ -238,8 +238,8 @@ fn id(message: &Message) -> Vec<u8> {
 fn in_every_format_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same_bytes() {
     let mut site = FormatEnv::new(&[]);
     site.insert(); // never streamed, and the only events for some topics
-    site.bed.init_with(&["--from-now"]);
-    let mut worker = site.bed.start_streaming();
+    site.env.init_with(&["--from-now"]);
+    let mut worker = site.env.start_streaming();
     // Wait for a watermark. With it, recovery reads a topic from its beginning only if the record
     // timestamps come from a column.
     site.delivered();
@@ -252,10 +252,10 @@ fn in_every_format_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same
     site.lose_slot();
     assert_eq!(site.recovers().0, 0);
 
-    let mut worker = site.bed.start_streaming();
+    let mut worker = site.env.start_streaming();
     site.insert();
     site.delivered();
-    site.bed.run_ok(&["backfill", "--wait", "100"]);
+    site.env.run_ok(&["backfill", "--wait", "100"]);
     for (form, records) in site.records() {
         let is_marked = |(name, _): &(String, Option<Vec<u8>>)| name == "backfill";
         let (again, once): (Vec<_>, Vec<_>) =
@@ -275,8 +275,8 @@ fn in_every_format_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same
             assert_eq!(record, again[&id], "{}", form.name);
         }
     }
-    watermark_passed(&mut site.bed);
-    let pruned = prune(&site.bed, &[]).stdout;
+    watermark_passed(&mut site.env);
+    let pruned = prune(&site.env, &[]).stdout;
     assert!(pruned.starts_with(&format!("deleted {} delivered events", 3 * site.round())), "{pruned}");
     worker.stop();
 }
@@ -285,37 +285,37 @@ fn in_every_format_a_lost_slot_is_recovered_once_and_a_backfill_repeats_the_same
 fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
     let mut site = FormatEnv::new(&["router", "quarkus", "keyless"]);
     for form in &site.forms {
-        site.bed.sql(&format!("ALTER TABLE {} ADD published_at timestamptz", form.name));
+        site.env.sql(&format!("ALTER TABLE {} ADD published_at timestamptz", form.name));
     }
     // The pollers use a different partitioner.
     let topic = format!("{}.router.Order", site.prefix);
-    Topic::create(&site.bed.brokers, &topic, PARTITIONS, &[]);
+    Topic::create(&site.env.brokers, &topic, PARTITIONS, &[]);
     let poller: BaseProducer =
-        ClientConfig::new().set("bootstrap.servers", &site.bed.brokers).create().unwrap();
+        ClientConfig::new().set("bootstrap.servers", &site.env.brokers).create().unwrap();
     for key in (0..20).map(|key| key.to_string()) {
         poller.send(BaseRecord::to(&topic).key(&key).payload("")).unwrap();
     }
     poller.flush(Duration::from_secs(30)).unwrap();
     site.insert();
-    let plan = site.bed.run_ok(&["cutover", "--dry-run"]).stderr;
+    let plan = site.env.run_ok(&["cutover", "--dry-run"]).stderr;
     assert!(plan.contains("keys will move") && plan.contains(&topic), "{plan}");
     assert!(plan.contains(&format!("topic {}.router.Late1 does not exist", site.prefix)), "{plan}");
-    let ended = site.bed.run_ok(&["cutover", "--drain", "--wait", "100"]);
+    let ended = site.env.run_ok(&["cutover", "--drain", "--wait", "100"]);
     assert!(ended.stdout.contains(&format!("delivered {} events", site.round())), "{}", ended.stdout);
 
-    let mut worker = site.bed.start_streaming();
+    let mut worker = site.env.start_streaming();
     site.insert();
     site.delivered();
     // Keys must keep their partitions across the handover, although the topic grows.
-    Topic::at(&site.bed.brokers, &topic, PARTITIONS).grow(7);
-    site.bed.run_ok(&["handover", "--seal", "--wait", "100"]);
+    Topic::at(&site.env.brokers, &topic, PARTITIONS).grow(7);
+    site.env.run_ok(&["handover", "--seal", "--wait", "100"]);
     worker.wait_for_refusal("sealed");
     worker.stop();
     site.insert();
     site.lose_slot(); // a new server has no slot
-    let ended = site.bed.run_ok(&["handover", "--accept", "--wait", "100"]);
+    let ended = site.env.run_ok(&["handover", "--accept", "--wait", "100"]);
     assert!(ended.stdout.contains(&format!("published {} events", site.round())), "{}", ended.stdout);
-    let mut worker = site.bed.start_streaming();
+    let mut worker = site.env.start_streaming();
     site.insert();
     site.delivered();
     worker.stop();
@@ -330,44 +330,44 @@ fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
 /// Java's `toString()` of a `bytea` id contains only its length.
 #[apply(test)]
 fn events_without_a_usable_id_in_kafka_are_republished_only_on_request() {
-    let mut bed = TestEnv::new();
-    bed.exempt(EVENTS, "the records have no usable ids");
-    bed.exempt(POSITIONS, "the new slot is created before the new position is written");
-    bed.sql(
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the records have no usable ids");
+    env.exempt(POSITIONS, "the new slot is created before the new position is written");
+    env.sql(
         "CREATE TABLE outbox (id bytea PRIMARY KEY, aggregateid text, payload text, type text, n bigserial)",
     );
-    bed.settings.outbox = format!(
+    env.settings.outbox = format!(
         "[[outbox]]\ntable = 'outbox'\npreset = 'debezium'\ntopic = '{}{{type}}'\nheader_format = 'java'\n",
-        bed.topic.name
+        env.topic.name
     );
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
     let insert =
         |id: i32, kind: &str| format!("INSERT INTO outbox VALUES ('\\x000{id}', 'k', 'v', '{kind}')");
-    bed.sql(&insert(1, ""));
-    bed.topic.wait_for_count(1);
-    let found = bed.run(&["check"]).stdout;
+    env.sql(&insert(1, ""));
+    env.topic.wait_for_count(1);
+    let found = env.run(&["check"]).stdout;
     assert!(found.contains("no_ids"), "check warns in advance: {found}");
     worker.stop();
-    bed.wait_slot_released();
-    bed.sql(&insert(2, ""));
-    bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
-    bed.assert_usage_error(
+    env.wait_slot_released();
+    env.sql(&insert(2, ""));
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    env.assert_usage_error(
         &["recover"],
         &["table public.outbox cannot be looked up", "--repeat-unproven"],
     );
-    assert_eq!(bed.topic.count(), 1);
-    bed.run_ok(&["recover", "--wait", "100", "--repeat-unproven"]);
-    let before = bed.topic.count();
+    assert_eq!(env.topic.count(), 1);
+    env.run_ok(&["recover", "--wait", "100", "--repeat-unproven"]);
+    let before = env.topic.count();
     assert!((2..=3).contains(&before), "{before}: a watermark may have proven the first one");
 
     // This event is routed to a topic that will never exist.
-    bed.sql(&insert(3, ".typo"));
-    bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
-    let ended = bed.run(&["recover", "--repeat-unproven"]);
+    env.sql(&insert(3, ".typo"));
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    let ended = env.run(&["recover", "--repeat-unproven"]);
     assert!(ended.code == Some(4) && ended.line().contains(".typo does not exist"), "{ended:?}");
-    assert_eq!(bed.topic.count(), before, "the missing topic is detected before anything is published");
-    bed.run_ok(&["recover", "--wait", "100", "--repeat-unproven", "--skip", "\\x0003"]);
-    assert_eq!(bed.topic.count(), before + 2);
+    assert_eq!(env.topic.count(), before, "the missing topic is detected before anything is published");
+    env.run_ok(&["recover", "--wait", "100", "--repeat-unproven", "--skip", "\\x0003"]);
+    assert_eq!(env.topic.count(), before + 2);
 }

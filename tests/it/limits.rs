@@ -8,21 +8,21 @@ use crate::support::servers;
 use crate::support::worker;
 
 /// Makes the worker log in as a new role that has these settings.
-fn with_settings(bed: &mut TestEnv, settings: &[(&str, &str)]) {
-    let role = format!("limited_{}", bed.database);
-    bed.sql(&format!("CREATE ROLE {role} SUPERUSER LOGIN"));
+fn with_settings(env: &mut TestEnv, settings: &[(&str, &str)]) {
+    let role = format!("limited_{}", env.database);
+    env.sql(&format!("CREATE ROLE {role} SUPERUSER LOGIN"));
     for (name, value) in settings {
-        bed.sql(&format!("ALTER ROLE {role} SET {name} = {value}"));
+        env.sql(&format!("ALTER ROLE {role} SET {name} = {value}"));
     }
-    bed.log_in_as(&role);
+    env.log_in_as(&role);
 }
 
 #[apply(test)]
 fn a_slot_is_created_despite_the_timeouts_of_the_role() {
-    let mut bed = TestEnv::on(servers::short_transaction_postgres(), servers::shared_kafka());
+    let mut env = TestEnv::on(servers::short_transaction_postgres(), servers::shared_kafka());
     let short = "'100ms'";
     with_settings(
-        &mut bed,
+        &mut env,
         &[
             ("statement_timeout", short),
             ("lock_timeout", short),
@@ -32,41 +32,41 @@ fn a_slot_is_created_despite_the_timeouts_of_the_role() {
         ],
     );
     // Recording this many ids takes longer than the timeouts let an exported snapshot stay idle.
-    bed.insert_many(1, 60_000);
-    let mut older = bed.connect();
+    env.insert_many(1, 60_000);
+    let mut older = env.connect();
     older.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
-    let mut init = worker::spawn(&bed.config, &["init", "--from-now", "--wait", "100"]);
-    let stderr = BufReader::new(init.stderr.take().unwrap()).lines();
+    let mut init = worker::spawn(&env.config, &["init", "--from-now", "--wait", "100"]);
+    let mut stderr = BufReader::new(init.stderr.take().unwrap()).lines();
     let waits = stderr.next().unwrap().unwrap();
     assert!(waits.starts_with("waiting for older transactions"), "{waits}");
     older.batch_execute("COMMIT").unwrap();
     let rest: Vec<String> = stderr.map_while(Result::ok).collect();
     assert_eq!(init.wait().unwrap().code(), Some(0), "{rest:#?}");
-    let recorded: i64 = bed.value("SELECT count(*) FROM outbox_tailer.not_streamed");
+    let recorded: i64 = env.value("SELECT count(*) FROM outbox_tailer.not_streamed");
     assert_eq!(recorded, 60_000);
 }
 
 #[apply(test)]
 fn a_transaction_that_takes_longer_than_the_limit_is_published_once() {
-    let mut bed = TestEnv::new();
-    with_settings(&mut bed, &[("transaction_timeout", "'1s'")]);
-    bed.init();
+    let mut env = TestEnv::new();
+    with_settings(&mut env, &[("transaction_timeout", "'1s'")]);
+    env.init();
     // Publish one event at a time with a delay. The transaction exceeds the socket buffers, so
     // streaming it takes over a second.
-    bed.settings.worker = "window_events = 1".to_owned();
-    bed.settings.properties = "'linger.ms' = 5".to_owned();
+    env.settings.worker = "window_events = 1".to_owned();
+    env.settings.properties = "'linger.ms' = 5".to_owned();
     // Timeouts in the URL's options are overridden too.
-    bed.settings.url.push_str("?options=-c%20transaction_timeout%3D1s%20-c%20statement_timeout%3D1s");
-    bed.write_config();
-    let mut worker = bed.start_streaming();
-    bed.sql(
+    env.settings.url.push_str("?options=-c%20transaction_timeout%3D1s%20-c%20statement_timeout%3D1s");
+    env.write_config();
+    let mut worker = env.start_streaming();
+    env.sql(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          SELECT 1, n, 'OrderPaid', to_jsonb(repeat('x', 40000)) FROM generate_series(1, 500) n",
     );
-    bed.insert(2, 1);
-    let (messages, verdict) = bed.wait_delivered();
+    env.insert(2, 1);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (501, 0));
-    assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
+    assert_eq!(worker.stream_starts().len(), 1, "{:#?}", worker.log());
     worker.stop();
 }
 
@@ -77,17 +77,17 @@ const SETTING_DEPENDENT_TABLE: &str = "CREATE TABLE outbox_event (
 
 #[apply(test)]
 fn what_is_published_does_not_depend_on_settings() {
-    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), SETTING_DEPENDENT_TABLE, &[]);
+    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), SETTING_DEPENDENT_TABLE, &[]);
     let columns = ["at", "took", "amount", "ratio", "bytes", "source", "kind"];
     let headers = columns.map(|column| format!("{{ name = '{column}', column = '{column}' }}")).join(", ");
-    bed.settings.outbox = format!(
+    env.settings.outbox = format!(
         "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nheaders = [{headers}]\norder = 'revision'\n",
-        bed.topic.name
+        env.topic.name
     );
-    bed.settings.worker = "idle_interval_ms = 100".to_owned();
-    bed.sql("CREATE SCHEMA elsewhere; CREATE TYPE elsewhere.mood AS ENUM ('good')");
+    env.settings.worker = "idle_interval_ms = 100".to_owned();
+    env.sql("CREATE SCHEMA elsewhere; CREATE TYPE elsewhere.mood AS ENUM ('good')");
     with_settings(
-        &mut bed,
+        &mut env,
         &[
             ("DateStyle", "German"),
             ("TimeZone", "'Asia/Tokyo'"),
@@ -101,26 +101,26 @@ fn what_is_published_does_not_depend_on_settings() {
             ("client_min_messages", "error"),
         ],
     );
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let write = |bed: &mut TestEnv, revision: i32| {
-        bed.sql(&format!(
+    env.init();
+    let mut worker = env.start_streaming();
+    let write = |env: &mut TestEnv, revision: i32| {
+        env.sql(&format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, at, took, amount, ratio, bytes, source, kind)
              VALUES (1, {revision}, 'Told', '2026-03-01 12:00+00', '1 day 2 hours', 1234.5, 1.0 / 3, ARRAY['\\x00ff'::bytea],
                      'outbox_event', 'elsewhere.mood')"
         ));
     };
-    write(&mut bed, 1);
-    bed.wait_delivered();
+    write(&mut env, 1);
+    env.wait_delivered();
     // Rows read from the table must have the same text as streamed rows.
-    bed.run_ok(&["backfill", "--table", "outbox_event"]);
+    env.run_ok(&["backfill", "--table", "outbox_event"]);
     worker.stop();
-    bed.wait_slot_released();
-    write(&mut bed, 2);
-    let drop = format!("SELECT pg_drop_replication_slot('{}')", bed.slot);
-    bed.sql(&drop);
-    bed.exempt(POSITIONS, "recover replaces the slot");
-    bed.run_ok(&["recover"]);
+    env.wait_slot_released();
+    write(&mut env, 2);
+    let drop = format!("SELECT pg_drop_replication_slot('{}')", env.slot);
+    env.sql(&drop);
+    env.exempt(POSITIONS, "recover replaces the slot");
+    env.run_ok(&["recover"]);
     let by_default = [
         "2026-03-01 12:00:00+00",
         "1 day 02:00:00",
@@ -130,7 +130,7 @@ fn what_is_published_does_not_depend_on_settings() {
         "outbox_event",
         "elsewhere.mood",
     ];
-    let messages = bed.topic.wait_for_count(3);
+    let messages = env.topic.wait_for_count(3);
     for message in &messages {
         assert_eq!(columns.map(|column| message.header(column).unwrap()), by_default);
     }
@@ -139,15 +139,15 @@ fn what_is_published_does_not_depend_on_settings() {
 
 #[apply(test)]
 fn a_publication_of_any_name_is_streamed() {
-    let mut bed = TestEnv::new();
-    bed.publication = r#"Größe\n, "one", 'two' -- 名"#.to_owned();
-    bed.observer_publication.clone_from(&bed.publication);
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 2);
-    assert_eq!(bed.wait_delivered().0.len(), 2);
+    let mut env = TestEnv::new();
+    env.publication = r#"Größe\n, "one", 'two' -- 名"#.to_owned();
+    env.observer_publication.clone_from(&env.publication);
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 2);
+    assert_eq!(env.wait_delivered().0.len(), 2);
     worker.stop();
-    let peeked = bed.run(&["peek"]);
+    let peeked = env.run(&["peek"]);
     assert_eq!(peeked.code, Some(0), "{peeked:#?}");
 }

@@ -101,12 +101,12 @@ echo "$(encode '{"alg":"none"}').$(encode "{\"sub\":\"tailer\",\"iat\":$now,\"ex
 "#;
 
 impl AuthenticatingBroker {
-    fn bed(&self, port: u16, protocol: &str, properties: &str) -> TestEnv {
-        let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&self.kafka));
-        bed.settings.properties = format!("'security.protocol' = '{protocol}'\n{properties}");
-        bed.settings.witness = format!("topic = '{}'", witness(&bed));
-        bed.brokers = format!("127.0.0.1:{port}");
-        bed
+    fn env(&self, port: u16, protocol: &str, properties: &str) -> TestEnv {
+        let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&self.kafka));
+        env.settings.properties = format!("'security.protocol' = '{protocol}'\n{properties}");
+        env.settings.witness = format!("topic = '{}'", witness(&env));
+        env.brokers = format!("127.0.0.1:{port}");
+        env
     }
 
     fn token(&self) -> String {
@@ -116,22 +116,22 @@ impl AuthenticatingBroker {
     }
 }
 
-fn witness(bed: &TestEnv) -> String {
-    format!("witness.{}", bed.database)
+fn witness(env: &TestEnv) -> String {
+    format!("witness.{}", env.database)
 }
 
 /// Exercises every Kafka client: `init` creates the witness topic, a worker publishes and writes
 /// the witness record, the next worker reads it, and `check` inspects the cluster.
-fn assert_all_clients_authenticate(bed: &mut TestEnv) {
-    bed.write_config();
-    bed.init();
+fn assert_all_clients_authenticate(env: &mut TestEnv) {
+    env.write_config();
+    env.init();
     for _ in 0..2 {
-        let mut worker = bed.start_streaming();
-        bed.insert(1, 10);
-        wait_until_confirmed(bed);
+        let mut worker = env.start_streaming();
+        env.insert(1, 10);
+        wait_until_confirmed(env);
         worker.stop();
     }
-    let ended = bed.run(&["check", "--json"]);
+    let ended = env.run(&["check", "--json"]);
     assert!(!ended.stdout.contains("\"kafka_"), "{}", ended.stdout);
 }
 
@@ -139,13 +139,13 @@ fn assert_all_clients_authenticate(bed: &mut TestEnv) {
 #[before_release]
 fn scram_authentication_works() {
     let broker = authenticating_broker();
-    let mut bed = broker.bed(
+    let mut env = broker.env(
         broker.scram,
         "SASL_PLAINTEXT",
         "'sasl.mechanism' = 'SCRAM-SHA-512'\n'sasl.username' = 'tailer'",
     );
-    bed.settings.kafka = "sasl_password = 'S3cr3t'".to_owned();
-    assert_all_clients_authenticate(&mut bed);
+    env.settings.kafka = "sasl_password = 'S3cr3t'".to_owned();
+    assert_all_clients_authenticate(&mut env);
 }
 
 #[apply(test)]
@@ -157,12 +157,12 @@ fn client_certificate_authentication_works() {
     let trusted = format!("'ssl.ca.location' = '{ca}'");
     let shown =
         format!("{trusted}\n'ssl.certificate.location' = '{certificate}'\n'ssl.key.location' = '{key}'");
-    let mut bed = broker.bed(broker.certificate, "SSL", &trusted);
-    bed.write_config();
-    let ended = bed.run(&["init"]);
+    let mut env = broker.env(broker.certificate, "SSL", &trusted);
+    env.write_config();
+    let ended = env.run(&["init"]);
     assert!(ended.code == Some(4) && ended.line().contains("correct ssl.*"), "{ended:#?}");
-    bed.settings.properties = format!("'security.protocol' = 'SSL'\n{shown}");
-    assert_all_clients_authenticate(&mut bed);
+    env.settings.properties = format!("'security.protocol' = 'SSL'\n{shown}");
+    assert_all_clients_authenticate(&mut env);
 }
 
 /// Answers every request with a token, as an authorization server does (RFC 6749, 5.1).
@@ -199,42 +199,42 @@ fn every_client_fetches_tokens_from_an_oidc_server() {
     let properties = format!(
         "'sasl.mechanism' = 'OAUTHBEARER'\n'sasl.oauthbearer.method' = 'oidc'\n'sasl.oauthbearer.client.id' = 'tailer'\n'sasl.oauthbearer.client.secret' = 'S3cr3t'\n'sasl.oauthbearer.token.endpoint.url' = 'http://127.0.0.1:{endpoint}/token'"
     );
-    let mut bed = broker.bed(broker.bearer, "SASL_PLAINTEXT", &properties);
+    let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", &properties);
     if cfg!(feature = "oidc") {
-        assert_all_clients_authenticate(&mut bed);
+        assert_all_clients_authenticate(&mut env);
     } else {
-        bed.write_config();
-        bed.assert_usage_error(&["init"], &["--features oidc", "kafka.oauth_token_command"]);
+        env.write_config();
+        env.assert_usage_error(&["init"], &["--features oidc", "kafka.oauth_token_command"]);
     }
 }
 
-fn create_witness_topic(bed: &TestEnv) -> Topic {
-    Topic::create(&bed.kafka.brokers(), &witness(bed), 1, &[("cleanup.policy", "compact")])
+fn create_witness_topic(env: &TestEnv) -> Topic {
+    Topic::create(&env.kafka.brokers(), &witness(env), 1, &[("cleanup.policy", "compact")])
 }
 
 #[apply(test)]
 #[before_release]
 fn tokens_from_a_command_are_refreshed_before_they_expire() {
     let broker = authenticating_broker();
-    let mut bed = broker.bed(broker.bearer, "SASL_PLAINTEXT", "");
-    let (script, runs) = (broker.folder.join("token.sh"), broker.folder.join(&bed.database));
-    bed.settings.kafka = format!("oauth_token_command = ['sh', {script:?}, '14', {runs:?}]");
-    bed.write_config();
-    let ended = bed.run(&["init"]);
+    let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");
+    let (script, runs) = (broker.folder.join("token.sh"), broker.folder.join(&env.database));
+    env.settings.kafka = format!("oauth_token_command = ['sh', {script:?}, '14', {runs:?}]");
+    env.write_config();
+    let ended = env.run(&["init"]);
     assert!(ended.code == Some(2) && ended.line().contains("create it manually"), "{ended:#?}");
-    let _witness = create_witness_topic(&bed);
-    assert_all_clients_authenticate(&mut bed);
+    let _witness = create_witness_topic(&env);
+    assert_all_clients_authenticate(&mut env);
     // The broker closes the connection when a token expires, so the next token must be there before
     // that.
-    let mut worker = bed.start_streaming();
+    let mut worker = env.start_streaming();
     let count = || std::fs::read_to_string(&runs).unwrap().lines().count();
     let before = count();
     eventually("the token was refreshed", || {
-        bed.insert(1, 1);
+        env.insert(1, 1);
         (count() >= before + 2).then_some(())
     });
-    assert_eq!(wait_until_confirmed(&mut bed), 0);
-    assert_eq!(worker.logged("streaming").len(), 1, "{:#?}", worker.log());
+    assert_eq!(wait_until_confirmed(&mut env), 0);
+    assert_eq!(worker.stream_starts().len(), 1, "{:#?}", worker.log());
     worker.stop();
     assert!(!format!("{:?}", worker.log()).contains("eyJ"), "a token was printed");
 }
@@ -243,14 +243,14 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
 #[before_release]
 fn a_token_from_a_file_is_reread() {
     let broker = authenticating_broker();
-    let mut bed = broker.bed(broker.bearer, "SASL_PLAINTEXT", "");
-    let file = broker.folder.join(format!("{}.token", bed.database));
+    let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");
+    let file = broker.folder.join(format!("{}.token", env.database));
     std::fs::write(&file, "e30.eyJleHAiOjF9.").unwrap(); // expired in 1970
-    bed.settings.kafka = format!("oauth_token_file = {file:?}");
-    bed.write_config();
-    let _witness = create_witness_topic(&bed);
-    let ended = bed.run(&["init"]);
+    env.settings.kafka = format!("oauth_token_file = {file:?}");
+    env.write_config();
+    let _witness = create_witness_topic(&env);
+    let ended = env.run(&["init"]);
     assert!(ended.code == Some(4) && ended.line().contains("an expired token"), "{ended:#?}");
     std::fs::write(&file, broker.token() + "\n").unwrap();
-    assert_all_clients_authenticate(&mut bed);
+    assert_all_clients_authenticate(&mut env);
 }

@@ -22,10 +22,10 @@ fn case_table(payload: &str) -> String {
 /// Returns a test environment with these tables and `[[outbox]]` sections, in which TOPIC is
 /// replaced by the test's topic.
 fn env_with(tables: &str, outbox: &str, topic_settings: &[(&str, &str)]) -> TestEnv {
-    let mut bed = TestEnv::with(shared_postgres(), shared_kafka(), tables, topic_settings);
-    bed.settings.outbox = outbox.replace("TOPIC", &bed.topic.name);
-    bed.write_config();
-    bed
+    let mut env = TestEnv::with(shared_postgres(), shared_kafka(), tables, topic_settings);
+    env.settings.outbox = outbox.replace("TOPIC", &env.topic.name);
+    env.write_config();
+    env
 }
 
 const CASE_OUTBOX: &str = "[[outbox]]
@@ -40,28 +40,28 @@ fn case_env(payload: &str) -> (TestEnv, Worker) {
     started(env_with(&case_table(payload), CASE_OUTBOX, &[]))
 }
 
-fn started(mut bed: TestEnv) -> (TestEnv, Worker) {
-    bed.init();
-    let worker = bed.start_streaming();
-    (bed, worker)
+fn started(mut env: TestEnv) -> (TestEnv, Worker) {
+    env.init();
+    let worker = env.start_streaming();
+    (env, worker)
 }
 
 /// Inserts one row of the case table for each payload, in one transaction.
-fn insert_payloads(bed: &mut TestEnv, payloads: &[&str]) {
+fn insert_payloads(env: &mut TestEnv, payloads: &[&str]) {
     let row = |payload: &&str| {
         format!("INSERT INTO outbox_event (order_id, payload) VALUES ('k', $j${payload}$j$)")
     };
     let rows: Vec<String> = payloads.iter().map(row).collect();
-    bed.sql(&format!("BEGIN; {}; COMMIT", rows.join(";")));
+    env.sql(&format!("BEGIN; {}; COMMIT", rows.join(";")));
 }
 
 /// Waits for all committed events, and compares each record with the text of its row. Returns the
 /// records in id order.
-fn verbatim(bed: &mut TestEnv) -> Vec<Message> {
-    let (mut messages, verdict) = bed.wait_delivered();
+fn verbatim(env: &mut TestEnv) -> Vec<Message> {
+    let (mut messages, verdict) = env.wait_delivered();
     assert_eq!(verdict.duplicates, 0);
     let sql = "SELECT id::text, order_id::text, payload::text, event_type::text FROM outbox_event";
-    let rows = bed.client.query(sql, &[]).unwrap();
+    let rows = env.client.query(sql, &[]).unwrap();
     assert_eq!(messages.len(), rows.len());
     for row in rows {
         let (id, key, value, kind): (String, String, Option<String>, String) =
@@ -108,17 +108,17 @@ fn now_ms() -> i64 {
 
 #[apply(test)]
 fn an_order_event_has_exactly_these_bytes() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let worker = bed.start_streaming();
+    let mut env = TestEnv::new();
+    env.init();
+    let worker = env.start_streaming();
     for key in [1, 2, 3, 42, 1_000_000_007, i64::MAX] {
-        bed.insert(key, 2);
+        env.insert(key, 2);
     }
-    let (messages, verdict) = bed.wait_delivered();
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!(verdict.duplicates, 0);
     let sql =
         "SELECT event_id::text, order_id::text, revision::text, event_type, payload::text FROM outbox_event";
-    let rows = bed.client.query(sql, &[]).unwrap();
+    let rows = env.client.query(sql, &[]).unwrap();
     assert_eq!((rows.len(), messages.len()), (12, 12));
     for row in rows {
         let [id, key, revision, kind, payload] = std::array::from_fn(|i| row.get::<_, String>(i));
@@ -143,20 +143,20 @@ fn the_timestamp_is_the_time_of_producing_or_of_the_commit() {
     let outbox =
         |name: &str, timestamp: &str| format!("{}{timestamp}\n", CASE_OUTBOX.replace("outbox_event", name));
     let tables = format!("{};{}", table("produced"), table("committed"));
-    let mut bed = env_with(
+    let mut env = env_with(
         &tables,
         &format!("{}{}", outbox("produced", ""), outbox("committed", "timestamp = 'commit'")),
         &[],
     );
-    bed.exempt(EVENTS, "the two tables have the same ids");
-    bed.init();
+    env.exempt(EVENTS, "the two tables have the same ids");
+    env.init();
     let before = now_ms();
-    bed.sql("BEGIN; INSERT INTO produced (order_id) VALUES ('p'); INSERT INTO committed (order_id) VALUES ('c'); COMMIT");
+    env.sql("BEGIN; INSERT INTO produced (order_id) VALUES ('p'); INSERT INTO committed (order_id) VALUES ('c'); COMMIT");
     let after = now_ms();
     crate::support::eventually("the clock has moved on", || (now_ms() > after + 5).then_some(()));
     let started = now_ms();
-    let worker = bed.start_streaming();
-    let messages = bed.topic.wait_for_count(2);
+    let worker = env.start_streaming();
+    let messages = env.topic.wait_for_count(2);
     let timestamp = |key: &str| messages.iter().find(|m| m.key() == key).unwrap().timestamp_ms.unwrap();
     assert!((started..=now_ms()).contains(&timestamp("p")), "{} from {started}", timestamp("p"));
     assert!((before..=after).contains(&timestamp("c")), "{} in {before} to {after}", timestamp("c"));
@@ -172,12 +172,12 @@ fn the_example_of_debeziums_documentation_has_the_same_bytes() {
     let table = "CREATE TABLE outbox (id uuid PRIMARY KEY, aggregatetype varchar(255) NOT NULL, aggregateid varchar(255) NOT NULL,
                    type varchar(255) NOT NULL, payload jsonb)";
     let outbox = "[[outbox]]\ntable = 'outbox'\npreset = 'debezium'\ntopic = 'TOPIC'\n";
-    let (mut bed, worker) = started(env_with(table, outbox, &[]));
+    let (mut env, worker) = started(env_with(table, outbox, &[]));
     // This is the document as the application writes it; jsonb normalizes key order and whitespace.
     let written = r#"{"id":1,"lineItems":[{"id":1,"item":"Debezium in Action","status":"ENTERED","quantity":2,"totalPrice":39.98},
         {"id":2,"item":"Debezium for Dummies","status":"ENTERED","quantity":1,"totalPrice":29.99}],"orderDate":"2019-01-31T12:13:01","customerId":123}"#;
-    bed.sql(&format!("INSERT INTO outbox VALUES ('4d47e190-0402-4048-bc2c-89dd54343cdc', 'order', '1', 'OrderCreated', '{written}')"));
-    let (messages, _) = bed.wait_delivered();
+    env.sql(&format!("INSERT INTO outbox VALUES ('4d47e190-0402-4048-bc2c-89dd54343cdc', 'order', '1', 'OrderCreated', '{written}')"));
+    let (messages, _) = env.wait_delivered();
     let [message] = messages.try_into().unwrap();
     assert_eq!(message.key.as_deref(), Some(&b"1"[..]));
     assert_eq!(message.value.as_deref(), Some(VALUE.as_bytes()));
@@ -189,9 +189,9 @@ fn the_example_of_debeziums_documentation_has_the_same_bytes() {
 
 #[apply(test)]
 fn a_null_payload_becomes_a_null_value() {
-    let (mut bed, worker) = case_env("jsonb");
-    bed.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', NULL), ('k', 'null')");
-    let messages = verbatim(&mut bed);
+    let (mut env, worker) = case_env("jsonb");
+    env.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', NULL), ('k', 'null')");
+    let messages = verbatim(&mut env);
     assert_eq!(messages[0].value, None);
     assert_eq!(messages[1].value.as_deref(), Some(&b"null"[..]));
     stop_and_assert_no_warnings(worker);
@@ -199,18 +199,18 @@ fn a_null_payload_becomes_a_null_value() {
 
 #[apply(test)]
 fn empty_containers_arrive_as_they_are() {
-    let (mut bed, worker) = case_env("jsonb");
-    insert_payloads(&mut bed, &[r#"{"lines":[],"meta":{},"a":[[],[1]]}"#, "{}", "[]"]);
-    let messages = verbatim(&mut bed);
+    let (mut env, worker) = case_env("jsonb");
+    insert_payloads(&mut env, &[r#"{"lines":[],"meta":{},"a":[[],[1]]}"#, "{}", "[]"]);
+    let messages = verbatim(&mut env);
     assert_eq!(values(&messages), [r#"{"a": [[], [1]], "meta": {}, "lines": []}"#, "{}", "[]"]);
     stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn arrays_of_mixed_types_arrive_as_they_are() {
-    let (mut bed, worker) = case_env("jsonb");
-    insert_payloads(&mut bed, &[r#"{"a":[null,1,"x",{"k":1},{"k":"s","j":[]}]}"#, r#"{"ok":true}"#]);
-    let messages = verbatim(&mut bed);
+    let (mut env, worker) = case_env("jsonb");
+    insert_payloads(&mut env, &[r#"{"a":[null,1,"x",{"k":1},{"k":"s","j":[]}]}"#, r#"{"ok":true}"#]);
+    let messages = verbatim(&mut env);
     assert_eq!(
         values(&messages),
         [r#"{"a": [null, 1, "x", {"k": 1}, {"j": [], "k": "s"}]}"#, r#"{"ok": true}"#]
@@ -220,9 +220,9 @@ fn arrays_of_mixed_types_arrive_as_they_are() {
 
 #[apply(test)]
 fn json_is_encoded_once() {
-    let (mut bed, worker) = case_env("jsonb");
-    insert_payloads(&mut bed, &[r#"{"a":"q\"uote"}"#, "[1,2]", r#""plain""#, "true", "7"]);
-    let messages = verbatim(&mut bed);
+    let (mut env, worker) = case_env("jsonb");
+    insert_payloads(&mut env, &[r#"{"a":"q\"uote"}"#, "[1,2]", r#""plain""#, "true", "7"]);
+    let messages = verbatim(&mut env);
     let parsed = |m: &Message| serde_json::from_slice(m.value.as_deref().unwrap()).unwrap();
     let parsed: Vec<serde_json::Value> = messages.iter().map(parsed).collect();
     assert_eq!(
@@ -234,9 +234,9 @@ fn json_is_encoded_once() {
 
 #[apply(test)]
 fn unicode_escapes_of_jsonb_are_not_touched() {
-    let (mut bed, worker) = case_env("jsonb");
-    insert_payloads(&mut bed, &[r#"{"a":"\u00e9\ud83d\ude00","b":"\\u0000","c":"tab\tend","d":"\u2028"}"#]);
-    let messages = verbatim(&mut bed);
+    let (mut env, worker) = case_env("jsonb");
+    insert_payloads(&mut env, &[r#"{"a":"\u00e9\ud83d\ude00","b":"\\u0000","c":"tab\tend","d":"\u2028"}"#]);
+    let messages = verbatim(&mut env);
     // jsonb decodes escapes, but keeps an escaped backslash before u0000.
     assert_eq!(
         values(&messages),
@@ -247,10 +247,10 @@ fn unicode_escapes_of_jsonb_are_not_touched() {
 
 #[apply(test)]
 fn unicode_escapes_of_json_are_not_touched() {
-    let (mut bed, worker) = case_env("json");
+    let (mut env, worker) = case_env("json");
     let typed = r#"{"x":"\u0000","a":"\u00e9\ud83d\ude00"}"#;
-    insert_payloads(&mut bed, &[typed]);
-    assert_eq!(values(&verbatim(&mut bed)), [typed]);
+    insert_payloads(&mut env, &[typed]);
+    assert_eq!(values(&verbatim(&mut env)), [typed]);
     stop_and_assert_no_warnings(worker);
 }
 
@@ -258,46 +258,46 @@ fn unicode_escapes_of_json_are_not_touched() {
 fn values_stored_out_of_line_arrive_whole() {
     let table =
         format!("{}; ALTER TABLE outbox_event ALTER payload SET STORAGE EXTERNAL", case_table("text"));
-    let (mut bed, worker) = started(env_with(&table, CASE_OUTBOX, &[("max.message.bytes", "2097152")]));
+    let (mut env, worker) = started(env_with(&table, CASE_OUTBOX, &[("max.message.bytes", "2097152")]));
     for kilobytes in [300, 900] {
-        bed.sql(&format!(
+        env.sql(&format!(
             "INSERT INTO outbox_event (order_id, payload)
              SELECT 'k', string_agg(md5(random()::text || n), '') FROM generate_series(1, {kilobytes} * 1000 / 32) n"
         ));
     }
-    let messages = verbatim(&mut bed);
+    let messages = verbatim(&mut env);
     assert_eq!(messages.iter().map(|m| m.value().len()).collect::<Vec<_>>(), [300_000, 900_000]);
     // The updated rows have unchanged TOAST values, and an UPDATE is not an event.
-    bed.sql("UPDATE outbox_event SET event_type = 'X'; INSERT INTO outbox_event (order_id) VALUES ('after')");
-    assert_eq!(bed.topic.wait_for_count(3).len(), 3);
+    env.sql("UPDATE outbox_event SET event_type = 'X'; INSERT INTO outbox_event (order_id) VALUES ('after')");
+    assert_eq!(env.topic.wait_for_count(3).len(), 3);
     stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 #[before_release]
 fn batches_stay_below_the_topics_limit() {
-    let mut bed = env_with(&case_table("text"), CASE_OUTBOX, &[("max.message.bytes", "262144")]);
-    bed.settings.properties = "'linger.ms' = 200".to_owned();
-    bed.write_config();
-    let (mut bed, worker) = started(bed);
-    bed.sql(
+    let mut env = env_with(&case_table("text"), CASE_OUTBOX, &[("max.message.bytes", "262144")]);
+    env.settings.properties = "'linger.ms' = 200".to_owned();
+    env.write_config();
+    let (mut env, worker) = started(env);
+    env.sql(
         "INSERT INTO outbox_event (order_id, payload)
          SELECT (n % 7)::text, repeat(md5(n::text), 64) FROM generate_series(1, 5000) n",
     );
     // This also checks the order within each key.
-    assert_eq!(verbatim(&mut bed).len(), 5000);
-    bed.wait_confirmed();
+    assert_eq!(verbatim(&mut env).len(), 5000);
+    env.wait_confirmed();
     stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn deep_nesting_is_no_problem() {
-    let (mut bed, worker) = case_env("jsonb");
-    bed.sql(
+    let (mut env, worker) = case_env("jsonb");
+    env.sql(
         r#"INSERT INTO outbox_event (order_id, payload) VALUES ('d', (repeat('[', 6000) || repeat(']', 6000))::jsonb),
              ('d', (repeat('{"k":', 500) || '1' || repeat('}', 500))::jsonb)"#,
     );
-    let messages = verbatim(&mut bed);
+    let messages = verbatim(&mut env);
     assert_eq!(messages[0].value().len(), 12_000);
     stop_and_assert_no_warnings(worker);
 }
@@ -315,9 +315,9 @@ fn a_bytea_payload_arrives_unchanged_with_every_kind_of_header() {
         headers = [{ name = 'at', column = 'at' }, { name = 'source', value = 'shop' }, { column = 'more', spread = true }]
         header_format = 'connect'
         timestamp_column = 'at'";
-    let (mut bed, worker) = started(env_with(table, outbox, &[]));
-    bed.sql(r#"INSERT INTO outbox_event VALUES (1, 5, 'x', '\x00ff10', '2025-03-01 08:00:01.5+00', '{"tenant": "north", "n": 7}'), (2, 5, 'x', '', NULL, NULL)"#);
-    let messages = bed.topic.wait_for_count(2);
+    let (mut env, worker) = started(env_with(table, outbox, &[]));
+    env.sql(r#"INSERT INTO outbox_event VALUES (1, 5, 'x', '\x00ff10', '2025-03-01 08:00:01.5+00', '{"tenant": "north", "n": 7}'), (2, 5, 'x', '', NULL, NULL)"#);
+    let messages = env.topic.wait_for_count(2);
     let [first, second] = &messages[..] else { panic!("{messages:?}") };
     assert_eq!(first.value.as_deref(), Some(&b"\x00\xff\x10"[..]));
     assert_eq!(second.value.as_deref(), Some(&b""[..]));
@@ -331,9 +331,9 @@ fn a_bytea_payload_arrives_unchanged_with_every_kind_of_header() {
 fn json_and_text_arrive_byte_for_byte() {
     let typed = ["{ \"b\" : 1,  \"a\":2 , \"b\":3 }", "\n[ 1.10, 19.999999999999999999 ]\t"];
     for kind in ["json", "text"] {
-        let (mut bed, worker) = case_env(kind);
-        insert_payloads(&mut bed, &typed);
-        assert_eq!(values(&verbatim(&mut bed)), typed);
+        let (mut env, worker) = case_env(kind);
+        insert_payloads(&mut env, &typed);
+        assert_eq!(values(&verbatim(&mut env)), typed);
         stop_and_assert_no_warnings(worker);
     }
 }
@@ -358,11 +358,11 @@ fn keys_of_every_type_are_the_servers_text() {
     };
     let tables: Vec<String> = cases.iter().enumerate().map(table).collect();
     let outbox: String = (0..cases.len()).map(|n| CASE_OUTBOX.replace("outbox_event", &name(n))).collect();
-    let (mut bed, worker) = started(env_with(&tables.join(";"), &outbox, &[]));
+    let (mut env, worker) = started(env_with(&tables.join(";"), &outbox, &[]));
     for (n, (_, literal, key)) in cases.iter().enumerate() {
         let id: String =
-            bed.value(&format!("INSERT INTO {} (order_id) VALUES ({literal}) RETURNING id::text", name(n)));
-        let (messages, _) = bed.wait_delivered();
+            env.value(&format!("INSERT INTO {} (order_id) VALUES ({literal}) RETURNING id::text", name(n)));
+        let (messages, _) = env.wait_delivered();
         let message = messages.iter().find(|m| m.id() == id).unwrap();
         assert_eq!(message.key.as_deref(), Some(key.as_bytes()));
         assert_eq!(message.partition, partition(key.as_bytes(), 6));
@@ -372,11 +372,11 @@ fn keys_of_every_type_are_the_servers_text() {
 
 #[apply(test)]
 fn an_empty_key_is_a_key_and_a_null_key_halts_the_worker() {
-    let (mut bed, mut worker) = case_env("jsonb");
-    bed.sql(
+    let (mut env, mut worker) = case_env("jsonb");
+    env.sql(
         "INSERT INTO outbox_event (order_id) SELECT k FROM unnest(ARRAY['', 'a']) k, generate_series(1, 50)",
     );
-    let messages = verbatim(&mut bed);
+    let messages = verbatim(&mut env);
     let partitions_of = |key: &[u8]| {
         let of_key: Vec<&Message> = messages.iter().filter(|m| m.key.as_deref() == Some(key)).collect();
         assert_eq!(of_key.len(), 50);
@@ -384,14 +384,14 @@ fn an_empty_key_is_a_key_and_a_null_key_halts_the_worker() {
     };
     assert_eq!(partitions_of(b""), BTreeSet::from([partition(b"", 6)]));
     assert_eq!(partitions_of(b"a"), BTreeSet::from([partition(b"a", 6)]));
-    bed.wait_confirmed();
-    let id: String = bed.value("INSERT INTO outbox_event (order_id) VALUES (NULL) RETURNING id::text");
-    bed.sql("INSERT INTO outbox_event (order_id) VALUES ('after')");
+    env.wait_confirmed();
+    let id: String = env.value("INSERT INTO outbox_event (order_id) VALUES (NULL) RETURNING id::text");
+    env.sql("INSERT INTO outbox_event (order_id) VALUES ('after')");
     let said = worker.wait_for_refusal("poison");
     assert!(said.contains("key is NULL") && said.contains(&format!("skip {id}")), "{said}");
-    assert_eq!(bed.topic.read().len(), 100);
-    let refused = bed.committed().events.into_iter().find(|event| event.id == id).unwrap();
-    let (confirmed, persisted) = bed.positions();
+    assert_eq!(env.topic.read().len(), 100);
+    let refused = env.committed().events.into_iter().find(|event| event.id == id).unwrap();
+    let (confirmed, persisted) = env.positions();
     assert!(confirmed <= persisted && persisted < refused.end_lsn, "confirmed past an unpublishable event");
 }
 
@@ -405,9 +405,9 @@ id = 'id'
 key = 'order_id'
 headers = [{ name = 'traceId', column = 'trace_id' }, { name = 'eventType', column = 'event_type' }]
 ";
-    let (mut bed, worker) = started(env_with(&table, outbox, &[]));
-    bed.sql("INSERT INTO outbox_event (order_id, trace_id) VALUES ('k', NULL), ('k', ''), ('k', 't-1')");
-    let (messages, _) = bed.wait_delivered();
+    let (mut env, worker) = started(env_with(&table, outbox, &[]));
+    env.sql("INSERT INTO outbox_event (order_id, trace_id) VALUES ('k', NULL), ('k', ''), ('k', 't-1')");
+    let (messages, _) = env.wait_delivered();
     for (id, trace) in [("1", None), ("2", Some("")), ("3", Some("t-1"))] {
         let header =
             |name: &str, value: Option<&str>| (name.to_owned(), value.map(|v| v.as_bytes().to_vec()));
@@ -421,21 +421,21 @@ headers = [{ name = 'traceId', column = 'trace_id' }, { name = 'eventType', colu
 
 #[apply(test)]
 fn topic_and_headers_are_used_exactly() {
-    let mut bed = env_with(&case_table("jsonb"), "", &[]);
-    let name = format!("Orders.V1-{}_X", bed.database);
-    bed.topic = Topic::create(&bed.kafka.brokers(), &name, 6, &[]);
-    bed.settings.outbox = CASE_OUTBOX.replace("TOPIC", &name);
-    bed.write_config();
-    let (mut bed, worker) = started(bed);
+    let mut env = env_with(&case_table("jsonb"), "", &[]);
+    let name = format!("Orders.V1-{}_X", env.database);
+    env.topic = Topic::create(&env.kafka.brokers(), &name, 6, &[]);
+    env.settings.outbox = CASE_OUTBOX.replace("TOPIC", &name);
+    env.write_config();
+    let (mut env, worker) = started(env);
     let long = "e".repeat(260);
     for kind in ["OrderPlaced", "commande-créée", "a/b c", &long] {
-        bed.client
+        env.client
             .execute("INSERT INTO outbox_event (order_id, event_type) VALUES ('k', $1)", &[&kind])
             .unwrap();
     }
-    let messages = verbatim(&mut bed);
+    let messages = verbatim(&mut env);
     assert_eq!(messages[1].headers[1].1.as_deref(), Some("commande-créée".as_bytes()));
-    let consumer: BaseConsumer = oracle::consumer(&bed.kafka.brokers());
+    let consumer: BaseConsumer = oracle::consumer(&env.kafka.brokers());
     let metadata = crate::support::eventually("Kafka answers", || {
         consumer.fetch_metadata(None, std::time::Duration::from_secs(10)).ok()
     });
@@ -448,29 +448,29 @@ fn topic_and_headers_are_used_exactly() {
 #[apply(test)]
 fn times_in_headers_do_not_depend_on_the_time_zone() {
     let outbox = CASE_OUTBOX.replace("event_type", "created_at");
-    let mut bed = env_with(&case_table("jsonb"), &outbox, &[]);
-    bed.init();
+    let mut env = env_with(&case_table("jsonb"), &outbox, &[]);
+    env.init();
     let zones = ["UTC", "Asia/Kolkata", "America/St_Johns", "Europe/Amsterdam"];
     for zone in zones {
-        let database = bed.database.clone();
-        bed.sql(&format!("ALTER DATABASE {database} SET TimeZone = '{zone}'; ALTER DATABASE {database} SET DateStyle = 'German'"));
-        let worker = bed.start_streaming();
-        bed.sql(
+        let database = env.database.clone();
+        env.sql(&format!("ALTER DATABASE {database} SET TimeZone = '{zone}'; ALTER DATABASE {database} SET DateStyle = 'German'"));
+        let worker = env.start_streaming();
+        env.sql(
             "INSERT INTO outbox_event (order_id, created_at) VALUES ('k', '2019-03-24 20:52:59+00'),
                ('k', '2019-03-24 20:52:59.123456+00'), ('k', '1900-01-01 12:00:00 Europe/Amsterdam')",
         );
-        bed.wait_delivered();
+        env.wait_delivered();
         stop_and_assert_no_warnings(worker);
-        bed.wait_slot_released();
+        env.wait_slot_released();
     }
-    let messages = bed.topic.wait_for_count(12);
+    let messages = env.topic.wait_for_count(12);
     for message in messages {
         let text = match message.id().parse::<usize>().unwrap() % 3 {
             1 => "2019-03-24 20:52:59+00",
             2 => "2019-03-24 20:52:59.123456+00",
             // Amsterdam's offset was 19 minutes and 32 seconds; newer time zone data has 18
             // minutes.
-            _ => &bed.value::<String>("SELECT to_char('1900-01-01 12:00:00 Europe/Amsterdam'::timestamptz AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS') || '+00'"),
+            _ => &env.value::<String>("SELECT to_char('1900-01-01 12:00:00 Europe/Amsterdam'::timestamptz AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS') || '+00'"),
         };
         assert_eq!(message.header("eventType").as_deref(), Some(text));
     }
@@ -487,12 +487,12 @@ key = 'clé'
 payload = 'données'
 headers = [{ name = 'eventType', column = '類型' }]
 ";
-    let mut bed = env_with(table, outbox, &[]);
-    let init = bed.run_ok(&["init", "--wait", "100"]);
+    let mut env = env_with(table, outbox, &[]);
+    let init = env.run_ok(&["init", "--wait", "100"]);
     assert!(init.stdout.contains("commande_événement_表🎉"), "{}", init.stdout);
-    let worker = bed.start_streaming();
-    bed.sql(r#"INSERT INTO "commande_événement_表🎉" ("clé", "données") VALUES ('é', '{"ü": "表"}')"#);
-    let [message] = bed.topic.wait_for_count(1).try_into().unwrap();
+    let worker = env.start_streaming();
+    env.sql(r#"INSERT INTO "commande_événement_表🎉" ("clé", "données") VALUES ('é', '{"ü": "表"}')"#);
+    let [message] = env.topic.wait_for_count(1).try_into().unwrap();
     assert_eq!((message.key(), message.value()), ("é".to_owned(), r#"{"ü": "表"}"#.to_owned()));
     assert_eq!(message.header("eventType").as_deref(), Some("créée"));
     stop_and_assert_no_warnings(worker);
@@ -510,20 +510,20 @@ payload = 'pay"load'
 headers = []
 "#;
     for publication in ["a\"b", "x'; DROP TABLE t; --"] {
-        let mut bed = env_with(table, outbox, &[]);
-        bed.publication = publication.to_owned();
-        bed.observer_publication = publication.to_owned();
-        bed.write_config();
-        let database = bed.database.clone();
-        bed.sql(&format!("ALTER DATABASE {database} SET standard_conforming_strings = off"));
-        bed.init();
-        let worker = bed.start_streaming();
-        bed.sql(r#"INSERT INTO "out\box" ("'quoted'", "pay""load") VALUES ('k\''s', '{"a": "\\"}')"#);
-        let [message] = bed.topic.wait_for_count(1).try_into().unwrap();
+        let mut env = env_with(table, outbox, &[]);
+        env.publication = publication.to_owned();
+        env.observer_publication = publication.to_owned();
+        env.write_config();
+        let database = env.database.clone();
+        env.sql(&format!("ALTER DATABASE {database} SET standard_conforming_strings = off"));
+        env.init();
+        let worker = env.start_streaming();
+        env.sql(r#"INSERT INTO "out\box" ("'quoted'", "pay""load") VALUES ('k\''s', '{"a": "\\"}')"#);
+        let [message] = env.topic.wait_for_count(1).try_into().unwrap();
         assert_eq!((message.key(), message.value()), (r"k\'s".to_owned(), r#"{"a": "\\"}"#.to_owned()));
-        assert!(bed.value::<bool>("SELECT to_regclass('t') IS NOT NULL"));
+        assert!(env.value::<bool>("SELECT to_regclass('t') IS NOT NULL"));
         let published = "SELECT EXISTS (SELECT FROM pg_publication WHERE pubname = $1)";
-        assert!(bed.client.query_one(published, &[&publication]).unwrap().get::<_, bool>(0));
+        assert!(env.client.query_one(published, &[&publication]).unwrap().get::<_, bool>(0));
         stop_and_assert_no_warnings(worker);
     }
 }
@@ -534,9 +534,9 @@ fn columns_that_differ_by_case_are_distinguished() {
         r#"{}; ALTER TABLE outbox_event ADD "Payload" text DEFAULT 'wrong', ADD "Order_Id" text DEFAULT 'wrong'"#,
         case_table("jsonb")
     );
-    let (mut bed, worker) = started(env_with(&table, CASE_OUTBOX, &[]));
-    insert_payloads(&mut bed, &[r#"{"right": true}"#]);
-    assert_eq!(values(&verbatim(&mut bed)), [r#"{"right": true}"#]);
+    let (mut env, worker) = started(env_with(&table, CASE_OUTBOX, &[]));
+    insert_payloads(&mut env, &[r#"{"right": true}"#]);
+    assert_eq!(values(&verbatim(&mut env)), [r#"{"right": true}"#]);
     stop_and_assert_no_warnings(worker);
 }
 
@@ -545,21 +545,21 @@ fn the_same_table_in_two_schemas_is_distinguished() {
     let table = case_table("jsonb");
     let tables =
         format!("{table}; CREATE SCHEMA tenant2; {}", table.replace("outbox_event", "tenant2.outbox_event"));
-    let mut bed = env_with(&tables, &CASE_OUTBOX.replace("public.", "tenant2."), &[]);
-    let publication = bed.publication.clone();
-    bed.sql(&format!(
+    let mut env = env_with(&tables, &CASE_OUTBOX.replace("public.", "tenant2."), &[]);
+    let publication = env.publication.clone();
+    env.sql(&format!(
         "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish_via_partition_root = true)"
     ));
-    bed.run_ok(&["init", "--wait", "100"]);
-    bed.observer_publication = format!("{publication}_tenant2");
-    let observe = format!("CREATE PUBLICATION {} FOR TABLE tenant2.outbox_event", bed.observer_publication);
-    bed.sql(&observe);
-    let mut worker = bed.start_streaming();
-    bed.sql(
+    env.run_ok(&["init", "--wait", "100"]);
+    env.observer_publication = format!("{publication}_tenant2");
+    let observe = format!("CREATE PUBLICATION {} FOR TABLE tenant2.outbox_event", env.observer_publication);
+    env.sql(&observe);
+    let mut worker = env.start_streaming();
+    env.sql(
         "INSERT INTO outbox_event (order_id) SELECT 'public' FROM generate_series(1, 10);
          INSERT INTO tenant2.outbox_event (order_id) SELECT 'tenant2' FROM generate_series(1, 10)",
     );
-    let messages = bed.topic.wait_for_count(10);
+    let messages = env.topic.wait_for_count(10);
     assert_eq!(messages.len(), 10);
     assert!(messages.iter().all(|m| m.key() == "tenant2"));
     worker.stop();
@@ -572,34 +572,34 @@ fn the_same_table_in_two_schemas_is_distinguished() {
 fn enums_and_domains_arrive_as_text() {
     let table = "CREATE TYPE st AS ENUM ('new'); CREATE DOMAIN oid_ AS uuid; CREATE DOMAIN doc AS jsonb;
                  CREATE TABLE outbox_event (id bigserial PRIMARY KEY, order_id oid_, event_type st NOT NULL, payload doc)";
-    let (mut bed, worker) = started(env_with(table, CASE_OUTBOX, &[]));
+    let (mut env, worker) = started(env_with(table, CASE_OUTBOX, &[]));
     let insert = |kind: &str| {
         format!(
             "INSERT INTO outbox_event (order_id, event_type, payload) VALUES ('10711fa5-0000-4000-8000-000000000001', '{kind}', '{{}}')"
         )
     };
-    bed.sql(&insert("new"));
-    assert_eq!(verbatim(&mut bed).len(), 1);
-    bed.sql("ALTER TYPE st ADD VALUE 'paid'");
-    bed.sql(&insert("paid"));
-    assert_eq!(verbatim(&mut bed)[1].header("eventType").as_deref(), Some("paid"));
-    assert_eq!(worker.logged("streaming").len(), 1);
+    env.sql(&insert("new"));
+    assert_eq!(verbatim(&mut env).len(), 1);
+    env.sql("ALTER TYPE st ADD VALUE 'paid'");
+    env.sql(&insert("paid"));
+    assert_eq!(verbatim(&mut env)[1].header("eventType").as_deref(), Some("paid"));
+    assert_eq!(worker.stream_starts().len(), 1);
     stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn the_order_is_that_of_the_commits() {
-    let (mut bed, worker) = case_env("jsonb");
-    let mut slow = bed.connect();
+    let (mut env, worker) = case_env("jsonb");
+    let mut slow = env.connect();
     slow.batch_execute("BEGIN; INSERT INTO outbox_event (id, order_id) VALUES (101, '7')").unwrap();
-    bed.sql("INSERT INTO outbox_event (id, order_id) VALUES (102, '7')");
+    env.sql("INSERT INTO outbox_event (id, order_id) VALUES (102, '7')");
     slow.batch_execute("COMMIT").unwrap();
-    bed.sql(
+    env.sql(
         "BEGIN; INSERT INTO outbox_event (id, order_id) VALUES (105, '7');
          INSERT INTO outbox_event (id, order_id) VALUES (103, '7');
          INSERT INTO outbox_event (id, order_id) VALUES (104, '7'); COMMIT",
     );
-    let messages = bed.topic.wait_for_count(5);
+    let messages = env.topic.wait_for_count(5);
     let ids: Vec<String> = messages.iter().map(Message::id).collect();
     assert_eq!(ids, ["102", "101", "105", "103", "104"]);
     assert!(messages.iter().all(|m| m.partition == partition(b"7", 6)));
@@ -612,11 +612,11 @@ fn several_outbox_tables_have_their_own_topics_and_columns() {
         CREATE TABLE outbox_event (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id bigint, revision int, event_type text, payload jsonb);
         CREATE TABLE billing.invoice_outbox (id bigserial PRIMARY KEY, invoice text, body text, amount numeric(10,2));
         CREATE TABLE billing.outbox (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text, aggregateid text, type text, payload json)";
-    let mut bed = env_with(tables, "", &[]);
+    let mut env = env_with(tables, "", &[]);
     let topic =
-        |suffix: &str| Topic::create(&bed.kafka.brokers(), &format!("{}-{suffix}", bed.database), 3, &[]);
+        |suffix: &str| Topic::create(&env.kafka.brokers(), &format!("{}-{suffix}", env.database), 3, &[]);
     let (invoices, others) = (topic("invoices"), topic("others"));
-    bed.settings.outbox = format!(
+    env.settings.outbox = format!(
         "[[outbox]]
 table = 'outbox_event'
 topic = '{}'
@@ -632,12 +632,12 @@ table = 'billing.outbox'
 preset = 'debezium'
 topic = '{}'
 ",
-        bed.topic.name, invoices.name, others.name
+        env.topic.name, invoices.name, others.name
     );
-    bed.write_config();
-    bed.exempt(EVENTS, "they are in three topics");
-    let (mut bed, worker) = started(bed);
-    bed.sql(
+    env.write_config();
+    env.exempt(EVENTS, "they are in three topics");
+    let (mut env, worker) = started(env);
+    env.sql(
         "BEGIN;
          INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'OrderPaid', '{}');
          INSERT INTO billing.invoice_outbox (invoice, body, amount) VALUES ('i-1', 'hello', 19.90);
@@ -654,7 +654,7 @@ topic = '{}'
     };
     let header = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     let orders = vec![header("eventType", "OrderPaid"), header("revision", "1")];
-    assert_eq!(seen(&bed.topic), ("1".into(), "{}".into(), orders, partition(b"1", 6)));
+    assert_eq!(seen(&env.topic), ("1".into(), "{}".into(), orders, partition(b"1", 6)));
     let amount = vec![header("amount", "19.90")];
     assert_eq!(seen(&invoices), ("i-1".into(), "hello".into(), amount, partition(b"i-1", 3)));
     assert_eq!(
@@ -668,18 +668,18 @@ topic = '{}'
 #[apply(test)]
 fn a_renamed_column_is_found_under_both_names() {
     let outbox = format!("{CASE_OUTBOX}payload = ['payload', 'body']\n");
-    let mut bed = env_with(&case_table("jsonb"), &outbox, &[]);
-    bed.init();
+    let mut env = env_with(&case_table("jsonb"), &outbox, &[]);
+    env.init();
     // Build a backlog with rows under both column names while no worker runs.
-    bed.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', '1')");
-    bed.sql("ALTER TABLE outbox_event RENAME payload TO body");
-    bed.sql("INSERT INTO outbox_event (order_id, body) VALUES ('k', '2')");
-    let worker = bed.start_streaming();
-    bed.wait_delivered();
+    env.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', '1')");
+    env.sql("ALTER TABLE outbox_event RENAME payload TO body");
+    env.sql("INSERT INTO outbox_event (order_id, body) VALUES ('k', '2')");
+    let worker = env.start_streaming();
+    env.wait_delivered();
     // Rename the column again while the worker runs.
-    bed.sql("ALTER TABLE outbox_event RENAME body TO payload");
-    bed.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', '3')");
-    let (messages, _) = bed.wait_delivered();
+    env.sql("ALTER TABLE outbox_event RENAME body TO payload");
+    env.sql("INSERT INTO outbox_event (order_id, payload) VALUES ('k', '3')");
+    let (messages, _) = env.wait_delivered();
     let by_id: BTreeMap<String, String> = messages.iter().map(|m| (m.id(), m.value())).collect();
     assert_eq!(by_id.into_values().collect::<Vec<_>>(), ["1", "2", "3"]);
     stop_and_assert_no_warnings(worker);

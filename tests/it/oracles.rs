@@ -11,19 +11,19 @@ use crate::support::{eventually, panics, timeouts, servers};
 
 #[apply(test)]
 fn the_reference_poller_publishes_each_event_once_and_in_order() {
-    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), poller::TABLES, &[]);
-    bed.sql("INSERT INTO sales_order SELECT generate_series(0, 2)");
-    bed.sql(&format!(
+    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), poller::TABLES, &[]);
+    env.sql("INSERT INTO sales_order SELECT generate_series(0, 2)");
+    env.sql(&format!(
         "INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload)
          SELECT {NUMBERED}, 'OrderPaid', '{{}}' FROM generate_series(0, 99) n, (SELECT 3 AS keys)"
     ));
-    let poller = Poller::start(&bed.settings.url, &bed.brokers, &bed.topic.name, 4);
+    let poller = Poller::start(&env.settings.url, &env.brokers, &env.topic.name, 4);
     eventually("every event is marked", || {
-        bed.value::<bool>("SELECT bool_and(published_at IS NOT NULL) FROM outbox_event").then_some(())
+        env.value::<bool>("SELECT bool_and(published_at IS NOT NULL) FROM outbox_event").then_some(())
     });
     poller.stop();
     let mut tally = Tally::new(100, KEYS);
-    for message in bed.topic.read() {
+    for message in env.topic.read() {
         let revision = message.header("revision").unwrap();
         tally.record(message.partition, message.id().as_bytes(), message.key().as_bytes(), revision.as_bytes());
     }
@@ -33,18 +33,18 @@ fn the_reference_poller_publishes_each_event_once_and_in_order() {
 #[apply(test)]
 fn a_timed_out_test_is_retried_unless_an_event_was_lost() {
     for (loses, is_judged) in [(false, true), (true, true), (true, false)] {
-        let mut bed = TestEnv::new();
-        bed.init();
-        bed.start_and_deliver(3).stop();
+        let mut env = TestEnv::new();
+        env.init();
+        env.start_and_deliver(3).stop();
         if loses {
-            bed.insert(1, 1);
-            bed.sql("UPDATE outbox_tailer.position SET confirmed_lsn = pg_current_wal_lsn()");
+            env.insert(1, 1);
+            env.sql("UPDATE outbox_tailer.position SET confirmed_lsn = pg_current_wal_lsn()");
         }
         if !is_judged {
-            bed.exempt(EVENTS, "simulates a test whose events are not checked");
+            env.exempt(EVENTS, "simulates a test whose events are not checked");
         }
         let ends = AssertUnwindSafe(|| {
-            let _bed = bed;
+            let _bed = env;
             timeouts::fail_timed_out("the machine is busy")
         });
         assert!(panics::expect_panic(ends));

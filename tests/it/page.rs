@@ -76,14 +76,14 @@ fn dom(url: &str) -> String {
 fn the_page_shows_state_positions_and_events_and_no_payload() {
     // Use a dedicated server, because the WAL of a shared one never stops advancing.
     let server = servers::Postgres::start(&["autovacuum=off"]);
-    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    bed.init();
-    let mut worker = bed.start_streaming();
+    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    env.init();
+    let mut worker = env.start_streaming();
     let event = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                  VALUES (4711, 1, 'OrderPaid', '{\"card\": \"not for your eyes\"}') RETURNING event_id::text";
-    let id: String = bed.value(event);
-    bed.wait_delivered();
-    bed.wait_confirmed();
+    let id: String = env.value(event);
+    env.wait_delivered();
+    env.wait_confirmed();
     let url = format!("http://{}/", worker.address());
     // A position may advance between the page's request and the test's.
     let page = eventually("the page shows the worker's positions", || {
@@ -93,7 +93,7 @@ fn the_page_shows_state_positions_and_events_and_no_payload() {
         let shown = |lsn: &Value| page.contains(&format!(">{}<", lsn.as_str().unwrap()));
         (positions.len() == 4 && positions.values().all(shown)).then_some(page)
     });
-    for text in [">Streaming<", &bed.slot, &id, ">4711<"] {
+    for text in [">Streaming<", &env.slot, &id, ">4711<"] {
         assert!(page.contains(text), "{text:?} is not on the page: {page}");
     }
     assert!(!page.contains("not for your eyes"), "a payload is on the page: {page}");
@@ -171,10 +171,10 @@ fn the_page_shows_that_the_worker_has_stopped_responding() {
 #[apply(test)]
 #[unless(missing)]
 fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
-    let mut bed = TestEnv::with_small_wal_limit();
-    bed.init();
-    bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
-    let mut worker = bed.start();
+    let mut env = TestEnv::with_small_wal_limit();
+    env.init();
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    let mut worker = env.start();
     worker.wait_for_refusal("gap");
     let status = eventually("the worker has sampled the slot", || {
         let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
@@ -195,11 +195,11 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
 #[apply(test)]
 #[unless(missing)]
 fn row_data_becomes_no_command_on_the_page_and_does_not_mirror_it() {
-    let mut bed = text_outbox("");
-    let mut worker = bed.start_streaming();
-    insert(&mut bed, "1", ODD_KEY, "{}");
-    bed.topic.wait_for_count(1);
-    insert_too_large(&mut bed, "x; echo INJECTED", ODD_KEY);
+    let mut env = text_outbox("");
+    let mut worker = env.start_streaming();
+    insert(&mut env, "1", ODD_KEY, "{}");
+    env.topic.wait_for_count(1);
+    insert_too_large(&mut env, "x; echo INJECTED", ODD_KEY);
     worker.wait_for_refusal("poison");
     let page = dom(&format!("http://{}/", worker.address()));
     let only = "<li class=\"\"><code class=\"\">outbox-tailer skip 'x; echo INJECTED'</code></li>";
@@ -213,14 +213,14 @@ fn row_data_becomes_no_command_on_the_page_and_does_not_mirror_it() {
 #[before_release]
 #[unless(missing)]
 fn an_event_that_kafka_has_not_acknowledged_is_marked_as_such() {
-    let (mut bed, proxy) = kafka_through_a_proxy();
-    let mut worker = bed.start_streaming();
+    let (mut env, proxy) = kafka_through_a_proxy();
+    let mut worker = env.start_streaming();
     let url = format!("http://{}/", worker.address());
-    bed.insert(1, 1);
+    env.insert(1, 1);
     let shows = |text: &str| eventually(text, || dom(&url).contains(&format!(">{text}</td>")).then_some(()));
     shows("acknowledged");
     proxy.black_hole();
-    bed.insert(2, 1);
+    env.insert(2, 1);
     shows("not acknowledged yet");
     proxy.heal();
     eventually("Kafka has both", || {

@@ -15,9 +15,9 @@ use crate::support::worker::{self, CommandOutput};
 /// Counts the temporary slot copies that `peek` has created in this database.
 const COPIES: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '^outbox_tailer_peek_' AND database = current_database()";
 
-fn peek(bed: &TestEnv, arguments: &[&str]) -> Vec<Value> {
+fn peek(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
     let ended = eventually("Kafka answers in time", || {
-        let ended = bed.run(&[&["peek", "--json"], arguments].concat());
+        let ended = env.run(&[&["peek", "--json"], arguments].concat());
         (!ended.stderr.contains("no answer from Kafka")).then_some(ended)
     });
     assert_eq!((ended.code, ended.stderr.as_str()), (Some(0), ""), "{ended:#?}");
@@ -47,64 +47,64 @@ fn assert_published(shown: &[Value], published: &[Message]) {
 
 #[apply(test)]
 fn peek_shows_the_records_that_are_then_published() {
-    let mut bed = TestEnv::new();
-    bed.init();
+    let mut env = TestEnv::new();
+    env.init();
     for key in [1, 2, i64::MAX] {
-        bed.insert(key, 3);
+        env.insert(key, 3);
     }
-    bed.sql("BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (9, 1, 'gone', '{}'); ROLLBACK");
-    bed.sql(
+    env.sql("BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (9, 1, 'gone', '{}'); ROLLBACK");
+    env.sql(
         r#"INSERT INTO outbox_event (order_id, revision, event_type, payload)
            VALUES (5, 1, E'é\t\x1b[2J', '{"a": "\u00e9\ud83d\ude00 \\ \"", "b": [1.50, null]}')"#,
     );
-    let before = bed.inventory();
-    let shown = peek(&bed, &["--limit", "100"]);
-    assert_eq!(peek(&bed, &["--limit", "100"]), shown, "nothing was consumed");
-    let for_people = bed.run(&["peek", "--limit", "100"]);
+    let before = env.inventory();
+    let shown = peek(&env, &["--limit", "100"]);
+    assert_eq!(peek(&env, &["--limit", "100"]), shown, "nothing was consumed");
+    let for_people = env.run(&["peek", "--limit", "100"]);
     assert_eq!(for_people.code, Some(0), "{for_people:#?}");
     assert!(!for_people.stdout.contains('\x1b'), "{}", for_people.stdout);
     for message in &shown {
         assert!(for_people.stdout.contains(message["id"].as_str().unwrap()), "{}", for_people.stdout);
     }
-    eventually("the copies are gone", || (bed.value::<i64>(COPIES) == 0).then_some(()));
-    assert_eq!(bed.inventory(), before, "slot or position have changed");
+    eventually("the copies are gone", || (env.value::<i64>(COPIES) == 0).then_some(()));
+    assert_eq!(env.inventory(), before, "slot or position have changed");
 
-    let committed = bed.committed();
+    let committed = env.committed();
     let ids: Vec<&str> = shown.iter().map(|m| m["id"].as_str().unwrap()).collect();
     assert!(committed.ids().eq(ids), "in the order of the commits");
-    let mut worker = bed.start_streaming();
-    let (published, _) = bed.wait_delivered();
+    let mut worker = env.start_streaming();
+    let (published, _) = env.wait_delivered();
     assert_published(&shown, &published);
     worker.stop();
 }
 
 #[apply(test)]
 fn peek_does_not_disturb_a_running_worker() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let load = Load::start(&bed, 2, Duration::from_millis(2));
+    let mut env = TestEnv::new();
+    env.init();
+    let mut worker = env.start_streaming();
+    let load = Load::start(&env, 2, Duration::from_millis(2));
     for _ in 0..5 {
-        peek(&bed, &["--limit", "3"]);
+        peek(&env, &["--limit", "3"]);
     }
     load.stop();
-    let (_, verdict) = bed.wait_delivered();
-    assert_eq!((verdict.duplicates, worker.logged("streaming").len()), (0, 1), "the stream was disturbed");
+    let (_, verdict) = env.wait_delivered();
+    assert_eq!((verdict.duplicates, worker.stream_starts().len()), (0, 1), "the stream was disturbed");
     worker.stop();
 }
 
 #[apply(test)]
 fn peek_shows_the_events_that_a_suspended_worker_has_not_confirmed() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 2);
-    bed.wait_confirmed();
+    let mut env = TestEnv::new();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 2);
+    env.wait_confirmed();
     worker.signal("STOP");
-    bed.insert(1, 3);
-    let shown = peek(&bed, &[]);
+    env.insert(1, 3);
+    let shown = peek(&env, &[]);
     worker.signal("CONT");
-    let (published, verdict) = bed.wait_delivered();
+    let (published, verdict) = env.wait_delivered();
     assert_eq!(verdict.duplicates, 0);
     let revision = |m: &Message| m.header("revision").unwrap().parse::<i32>().unwrap();
     let new: Vec<Message> = published.into_iter().filter(|m| revision(m) > 2).collect();
@@ -114,105 +114,105 @@ fn peek_shows_the_events_that_a_suspended_worker_has_not_confirmed() {
 
 #[apply(test)]
 fn peek_reports_that_no_records_are_pending() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    assert_eq!(peek(&bed, &[]), [] as [Value; 0]);
+    let mut env = TestEnv::new();
+    env.init();
+    assert_eq!(peek(&env, &[]), [] as [Value; 0]);
     // The WAL of other tables produces no records.
-    bed.sql("CREATE TABLE other AS SELECT n FROM generate_series(1, 1000) n");
-    let ended = bed.run(&["peek"]);
+    env.sql("CREATE TABLE other AS SELECT n FROM generate_series(1, 1000) n");
+    let ended = env.run(&["peek"]);
     assert_eq!(ended.code, Some(0), "{ended:#?}");
     assert!(ended.stdout.starts_with("no pending records"), "{ended:#?}");
 }
 
 #[apply(test)]
 fn peek_filters_by_key_and_respects_the_limit() {
-    let mut bed = TestEnv::new();
-    bed.init();
+    let mut env = TestEnv::new();
+    env.init();
     for _ in 0..3 {
-        bed.insert(1, 4);
-        bed.insert(2, 4);
+        env.insert(1, 4);
+        env.insert(2, 4);
     }
-    assert_eq!(peek(&bed, &[]).len(), 10);
-    let shown = peek(&bed, &["--key", "2", "--limit", "7"]);
+    assert_eq!(peek(&env, &[]).len(), 10);
+    let shown = peek(&env, &["--key", "2", "--limit", "7"]);
     let revisions: Vec<_> = shown.iter().map(|m| m["headers"]["revision"].as_str().unwrap()).collect();
     assert_eq!(revisions, ["1", "2", "3", "4", "5", "6", "7"]);
     assert!(shown.iter().all(|m| m["key"] == "2"));
-    let none = bed.run(&["peek", "--key", "3"]);
+    let none = env.run(&["peek", "--key", "3"]);
     assert!(none.stdout.starts_with("no pending records with key 3"), "{none:#?}");
 }
 
 #[apply(test)]
 fn peek_stops_at_an_unpublishable_event() {
     let limit = [("max.message.bytes", "10000")];
-    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
-    bed.init();
-    bed.insert(1, 2);
-    bed.sql(
+    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    env.init();
+    env.insert(1, 2);
+    env.sql(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          VALUES (7, 1, 'x', to_jsonb(repeat('x', 20000)))",
     );
-    bed.insert(1, 2);
-    let ended = bed.run(&["peek", "--json"]);
+    env.insert(1, 2);
+    let ended = env.run(&["peek", "--json"]);
     assert_eq!((ended.code, messages(&ended).len()), (Some(3), 2), "{ended:#?}");
     assert!(ended.line().contains("key 7") && ended.line().contains("outbox-tailer skip"), "{ended:#?}");
 }
 
 #[apply(test)]
 fn peek_shows_pending_events_despite_a_refusal() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    bed.insert(1, 2);
-    let publication = bed.publication.clone();
-    bed.sql(&format!(
+    let mut env = TestEnv::new();
+    env.init();
+    env.insert(1, 2);
+    let publication = env.publication.clone();
+    env.sql(&format!(
         "ALTER PUBLICATION {publication} DROP TABLE outbox_event; ALTER PUBLICATION {publication} ADD TABLE outbox_event"
     ));
-    let ended = bed.run(&["peek", "--json"]);
+    let ended = env.run(&["peek", "--json"]);
     assert_eq!((ended.code, messages(&ended).len()), (Some(0), 2), "{ended:#?}");
     assert!(ended.line().starts_with("note: the worker cannot publish"), "{ended:#?}");
 }
 
 #[apply(test)]
 fn peek_works_without_kafka_once_the_partition_counts_are_recorded() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    bed.start_streaming().stop();
-    bed.insert(1, 3);
-    let shown = peek(&bed, &[]);
-    bed.brokers = format!("127.0.0.1:{}", free_port());
-    bed.write_config();
-    let ended = bed.run(&["peek", "--json"]);
+    let mut env = TestEnv::new();
+    env.init();
+    env.start_streaming().stop();
+    env.insert(1, 3);
+    let shown = peek(&env, &[]);
+    env.brokers = format!("127.0.0.1:{}", free_port());
+    env.write_config();
+    let ended = env.run(&["peek", "--json"]);
     assert_eq!((ended.code, messages(&ended)), (Some(0), shown), "{ended:#?}");
     assert!(ended.line().starts_with("note: ") && ended.line().contains("no answer from Kafka"), "{ended:#?}");
 }
 
 #[apply(test)]
 fn peek_resolves_the_partitions_of_a_topic_without_events() {
-    let mut bed = TestEnv::new();
-    bed.sql(&format!("ALTER TABLE outbox_event ADD topic text DEFAULT '{}'", bed.topic.name));
-    bed.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n".to_owned();
-    bed.write_config();
-    bed.init();
-    (1..9).for_each(|key| bed.insert(key, 1));
-    let shown = peek(&bed, &[]);
-    let mut worker = bed.start_streaming();
-    assert_published(&shown, &bed.wait_delivered().0);
+    let mut env = TestEnv::new();
+    env.sql(&format!("ALTER TABLE outbox_event ADD topic text DEFAULT '{}'", env.topic.name));
+    env.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n".to_owned();
+    env.write_config();
+    env.init();
+    (1..9).for_each(|key| env.insert(key, 1));
+    let shown = peek(&env, &[]);
+    let mut worker = env.start_streaming();
+    assert_published(&shown, &env.wait_delivered().0);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_killed_peek_leaves_no_slot_behind() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    bed.insert_many(1, 5000);
+    let mut env = TestEnv::new();
+    env.init();
+    env.insert_many(1, 5000);
     // SIGINT is not tested, because background processes of a script ignore it.
     for signal in ["TERM", "KILL"] {
         // The test does not read its output, so it blocks while it holds the slot copy.
-        let mut peeking = worker::spawn(&bed.config, &["peek", "--limit", "5000"]);
-        eventually("the copy is there", || (bed.value::<i64>(COPIES) == 1).then_some(()));
+        let mut peeking = worker::spawn(&env.config, &["peek", "--limit", "5000"]);
+        eventually("the copy is there", || (env.value::<i64>(COPIES) == 1).then_some(()));
         let sent = Command::new("kill").args(["-s", signal, &peeking.id().to_string()]).status().unwrap();
         assert!(sent.success());
         peeking.wait().unwrap();
-        eventually("the copy is gone", || (bed.value::<i64>(COPIES) == 0).then_some(()));
+        eventually("the copy is gone", || (env.value::<i64>(COPIES) == 0).then_some(()));
     }
 }
 
@@ -220,9 +220,9 @@ fn a_killed_peek_leaves_no_slot_behind() {
 fn peek_reports_that_no_slot_is_free() {
     // The worker's slot and the test's own slot use both.
     let server = Postgres::start(&["max_replication_slots=2"]);
-    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    bed.init();
-    let ended = bed.run(&["peek"]);
+    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    env.init();
+    let ended = env.run(&["peek"]);
     assert_eq!((ended.code, ended.stdout.as_str()), (Some(4), ""), "{ended:#?}");
     assert!(ended.line().contains("max_replication_slots"), "{ended:#?}");
 }

@@ -26,140 +26,140 @@ fn guarded_broker() -> Arc<SecuredKafka> {
 }
 
 /// Returns an environment whose worker logs in as `user` and has its own witness topic.
-fn bed(broker: &SecuredKafka, user: &str, topic_settings: &[(&str, &str)]) -> TestEnv {
+fn env(broker: &SecuredKafka, user: &str, topic_settings: &[(&str, &str)]) -> TestEnv {
     let (postgres, kafka) = (servers::shared_postgres(), Arc::clone(&broker.kafka));
-    let mut bed = TestEnv::with(postgres, kafka, OUTBOX, topic_settings);
-    bed.settings.witness = format!("topic = '{}'", witness(&bed));
-    broker.log_in(&mut bed, user);
-    bed
+    let mut env = TestEnv::with(postgres, kafka, OUTBOX, topic_settings);
+    env.settings.witness = format!("topic = '{}'", witness(&env));
+    broker.log_in(&mut env, user);
+    env
 }
 
-fn witness(bed: &TestEnv) -> String {
-    format!("witness.{}", bed.database)
+fn witness(env: &TestEnv) -> String {
+    format!("witness.{}", env.database)
 }
 
 /// Retries `init`, because the broker may apply a new ACL shortly after acknowledging it.
-fn init(bed: &TestEnv) {
-    eventually("the broker knows the rules", || (bed.run(&["init"]).code == Some(0)).then_some(()));
-    bed.create_observer();
+fn init(env: &TestEnv) {
+    eventually("the broker knows the rules", || (env.run(&["init"]).code == Some(0)).then_some(()));
+    env.create_observer();
 }
 
 #[apply(test)]
 fn the_documented_acls_suffice_for_every_command() {
     let broker = guarded_broker();
-    let mut bed = bed(&broker, "careful", &[]);
-    broker.allow("careful", &bed.topic.name, &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
-    broker.allow("careful", &witness(&bed), &[READ, WRITE, DESCRIBE, CREATE]);
-    init(&bed);
+    let mut env = env(&broker, "careful", &[]);
+    broker.allow("careful", &env.topic.name, &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
+    broker.allow("careful", &witness(&env), &[READ, WRITE, DESCRIBE, CREATE]);
+    init(&env);
     for _ in 0..2 {
         // On the second start there is a witness record to read.
-        let mut worker = bed.start_and_deliver(10);
+        let mut worker = env.start_and_deliver(10);
         worker.stop();
     }
-    let ended = bed.run(&["check", "--json"]);
+    let ended = env.run(&["check", "--json"]);
     assert!(!ended.stdout.contains("kafka_") && !ended.stdout.contains("topic_denied"), "{}", ended.stdout);
     assert!(!ended.stdout.contains("is not compacted"), "{}", ended.stdout);
-    wait_until_confirmed(&mut bed);
+    wait_until_confirmed(&mut env);
 }
 
 #[apply(test)]
 #[before_release]
 fn with_exactly_once_check_reports_a_missing_transactional_id_acl() {
     let broker = guarded_broker();
-    let mut bed = bed(&broker, "once", &[]);
-    bed.settings.kafka.push_str("\ndelivery = 'exactly_once'");
-    bed.write_config();
-    broker.allow("once", &bed.topic.name, &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
-    broker.allow("once", &witness(&bed), &[READ, WRITE, DESCRIBE, CREATE]);
+    let mut env = env(&broker, "once", &[]);
+    env.settings.kafka.push_str("\ndelivery = 'exactly_once'");
+    env.write_config();
+    broker.allow("once", &env.topic.name, &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
+    broker.allow("once", &witness(&env), &[READ, WRITE, DESCRIBE, CREATE]);
     let denied = || {
-        let found = bed.run(&["check", "--json"]).stdout;
+        let found = env.run(&["check", "--json"]).stdout;
         assert!(!found.contains("transactions_silent"), "the cluster's first transaction timed out: {found}");
         found.contains("transactions_denied")
     };
     eventually("the fault is found before `init`", || denied().then_some(()));
     broker.allow_transactions("once", "outbox-tailer");
     eventually("the finding is gone", || (!denied()).then_some(()));
-    init(&bed);
-    let mut worker = bed.start_and_deliver(10);
-    let found = bed.run(&["check", "--json"]).stdout;
+    init(&env);
+    let mut worker = env.start_and_deliver(10);
+    let found = env.run(&["check", "--json"]).stdout;
     assert!(!found.contains("transactions_"), "{found}");
-    bed.insert(1, 10);
-    wait_until_confirmed(&mut bed);
-    assert_eq!(worker.logged("streaming").len(), 1, "check has fenced the worker");
+    env.insert(1, 10);
+    wait_until_confirmed(&mut env);
+    assert_eq!(worker.stream_starts().len(), 1, "check has fenced the worker");
     worker.stop();
 }
 
 #[apply(test)]
 fn a_limit_that_the_user_may_not_read_is_left_to_the_broker() {
     let broker = guarded_broker();
-    let mut bed = bed(&broker, "blind", &[("max.message.bytes", "3000000")]);
-    broker.allow("blind", &bed.topic.name, &[WRITE, DESCRIBE]);
-    broker.allow("blind", &witness(&bed), &[READ, WRITE, DESCRIBE, CREATE]);
-    init(&bed);
-    let mut worker = bed.start_streaming();
+    let mut env = env(&broker, "blind", &[("max.message.bytes", "3000000")]);
+    broker.allow("blind", &env.topic.name, &[WRITE, DESCRIBE]);
+    broker.allow("blind", &witness(&env), &[READ, WRITE, DESCRIBE, CREATE]);
+    init(&env);
+    let mut worker = env.start_streaming();
     let large = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                  VALUES (1, 1, 'Large', to_jsonb(repeat('x', 2000000)))";
-    bed.sql(large);
-    bed.insert(1, 10);
-    bed.wait_delivered();
+    env.sql(large);
+    env.insert(1, 10);
+    env.wait_delivered();
     worker.wait_for_log("DescribeConfigs ACL is required");
     // The refusal for an event that is too large for the topic identifies that event.
-    bed.sql(&large.replace("(1, 1,", "(2, 1,").replace("2000000", "4000000"));
+    env.sql(&large.replace("(1, 1,", "(2, 1,").replace("2000000", "4000000"));
     let said = worker.wait_for_refusal("poison");
     for text in ["key 2", "max.message.bytes is unknown", "outbox-tailer skip"] {
         assert!(said.contains(text), "{said}");
     }
     worker.kill();
-    bed.exempt(EVENTS, "the last event is refused");
+    env.exempt(EVENTS, "the last event is refused");
 }
 
 #[apply(test)]
 fn init_needs_no_create_acl_for_an_existing_witness_topic() {
     let broker = guarded_broker();
-    let mut bed = bed(&broker, "plain", &[]);
-    broker.allow("plain", &bed.topic.name, &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
-    broker.allow("plain", &witness(&bed), &[READ, WRITE, DESCRIBE]);
+    let mut env = env(&broker, "plain", &[]);
+    broker.allow("plain", &env.topic.name, &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
+    broker.allow("plain", &witness(&env), &[READ, WRITE, DESCRIBE]);
     let ended = eventually("the broker knows the rules", || {
-        Some(bed.run(&["init"])).filter(|ended| !ended.stderr.contains("Describe and Write ACLs"))
+        Some(env.run(&["init"])).filter(|ended| !ended.stderr.contains("Describe and Write ACLs"))
     });
     assert_eq!(ended.code, Some(2), "{ended:#?}");
     assert!(ended.line().contains("create it manually"), "{ended:#?}");
-    bed.assert_usage_error(&["init", "--dry-run"], &["create it manually"]);
-    let _witness = Topic::create(&bed.kafka.brokers(), &witness(&bed), 1, &[("cleanup.policy", "compact")]);
-    let (outbox, letters) = (bed.settings.outbox.clone(), format!("{}.dead", bed.topic.name));
-    bed.settings.outbox = format!(
+    env.assert_usage_error(&["init", "--dry-run"], &["create it manually"]);
+    let _witness = Topic::create(&env.kafka.brokers(), &witness(&env), 1, &[("cleanup.policy", "compact")]);
+    let (outbox, letters) = (env.settings.outbox.clone(), format!("{}.dead", env.topic.name));
+    env.settings.outbox = format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{}'\non_poison = 'dead_letter'\ndead_letter_topic = '{letters}'\n",
-        bed.topic.name
+        env.topic.name
     );
-    bed.write_config();
-    let denied = bed.run(&["init", "--dry-run"]);
+    env.write_config();
+    let denied = env.run(&["init", "--dry-run"]);
     assert!(denied.code == Some(4) && denied.line().contains("not authorized to describe"), "{denied:#?}");
     assert!(
         denied.line().contains(&format!("--operation DescribeConfigs --topic {letters}`")),
         "{denied:#?}"
     );
     broker.allow("plain", &letters, &[WRITE, DESCRIBE]);
-    eventually("the rule is known", || (bed.run(&["init", "--dry-run"]).code == Some(2)).then_some(()));
+    eventually("the rule is known", || (env.run(&["init", "--dry-run"]).code == Some(2)).then_some(()));
     for arguments in [&["init", "--dry-run"][..], &["init"]] {
-        bed.assert_usage_error(arguments, &[&format!("creation of dead-letter topic {letters}")]);
+        env.assert_usage_error(arguments, &[&format!("creation of dead-letter topic {letters}")]);
     }
-    bed.settings.outbox = outbox;
-    bed.write_config();
-    init(&bed);
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 10);
-    wait_until_confirmed(&mut bed);
+    env.settings.outbox = outbox;
+    env.write_config();
+    init(&env);
+    let mut worker = env.start_streaming();
+    env.insert(1, 10);
+    wait_until_confirmed(&mut env);
     worker.stop();
 }
 
 #[apply(test)]
 fn the_acl_for_topics_chosen_by_a_column_uses_their_prefix() {
     let broker = guarded_broker();
-    let mut bed = bed(&broker, "new", &[]);
-    bed.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = 'billing.{event_type}'\n".to_owned();
-    bed.write_config();
+    let mut env = env(&broker, "new", &[]);
+    env.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = 'billing.{event_type}'\n".to_owned();
+    env.write_config();
     let denied = eventually("the user may write nowhere", || {
-        findings(&bed, &[]).into_iter().find(|found| found["name"] == "kafka_write")
+        findings(&env, &[]).into_iter().find(|found| found["name"] == "kafka_write")
     });
     let fix = denied["fix"].as_str().unwrap();
     assert!(fix.contains("--topic billing. --resource-pattern-type prefixed") && !fix.contains('{'), "{fix}");
@@ -171,32 +171,32 @@ fn the_acl_for_topics_chosen_by_a_column_uses_their_prefix() {
 #[before_release]
 fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
     let broker = guarded_broker();
-    let mut bed = bed(&broker, "halved", &[]);
-    bed.exempt(EVENTS, "some are in a topic of their own");
-    let other = Topic::create(&bed.kafka.brokers(), &format!("{}.other", bed.topic.name), 2, &[]);
-    bed.sql("CREATE TABLE outbox (id bigserial PRIMARY KEY, aggregateid text, payload text, topic text)");
-    bed.settings.outbox =
+    let mut env = env(&broker, "halved", &[]);
+    env.exempt(EVENTS, "some are in a topic of their own");
+    let other = Topic::create(&env.kafka.brokers(), &format!("{}.other", env.topic.name), 2, &[]);
+    env.sql("CREATE TABLE outbox (id bigserial PRIMARY KEY, aggregateid text, payload text, topic text)");
+    env.settings.outbox =
         "[[outbox]]\ntable = 'outbox'\npreset = 'debezium'\nheaders = []\ntopic = '{topic}'\n".to_owned();
-    bed.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port()); // `check` asks the worker
-    bed.write_config();
-    for topic in [&bed.topic.name, &other.name] {
+    env.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port()); // `check` asks the worker
+    env.write_config();
+    for topic in [&env.topic.name, &other.name] {
         broker.allow("halved", topic, &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
     }
-    broker.allow("halved", &witness(&bed), &[READ, WRITE, DESCRIBE, CREATE]);
-    init(&bed);
-    let mut worker = bed.start_streaming();
-    let (allowed, denied) = (bed.topic.name.clone(), other.name.clone());
+    broker.allow("halved", &witness(&env), &[READ, WRITE, DESCRIBE, CREATE]);
+    init(&env);
+    let mut worker = env.start_streaming();
+    let (allowed, denied) = (env.topic.name.clone(), other.name.clone());
     let insert = |topic: &str, count: u32| {
         format!(
             "INSERT INTO outbox (aggregateid, payload, topic) SELECT n, 'x', '{topic}' FROM generate_series(1, {count}) n"
         )
     };
-    bed.sql(&[insert(&allowed, 20), insert(&denied, 5)].join(";"));
-    bed.topic.wait_for_count(20);
+    env.sql(&[insert(&allowed, 20), insert(&denied, 5)].join(";"));
+    env.topic.wait_for_count(20);
     other.wait_for_count(5);
     // Only some commands need the Read ACL on the event topics.
     for (command, is_missing) in [("status", false), ("handback", true)] {
-        let found = findings(&bed, &["--for", command]);
+        let found = findings(&env, &["--for", command]);
         assert_eq!(
             found.iter().any(|found| found["name"] == "kafka_read"),
             is_missing,
@@ -212,13 +212,13 @@ fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
     broker.change_write("halved", &denied, false);
     // Use separate transactions, because the position advances only over whole transactions.
     for sql in [insert(&allowed, 50), insert(&denied, 1), insert(&allowed, 50)] {
-        bed.sql(&sql);
+        env.sql(&sql);
     }
     worker.wait_for_log("not authorized to write to topic");
     few_more(&worker);
-    let stands = bed.topic.count();
+    let stands = env.topic.count();
     few_more(&worker);
-    assert_eq!(bed.topic.count(), stands, "a retry has published duplicates");
+    assert_eq!(env.topic.count(), stands, "a retry has published duplicates");
     let before = attempts(&worker);
     eventually("three more attempts, none of which is ready", || {
         assert_eq!(worker.get("/readyz").0, 503);
@@ -230,32 +230,32 @@ fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
         let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
         (status["state"] == "blocked").then_some(())
     });
-    let found = findings(&bed, &[]);
+    let found = findings(&env, &[]);
     let fix =
         found.iter().find(|found| found["name"] == "worker_blocked").map(|found| found["fix"].to_string());
     assert!(fix.as_ref().is_some_and(|fix| fix.contains("--operation Write --topic")), "{found:#?}");
     broker.change_write("halved", &denied, true);
     other.wait_for_count(6);
     worker.wait_for_log("Kafka accepts events again");
-    eventually("all are there", || (bed.topic.count() >= 120).then_some(()));
+    eventually("all are there", || (env.topic.count() >= 120).then_some(()));
 
-    broker.change_write("halved", &witness(&bed), false);
-    bed.sql(&insert(&allowed, 50));
+    broker.change_write("halved", &witness(&env), false);
+    env.sql(&insert(&allowed, 50));
     worker.wait_for_log("could not write to witness topic");
     eventually("check names the missing ACL", || {
-        let found = findings(&bed, &[]);
+        let found = findings(&env, &[]);
         let blocked = found.iter().find(|found| found["name"] == "worker_blocked")?;
         let fix = blocked["fix"].as_str().unwrap();
-        fix.contains(&format!("--operation Write --topic {}", witness(&bed))).then_some(())
+        fix.contains(&format!("--operation Write --topic {}", witness(&env))).then_some(())
     });
     eventually("the attempts end before anything is published", || {
-        let stands = bed.topic.count();
+        let stands = env.topic.count();
         std::thread::sleep(std::time::Duration::from_secs(3)); // several attempts
-        (bed.topic.count() == stands).then_some(())
+        (env.topic.count() == stands).then_some(())
     });
-    broker.change_write("halved", &witness(&bed), true);
-    bed.sql(&insert(&allowed, 1));
-    bed.wait_confirmed();
+    broker.change_write("halved", &witness(&env), true);
+    env.sql(&insert(&allowed, 1));
+    env.wait_confirmed();
     worker.stop();
     other.delete();
 }

@@ -38,16 +38,16 @@ impl Flag {
     }
 }
 
-fn behind_proxy(mut bed: TestEnv, exactly_once: bool) -> (TestEnv, KafkaProxy) {
-    let proxy = KafkaProxy::start(&bed.kafka.brokers());
-    bed.brokers = proxy.brokers();
+fn behind_proxy(mut env: TestEnv, exactly_once: bool) -> (TestEnv, KafkaProxy) {
+    let proxy = KafkaProxy::start(&env.kafka.brokers());
+    env.brokers = proxy.brokers();
     if exactly_once {
-        bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
-        bed.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
+        env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+        env.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
     }
-    bed.write_config();
-    bed.init();
-    (bed, proxy)
+    env.write_config();
+    env.init();
+    (env, proxy)
 }
 
 fn wait_for_in_flight(worker: &mut Worker, events: u32) {
@@ -58,13 +58,13 @@ fn wait_for_in_flight(worker: &mut Worker, events: u32) {
 /// Answers the next batch of key 1 with a retriable error, after three more events of that key have reached the worker.
 /// With `other_key`, a broker first rejects that key's batch as coming from an unknown producer, which bumps the epoch.
 fn reject_first_of_two_batches(
-    bed: &mut TestEnv,
+    env: &mut TestEnv,
     proxy: &KafkaProxy,
     worker: &mut Worker,
     other_key: Option<i64>,
 ) {
     let (held, release, bumped) = (Flag::default(), Flag::default(), Flag::default());
-    let (topic, flags) = (bed.topic.name.clone(), (held.clone(), release.clone(), bumped.clone()));
+    let (topic, flags) = (env.topic.name.clone(), (held.clone(), release.clone(), bumped.clone()));
     proxy.set_rule(move |request| {
         match request.batch_for(&topic).map(|batch| batch.partition == partition(b"1", 6)) {
             Some(true) if flags.0.raise() => {
@@ -75,12 +75,12 @@ fn reject_first_of_two_batches(
             _ => Action::Forward,
         }
     });
-    bed.insert(1, 1);
+    env.insert(1, 1);
     held.wait("the first batch reaches the proxy");
-    bed.insert(1, 3);
+    env.insert(1, 3);
     wait_for_in_flight(worker, 4);
     if let Some(key) = other_key {
-        bed.insert(key, 1);
+        env.insert(key, 1);
         bumped.wait("the other partition's batch is rejected");
         wait_for_in_flight(worker, 5);
     }
@@ -89,15 +89,15 @@ fn reject_first_of_two_batches(
 
 #[apply(test)]
 fn a_retriable_error_in_a_recreated_topic_loses_and_reorders_nothing() {
-    let (mut bed, proxy) = behind_proxy(TestEnv::new(), false);
-    bed.exempt(EVENTS, "the first event is deleted with its topic");
-    let mut worker = bed.start_and_deliver(1);
-    bed.topic.delete();
-    eventually("the topic is gone", || (!bed.topic.exists()).then_some(()));
-    bed.topic = Topic::create(&bed.topic.brokers, &bed.topic.name, 6, &[]);
-    reject_first_of_two_batches(&mut bed, &proxy, &mut worker, None);
-    let after = Committed { events: bed.committed().events.split_off(1) };
-    let messages = bed.topic.wait_for(after.ids().skip(3));
+    let (mut env, proxy) = behind_proxy(TestEnv::new(), false);
+    env.exempt(EVENTS, "the first event is deleted with its topic");
+    let mut worker = env.start_and_deliver(1);
+    env.topic.delete();
+    eventually("the topic is gone", || (!env.topic.exists()).then_some(()));
+    env.topic = Topic::create(&env.topic.brokers, &env.topic.name, 6, &[]);
+    reject_first_of_two_batches(&mut env, &proxy, &mut worker, None);
+    let after = Committed { events: env.committed().events.split_off(1) };
+    let messages = env.topic.wait_for(after.ids().skip(3));
     oracle::check(&after, &messages);
     assert_eq!(proxy.overlaps(), 0);
     worker.stop();
@@ -108,20 +108,20 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
     let expiry = ["producer.id.expiration.ms=1", "producer.id.expiration.check.interval.ms=10"];
     let cluster = Kafka::cluster(&expiry);
     for (in_flight, bumps_epoch) in [(5, false), (1, true), (2, true)] {
-        let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&cluster[0]));
-        bed.settings.properties = format!("'max.in.flight' = {in_flight}");
-        let (mut bed, proxy) = behind_proxy(bed, false);
-        let mut worker = bed.start_and_deliver(1);
+        let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&cluster[0]));
+        env.settings.properties = format!("'max.in.flight' = {in_flight}");
+        let (mut env, proxy) = behind_proxy(env, false);
+        let mut worker = env.start_and_deliver(1);
         let other_key = bumps_epoch.then(|| {
-            let led = || cluster.iter().filter_map(|broker| oracle::led_by(&bed.topic, broker.port));
+            let led = || cluster.iter().filter_map(|broker| oracle::led_by(&env.topic, broker.port));
             let colocated =
                 eventually("key 1 has a leader", || led().find(|led| led.contains(&partition(b"1", 6))));
             (2..).find(|key: &i64| !colocated.contains(&partition(key.to_string().as_bytes(), 6))).unwrap()
         });
-        reject_first_of_two_batches(&mut bed, &proxy, &mut worker, other_key);
-        let committed = bed.committed();
+        reject_first_of_two_batches(&mut env, &proxy, &mut worker, other_key);
+        let committed = env.committed();
         let last_of_key = committed.ids().skip(4);
-        oracle::check(&committed, &bed.topic.wait_for(last_of_key));
+        oracle::check(&committed, &env.topic.wait_for(last_of_key));
         assert_eq!(proxy.overlaps(), 0, "max.in.flight = {in_flight}");
         worker.stop();
     }
@@ -132,10 +132,10 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
 fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answered() {
     let small = "'batch.size' = 2000\n'batch.num.messages' = 3";
     for (properties, exactly_once) in [("", false), (small, false), ("'linger.ms' = 2", false), ("", true)] {
-        let mut bed = TestEnv::new();
-        properties.clone_into(&mut bed.settings.properties);
-        let (mut bed, proxy) = behind_proxy(bed, exactly_once);
-        let (topic, merged) = (bed.topic.name.clone(), Arc::new(AtomicU32::new(0)));
+        let mut env = TestEnv::new();
+        properties.clone_into(&mut env.settings.properties);
+        let (mut env, proxy) = behind_proxy(env, exactly_once);
+        let (topic, merged) = (env.topic.name.clone(), Arc::new(AtomicU32::new(0)));
         let counter = Arc::clone(&merged);
         proxy.set_rule(move |request| {
             counter
@@ -143,12 +143,12 @@ fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answe
             Action::Forward
         });
         proxy.set_round_trip(Duration::from_millis(5));
-        let mut worker = bed.start_streaming();
-        let load = Load::start(&bed, 2, Duration::from_millis(1));
-        bed.insert_many(1, 500);
+        let mut worker = env.start_streaming();
+        let load = Load::start(&env, 2, Duration::from_millis(1));
+        env.insert_many(1, 500);
         eventually("batches of several records flow", || (merged.load(SeqCst) >= 30).then_some(()));
         load.stop();
-        assert_eq!(bed.wait_delivered().1.duplicates, 0);
+        assert_eq!(env.wait_delivered().1.duplicates, 0);
         assert_eq!(proxy.overlaps(), 0, "{properties}");
         worker.stop();
     }
@@ -158,16 +158,16 @@ fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answe
 #[apply(test)]
 fn a_report_without_an_offset_is_not_an_acknowledgement() {
     for exactly_once in [false, true] {
-        let (mut bed, proxy) = behind_proxy(TestEnv::new(), exactly_once);
-        let mut worker = bed.start_and_deliver(1);
-        let (topic, answered) = (bed.topic.name.clone(), Flag::default());
+        let (mut env, proxy) = behind_proxy(TestEnv::new(), exactly_once);
+        let mut worker = env.start_and_deliver(1);
+        let (topic, answered) = (env.topic.name.clone(), Flag::default());
         proxy.set_rule(move |request| match request.batch_for(&topic) {
             Some(_) if answered.raise() => Action::Reject(DUPLICATE_SEQUENCE_NUMBER),
             _ => Action::Forward,
         });
-        bed.insert(1, 3);
-        bed.wait_confirmed();
-        bed.wait_delivered();
+        env.insert(1, 3);
+        env.wait_confirmed();
+        env.wait_delivered();
         worker.wait_for_log("without an offset");
         worker.stop();
     }
@@ -175,9 +175,9 @@ fn a_report_without_an_offset_is_not_an_acknowledgement() {
 
 #[apply(test)]
 fn the_witness_record_is_sent_after_the_events_of_its_transaction_are_acknowledged() {
-    let (mut bed, proxy) = behind_proxy(TestEnv::new(), true);
-    let mut worker = bed.start_and_deliver(1);
-    let (topic, attempts, early) = (bed.topic.name.clone(), AtomicU32::new(0), Flag::default());
+    let (mut env, proxy) = behind_proxy(TestEnv::new(), true);
+    let mut worker = env.start_and_deliver(1);
+    let (topic, attempts, early) = (env.topic.name.clone(), AtomicU32::new(0), Flag::default());
     let seen_early = early.clone();
     proxy.set_rule(move |request| {
         if request.batch_for(WITNESS).is_some() && (1..=3).contains(&attempts.load(SeqCst)) {
@@ -188,8 +188,8 @@ fn the_witness_record_is_sent_after_the_events_of_its_transaction_are_acknowledg
             _ => Action::Forward,
         }
     });
-    bed.insert(1, 1);
-    bed.wait_delivered();
+    env.insert(1, 1);
+    env.wait_delivered();
     assert!(!early.is_raised(), "the witness record was sent while its event was being retried");
     worker.stop();
 }
@@ -223,18 +223,18 @@ fn deliver_end_txn_late(proxy: &KafkaProxy, topic: &str, delivered: &Flag) -> Ar
 
 #[apply(test)]
 fn a_late_end_txn_is_fenced_and_neither_loses_nor_duplicates() {
-    let mut bed = TestEnv::new();
-    bed.settings.properties = "'batch.num.messages' = 1".to_owned();
-    let (mut bed, proxy) = behind_proxy(bed, true);
-    let mut worker = bed.start_and_deliver(1);
+    let mut env = TestEnv::new();
+    env.settings.properties = "'batch.num.messages' = 1".to_owned();
+    let (mut env, proxy) = behind_proxy(env, true);
+    let mut worker = env.start_and_deliver(1);
     let delivered = Flag::default();
-    let epochs = deliver_end_txn_late(&proxy, &bed.topic.name, &delivered);
-    bed.insert(1, 1);
-    bed.wait_delivered();
-    bed.insert(1, 3);
+    let epochs = deliver_end_txn_late(&proxy, &env.topic.name, &delivered);
+    env.insert(1, 1);
+    env.wait_delivered();
+    env.insert(1, 3);
     delivered.wait("the late EndTxn arrives");
-    assert_eq!(bed.wait_delivered().1.duplicates, 0);
-    bed.wait_confirmed();
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
+    env.wait_confirmed();
     let epochs = epochs.lock().unwrap().clone();
     assert!(epochs[1] > epochs[0], "the epoch of the repeated EndTxn was used again: {epochs:?}");
     worker.stop();
@@ -242,19 +242,19 @@ fn a_late_end_txn_is_fenced_and_neither_loses_nor_duplicates() {
 
 #[apply(test)]
 fn a_backfill_continues_with_a_new_epoch_after_a_repeated_end_txn() {
-    let mut bed = TestEnv::new();
-    bed.settings.worker = "window_events = 2\nidle_interval_ms = 200".to_owned();
-    bed.exempt(EVENTS, "the events come from a backfill");
-    let (mut bed, _) = behind_proxy(bed, true);
-    let mut worker = bed.start_and_deliver(50);
+    let mut env = TestEnv::new();
+    env.settings.worker = "window_events = 2\nidle_interval_ms = 200".to_owned();
+    env.exempt(EVENTS, "the events come from a backfill");
+    let (mut env, _) = behind_proxy(env, true);
+    let mut worker = env.start_and_deliver(50);
     // Only the backfill connects through this second proxy.
-    let (proxy, delivered) = (KafkaProxy::start(&bed.kafka.brokers()), Flag::default());
-    bed.brokers = proxy.brokers();
-    bed.write_config();
-    let epochs = deliver_end_txn_late(&proxy, &bed.topic.name, &delivered);
-    bed.run_ok(&["backfill", "--key", "1", "--again"]);
+    let (proxy, delivered) = (KafkaProxy::start(&env.kafka.brokers()), Flag::default());
+    env.brokers = proxy.brokers();
+    env.write_config();
+    let epochs = deliver_end_txn_late(&proxy, &env.topic.name, &delivered);
+    env.run_ok(&["backfill", "--key", "1", "--again"]);
     assert!(delivered.is_raised());
-    assert_eq!(bed.topic.wait_for_count(100).len(), 100);
+    assert_eq!(env.topic.wait_for_count(100).len(), 100);
     let epochs = epochs.lock().unwrap();
     assert!(epochs.last() > epochs.first(), "{epochs:?}");
     worker.stop();
@@ -262,24 +262,24 @@ fn a_backfill_continues_with_a_new_epoch_after_a_repeated_end_txn() {
 
 #[apply(test)]
 fn a_topic_from_a_column_gets_batches_within_its_own_size_limit() {
-    let (mut bed, prefix) = (TestEnv::new(), unique());
+    let (mut env, prefix) = (TestEnv::new(), unique());
     let topic = Topic::create(
-        &bed.topic.brokers,
+        &env.topic.brokers,
         &format!("{prefix}.OrderPaid"),
         1,
         &[("max.message.bytes", "20000")],
     );
-    bed.settings.outbox =
+    env.settings.outbox =
         format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{prefix}.{{event_type}}'\n");
-    bed.exempt(EVENTS, "the events are in a topic of their own");
-    bed.write_config();
-    bed.init();
-    bed.insert_many(1, 5000);
-    let mut worker = bed.start_streaming();
+    env.exempt(EVENTS, "the events are in a topic of their own");
+    env.write_config();
+    env.init();
+    env.insert_many(1, 5000);
+    let mut worker = env.start_streaming();
     eventually("the events arrive", || {
         assert!(worker.logged("rejected a record batch").is_empty(), "{:#?}", worker.log());
         (topic.count() >= 5000).then_some(())
     });
-    assert_eq!(oracle::check(&bed.committed(), &topic.read()).duplicates, 0);
+    assert_eq!(oracle::check(&env.committed(), &topic.read()).duplicates, 0);
     worker.stop();
 }

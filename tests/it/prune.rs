@@ -15,10 +15,10 @@ use crate::support::{eventually, within};
 /// immediately.
 pub const EAGER: &str = "watermark_interval_ms = 0\nidle_interval_ms = 20";
 
-pub fn eager(mut bed: TestEnv) -> TestEnv {
-    bed.settings.worker = EAGER.to_owned();
-    bed.write_config();
-    bed
+pub fn eager(mut env: TestEnv) -> TestEnv {
+    env.settings.worker = EAGER.to_owned();
+    env.write_config();
+    env
 }
 
 /// Returns an environment with [`EAGER`] settings, on a server without long-running transactions.
@@ -27,75 +27,75 @@ pub fn calm() -> TestEnv {
 }
 
 /// Waits until the slot has confirmed a watermark that is newer than now. No transaction may be open.
-pub fn watermark_passed(bed: &mut TestEnv) {
-    let next: i64 = bed.value("SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint");
-    watermark_after(bed, &format!("pg_snapshot_xmin(w.snapshot)::text::bigint >= {next}"));
+pub fn watermark_passed(env: &mut TestEnv) {
+    let next: i64 = env.value("SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint");
+    watermark_after(env, &format!("pg_snapshot_xmin(w.snapshot)::text::bigint >= {next}"));
 }
 
 /// Waits until the slot has confirmed a watermark `w` that matches an SQL condition.
-fn watermark_after(bed: &mut TestEnv, condition: &str) {
+fn watermark_after(env: &mut TestEnv, condition: &str) {
     let passed = format!(
         "SELECT EXISTS (SELECT FROM outbox_tailer.watermark w JOIN pg_replication_slots s ON s.slot_name = w.slot
          WHERE w.slot = '{}' AND w.lsn <= s.confirmed_flush_lsn AND {condition})",
-        bed.slot
+        env.slot
     );
     eventually("a watermark is passed", || {
         // Write unrelated WAL, so that the position advances.
-        bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
-        bed.value::<bool>(&passed).then_some(())
+        env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
+        env.value::<bool>(&passed).then_some(())
     });
 }
 
-pub fn prune(bed: &TestEnv, arguments: &[&str]) -> CommandOutput {
-    let ended = bed.run(&[&["prune", "--retention", "0s", "--pause-ms", "0"], arguments].concat());
+pub fn prune(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
+    let ended = env.run(&[&["prune", "--retention", "0s", "--pause-ms", "0"], arguments].concat());
     assert_eq!(ended.code, Some(0), "{arguments:?}: {}{}", ended.stdout, ended.stderr);
     ended
 }
 
-pub fn refused(bed: &TestEnv, says: &str) {
-    let ended = bed.run(&["prune", "--retention", "0s"]);
+pub fn refused(env: &TestEnv, says: &str) {
+    let ended = env.run(&["prune", "--retention", "0s"]);
     assert_eq!(ended.code, Some(3), "{ended:#?}");
     assert!(ended.stderr.contains(says), "{says:?} is not in {}", ended.stderr);
 }
 
-pub fn stored(bed: &mut TestEnv) -> BTreeSet<String> {
-    let rows = bed.client.query("SELECT event_id::text FROM outbox_event", &[]).unwrap();
+pub fn stored(env: &mut TestEnv) -> BTreeSet<String> {
+    let rows = env.client.query("SELECT event_id::text FROM outbox_event", &[]).unwrap();
     rows.iter().map(|row| row.get(0)).collect()
 }
 
 /// Returns the ids of a key's rows.
-fn of_key(bed: &mut TestEnv, key: i64) -> BTreeSet<String> {
+fn of_key(env: &mut TestEnv, key: i64) -> BTreeSet<String> {
     let rows =
-        bed.client.query("SELECT event_id::text FROM outbox_event WHERE order_id = $1", &[&key]).unwrap();
+        env.client.query("SELECT event_id::text FROM outbox_event WHERE order_id = $1", &[&key]).unwrap();
     rows.iter().map(|row| row.get(0)).collect()
 }
 
 /// Starts a worker, publishes `events` events of key 1, and waits for a watermark after them.
-fn delivered(bed: &mut TestEnv, events: i64) -> Worker {
-    bed.init();
-    let worker = bed.start_streaming();
-    bed.insert(1, events);
-    bed.wait_delivered();
-    watermark_passed(bed);
+fn delivered(env: &mut TestEnv, events: i64) -> Worker {
+    env.init();
+    let worker = env.start_streaming();
+    env.insert(1, events);
+    env.wait_delivered();
+    watermark_passed(env);
     worker
 }
 
 #[apply(test)]
 fn delivered_events_are_deleted_and_others_are_kept() {
-    let mut bed = calm();
-    let mut worker = delivered(&mut bed, 1000);
+    let mut env = calm();
+    let mut worker = delivered(&mut env, 1000);
     worker.stop();
-    bed.insert(2, 10); // committed, not published
-    let undelivered = of_key(&mut bed, 2);
+    env.insert(2, 10); // committed, not published
+    let undelivered = of_key(&mut env, 2);
 
-    let some = prune(&bed, &["--max-rows", "300", "--batch-rows", "70"]);
+    let some = prune(&env, &["--max-rows", "300", "--batch-rows", "70"]);
     assert!(some.stdout.starts_with("deleted 300 delivered events committed before "), "{}", some.stdout);
-    assert_eq!(stored(&mut bed).len(), 710);
-    let rest = prune(&bed, &["--json"]);
+    assert_eq!(stored(&mut env).len(), 710);
+    let rest = prune(&env, &["--json"]);
     let report: serde_json::Value = serde_json::from_str(&rest.stdout).unwrap();
     assert_eq!((&report["rows"], &report["dry_run"]), (&700.into(), &false.into()));
-    assert_eq!(stored(&mut bed), undelivered);
-    let audited: Vec<i64> = bed
+    assert_eq!(stored(&mut env), undelivered);
+    let audited: Vec<i64> = env
         .client
         .query(
             "SELECT (detail->>'rows')::bigint FROM outbox_tailer.audit WHERE action = 'prune' ORDER BY id",
@@ -106,99 +106,99 @@ fn delivered_events_are_deleted_and_others_are_kept() {
         .map(|row| row.get(0))
         .collect();
     assert_eq!(audited, [300, 700]);
-    assert!(prune(&bed, &[]).stdout.starts_with("deleted 0 delivered events"));
+    assert!(prune(&env, &[]).stdout.starts_with("deleted 0 delivered events"));
 
-    let mut worker = bed.start_streaming();
-    bed.wait_delivered();
-    watermark_passed(&mut bed);
-    prune(&bed, &[]);
-    assert!(stored(&mut bed).is_empty());
+    let mut worker = env.start_streaming();
+    env.wait_delivered();
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    assert!(stored(&mut env).is_empty());
     worker.stop();
 }
 
 #[apply(test)]
 fn the_retention_counts_from_the_watermark_and_a_wrong_clock_deletes_nothing() {
-    let mut bed = calm();
-    let mut worker = delivered(&mut bed, 5);
+    let mut env = calm();
+    let mut worker = delivered(&mut env, 5);
     worker.stop();
-    let keeps = |bed: &mut TestEnv, retention: &str| {
-        let ended = bed.run(&["prune", "--retention", retention]);
+    let keeps = |env: &mut TestEnv, retention: &str| {
+        let ended = env.run(&["prune", "--retention", retention]);
         assert_eq!(ended.code, Some(0), "{}", ended.stderr);
         for text in ["nothing to delete", "counts from the first watermark"] {
             assert!(ended.stdout.contains(text), "{}", ended.stdout);
         }
-        assert_eq!(stored(bed).len(), 5);
+        assert_eq!(stored(env).len(), 5);
     };
-    keeps(&mut bed, "1h");
+    keeps(&mut env, "1h");
     // The clock was a day behind for the last watermark. It follows a recent one, so it counts as
     // recent too.
-    bed.sql(
+    env.sql(
         "UPDATE outbox_tailer.watermark SET taken_at = taken_at - interval '1 day'
          WHERE lsn = (SELECT max(lsn) FROM outbox_tailer.watermark)",
     );
-    keeps(&mut bed, "1h");
+    keeps(&mut env, "1h");
     // Watermarks recorded while the clock was a year ahead are ignored.
-    bed.sql("UPDATE outbox_tailer.watermark SET taken_at = now() + interval '1 year'");
-    keeps(&mut bed, "0s");
-    bed.sql("UPDATE outbox_tailer.watermark SET taken_at = now() - interval '2 hours'");
-    keeps(&mut bed, "3h");
-    let ended = bed.run(&["prune", "--retention", "1h"]);
+    env.sql("UPDATE outbox_tailer.watermark SET taken_at = now() + interval '1 year'");
+    keeps(&mut env, "0s");
+    env.sql("UPDATE outbox_tailer.watermark SET taken_at = now() - interval '2 hours'");
+    keeps(&mut env, "3h");
+    let ended = env.run(&["prune", "--retention", "1h"]);
     assert!(ended.stdout.starts_with("deleted 5 delivered events"), "{ended:#?}");
-    let mistake = bed.run(&["prune", "--retention", "1 hour"]);
+    let mistake = env.run(&["prune", "--retention", "1 hour"]);
     assert_eq!(mistake.code, Some(2), "{}", mistake.stderr);
 }
 
 #[apply(test)]
 fn a_dry_run_counts_and_deletes_nothing() {
-    let mut bed = calm();
-    let mut worker = delivered(&mut bed, 100);
+    let mut env = calm();
+    let mut worker = delivered(&mut env, 100);
     worker.stop();
-    bed.insert(2, 10);
-    let before = (bed.inventory(), stored(&mut bed));
-    let dry = prune(&bed, &["--dry-run"]);
+    env.insert(2, 10);
+    let before = (env.inventory(), stored(&mut env));
+    let dry = prune(&env, &["--dry-run"]);
     assert!(dry.stdout.starts_with("would delete 100 delivered events"), "{}", dry.stdout);
-    assert_eq!((bed.inventory(), stored(&mut bed)), before);
+    assert_eq!((env.inventory(), stored(&mut env)), before);
 }
 
 #[apply(test)]
 fn rows_that_were_never_streamed_are_kept_after_updates_and_rewrites() {
-    let mut bed = calm();
-    bed.insert(7, 20);
-    let before_the_slot = of_key(&mut bed, 7);
-    bed.init_with(&["--from-now"]);
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 20);
-    bed.wait_delivered();
+    let mut env = calm();
+    env.insert(7, 20);
+    let before_the_slot = of_key(&mut env, 7);
+    env.init_with(&["--from-now"]);
+    let mut worker = env.start_streaming();
+    env.insert(1, 20);
+    env.wait_delivered();
     // Give the old rows new xmins.
-    bed.sql("UPDATE outbox_event SET event_type = 'Corrected' WHERE revision % 2 = 0");
-    bed.sql("ALTER TABLE outbox_event ADD COLUMN noise double precision DEFAULT random()");
-    bed.sql("VACUUM FULL outbox_event");
-    bed.sql("VACUUM FREEZE outbox_event");
-    watermark_passed(&mut bed);
-    prune(&bed, &[]);
-    assert_eq!(stored(&mut bed), before_the_slot);
+    env.sql("UPDATE outbox_event SET event_type = 'Corrected' WHERE revision % 2 = 0");
+    env.sql("ALTER TABLE outbox_event ADD COLUMN noise double precision DEFAULT random()");
+    env.sql("VACUUM FULL outbox_event");
+    env.sql("VACUUM FREEZE outbox_event");
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    assert_eq!(stored(&mut env), before_the_slot);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_skipped_event_is_kept() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
-    let mut bed = eager(TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &table, &[]));
-    let mut worker = delivered(&mut bed, 5);
-    let id: String = bed.value(
+    let mut env = eager(TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &table, &[]));
+    let mut worker = delivered(&mut env, 5);
+    let id: String = env.value(
         "INSERT INTO outbox_event (revision, event_type, payload) VALUES (1, 'OrderPaid', '{}') RETURNING event_id::text",
     );
     worker.wait_for_refusal("poison");
     // Events before the unpublishable one are still published and pruned.
-    prune(&bed, &[]);
-    assert_eq!(stored(&mut bed), BTreeSet::from([id.clone()]));
-    eventually("the refusal is recorded", || (bed.run(&["skip", &id]).code == Some(0)).then_some(()));
-    bed.skipped_ids.insert(id.clone());
+    prune(&env, &[]);
+    assert_eq!(stored(&mut env), BTreeSet::from([id.clone()]));
+    eventually("the refusal is recorded", || (env.run(&["skip", &id]).code == Some(0)).then_some(()));
+    env.skipped_ids.insert(id.clone());
     worker.wait_for_session(2);
-    bed.insert(1, 5);
-    watermark_passed(&mut bed);
-    prune(&bed, &[]);
-    assert_eq!(stored(&mut bed), BTreeSet::from([id]));
+    env.insert(1, 5);
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    assert_eq!(stored(&mut env), BTreeSet::from([id]));
     worker.stop();
 }
 
@@ -206,24 +206,24 @@ fn a_skipped_event_is_kept() {
 /// finished.
 #[apply(test)]
 fn a_subtransaction_that_was_open_at_the_watermark_is_not_treated_as_finished() {
-    let mut bed = calm();
-    let mut worker = delivered(&mut bed, 5);
+    let mut env = calm();
+    let mut worker = delivered(&mut env, 5);
     let insert =
         "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (5, 1, 'OrderPaid', '{}')";
-    let mut open = bed.connect();
+    let mut open = env.connect();
     open.batch_execute("BEGIN; SELECT pg_current_xact_id(); SAVEPOINT a; SAVEPOINT b").unwrap();
     open.batch_execute(insert).unwrap();
     let row = open.query_one("SELECT xmin::text::bigint FROM outbox_event WHERE order_id = 5", &[]).unwrap();
     let xid: i64 = row.get(0);
     let ended = format!("pg_visible_in_snapshot('{xid}'::xid8, w.snapshot)");
-    watermark_after(&mut bed, &format!("pg_snapshot_xmax(w.snapshot)::text::bigint > {xid} + 1"));
+    watermark_after(&mut env, &format!("pg_snapshot_xmax(w.snapshot)::text::bigint > {xid} + 1"));
     worker.stop();
     open.batch_execute("COMMIT").unwrap(); // not published
     let naive = format!("SELECT bool_or({ended}) FROM outbox_tailer.watermark w");
-    assert!(bed.value::<bool>(&naive), "the test did not reproduce the misleading snapshot");
-    prune(&bed, &[]);
-    assert_eq!(stored(&mut bed), of_key(&mut bed, 5));
-    assert_eq!(stored(&mut bed).len(), 1);
+    assert!(env.value::<bool>(&naive), "the test did not reproduce the misleading snapshot");
+    prune(&env, &[]);
+    assert_eq!(stored(&mut env), of_key(&mut env, 5));
+    assert_eq!(stored(&mut env).len(), 1);
 }
 
 #[apply(test)]
@@ -232,72 +232,72 @@ fn a_changed_type_of_the_id_column_is_refused() {
         "event_id uuid PRIMARY KEY DEFAULT gen_random_uuid()",
         "event_id text PRIMARY KEY DEFAULT upper(gen_random_uuid()::text)",
     );
-    let mut bed = eager(TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &table, &[]));
-    bed.insert(7, 3);
-    bed.init_with(&["--from-now"]);
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 3);
-    bed.wait_delivered();
-    bed.sql(
+    let mut env = eager(TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &table, &[]));
+    env.insert(7, 3);
+    env.init_with(&["--from-now"]);
+    let mut worker = env.start_streaming();
+    env.insert(1, 3);
+    env.wait_delivered();
+    env.sql(
         "ALTER TABLE outbox_event ALTER event_id DROP DEFAULT, ALTER event_id TYPE uuid USING event_id::uuid",
     );
-    watermark_passed(&mut bed);
-    refused(&bed, "now has type uuid");
-    assert_eq!(stored(&mut bed).len(), 6);
+    watermark_passed(&mut env);
+    refused(&env, "now has type uuid");
+    assert_eq!(stored(&mut env).len(), 6);
     worker.stop();
-    bed.exempt(&[Invariant::Topic, Invariant::PositionBehindTopic], "the ids have a different text format now");
+    env.exempt(&[Invariant::Topic, Invariant::PositionBehindTopic], "the ids have a different text format now");
 }
 
 #[apply(test)]
 fn rows_that_another_slot_has_not_delivered_are_kept() {
-    let mut bed = calm();
-    let mut worker = delivered(&mut bed, 5);
+    let mut env = calm();
+    let mut worker = delivered(&mut env, 5);
     // Set up a second slot for the same table.
     let mut arguments = vec!["init", "--from-now", "--slot"];
-    let other = format!("{}_other", bed.slot);
+    let other = format!("{}_other", env.slot);
     arguments.push(&other);
-    let made = bed.run(&arguments);
+    let made = env.run(&arguments);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
-    bed.insert(2, 5);
-    bed.wait_delivered();
-    watermark_passed(&mut bed);
-    let second = of_key(&mut bed, 2);
-    let first = of_key(&mut bed, 1);
+    env.insert(2, 5);
+    env.wait_delivered();
+    watermark_passed(&mut env);
+    let second = of_key(&mut env, 2);
+    let first = of_key(&mut env, 1);
     // For the other slot, the first five rows are listed in not_streamed and the rest are
     // unconfirmed.
-    prune(&bed, &[]);
-    assert_eq!(stored(&mut bed), &first | &second);
-    let dropped = bed.run(&["drop", "--slot", &other, "--give-up-undelivered", &other]);
+    prune(&env, &[]);
+    assert_eq!(stored(&mut env), &first | &second);
+    let dropped = env.run(&["drop", "--slot", &other, "--give-up-undelivered", &other]);
     assert_eq!(dropped.code, Some(0), "{}", dropped.stderr);
-    prune(&bed, &[]);
-    assert!(stored(&mut bed).is_empty());
+    prune(&env, &[]);
+    assert!(stored(&mut env).is_empty());
     worker.stop();
 }
 
 #[apply(test)]
 fn prune_refuses_when_delivery_is_uncertain() {
-    let mut bed = calm();
-    bed.exempt(EVENTS, "the test drops the slot and alters the publication");
-    bed.exempt(POSITIONS, "the test advances the slot");
-    let not_set_up = bed.run(&["prune"]);
+    let mut env = calm();
+    env.exempt(EVENTS, "the test drops the slot and alters the publication");
+    env.exempt(POSITIONS, "the test advances the slot");
+    let not_set_up = env.run(&["prune"]);
     assert_eq!(not_set_up.code, Some(2), "{}", not_set_up.stderr);
-    let mut worker = delivered(&mut bed, 5);
+    let mut worker = delivered(&mut env, 5);
     worker.stop();
-    let (slot, publication) = (bed.slot.clone(), bed.publication.clone());
+    let (slot, publication) = (env.slot.clone(), env.publication.clone());
 
-    bed.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')"));
-    refused(&bed, "was altered");
-    bed.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"));
-    refused(&bed, "was altered");
-    let accepted = bed.run(&["accept-gap"]);
+    env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')"));
+    refused(&env, "was altered");
+    env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"));
+    refused(&env, "was altered");
+    let accepted = env.run(&["accept-gap"]);
     assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
 
-    bed.insert(2, 5);
-    bed.sql(&format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())"));
-    refused(&bed, "was advanced");
-    bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
-    refused(&bed, "does not exist");
-    assert_eq!(stored(&mut bed).len(), 10);
+    env.insert(2, 5);
+    env.sql(&format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())"));
+    refused(&env, "was advanced");
+    env.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
+    refused(&env, "does not exist");
+    assert_eq!(stored(&mut env).len(), 10);
 }
 
 const PARTITIONED: &str = "CREATE TABLE outbox_event (
@@ -307,12 +307,12 @@ const PARTITIONED: &str = "CREATE TABLE outbox_event (
   CREATE TABLE past PARTITION OF outbox_event FOR VALUES FROM ('2020-01-01') TO ('2021-01-01');
   CREATE TABLE present PARTITION OF outbox_event FOR VALUES FROM ('2021-01-01') TO (MAXVALUE)";
 
-fn insert_past(bed: &mut TestEnv, from: i64, at: &str) {
+fn insert_past(env: &mut TestEnv, from: i64, at: &str) {
     let sql = format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload, at)
          SELECT 9, {from} + n, 'OrderPaid', '{{}}', '{at}' FROM generate_series(1, 5) n"
     );
-    bed.sql(&sql);
+    env.sql(&sql);
 }
 
 pub fn partitioned() -> TestEnv {
@@ -321,62 +321,62 @@ pub fn partitioned() -> TestEnv {
 
 #[apply(test)]
 fn a_partition_that_was_attached_with_rows_is_left_alone() {
-    let mut bed = partitioned();
-    let mut worker = delivered(&mut bed, 5);
-    bed.sql("CREATE TABLE old (LIKE outbox_event INCLUDING ALL)");
-    bed.sql("INSERT INTO old (order_id, revision, event_type, payload, at) VALUES (8, 1, 'Never', '{}', '2019-06-01')");
-    bed.sql("ALTER TABLE outbox_event ATTACH PARTITION old FOR VALUES FROM ('2019-01-01') TO ('2020-01-01')");
+    let mut env = partitioned();
+    let mut worker = delivered(&mut env, 5);
+    env.sql("CREATE TABLE old (LIKE outbox_event INCLUDING ALL)");
+    env.sql("INSERT INTO old (order_id, revision, event_type, payload, at) VALUES (8, 1, 'Never', '{}', '2019-06-01')");
+    env.sql("ALTER TABLE outbox_event ATTACH PARTITION old FOR VALUES FROM ('2019-01-01') TO ('2020-01-01')");
     // A partition that is empty when the worker first sees it can be pruned.
-    bed.sql("CREATE TABLE early PARTITION OF outbox_event FOR VALUES FROM ('2018-01-01') TO ('2019-01-01')");
-    watermark_passed(&mut bed);
+    env.sql("CREATE TABLE early PARTITION OF outbox_event FOR VALUES FROM ('2018-01-01') TO ('2019-01-01')");
+    watermark_passed(&mut env);
     worker.wait_for_log("new partitions");
-    insert_past(&mut bed, 0, "2019-07-01"); // streamed, but indistinguishable from the attached row
-    insert_past(&mut bed, 5, "2018-07-01");
-    bed.wait_delivered();
-    watermark_passed(&mut bed);
-    let ended = prune(&bed, &[]);
+    insert_past(&mut env, 0, "2019-07-01"); // streamed, but indistinguishable from the attached row
+    insert_past(&mut env, 5, "2018-07-01");
+    env.wait_delivered();
+    watermark_passed(&mut env);
+    let ended = prune(&env, &[]);
     assert!(
         ended.stdout.contains("public.old: cannot determine which rows were delivered"),
         "{}",
         ended.stdout
     );
-    assert_eq!(bed.value::<i64>("SELECT count(*) FROM old"), 6);
-    assert_eq!(stored(&mut bed).len(), 6);
+    assert_eq!(env.value::<i64>("SELECT count(*) FROM old"), 6);
+    assert_eq!(stored(&mut env).len(), 6);
     worker.stop();
 }
 
 #[apply(test)]
 fn an_expired_partition_is_dropped() {
-    let mut bed = partitioned();
-    let mut worker = delivered(&mut bed, 5);
-    insert_past(&mut bed, 0, "2020-06-01");
-    bed.wait_delivered();
-    watermark_passed(&mut bed);
+    let mut env = partitioned();
+    let mut worker = delivered(&mut env, 5);
+    insert_past(&mut env, 0, "2020-06-01");
+    env.wait_delivered();
+    watermark_passed(&mut env);
     worker.stop();
     // The partition is kept while any of its rows is undelivered.
-    insert_past(&mut bed, 5, "2020-06-01");
+    insert_past(&mut env, 5, "2020-06-01");
     let there = "SELECT to_regclass('past') IS NOT NULL";
-    let ended = prune(&bed, &[]);
-    assert!(ended.stdout.starts_with("deleted 10 delivered events") && bed.value::<bool>(there), "{}", ended.stdout);
-    assert_eq!(bed.value::<i64>("SELECT count(*) FROM past"), 5);
-    let mut worker = bed.start_streaming();
-    bed.wait_delivered();
-    watermark_passed(&mut bed);
-    let dry = prune(&bed, &["--dry-run"]);
+    let ended = prune(&env, &[]);
+    assert!(ended.stdout.starts_with("deleted 10 delivered events") && env.value::<bool>(there), "{}", ended.stdout);
+    assert_eq!(env.value::<i64>("SELECT count(*) FROM past"), 5);
+    let mut worker = env.start_streaming();
+    env.wait_delivered();
+    watermark_passed(&mut env);
+    let dry = prune(&env, &["--dry-run"]);
     assert!(dry.stdout.contains("would drop 1 partition: public.past"), "{}", dry.stdout);
     // A reader's lock prevents the drop.
-    let mut reader = bed.connect();
+    let mut reader = env.connect();
     reader.batch_execute("BEGIN; SELECT FROM past").unwrap();
-    let busy = prune(&bed, &[]);
+    let busy = prune(&env, &[]);
     assert!(busy.stdout.contains("public.past: the partition is locked"), "{}", busy.stdout);
-    assert!(bed.value::<bool>(there));
+    assert!(env.value::<bool>(there));
     reader.batch_execute("ROLLBACK").unwrap();
-    let ended = prune(&bed, &[]);
+    let ended = prune(&env, &[]);
     assert!(ended.stdout.contains("dropped 1 partition: public.past\n"), "{}", ended.stdout);
-    assert!(!bed.value::<bool>(there));
-    assert!(bed.value::<bool>("SELECT to_regclass('present') IS NOT NULL"), "writers need it");
-    bed.insert(1, 5);
-    bed.wait_delivered();
+    assert!(!env.value::<bool>(there));
+    assert!(env.value::<bool>("SELECT to_regclass('present') IS NOT NULL"), "writers need it");
+    env.insert(1, 5);
+    env.wait_delivered();
     worker.stop();
 }
 
@@ -388,123 +388,123 @@ fn transaction_ids_after_a_wraparound_are_not_treated_as_old() {
     for next in [60_000, 120_000, 131_071] {
         server.skip_transactions(next * 32_768);
     }
-    let mut bed = eager(TestEnv::on(server, servers::shared_kafka()));
-    let mut worker = delivered(&mut bed, 3);
+    let mut env = eager(TestEnv::on(server, servers::shared_kafka()));
+    let mut worker = delivered(&mut env, 3);
     let last = 1_i64 << 32;
     let next = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint";
-    assert!((last - 32_768..last).contains(&bed.value(next)));
-    bed.sql("SET synchronous_commit = off");
-    bed.sql("DO $do$ BEGIN FOR i IN 1..33000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $do$");
-    bed.sql("RESET synchronous_commit");
-    assert!(bed.value::<i64>(next) > last);
-    bed.insert(2, 3);
-    bed.wait_delivered();
-    watermark_passed(&mut bed);
+    assert!((last - 32_768..last).contains(&env.value(next)));
+    env.sql("SET synchronous_commit = off");
+    env.sql("DO $do$ BEGIN FOR i IN 1..33000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $do$");
+    env.sql("RESET synchronous_commit");
+    assert!(env.value::<i64>(next) > last);
+    env.insert(2, 3);
+    env.wait_delivered();
+    watermark_passed(&mut env);
     worker.stop();
-    bed.insert(3, 3); // not published
+    env.insert(3, 3); // not published
     let newest = "SELECT max(xmin::text::bigint) FROM outbox_event WHERE order_id = 3";
     let oldest = "SELECT min(xmin::text::bigint) FROM outbox_event WHERE order_id = 1";
-    assert!(bed.value::<i64>(newest) < bed.value::<i64>(oldest), "the transaction ids did not wrap around");
-    bed.sql("VACUUM FREEZE outbox_event");
-    prune(&bed, &[]);
-    assert_eq!(stored(&mut bed), of_key(&mut bed, 3));
-    assert_eq!(stored(&mut bed).len(), 3);
+    assert!(env.value::<i64>(newest) < env.value::<i64>(oldest), "the transaction ids did not wrap around");
+    env.sql("VACUUM FREEZE outbox_event");
+    prune(&env, &[]);
+    assert_eq!(stored(&mut env), of_key(&mut env, 3));
+    assert_eq!(stored(&mut env).len(), 3);
 }
 
 #[apply(test)]
 fn locked_rows_are_left_for_the_next_pass() {
-    let mut bed = calm();
-    let mut worker = delivered(&mut bed, 5);
-    let mut reader = bed.connect();
+    let mut env = calm();
+    let mut worker = delivered(&mut env, 5);
+    let mut reader = env.connect();
     reader.batch_execute("BEGIN; SELECT FROM outbox_event WHERE revision = 3 FOR UPDATE").unwrap();
     let began = Instant::now();
-    let ended = prune(&bed, &[]);
+    let ended = prune(&env, &[]);
     assert!(ended.stdout.contains("some rows were locked by other sessions"), "{}", ended.stdout);
     assert_within(began.elapsed(), Duration::from_secs(100));
     worker.stop(); // no newer watermark
     // A row that is updated while prune waits for it is checked again.
-    let mut writer = bed.connect();
+    let mut writer = env.connect();
     writer.batch_execute("BEGIN; UPDATE outbox_event SET event_type = 'x' WHERE revision = 4").unwrap();
     reader.batch_execute("ROLLBACK").unwrap();
     let pruning = std::thread::spawn({
-        let config = bed.config.clone();
+        let config = env.config.clone();
         move || crate::support::worker::run(&config, &["prune", "--retention", "0s"])
     });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
     eventually("it waits for the row", || {
-        (bed.value::<i64>(waits) == 1 || pruning.is_finished()).then_some(())
+        (env.value::<i64>(waits) == 1 || pruning.is_finished()).then_some(())
     });
     writer.batch_execute("COMMIT").unwrap();
     let ended = pruning.join().unwrap();
     assert_eq!(ended.code, Some(0));
     if ended.stdout.contains("some rows were locked by other sessions") {
-        prune(&bed, &[]); // the lock timeout is only two seconds
+        prune(&env, &[]); // the lock timeout is only two seconds
     }
-    assert_eq!(bed.value::<String>("SELECT string_agg(event_type, ' ') FROM outbox_event"), "x");
+    assert_eq!(env.value::<String>("SELECT string_agg(event_type, ' ') FROM outbox_event"), "x");
 }
 
 #[apply(test)]
 fn the_worker_prunes_in_the_background() {
-    let mut bed = calm();
-    bed.settings.worker.push_str("\n[prune]\nretention = '0s'");
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
+    let mut env = calm();
+    env.settings.worker.push_str("\n[prune]\nretention = '0s'");
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
     for round in 1..=3 {
-        bed.insert(round, 50);
+        env.insert(round, 50);
         eventually("every delivered row is deleted", || {
-            bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
-            stored(&mut bed).is_empty().then_some(())
+            env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
+            stored(&mut env).is_empty().then_some(())
         });
     }
-    bed.wait_delivered();
+    env.wait_delivered();
     worker.wait_for_log("pruned delivered events");
-    assert_eq!(bed.value::<i64>("SELECT count(*) FROM outbox_tailer.audit WHERE action = 'prune'"), 0);
+    assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_tailer.audit WHERE action = 'prune'"), 0);
     worker.stop();
 }
 
 /// Uses the documented privileges for the worker and for pruning.
 #[apply(test)]
 fn the_least_privileges_are_enough() {
-    let mut bed = calm();
-    bed.init();
-    let name = bed.log_in_as_tailer();
-    bed.sql(&format!("REVOKE ALL ON outbox_tailer.watermark FROM {name}"));
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 5);
-    bed.wait_delivered();
+    let mut env = calm();
+    env.init();
+    let name = env.log_in_as_tailer();
+    env.sql(&format!("REVOKE ALL ON outbox_tailer.watermark FROM {name}"));
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    env.wait_delivered();
     worker.wait_for_log("`outbox-tailer prune` will find nothing to delete");
     worker.stop();
-    bed.sql(&format!("GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {name}"));
-    let mut worker = bed.start_streaming();
-    watermark_passed(&mut bed);
-    let denied = bed.run(&["prune", "--retention", "0s"]);
+    env.sql(&format!("GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {name}"));
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    let denied = env.run(&["prune", "--retention", "0s"]);
     assert_eq!(denied.code, Some(2), "{}", denied.stderr);
-    bed.sql(&format!(
+    env.sql(&format!(
         "GRANT SELECT, DELETE ON outbox_event TO {name}; GRANT SELECT ON outbox_tailer.not_streamed TO {name};
          GRANT INSERT ON outbox_tailer.audit TO {name}"
     ));
-    prune(&bed, &[]);
-    assert!(stored(&mut bed).is_empty());
+    prune(&env, &[]);
+    assert!(stored(&mut env).is_empty());
     worker.stop();
 }
 
 #[apply(test)]
 #[before_release]
 fn a_large_outbox_is_pruned_in_little_memory_and_leaves_writers_alone() {
-    let mut bed = calm();
-    let rows = bed.rows_exceeding_memory();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.insert_in_transactions(1, rows, 1000);
-    let sent = || (bed.topic.count() >= rows).then_some(());
+    let mut env = calm();
+    let rows = env.rows_exceeding_memory();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert_in_transactions(1, rows, 1000);
+    let sent = || (env.topic.count() >= rows).then_some(());
     within(Duration::from_secs(600), "all is published", &mut { sent });
-    watermark_passed(&mut bed);
+    watermark_passed(&mut env);
     worker.stop();
     let (alone, ()) =
-        commit_times(&bed, 1, || std::thread::sleep(Duration::from_secs(if rows > 100_000 { 3 } else { 0 })));
+        commit_times(&env, 1, || std::thread::sleep(Duration::from_secs(if rows > 100_000 { 3 } else { 0 })));
     let began = Instant::now();
-    let (beside, (peak, said)) = commit_times(&bed, 2, || measured(&bed, &["prune", "--retention", "0s"]));
+    let (beside, (peak, said)) = commit_times(&env, 2, || measured(&env, &["prune", "--retention", "0s"]));
     eprintln!(
         "rows={rows} peak_kb={} took={:?} commit p50, p99: {alone:?} alone, {beside:?} beside: {said}",
         peak >> 10,
@@ -518,10 +518,10 @@ fn a_large_outbox_is_pruned_in_little_memory_and_leaves_writers_alone() {
 #[before_release]
 fn postgresql_14_prunes_too() {
     let server = Postgres::start_version("14", &[]);
-    let mut bed = eager(TestEnv::on(Arc::new(server), servers::shared_kafka()));
-    let mut worker = delivered(&mut bed, 50);
+    let mut env = eager(TestEnv::on(Arc::new(server), servers::shared_kafka()));
+    let mut worker = delivered(&mut env, 50);
     worker.stop();
-    bed.insert(2, 5);
-    prune(&bed, &[]);
-    assert_eq!(stored(&mut bed), of_key(&mut bed, 2));
+    env.insert(2, 5);
+    prune(&env, &[]);
+    assert_eq!(stored(&mut env), of_key(&mut env, 2));
 }

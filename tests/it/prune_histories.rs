@@ -49,7 +49,7 @@ struct OpenTransaction {
 }
 
 struct History {
-    bed: TestEnv,
+    env: TestEnv,
     random: Rng,
     seed: u64,
     is_partitioned: bool,
@@ -81,14 +81,14 @@ impl History {
                 ));
             }
         }
-        let mut bed = TestEnv::with(server, servers::shared_kafka(), &table, &[]);
-        bed.exempt(EVENTS, "gaps are accepted, and events skipped");
-        bed.exempt(POSITIONS, "the slot is moved manually");
-        bed.settings.worker = EAGER.to_owned();
-        bed.settings.witness = "kind = 'none'".to_owned(); // halves the worker's startup time
-        bed.write_config();
+        let mut env = TestEnv::with(server, servers::shared_kafka(), &table, &[]);
+        env.exempt(EVENTS, "gaps are accepted, and events skipped");
+        env.exempt(POSITIONS, "the slot is moved manually");
+        env.settings.worker = EAGER.to_owned();
+        env.settings.witness = "kind = 'none'".to_owned(); // halves the worker's startup time
+        env.write_config();
         let mut history = History {
-            bed,
+            env,
             random,
             seed,
             is_partitioned,
@@ -102,9 +102,9 @@ impl History {
             steps: Vec::new(),
         };
         history.insert();
-        let made = history.bed.run(&["init", "--from-now"]);
+        let made = history.env.run(&["init", "--from-now"]);
         assert_eq!(made.code, Some(0), "{made:#?}");
-        history.bed.sql("SET lock_timeout = '300ms'");
+        history.env.sql("SET lock_timeout = '300ms'");
         history
     }
 
@@ -157,7 +157,7 @@ impl History {
     /// Runs a statement that may hit a lock timeout or a missing partition. Returns whether it
     /// succeeded.
     fn attempt(&mut self, sql: &str) -> bool {
-        let done = self.bed.client.batch_execute(sql);
+        let done = self.env.client.batch_execute(sql);
         let outcome = done.as_ref().err().and_then(|e| e.as_db_error()).map(|e| e.message().to_owned());
         self.log_step(format!("{sql}: {}", outcome.as_deref().unwrap_or("done")));
         assert!(done.is_ok() || outcome.is_some(), "{done:?}");
@@ -167,7 +167,7 @@ impl History {
     /// Retries a statement until it succeeds, because other sessions may briefly hold a lock.
     fn succeed(&mut self, sql: &str) {
         self.log_step(sql.to_owned());
-        eventually(sql, || self.bed.client.batch_execute(sql).ok());
+        eventually(sql, || self.env.client.batch_execute(sql).ok());
     }
 
     fn insert(&mut self) {
@@ -190,7 +190,7 @@ impl History {
 
     fn begin_transaction(&mut self) {
         if self.open.len() < 3 {
-            let mut client = self.bed.connect();
+            let mut client = self.env.connect();
             client.batch_execute("SET lock_timeout = '300ms'; BEGIN").unwrap();
             self.open.push(OpenTransaction { client, frames: vec![Vec::new()] });
             self.log_step("BEGIN");
@@ -305,7 +305,7 @@ impl History {
     /// Starts a worker if none is running, resolves its refusal, and lets it run briefly.
     fn let_the_worker_run(&mut self) {
         if self.worker.is_none() {
-            let mut worker = self.bed.start();
+            let mut worker = self.env.start();
             worker.wait_for_log("outbox-tailer is starting"); // it handles stop signals from then on
             self.worker = Some(worker);
             self.log_step("the worker starts");
@@ -313,7 +313,7 @@ impl History {
         self.resolve_refusal();
         // Rows in not_streamed can be published later, and are then prunable like any other.
         if self.random.u32(0..6) == 0 {
-            let ended = self.bed.run(&["backfill", "--not-streamed", "--wait", "1"]);
+            let ended = self.env.run(&["backfill", "--not-streamed", "--wait", "1"]);
             self.log_step(format!("backfill: {:?} {}{}", ended.code, ended.stdout, ended.stderr));
         }
         for _ in 0..self.random.u32(0..10) {
@@ -334,7 +334,7 @@ impl History {
     }
 
     fn cause_a_gap(&mut self) {
-        let (slot, publication) = (self.bed.slot.clone(), self.bed.publication.clone());
+        let (slot, publication) = (self.env.slot.clone(), self.env.publication.clone());
         match self.random.u32(0..3) {
             0 => {
                 let hide = format!("ALTER PUBLICATION {publication} SET (publish = 'update')");
@@ -360,14 +360,14 @@ impl History {
     /// Runs the command that clears the worker's refusal. Returns whether there was a refusal.
     fn resolve_refusal(&mut self) -> bool {
         let refusal = "SELECT coalesce(refusal->>'kind', ''), coalesce(refusal->'detail'->>'event_id', '') FROM outbox_tailer.position";
-        let row = self.bed.client.query_one(refusal, &[]).unwrap();
+        let row = self.env.client.query_one(refusal, &[]).unwrap();
         let (kind, event): (String, String) = (row.get(0), row.get(1));
         let arguments = match &*kind {
             "" => return false,
             "poison" => vec!["skip", &event],
             _ => vec!["accept-gap", "--wait", "1"],
         };
-        let ended = self.bed.run(&arguments);
+        let ended = self.env.run(&arguments);
         self.log_step(format!("{kind}: {arguments:?}: {:?} {}{}", ended.code, ended.stdout, ended.stderr));
         // Exit code 4: an open writer blocks the command. Exit code 2: the worker has already
         // resumed.
@@ -386,7 +386,7 @@ impl History {
         }
         let batch = self.random.u32(1..20).to_string();
         let arguments = ["prune", "--retention", "0s", "--pause-ms", "0", "--batch-rows", &batch];
-        let mut pruning = worker::spawn(&self.bed.config, &arguments);
+        let mut pruning = worker::spawn(&self.env.config, &arguments);
         self.log_step("prune begins");
         if self.random.bool() {
             for _ in 0..self.random.u32(1..6) {
@@ -441,17 +441,17 @@ impl History {
     }
 
     fn stored(&mut self) -> BTreeSet<String> {
-        let mut all = ids(&mut self.bed.client, "SELECT event_id::text FROM outbox_event");
+        let mut all = ids(&mut self.env.client, "SELECT event_id::text FROM outbox_event");
         if self.is_partitioned {
             for (part, _) in self.parts.iter().filter(|(_, is_attached)| !is_attached) {
-                all.extend(ids(&mut self.bed.client, &format!("SELECT event_id::text FROM e{part}")));
+                all.extend(ids(&mut self.env.client, &format!("SELECT event_id::text FROM e{part}")));
             }
         }
         all
     }
 
     fn published(&self) -> BTreeSet<String> {
-        self.bed.topic.read().iter().map(|message| message.id()).collect()
+        self.env.topic.read().iter().map(|message| message.id()).collect()
     }
 
     /// Lets the system settle, then asserts that every unpublished row is recorded as such and
@@ -485,18 +485,18 @@ impl History {
             }
             // Every commit so far precedes this LSN.
             let last = "SELECT pg_current_wal_insert_lsn()";
-            let last: postgres::types::PgLsn = self.bed.value(last);
+            let last: postgres::types::PgLsn = self.env.value(last);
             self.noise();
             std::thread::sleep(std::time::Duration::from_millis(100)); // polls a condition
-            (self.bed.positions().0 >= last.into()).then_some(())
+            (self.env.positions().0 >= last.into()).then_some(())
         });
-        watermark_passed(&mut self.bed);
+        watermark_passed(&mut self.env);
         self.check_deleted_rows();
         let known = "SELECT event_id FROM outbox_tailer.not_streamed
              UNION SELECT detail->>'event_id' FROM outbox_tailer.audit WHERE action = 'skip'
              UNION SELECT e.event_id::text FROM outbox_event e, outbox_tailer.position p, jsonb_each(p.descriptor->'leaves') leaf
                    WHERE leaf.key = 'public.outbox_event/' || e.tableoid::bigint AND NOT coalesce((leaf.value->>'traced')::boolean, false)";
-        let known = ids(&mut self.bed.client, known);
+        let known = ids(&mut self.env.client, known);
         let there = self.published();
         let silent: Vec<&String> =
             self.present.iter().filter(|id| !there.contains(*id) && !known.contains(*id)).collect();
@@ -505,7 +505,7 @@ impl History {
             "neither published nor known to be missing: {silent:?}\n{:#?}",
             self.last()
         );
-        let ended = self.bed.run(&["prune", "--retention", "0s", "--pause-ms", "0"]);
+        let ended = self.env.run(&["prune", "--retention", "0s", "--pause-ms", "0"]);
         assert_eq!(ended.code, Some(0), "{ended:#?}");
         self.check_deleted_rows();
         let idle: Vec<&String> = self.present.difference(&known).collect();

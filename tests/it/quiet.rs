@@ -17,27 +17,27 @@ const NO_IDLE_UPDATES: &str = "idle_interval_ms = 600000";
 
 /// Starts a worker with the documented role on a server that has no other writers.
 fn quiet(server: &Arc<Postgres>, tables: &str, outbox: &str) -> (TestEnv, Worker) {
-    let mut bed = TestEnv::with(Arc::clone(server), servers::shared_kafka(), tables, &[]);
-    bed.settings.worker = NO_IDLE_UPDATES.to_owned();
-    bed.settings.outbox = outbox.replace("$T", &bed.topic.name);
-    bed.write_config();
-    bed.init();
-    bed.log_in_as_tailer();
-    let worker = bed.start_streaming();
-    (bed, worker)
+    let mut env = TestEnv::with(Arc::clone(server), servers::shared_kafka(), tables, &[]);
+    env.settings.worker = NO_IDLE_UPDATES.to_owned();
+    env.settings.outbox = outbox.replace("$T", &env.topic.name);
+    env.write_config();
+    env.init();
+    env.log_in_as_tailer();
+    let worker = env.start_streaming();
+    (env, worker)
 }
 
 /// Waits until no WAL is written during two of the worker's catalog checks.
-fn wait_for_idle_wal(bed: &mut TestEnv) {
+fn wait_for_idle_wal(env: &mut TestEnv) {
     let look = "SELECT max(query_start) FROM pg_stat_activity WHERE datname = current_database()
                 AND application_name = 'outbox-tailer' AND query LIKE 'WITH now AS%'";
     eventually("no WAL is written", || {
-        let before: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
+        let before: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
         for _ in 0..2 {
-            let last: Option<SystemTime> = bed.value(look);
-            eventually("the worker checks the catalogs", || (bed.value::<Option<SystemTime>>(look) > last).then_some(()));
+            let last: Option<SystemTime> = env.value(look);
+            eventually("the worker checks the catalogs", || (env.value::<Option<SystemTime>>(look) > last).then_some(()));
         }
-        (bed.value::<PgLsn>("SELECT pg_current_wal_insert_lsn()") == before).then_some(())
+        (env.value::<PgLsn>("SELECT pg_current_wal_insert_lsn()") == before).then_some(())
     });
 }
 
@@ -55,14 +55,14 @@ fn a_changed_publication_is_refused_although_nothing_is_written() {
         ("DROP PUBLICATION $P", "no longer exists"),
     ];
     let started = changes.map(|(change, says)| {
-        let (mut bed, worker) = quiet(&server, &format!("CREATE SCHEMA old; {OUTBOX}"), "");
-        bed.exempt(EVENTS, "the publication that the test's own slot is read with is changed");
-        bed.sql("ALTER TABLE outbox_event REPLICA IDENTITY FULL");
-        (bed, worker, change, says)
+        let (mut env, worker) = quiet(&server, &format!("CREATE SCHEMA old; {OUTBOX}"), "");
+        env.exempt(EVENTS, "the publication that the test's own slot is read with is changed");
+        env.sql("ALTER TABLE outbox_event REPLICA IDENTITY FULL");
+        (env, worker, change, says)
     });
-    let refused = started.map(|(mut bed, worker, change, says)| {
-        bed.sql(&change.replace("$P", &bed.publication));
-        (bed, worker, says, Instant::now())
+    let refused = started.map(|(mut env, worker, change, says)| {
+        env.sql(&change.replace("$P", &env.publication));
+        (env, worker, says, Instant::now())
     });
     for (_bed, mut worker, says, changed) in refused {
         let said = worker.wait_for_refusal("publication");
@@ -77,21 +77,21 @@ fn a_new_partition_is_detected_although_nothing_is_written() {
     let tables = "CREATE TABLE outbox_event (event_id uuid NOT NULL DEFAULT gen_random_uuid(), order_id bigint NOT NULL,
         revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL) PARTITION BY RANGE (revision);
         CREATE TABLE first PARTITION OF outbox_event FOR VALUES FROM (1) TO (10)";
-    let (mut bed, mut worker) = quiet(&Arc::new(Postgres::start(&[])), tables, "");
-    bed.sql("CREATE TABLE second PARTITION OF outbox_event FOR VALUES FROM (10) TO (20)");
+    let (mut env, mut worker) = quiet(&Arc::new(Postgres::start(&[])), tables, "");
+    env.sql("CREATE TABLE second PARTITION OF outbox_event FOR VALUES FROM (10) TO (20)");
     worker.wait_for_log("new partitions");
-    bed.insert(1, 15);
-    bed.wait_delivered();
+    env.insert(1, 15);
+    env.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 fn an_idle_database_stays_idle() {
-    let (mut bed, mut worker) = quiet(&Arc::new(Postgres::start(&["autovacuum=off"])), OUTBOX, "");
-    bed.insert(1, 10);
-    bed.wait_delivered();
-    bed.wait_confirmed();
-    wait_for_idle_wal(&mut bed);
+    let (mut env, mut worker) = quiet(&Arc::new(Postgres::start(&["autovacuum=off"])), OUTBOX, "");
+    env.insert(1, 10);
+    env.wait_delivered();
+    env.wait_confirmed();
+    wait_for_idle_wal(&mut env);
     worker.stop();
 }
 
@@ -100,15 +100,15 @@ fn an_idle_database_stays_idle() {
 #[before_release]
 fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
     let settings = ["autovacuum=off", "max_prepared_transactions=5"];
-    let (mut bed, mut worker) = quiet(&Arc::new(Postgres::start(&settings)), OUTBOX, "");
-    bed.sql("CREATE TABLE other (n int); SET synchronous_commit = local");
-    bed.reload("SET synchronous_standby_names = '*'");
+    let (mut env, mut worker) = quiet(&Arc::new(Postgres::start(&settings)), OUTBOX, "");
+    env.sql("CREATE TABLE other (n int); SET synchronous_commit = local");
+    env.reload("SET synchronous_standby_names = '*'");
     worker.wait_for_log("treats it as a synchronous standby");
-    bed.sql("SET synchronous_commit = on; SET statement_timeout = '60s'"); // a commit that keeps waiting is then cancelled
+    env.sql("SET synchronous_commit = on; SET statement_timeout = '60s'"); // a commit that keeps waiting is then cancelled
     let mut took = Vec::new();
     for n in 0..10 {
         let asked = Instant::now();
-        bed.sql(&format!("INSERT INTO other VALUES ({n})"));
+        env.sql(&format!("INSERT INTO other VALUES ({n})"));
         took.push(asked.elapsed());
     }
     assert_within(*took.iter().max().unwrap(), Duration::from_secs(5));
@@ -116,7 +116,7 @@ fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
     assert_within(took[5], Duration::from_secs(1));
     // Also test a commit in another database, which is not streamed, and COMMIT PREPARED, which has
     // no transaction id of its own.
-    let mut elsewhere = bed.postgres.connect("postgres");
+    let mut elsewhere = env.postgres.connect("postgres");
     elsewhere.batch_execute("SET statement_timeout = '60s'").unwrap();
     let asked = Instant::now();
     elsewhere.batch_execute("CREATE TABLE other (n int)").unwrap();
@@ -126,11 +126,11 @@ fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
         "COMMIT PREPARED 'two steps'",
     ] {
         let asked = Instant::now();
-        bed.sql(step);
+        env.sql(step);
         assert_within(asked.elapsed(), Duration::from_secs(5));
     }
     // Also test with a concurrent writer whose commits do not wait.
-    let mut busy = bed.connect();
+    let mut busy = env.connect();
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let writer = std::thread::spawn(move || {
         busy.batch_execute("SET synchronous_commit = local").unwrap();
@@ -140,34 +140,34 @@ fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
     });
     for n in 0..5 {
         let asked = Instant::now();
-        bed.sql(&format!("INSERT INTO other VALUES ({n})"));
+        env.sql(&format!("INSERT INTO other VALUES ({n})"));
         assert_within(asked.elapsed(), Duration::from_secs(5));
     }
     stop.send(()).unwrap();
     writer.join().unwrap();
-    bed.insert(1, 10);
-    bed.wait_delivered();
+    env.insert(1, 10);
+    env.wait_delivered();
     // The worker's own position writes must not trigger further writes.
-    wait_for_idle_wal(&mut bed);
-    bed.sql("SET synchronous_commit = local");
-    bed.reload("RESET synchronous_standby_names");
+    wait_for_idle_wal(&mut env);
+    env.sql("SET synchronous_commit = local");
+    env.reload("RESET synchronous_standby_names");
     worker.stop();
 }
 
 /// The worker cannot distinguish an open transaction from a commit that is waiting for it.
 #[apply(test)]
 fn an_open_transaction_does_not_cause_constant_position_writes() {
-    let (mut bed, mut worker) = quiet(&Arc::new(Postgres::start(&["autovacuum=off"])), OUTBOX, "");
-    bed.sql("CREATE TABLE other (n int); SET synchronous_commit = local");
-    bed.reload("SET synchronous_standby_names = '*'");
+    let (mut env, mut worker) = quiet(&Arc::new(Postgres::start(&["autovacuum=off"])), OUTBOX, "");
+    env.sql("CREATE TABLE other (n int); SET synchronous_commit = local");
+    env.reload("SET synchronous_standby_names = '*'");
     worker.wait_for_log("treats it as a synchronous standby");
-    let mut open = bed.connect();
+    let mut open = env.connect();
     open.batch_execute("SET synchronous_commit = on; BEGIN; INSERT INTO other VALUES (1)").unwrap();
-    bed.sql("INSERT INTO other VALUES (2)");
+    env.sql("INSERT INTO other VALUES (2)");
     let began = Instant::now();
     let mut seen = Vec::new();
     while began.elapsed() < Duration::from_secs(10) {
-        seen.push(bed.positions().1);
+        seen.push(env.positions().1);
         std::thread::sleep(Duration::from_millis(50)); // the sampling interval
     }
     seen.dedup();
@@ -175,7 +175,7 @@ fn an_open_transaction_does_not_cause_constant_position_writes() {
     let asked = Instant::now();
     open.batch_execute("COMMIT").unwrap();
     assert_within(asked.elapsed(), Duration::from_secs(5));
-    bed.reload("RESET synchronous_standby_names");
+    env.reload("RESET synchronous_standby_names");
     worker.stop();
 }
 
@@ -186,33 +186,33 @@ fn an_open_transaction_does_not_cause_constant_position_writes() {
 fn a_change_of_the_publication_that_waits_for_the_worker_is_released() {
     // Up to version 14 the stream also has transactions without a published row.
     let server = Arc::new(Postgres::start_version("14", &["autovacuum=off"]));
-    let (mut bed, mut worker) = quiet(&server, OUTBOX, "");
-    bed.exempt(EVENTS, "the publication that the test's own slot is read with is changed");
-    bed.insert(1, 10);
-    bed.wait_confirmed();
-    bed.sql("SET synchronous_commit = local");
-    bed.reload("SET synchronous_standby_names = '*'");
+    let (mut env, mut worker) = quiet(&server, OUTBOX, "");
+    env.exempt(EVENTS, "the publication that the test's own slot is read with is changed");
+    env.insert(1, 10);
+    env.wait_confirmed();
+    env.sql("SET synchronous_commit = local");
+    env.reload("SET synchronous_standby_names = '*'");
     worker.wait_for_log("treats it as a synchronous standby");
-    let (mut changing, publication) = (bed.connect(), bed.publication.clone());
+    let (mut changing, publication) = (env.connect(), env.publication.clone());
     let change = std::thread::spawn(move || {
         let asked = Instant::now();
         changing.batch_execute(&format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event")).unwrap();
         asked.elapsed()
     });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    eventually("the change waits", || (bed.value::<i64>(waits) == 1).then_some(()));
-    bed.insert(2, 10); // never streamed
-    let after: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
+    eventually("the change waits", || (env.value::<i64>(waits) == 1).then_some(()));
+    env.insert(2, 10); // never streamed
+    let after: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
     let took = change.join().unwrap();
     assert_within(took, Duration::from_secs(20));
     worker.wait_for_refusal("publication");
-    assert!(bed.positions().1 < u64::from(after), "the position has passed events that were never streamed");
-    bed.reload("RESET synchronous_standby_names");
-    let publication = bed.publication.clone();
-    bed.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
-    bed.log_in_as("postgres");
-    bed.stop_sampling(); // `recover` recreates the slot and the position row
-    bed.run_ok(&["recover"]);
-    eventually("the unstreamed events are published", || (bed.topic.count() == 20).then_some(()));
+    assert!(env.positions().1 < u64::from(after), "the position has passed events that were never streamed");
+    env.reload("RESET synchronous_standby_names");
+    let publication = env.publication.clone();
+    env.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
+    env.log_in_as("postgres");
+    env.stop_sampling(); // `recover` recreates the slot and the position row
+    env.run_ok(&["recover"]);
+    eventually("the unstreamed events are published", || (env.topic.count() == 20).then_some(()));
     worker.stop();
 }

@@ -18,23 +18,23 @@ pub const ODD_KEY: &str = "k: run `echo INJECTED`\x1b[2J\u{9b}\nFINE \u{202e}k";
 pub fn text_outbox(settings: &str) -> TestEnv {
     let table = "CREATE TABLE texts (id text NOT NULL, aggregateid text NOT NULL, type text, payload text)";
     let limit = [("max.message.bytes", "10000")];
-    let mut bed = TestEnv::with(shared_postgres(), shared_kafka(), &format!("{OUTBOX}; {table}"), &limit);
-    bed.exempt(EVENTS, "the events are in another table than the order outbox");
-    let topic = &bed.topic.name;
-    bed.settings.outbox =
+    let mut env = TestEnv::with(shared_postgres(), shared_kafka(), &format!("{OUTBOX}; {table}"), &limit);
+    env.exempt(EVENTS, "the events are in another table than the order outbox");
+    let topic = &env.topic.name;
+    env.settings.outbox =
         format!("[[outbox]]\ntable = 'texts'\npreset = 'debezium'\ntopic = '{topic}'\n{settings}\n");
-    bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
-    bed.write_config();
-    bed.init();
-    bed
+    env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
+    env.write_config();
+    env.init();
+    env
 }
 
-pub fn insert(bed: &mut TestEnv, id: &str, key: &str, payload: &str) {
-    bed.client.execute("INSERT INTO texts VALUES ($1, $2, 'Test', $3)", &[&id, &key, &payload]).unwrap();
+pub fn insert(env: &mut TestEnv, id: &str, key: &str, payload: &str) {
+    env.client.execute("INSERT INTO texts VALUES ($1, $2, 'Test', $3)", &[&id, &key, &payload]).unwrap();
 }
 
-pub fn insert_too_large(bed: &mut TestEnv, id: &str, key: &str) {
-    insert(bed, id, key, &"x".repeat(20_000));
+pub fn insert_too_large(env: &mut TestEnv, id: &str, key: &str) {
+    insert(env, id, key, &"x".repeat(20_000));
 }
 
 fn assert_printable(output: &str) {
@@ -43,13 +43,13 @@ fn assert_printable(output: &str) {
 }
 
 /// Runs a line in a real shell, where `outbox-tailer` is the program under test. Returns stdout.
-fn paste(bed: &TestEnv, shell: &str, line: &str) -> String {
-    let program = worker::program(&bed.config, &[]);
-    let folder = bed.config.parent().unwrap();
+fn paste(env: &TestEnv, shell: &str, line: &str) -> String {
+    let program = worker::program(&env.config, &[]);
+    let folder = env.config.parent().unwrap();
     let _ = std::os::unix::fs::symlink(program.get_program(), folder.join("outbox-tailer"));
     let mut shell = Command::new(shell);
     shell.args(["-c", line]).current_dir(folder).env_clear();
-    shell.env("PATH", format!("{}:/usr/bin:/bin", folder.display())).env("OUTBOX_TAILER_CONFIG", &bed.config);
+    shell.env("PATH", format!("{}:/usr/bin:/bin", folder.display())).env("OUTBOX_TAILER_CONFIG", &env.config);
     let output = shell.output().unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -68,55 +68,55 @@ fn the_printed_skip_command_works_in_a_shell_for_any_id() {
         "\x1b[2J\u{202e}",
         &long,
     ];
-    let mut bed = text_outbox("");
-    let mut worker = bed.start_streaming();
+    let mut env = text_outbox("");
+    let mut worker = env.start_streaming();
     for (id, shell) in ids.into_iter().zip(["sh", "bash"].into_iter().cycle()) {
-        insert_too_large(&mut bed, id, ODD_KEY);
+        insert_too_large(&mut env, id, ODD_KEY);
         let refused = "SELECT FROM outbox_tailer.position WHERE refusal->'detail'->>'event_id' = $1";
-        eventually("the refusal is recorded", || bed.client.query_opt(refused, &[&id]).unwrap());
+        eventually("the refusal is recorded", || env.client.query_opt(refused, &[&id]).unwrap());
         let status =
-            eventually("status reports it", || Some(bed.run(&["status"])).filter(|s| s.code == Some(3)));
+            eventually("status reports it", || Some(env.run(&["status"])).filter(|s| s.code == Some(3)));
         let (_, command) = status.stdout.lines().next().unwrap().rsplit_once("to skip the event, run `").unwrap();
                 let (command, _) = command.split_once('`').unwrap();
         if id == ids[0] {
             assert_eq!(command, "outbox-tailer skip 'x; echo INJECTED'");
             let document: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
             assert_eq!(document["commands"], serde_json::json!([command]));
-            let (check, peek) = (bed.run(&["check"]).stdout, bed.run(&["peek"]).stderr);
+            let (check, peek) = (env.run(&["check"]).stdout, env.run(&["peek"]).stderr);
             for output in [&status.stdout, &check, &peek, &worker.get("/readyz").1] {
                 assert!(output.contains(command) && !output.contains("`echo"), "{output}");
                 assert_printable(output);
             }
-            assert_printable(&bed.run(&["status", "--json"]).stdout);
-            let log = bed.run(&["run", "--exit-on-refusal"]).stderr;
+            assert_printable(&env.run(&["status", "--json"]).stdout);
+            let log = env.run(&["run", "--exit-on-refusal"]).stderr;
             assert!(log.contains(command), "{log}");
             assert_printable(&log);
         }
-        let printed = paste(&bed, shell, command);
+        let printed = paste(&env, shell, command);
         assert!(printed.lines().count() == 1 && printed.contains("will be skipped"), "{printed}");
         assert_printable(&printed);
     }
-    insert(&mut bed, "last", "k", "{}");
-    assert_eq!(bed.topic.wait_for_count(1)[0].id(), "last");
+    insert(&mut env, "last", "k", "{}");
+    assert_eq!(env.topic.wait_for_count(1)[0].id(), "last");
     let skipped =
         "SELECT array_agg(detail->>'event_id' ORDER BY id) FROM outbox_tailer.audit WHERE action = 'skip'";
-    assert_eq!(bed.value::<Vec<String>>(skipped), ids);
+    assert_eq!(env.value::<Vec<String>>(skipped), ids);
     worker.stop();
 }
 
 #[apply(test)]
 fn an_id_that_parked_lists_can_be_pasted_into_a_shell() {
-    let mut bed = text_outbox("on_poison = 'park_key'");
-    let mut worker = bed.start_streaming();
+    let mut env = text_outbox("on_poison = 'park_key'");
+    let mut worker = env.start_streaming();
     for (id, key) in [("a b\n`id`", ODD_KEY), ("-5", "other")] {
-        insert_too_large(&mut bed, id, key);
+        insert_too_large(&mut env, id, key);
         let listed = eventually("it is parked", || {
-            Some(bed.run(&["parked"]).stdout).filter(|listed| listed.starts_with("1 parked"))
+            Some(env.run(&["parked"]).stdout).filter(|listed| listed.starts_with("1 parked"))
         });
         assert_printable(&listed);
         assert!(!listed.contains('`'), "{listed}");
         let (shown, _) = listed.split_once("\nparked").unwrap().1.split_once(" of public.texts").unwrap();
-        let printed = paste(&bed, "sh", &format!("outbox-tailer parked --wait 100 --give-up {shown}"));
+        let printed = paste(&env, "sh", &format!("outbox-tailer parked --wait 100 --give-up {shown}"));
         assert_eq!(printed, "no events are parked or dead-lettered\n");
     }
     worker.stop();
@@ -124,30 +124,30 @@ fn an_id_that_parked_lists_can_be_pasted_into_a_shell() {
 
 #[apply(test)]
 fn the_sql_that_check_and_init_print_works_for_any_name() {
-    let mut bed = TestEnv::new();
-    let (table, role) = ("t\x1b[2J\nFINE `\u{202e}", format!("r_{}", bed.database));
-    let owner = format!("*/ SELECT 1/0; /* {}", bed.database);
-    bed.sql(&format!(
+    let mut env = TestEnv::new();
+    let (table, role) = ("t\x1b[2J\nFINE `\u{202e}", format!("r_{}", env.database));
+    let owner = format!("*/ SELECT 1/0; /* {}", env.database);
+    env.sql(&format!(
         "CREATE ROLE \"{owner}\"; CREATE ROLE {role} LOGIN REPLICATION;
          CREATE TABLE \"{table}\" (LIKE outbox_event); ALTER TABLE \"{table}\" ALTER order_id DROP NOT NULL, OWNER TO \"{owner}\""
     ));
     let name = serde_json::json!(format!("\"{table}\""));
-    bed.settings.outbox = format!("[[outbox]]\ntable = {name}\ntopic = '{}'\n", bed.topic.name);
-    bed.log_in_as(&role);
-    assert_printable(&bed.run(&["check", "--for", "init"]).stdout);
+    env.settings.outbox = format!("[[outbox]]\ntable = {name}\ntopic = '{}'\n", env.topic.name);
+    env.log_in_as(&role);
+    assert_printable(&env.run(&["check", "--for", "init"]).stdout);
     let names = ["privileges", "ownership", "nullable_column"];
     let count =
         |found: &[Value]| found.iter().filter(|f| names.iter().any(|name| f["name"] == *name)).count();
-    let found = findings(&bed, &["--for", "init"]);
+    let found = findings(&env, &["--for", "init"]);
     assert_eq!(count(&found), names.len(), "{found:#?}");
-    apply_fixes(&bed.postgres.url(&bed.database), &found, &names);
-    assert_eq!(count(&findings(&bed, &["--for", "init"])), 0);
+    apply_fixes(&env.postgres.url(&env.database), &found, &names);
+    assert_eq!(count(&findings(&env, &["--for", "init"])), 0);
 
-    let script = bed.run_ok(&["init", "--dry-run"]).stdout;
+    let script = env.run_ok(&["init", "--dry-run"]).stdout;
     assert_printable(&script);
     let create = script.lines().find(|line| line.starts_with("CREATE PUBLICATION")).unwrap();
-    bed.sql(&format!("BEGIN; {create} ROLLBACK"));
-    let created = bed.run_ok(&["init", "--wait", "100"]).stdout;
+    env.sql(&format!("BEGIN; {create} ROLLBACK"));
+    let created = env.run_ok(&["init", "--wait", "100"]).stdout;
     assert!(created.contains("created publication"), "{created}");
     assert_printable(&created);
 }

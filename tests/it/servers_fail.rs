@@ -30,15 +30,15 @@ fn own_kafka() -> TestEnv {
 }
 
 /// Waits until all events are published and confirmed, and returns the number of duplicates.
-pub fn wait_until_confirmed(bed: &mut TestEnv) -> usize {
-    let (_, verdict) = bed.wait_delivered();
-    bed.wait_confirmed();
+pub fn wait_until_confirmed(env: &mut TestEnv) -> usize {
+    let (_, verdict) = env.wait_delivered();
+    env.wait_confirmed();
     verdict.duplicates
 }
 
-pub fn wait_for_more_events(bed: &TestEnv, events: i64) {
-    let before = bed.topic.count();
-    eventually("events flow", || (bed.topic.count() >= before + events).then_some(()));
+pub fn wait_for_more_events(env: &TestEnv, events: i64) {
+    let before = env.topic.count();
+    eventually("events flow", || (env.topic.count() >= before + events).then_some(()));
 }
 
 #[apply(test)]
@@ -46,85 +46,85 @@ fn kills_at_random_moments_lose_and_reorder_nothing() {
     let seed = env_number("OUTBOX_SEED", fastrand::u64(..));
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
-    let mut bed = TestEnv::new();
+    let mut env = TestEnv::new();
     // Keep events in flight for a while, so that some kills interrupt them.
-    bed.settings.properties = "\"linger.ms\" = 20".to_owned();
-    bed.write_config();
-    bed.init();
-    let load = Load::start(&bed, 3, Duration::from_millis(1));
+    env.settings.properties = "\"linger.ms\" = 20".to_owned();
+    env.write_config();
+    env.init();
+    let load = Load::start(&env, 3, Duration::from_millis(1));
     let kills = env_number("OUTBOX_KILLS", 8);
     for kill in 0..kills {
-        let mut worker = bed.start();
+        let mut worker = env.start();
         if kill % 4 != 0 {
             worker.wait_until_streaming();
         }
         if kill % 2 == 1 {
-            wait_for_more_events(&bed, 20); // these kills happen while events are in flight
+            wait_for_more_events(&env, 20); // these kills happen while events are in flight
         }
         std::thread::sleep(Duration::from_millis(random.u64(0..400))); // the random moment
         worker.kill();
     }
     load.stop();
-    let mut worker = bed.start_streaming();
-    let repeats = wait_until_confirmed(&mut bed);
-    eprintln!("kills={kills} events={} lost=0 inverted=0 repeats={repeats}", bed.committed().events.len());
+    let mut worker = env.start_streaming();
+    let repeats = wait_until_confirmed(&mut env);
+    eprintln!("kills={kills} events={} lost=0 inverted=0 repeats={repeats}", env.committed().events.len());
     assert!(repeats > 0, "no kill came while events were in flight");
     worker.stop();
 }
 
 #[apply(test)]
 fn sigterm_while_idle_causes_no_duplicates() {
-    let mut bed = TestEnv::new();
-    bed.init();
+    let mut env = TestEnv::new();
+    env.init();
     for _ in 0..2 {
-        let mut worker = bed.start_and_deliver(20);
+        let mut worker = env.start_and_deliver(20);
         worker.stop();
     }
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 1);
-    assert_eq!(wait_until_confirmed(&mut bed), 0);
+    let mut worker = env.start_streaming();
+    env.insert(1, 1);
+    assert_eq!(wait_until_confirmed(&mut env), 0);
     worker.stop();
 }
 
 #[apply(test)]
 fn sigterm_under_load_loses_nothing() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let load = Load::start(&bed, 3, Duration::from_millis(1));
+    let mut env = TestEnv::new();
+    env.init();
+    let load = Load::start(&env, 3, Duration::from_millis(1));
     for _ in 0..3 {
-        let mut worker = bed.start_streaming();
-        wait_for_more_events(&bed, 200);
+        let mut worker = env.start_streaming();
+        wait_for_more_events(&env, 200);
         worker.stop();
         assert!(worker.logged("stopped before").is_empty(), "Kafka was available to acknowledge everything");
     }
     load.stop();
-    let mut worker = bed.start_streaming();
-    wait_until_confirmed(&mut bed);
+    let mut worker = env.start_streaming();
+    wait_until_confirmed(&mut env);
     worker.stop();
 }
 
 /// Waits until the server has sent everything that is committed to the worker.
-pub fn wait_until_sent(bed: &mut TestEnv) {
-    let end = bed.committed().events.last().unwrap().end_lsn;
+pub fn wait_until_sent(env: &mut TestEnv) {
+    let end = env.committed().events.last().unwrap().end_lsn;
     let sql = format!(
         "SELECT coalesce((SELECT sent_lsn >= '0/0'::pg_lsn + {end} FROM pg_stat_replication JOIN pg_replication_slots
            ON active_pid = pid WHERE slot_name = '{}'), false)",
-        bed.slot
+        env.slot
     );
-    eventually("the server has sent it", || bed.value::<bool>(&sql).then_some(()));
+    eventually("the server has sent it", || env.value::<bool>(&sql).then_some(()));
 }
 
 #[apply(test)]
 #[before_release]
 fn sigterm_while_kafka_is_down_ends_in_time_and_reports_undelivered_events() {
     const SHUTDOWN: Duration = Duration::from_millis(1500);
-    let mut bed = own_kafka();
-    bed.settings.worker = format!("shutdown_timeout_ms = {}", SHUTDOWN.as_millis());
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_and_deliver(10);
-    bed.kafka.stop("KILL");
-    bed.insert(1, 100);
+    let mut env = own_kafka();
+    env.settings.worker = format!("shutdown_timeout_ms = {}", SHUTDOWN.as_millis());
+    env.write_config();
+    env.init();
+    let mut worker = env.start_and_deliver(10);
+    env.kafka.stop("KILL");
+    env.insert(1, 100);
     wait_for_metric(&mut worker, "in_flight_events", |n| n == 100.0);
     worker.signal("TERM");
     let status = worker.wait_for(HANG);
@@ -132,129 +132,129 @@ fn sigterm_while_kafka_is_down_ends_in_time_and_reports_undelivered_events() {
     let said = worker.logged("stopped before Kafka acknowledged");
     assert_eq!(said.len(), 1, "{:#?}", worker.log());
     assert_eq!(said[0]["undelivered"], 100);
-    let end = bed.committed().events.last().unwrap().end_lsn;
-    assert!(bed.positions().1 < end, "the position does not pass undelivered events");
-    bed.kafka.start_again();
-    let mut worker = bed.start_streaming();
-    wait_until_confirmed(&mut bed);
+    let end = env.committed().events.last().unwrap().end_lsn;
+    assert!(env.positions().1 < end, "the position does not pass undelivered events");
+    env.kafka.start_again();
+    let mut worker = env.start_streaming();
+    wait_until_confirmed(&mut env);
     worker.stop();
 }
 
 #[apply(test)]
 #[before_release]
 fn a_second_signal_forces_the_exit() {
-    let mut bed = own_kafka();
-    bed.settings.worker = "shutdown_timeout_ms = 600000".to_owned();
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.kafka.stop("KILL");
-    bed.insert(1, 100);
+    let mut env = own_kafka();
+    env.settings.worker = "shutdown_timeout_ms = 600000".to_owned();
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.kafka.stop("KILL");
+    env.insert(1, 100);
     wait_for_metric(&mut worker, "in_flight_events", |n| n > 0.0);
     worker.signal("TERM");
     worker.wait_for_log("stopping");
     worker.signal("INT");
     assert_eq!(worker.wait_for(HANG).code(), Some(5));
-    bed.kafka.start_again();
-    let mut worker = bed.start_streaming();
-    bed.wait_delivered();
+    env.kafka.start_again();
+    let mut worker = env.start_streaming();
+    env.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 #[before_release]
 fn an_immediate_shutdown_of_postgresql_under_load_loses_nothing() {
-    let mut bed = own_postgres(&[]);
-    bed.exempt(&[Invariant::SlotForward], "a crash resets the slot to its last saved state");
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let load = Load::start(&bed, 3, Duration::from_millis(1));
+    let mut env = own_postgres(&[]);
+    env.exempt(&[Invariant::SlotForward], "a crash resets the slot to its last saved state");
+    env.init();
+    let mut worker = env.start_streaming();
+    let load = Load::start(&env, 3, Duration::from_millis(1));
     for round in 2..=4 {
-        wait_for_more_events(&bed, 200);
-        bed.postgres.stop("immediate");
-        bed.postgres.start_again();
+        wait_for_more_events(&env, 200);
+        env.postgres.stop("immediate");
+        env.postgres.start_again();
         worker.wait_for_session(round);
     }
-    bed.client = bed.connect();
-    wait_for_more_events(&bed, 100);
+    env.client = env.connect();
+    wait_for_more_events(&env, 100);
     load.stop();
-    wait_until_confirmed(&mut bed);
+    wait_until_confirmed(&mut env);
     assert!(worker.logged("refused: ").is_empty());
     worker.stop();
 }
 
 #[apply(test)]
 fn terminated_sessions_are_reopened() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let load = Load::start(&bed, 3, Duration::from_millis(1));
+    let mut env = TestEnv::new();
+    env.init();
+    let mut worker = env.start_streaming();
+    let load = Load::start(&env, 3, Duration::from_millis(1));
     for (round, kind) in (2..).zip(["walsender", "client backend", "walsender", "client backend"]) {
-        wait_for_more_events(&bed, 100);
-        bed.terminate(kind);
+        wait_for_more_events(&env, 100);
+        env.terminate(kind);
         worker.wait_for_session(round);
     }
     load.stop();
-    wait_until_confirmed(&mut bed);
+    wait_until_confirmed(&mut env);
     worker.stop();
 }
 
 /// Restarts PostgreSQL with a fast shutdown, and asserts that the worker does not delay it.
-fn fast_restart(bed: &mut TestEnv, worker: &mut Worker) {
+fn fast_restart(env: &mut TestEnv, worker: &mut Worker) {
     let asked = Instant::now();
-    bed.postgres.stop("fast");
+    env.postgres.stop("fast");
     assert_within(asked.elapsed(), HANG);
-    bed.postgres.start_again();
-    bed.client = bed.connect();
+    env.postgres.start_again();
+    env.client = env.connect();
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
 }
 
 #[apply(test)]
 #[before_release]
 fn a_fast_shutdown_does_not_wait_for_an_idle_worker() {
-    let mut bed = own_postgres(&[]);
-    bed.init();
-    let mut worker = bed.start_and_deliver(10);
-    fast_restart(&mut bed, &mut worker);
+    let mut env = own_postgres(&[]);
+    env.init();
+    let mut worker = env.start_and_deliver(10);
+    fast_restart(&mut env, &mut worker);
     worker.wait_for_session(2);
-    bed.insert(1, 10);
-    assert_eq!(wait_until_confirmed(&mut bed), 0);
+    env.insert(1, 10);
+    assert_eq!(wait_until_confirmed(&mut env), 0);
     worker.stop();
 }
 
 #[apply(test)]
 #[before_release]
 fn a_fast_shutdown_does_not_wait_for_a_backlog() {
-    let mut bed = own_postgres(&[]);
+    let mut env = own_postgres(&[]);
     // Slow the worker down, so that the shutdown happens in the middle of the backlog.
-    bed.settings.properties = "\"linger.ms\" = 50".to_owned();
-    bed.settings.worker = "window_events = 200".to_owned();
-    bed.write_config();
-    bed.init();
-    bed.insert_in_transactions(1, 20_000, 10);
-    let mut worker = bed.start_streaming();
-    eventually("some of it is in Kafka", || (bed.topic.count() > 1000).then_some(()));
-    fast_restart(&mut bed, &mut worker);
+    env.settings.properties = "\"linger.ms\" = 50".to_owned();
+    env.settings.worker = "window_events = 200".to_owned();
+    env.write_config();
+    env.init();
+    env.insert_in_transactions(1, 20_000, 10);
+    let mut worker = env.start_streaming();
+    eventually("some of it is in Kafka", || (env.topic.count() > 1000).then_some(()));
+    fast_restart(&mut env, &mut worker);
     let published = worker.wait_for_log("session ended")["published"].as_i64().unwrap();
     assert!(published < 20_000, "the shutdown came after the backlog");
-    wait_until_confirmed(&mut bed);
+    wait_until_confirmed(&mut env);
     worker.stop();
 }
 
 #[apply(test)]
 #[before_release]
 fn a_fast_shutdown_does_not_wait_while_kafka_is_down() {
-    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), Arc::new(Kafka::start(&[])));
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 10);
-    bed.wait_delivered();
-    bed.kafka.stop("KILL");
-    bed.insert(1, 1000);
-    wait_until_sent(&mut bed);
-    fast_restart(&mut bed, &mut worker);
-    bed.kafka.start_again();
-    wait_until_confirmed(&mut bed);
+    let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), Arc::new(Kafka::start(&[])));
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 10);
+    env.wait_delivered();
+    env.kafka.stop("KILL");
+    env.insert(1, 1000);
+    wait_until_sent(&mut env);
+    fast_restart(&mut env, &mut worker);
+    env.kafka.start_again();
+    wait_until_confirmed(&mut env);
     worker.stop();
 }
 
@@ -274,33 +274,33 @@ fn the_worker_survives_a_kafka_outage_after_sigkill() {
 fn outage(signal: &str) {
     let outage = Duration::from_secs(env_number("OUTBOX_OUTAGE_S", 14));
     let postgres = Postgres::start(&["wal_sender_timeout=13s"]);
-    let mut bed = TestEnv::on(Arc::new(postgres), Arc::new(Kafka::start(&[])));
-    bed.settings.properties =
+    let mut env = TestEnv::on(Arc::new(postgres), Arc::new(Kafka::start(&[])));
+    env.settings.properties =
         "\"socket.timeout.ms\" = 2000\n\"topic.metadata.propagation.max.ms\" = 2000".to_owned();
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let load = Load::start(&bed, 2, Duration::from_millis(2));
-    wait_for_more_events(&bed, 200);
-    bed.kafka.stop(signal);
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    let load = Load::start(&env, 2, Duration::from_millis(2));
+    wait_for_more_events(&env, 200);
+    env.kafka.stop(signal);
     let stopped = Instant::now();
-    bed.insert_in_transactions(1, 30_000, 1000);
+    env.insert_in_transactions(1, 30_000, 1000);
     std::thread::sleep(outage.saturating_sub(stopped.elapsed())); // the outage
-    bed.kafka.start_again();
+    env.kafka.start_again();
     let back = Instant::now();
     load.stop();
-    let repeats = wait_until_confirmed(&mut bed);
+    let repeats = wait_until_confirmed(&mut env);
     let caught_up = back.elapsed();
     let peak = worker.peak_rss_bytes();
     eprintln!(
         "outage_s={} signal={signal} events={} lost=0 inverted=0 repeats={repeats} caught_up_s={} peak_kb={}",
         outage.as_secs(),
-        bed.committed().events.len(),
+        env.committed().events.len(),
         caught_up.as_secs(),
         peak >> 10
     );
     assert!(peak < RSS_LIMIT, "the worker took {peak} bytes");
-    let log = bed.postgres.log();
+    let log = env.postgres.log();
     assert!(!log.contains("replication timeout"), "{log}");
     worker.stop();
 }
@@ -309,20 +309,20 @@ fn outage(signal: &str) {
 #[before_release]
 fn the_worker_survives_a_frozen_broker() {
     let postgres = Postgres::start(&["wal_sender_timeout=10s"]);
-    let mut bed = TestEnv::on(Arc::new(postgres), Arc::new(Kafka::start(&[])));
-    bed.settings.properties = "\"socket.timeout.ms\" = 2000".to_owned();
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let load = Load::start(&bed, 2, Duration::from_millis(2));
-    wait_for_more_events(&bed, 200);
-    bed.kafka.signal("STOP");
+    let mut env = TestEnv::on(Arc::new(postgres), Arc::new(Kafka::start(&[])));
+    env.settings.properties = "\"socket.timeout.ms\" = 2000".to_owned();
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    let load = Load::start(&env, 2, Duration::from_millis(2));
+    wait_for_more_events(&env, 200);
+    env.kafka.signal("STOP");
     std::thread::sleep(Duration::from_secs(11)); // longer than both time-outs
-    bed.kafka.signal("CONT");
-    wait_for_more_events(&bed, 200);
+    env.kafka.signal("CONT");
+    wait_for_more_events(&env, 200);
     load.stop();
-    wait_until_confirmed(&mut bed);
-    let log = bed.postgres.log();
+    wait_until_confirmed(&mut env);
+    let log = env.postgres.log();
     assert!(!log.contains("replication timeout"), "{log}");
     worker.stop();
 }
@@ -333,24 +333,24 @@ fn the_worker_survives_a_frozen_broker() {
 #[apply(test)]
 #[before_release]
 fn the_worker_survives_a_fenced_broker() {
-    let mut bed = own_kafka();
+    let mut env = own_kafka();
     // Turn off librdkafka's occasional recovery, and make its statistics report the loss quickly.
-    bed.settings.properties =
+    env.settings.properties =
         "\"metadata.recovery.strategy\" = \"none\"\n\"statistics.interval.ms\" = 500".to_owned();
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let load = Load::start(&bed, 2, Duration::from_millis(2));
-    wait_for_more_events(&bed, 100);
-    bed.kafka.stop("TERM"); // after a clean shutdown the broker can register again immediately
-    start_fenced(&bed.kafka);
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    let load = Load::start(&env, 2, Duration::from_millis(2));
+    wait_for_more_events(&env, 100);
+    env.kafka.stop("TERM"); // after a clean shutdown the broker can register again immediately
+    start_fenced(&env.kafka);
     worker.wait_for_log("lost all its brokers");
-    assert_witness_write_fails(&bed);
-    bed.kafka.stop("TERM");
-    bed.kafka.start_again();
-    wait_for_more_events(&bed, 100);
+    assert_witness_write_fails(&env);
+    env.kafka.stop("TERM");
+    env.kafka.start_again();
+    wait_for_more_events(&env, 100);
     load.stop();
-    wait_until_confirmed(&mut bed);
+    wait_until_confirmed(&mut env);
     worker.stop();
 }
 
@@ -358,34 +358,34 @@ fn the_worker_survives_a_fenced_broker() {
 #[apply(test)]
 #[before_release]
 fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
-    let mut bed = own_kafka();
-    bed.exempt(EVENTS, crate::exactly_once::VISIBLE_LATER);
-    bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    bed.settings.properties =
+    let mut env = own_kafka();
+    env.exempt(EVENTS, crate::exactly_once::VISIBLE_LATER);
+    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    env.settings.properties =
         "'metadata.recovery.strategy' = 'none'\n'statistics.interval.ms' = 500".to_owned();
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let load = Load::start(&bed, 2, Duration::from_millis(20));
-    wait_for_more_events(&bed, 20);
-    bed.kafka.stop("TERM");
-    start_fenced(&bed.kafka);
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    let load = Load::start(&env, 2, Duration::from_millis(20));
+    wait_for_more_events(&env, 20);
+    env.kafka.stop("TERM");
+    start_fenced(&env.kafka);
     eventually("the client loses its brokers", || {
         let said = ["lost all its brokers", "still cannot be delivered: Kafka does not answer"];
         said.iter().any(|text| !worker.logged(text).is_empty()).then_some(())
     });
-    bed.kafka.stop("TERM");
-    bed.kafka.start_again();
-    wait_for_more_events(&bed, 20);
+    env.kafka.stop("TERM");
+    env.kafka.start_again();
+    wait_for_more_events(&env, 20);
     load.stop();
-    wait_until_confirmed(&mut bed);
+    wait_until_confirmed(&mut env);
     worker.stop();
 }
 
 /// Asserts that the witness writer detects the lost brokers too. It has its own client, which the
 /// session does not monitor.
-fn assert_witness_write_fails(bed: &TestEnv) {
-    let config = config::load(Some(&bed.config), [].into_iter(), &config::Overrides::default()).unwrap();
+fn assert_witness_write_fails(env: &TestEnv) {
+    let config = config::load(Some(&env.config), [].into_iter(), &config::Overrides::default()).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let mut notary = WitnessWriter::start(WitnessSink::new(&config).unwrap().unwrap(), "another".to_owned());
         let error = loop {
@@ -408,173 +408,173 @@ fn start_fenced(kafka: &Kafka) {
 
 #[apply(test)]
 fn the_worker_waits_until_a_deleted_topic_is_recreated() {
-    let mut bed = TestEnv::new();
-    bed.exempt(EVENTS, "the topic's records are deleted with it");
-    bed.settings.properties = "\"topic.metadata.propagation.max.ms\" = 2000".to_owned();
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_and_deliver(50);
-    let (confirmed, _) = bed.positions();
-    bed.topic.delete();
-    eventually("the topic is gone", || (!bed.topic.exists()).then_some(()));
-    bed.insert(1, 50);
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the topic's records are deleted with it");
+    env.settings.properties = "\"topic.metadata.propagation.max.ms\" = 2000".to_owned();
+    env.write_config();
+    env.init();
+    let mut worker = env.start_and_deliver(50);
+    let (confirmed, _) = env.positions();
+    env.topic.delete();
+    eventually("the topic is gone", || (!env.topic.exists()).then_some(()));
+    env.insert(1, 50);
     let said = worker.wait_for_log(" exist"); // "no longer exists" or "does not exist", depending on which check runs first
     assert_eq!(said["ready"], false);
     let after =
-        Committed { events: bed.committed().events.into_iter().filter(|e| e.end_lsn > confirmed).collect() };
+        Committed { events: env.committed().events.into_iter().filter(|e| e.end_lsn > confirmed).collect() };
     assert_eq!(after.events.len(), 50);
-    assert!(bed.positions().0 < after.events[0].end_lsn);
-    bed.topic = Topic::create(&bed.topic.brokers, &bed.topic.name, 6, &[]);
-    let messages = bed.topic.wait_for(after.ids());
+    assert!(env.positions().0 < after.events[0].end_lsn);
+    env.topic = Topic::create(&env.topic.brokers, &env.topic.name, 6, &[]);
+    let messages = env.topic.wait_for(after.ids());
     oracle::check(&after, &messages);
-    bed.wait_confirmed();
+    env.wait_confirmed();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_second_worker_waits_and_takes_over() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let load = Load::start(&bed, 2, Duration::from_millis(2));
-    let mut active = bed.start_streaming();
+    let mut env = TestEnv::new();
+    env.init();
+    let load = Load::start(&env, 2, Duration::from_millis(2));
+    let mut active = env.start_streaming();
     for round in 0..4 {
-        let mut waiting = bed.start();
+        let mut waiting = env.start();
         let said = waiting.wait_for_log("in use by another worker");
         assert_eq!(said["ready"], false);
-        let sql = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
-        let pid: i32 = bed.value(&sql);
+        let sql = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
+        let pid: i32 = env.value(&sql);
         assert!(said["message"].as_str().unwrap().contains(&format!("PID {pid}")), "{said}");
-        wait_for_more_events(&bed, 100);
-        assert!(waiting.logged("streaming").is_empty());
+        wait_for_more_events(&env, 100);
+        assert!(waiting.stream_starts().is_empty());
         if round % 2 == 0 {
             active.kill()
         } else {
             active.stop()
         }
         waiting.wait_until_streaming();
-        wait_for_more_events(&bed, 100);
+        wait_for_more_events(&env, 100);
         active = waiting;
     }
     load.stop();
-    wait_until_confirmed(&mut bed);
+    wait_until_confirmed(&mut env);
     active.stop();
 }
 
 /// One such login failure is a changed password that the password file does not contain yet.
 #[apply(test)]
 fn a_standby_worker_survives_a_login_failure_that_is_fatal_at_startup() {
-    let mut bed = TestEnv::new();
-    let role = format!("{}_worker", bed.database);
-    bed.sql(&format!("CREATE ROLE {role} LOGIN SUPERUSER"));
-    bed.log_in_as(&role);
-    bed.init();
-    let mut active = bed.start_streaming();
-    let mut second = bed.start();
+    let mut env = TestEnv::new();
+    let role = format!("{}_worker", env.database);
+    env.sql(&format!("CREATE ROLE {role} LOGIN SUPERUSER"));
+    env.log_in_as(&role);
+    env.init();
+    let mut active = env.start_streaming();
+    let mut second = env.start();
     second.wait_for_log("in use by another worker");
-    bed.sql(&format!("ALTER ROLE {role} NOLOGIN"));
+    env.sql(&format!("ALTER ROLE {role} NOLOGIN"));
     second.wait_for_log("not permitted to log in");
-    bed.sql(&format!("ALTER ROLE {role} LOGIN"));
+    env.sql(&format!("ALTER ROLE {role} LOGIN"));
     active.stop();
     second.wait_until_streaming();
-    bed.insert(1, 5);
-    wait_until_confirmed(&mut bed);
+    env.insert(1, 5);
+    wait_until_confirmed(&mut env);
     second.stop();
 }
 
 #[apply(test)]
 fn a_frozen_worker_that_resumes_after_a_takeover_changes_neither_epoch_nor_order() {
-    let mut bed = TestEnv::new();
+    let mut env = TestEnv::new();
     // Keep many events in flight, so that the frozen worker has records to send when it resumes.
-    bed.settings.properties = "\"linger.ms\" = 20".to_owned();
-    bed.write_config();
-    bed.init();
-    let load = Load::start(&bed, 4, Duration::ZERO);
-    let mut first = bed.start_streaming();
+    env.settings.properties = "\"linger.ms\" = 20".to_owned();
+    env.write_config();
+    env.init();
+    let load = Load::start(&env, 4, Duration::ZERO);
+    let mut first = env.start_streaming();
     for _ in 0..3 {
-        wait_for_more_events(&bed, 200);
+        wait_for_more_events(&env, 200);
         first.signal("STOP");
-        bed.terminate("walsender");
-        let second = bed.start_streaming();
-        wait_for_more_events(&bed, 200);
-        let epoch: i64 = bed.value("SELECT epoch FROM outbox_tailer.position");
+        env.terminate("walsender");
+        let second = env.start_streaming();
+        wait_for_more_events(&env, 200);
+        let epoch: i64 = env.value("SELECT epoch FROM outbox_tailer.position");
         first.signal("CONT");
         first.wait_for_log("waiting: ");
-        wait_for_more_events(&bed, 200);
-        assert_eq!(bed.value::<i64>("SELECT epoch FROM outbox_tailer.position"), epoch);
-        assert_eq!(first.logged("streaming").len(), 1);
+        wait_for_more_events(&env, 200);
+        assert_eq!(env.value::<i64>("SELECT epoch FROM outbox_tailer.position"), epoch);
+        assert_eq!(first.stream_starts().len(), 1);
         let is_fine = |said: &str| said.contains("in use") || said.contains("no answer from Kafka");
         assert!(second.logged("waiting").iter().all(|line| is_fine(line["message"].as_str().unwrap())));
         first.kill();
         first = second;
     }
     load.stop();
-    wait_until_confirmed(&mut bed);
+    wait_until_confirmed(&mut env);
     first.stop();
 }
 
 #[apply(test)]
 fn a_read_only_default_does_not_stop_the_confirmation() {
-    let mut bed = own_postgres(&[]);
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.reload("SET default_transaction_read_only = on");
+    let mut env = own_postgres(&[]);
+    env.init();
+    let mut worker = env.start_streaming();
+    env.reload("SET default_transaction_read_only = on");
     eventually("the setting is in force", || {
-        let setting = bed.connect().query_one("SHOW default_transaction_read_only", &[]).unwrap();
+        let setting = env.connect().query_one("SHOW default_transaction_read_only", &[]).unwrap();
         (setting.get::<_, String>(0) == "on").then_some(())
     });
-    bed.sql("SET default_transaction_read_only = off");
-    bed.insert(1, 20);
-    bed.wait_delivered();
-    bed.wait_confirmed();
+    env.sql("SET default_transaction_read_only = off");
+    env.insert(1, 20);
+    env.wait_delivered();
+    env.wait_confirmed();
     // The same must hold for sessions that start while the setting is on.
-    bed.terminate("client backend");
+    env.terminate("client backend");
     worker.wait_for_session(2);
-    bed.insert(1, 20);
-    wait_until_confirmed(&mut bed);
+    env.insert(1, 20);
+    wait_until_confirmed(&mut env);
     worker.stop();
 }
 
 #[apply(test)]
 fn a_wildcard_in_synchronous_standby_names_causes_no_deadlock() {
-    let mut bed = own_postgres(&[]);
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.reload("SET synchronous_standby_names = '*'");
+    let mut env = own_postgres(&[]);
+    env.init();
+    let mut worker = env.start_streaming();
+    env.reload("SET synchronous_standby_names = '*'");
     eventually("the setting is in force", || {
         let sync = "SELECT coalesce((SELECT sync_state = 'sync' FROM pg_stat_replication), false)";
-        bed.value::<bool>(sync).then_some(())
+        env.value::<bool>(sync).then_some(())
     });
     // Each commit waits for a synchronous standby. The worker is one, so its confirmation releases
     // the commit.
     for _ in 0..5 {
         let asked = Instant::now();
-        bed.sql("SET statement_timeout = '100s'");
-        bed.insert(1, 10);
+        env.sql("SET statement_timeout = '100s'");
+        env.insert(1, 10);
         assert_within(asked.elapsed(), Duration::from_secs(90));
     }
-    bed.sql("SET synchronous_commit = local");
-    bed.insert(1, 10);
-    wait_until_confirmed(&mut bed);
-    bed.reload("RESET synchronous_standby_names");
+    env.sql("SET synchronous_commit = local");
+    env.insert(1, 10);
+    wait_until_confirmed(&mut env);
+    env.reload("RESET synchronous_standby_names");
     worker.stop();
 }
 
 #[apply(test)]
 #[before_release]
 fn init_and_startup_do_not_block_on_a_wildcard_in_synchronous_standby_names() {
-    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
-    bed.sql("SET synchronous_commit = local");
-    bed.reload("SET synchronous_standby_names = '*'");
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.sql("SET synchronous_commit = on; SET statement_timeout = '100s'");
-    bed.insert(1, 10); // a blocked commit would hit the statement timeout
-    bed.insert(1, 10);
+    let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    env.sql("SET synchronous_commit = local");
+    env.reload("SET synchronous_standby_names = '*'");
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql("SET synchronous_commit = on; SET statement_timeout = '100s'");
+    env.insert(1, 10); // a blocked commit would hit the statement timeout
+    env.insert(1, 10);
     worker.wait_for_log("treats it as a synchronous standby");
-    wait_until_confirmed(&mut bed);
-    bed.sql("SET synchronous_commit = local");
+    wait_until_confirmed(&mut env);
+    env.sql("SET synchronous_commit = local");
     worker.stop();
-    bed.reload("RESET synchronous_standby_names");
+    env.reload("RESET synchronous_standby_names");
 }
 
 /// The ALTER waits for the worker's confirmation, and the worker waits for the ALTER to become
@@ -583,99 +583,99 @@ fn init_and_startup_do_not_block_on_a_wildcard_in_synchronous_standby_names() {
 #[apply(test)]
 #[before_release]
 fn a_deadlock_between_a_publication_change_and_the_worker_is_reported() {
-    let mut bed = own_postgres(&["max_replication_slots=2"]);
-    bed.settings.worker = "idle_interval_ms = 50".to_owned();
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.sql("SET synchronous_commit = local");
-    bed.insert(1, 10);
-    bed.wait_confirmed();
-    bed.reload("SET synchronous_standby_names = '*'");
+    let mut env = own_postgres(&["max_replication_slots=2"]);
+    env.settings.worker = "idle_interval_ms = 50".to_owned();
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql("SET synchronous_commit = local");
+    env.insert(1, 10);
+    env.wait_confirmed();
+    env.reload("SET synchronous_standby_names = '*'");
     eventually("the setting is in force", || {
         let sync = "SELECT coalesce((SELECT sync_state = 'sync' FROM pg_stat_replication), false)";
-        bed.value::<bool>(sync).then_some(())
+        env.value::<bool>(sync).then_some(())
     });
-    bed.insert(1, 10);
+    env.insert(1, 10);
     worker.wait_for_log("treats it as a synchronous standby");
-    let (mut changing, publication) = (bed.connect(), bed.publication.clone());
+    let (mut changing, publication) = (env.connect(), env.publication.clone());
     let change = std::thread::spawn(move || {
         changing.batch_execute(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')")).unwrap();
     });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    eventually("the change waits", || (bed.value::<i64>(waits) == 1).then_some(()));
+    eventually("the change waits", || (env.value::<i64>(waits) == 1).then_some(()));
     let said = worker.wait_for_refusal("publication");
     assert!(said.contains("waiting for synchronous replication"), "{said}");
     assert_eq!(worker.logged("treats it as a synchronous standby").len(), 1);
-    bed.reload("RESET synchronous_standby_names");
+    env.reload("RESET synchronous_standby_names");
     change.join().unwrap();
 }
 
 #[apply(test)]
 #[before_release]
 fn a_locked_position_row_delays_only_the_confirmation() {
-    let mut bed = own_postgres(&[]); // the lock would block slot creation on a shared server
-    bed.init();
-    let mut worker = bed.start_and_deliver(10);
-    let before = bed.positions();
-    let mut other = bed.connect();
+    let mut env = own_postgres(&[]); // the lock would block slot creation on a shared server
+    env.init();
+    let mut worker = env.start_and_deliver(10);
+    let before = env.positions();
+    let mut other = env.connect();
     let mut lock = other.transaction().unwrap();
     lock.execute("SELECT FROM outbox_tailer.position FOR UPDATE", &[]).unwrap();
-    bed.insert(1, 100);
-    bed.wait_delivered();
+    env.insert(1, 100);
+    env.wait_delivered();
     worker.wait_for_log("the position row cannot be updated");
-    assert_eq!(bed.positions(), before);
-    bed.insert(1, 100);
-    bed.wait_delivered();
+    assert_eq!(env.positions(), before);
+    env.insert(1, 100);
+    env.wait_delivered();
     lock.rollback().unwrap();
-    assert_eq!(wait_until_confirmed(&mut bed), 0);
+    assert_eq!(wait_until_confirmed(&mut env), 0);
     worker.stop();
 }
 
 #[apply(test)]
 fn the_worker_waits_while_a_privilege_on_the_position_table_is_revoked() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    bed.settings.worker = "idle_interval_ms = 600000".to_owned(); // no idle position writes
-    let role = bed.log_in_as_tailer();
-    let mut worker = bed.start_and_deliver(10);
-    let before = bed.positions();
-    bed.sql(&format!("REVOKE UPDATE ON outbox_tailer.position FROM {role}"));
-    bed.insert(1, 100);
-    bed.wait_delivered();
+    let mut env = TestEnv::new();
+    env.init();
+    env.settings.worker = "idle_interval_ms = 600000".to_owned(); // no idle position writes
+    let role = env.log_in_as_tailer();
+    let mut worker = env.start_and_deliver(10);
+    let before = env.positions();
+    env.sql(&format!("REVOKE UPDATE ON outbox_tailer.position FROM {role}"));
+    env.insert(1, 100);
+    env.wait_delivered();
     let said = worker.wait_for_log("permission denied");
     assert_eq!(said["ready"], false);
-    assert_eq!(bed.positions(), before);
-    bed.sql(&format!("GRANT UPDATE ON outbox_tailer.position TO {role}"));
-    bed.insert(1, 10);
-    wait_until_confirmed(&mut bed);
+    assert_eq!(env.positions(), before);
+    env.sql(&format!("GRANT UPDATE ON outbox_tailer.position TO {role}"));
+    env.insert(1, 10);
+    wait_until_confirmed(&mut env);
     worker.stop();
-    bed.sql(&format!("DROP OWNED BY {role}; DROP ROLE {role}"));
+    env.sql(&format!("DROP OWNED BY {role}; DROP ROLE {role}"));
 }
 
 #[apply(test)]
 #[before_release]
 fn a_small_producer_queue_and_an_unavailable_broker_only_delay_the_stream() {
-    let mut bed = own_kafka();
-    bed.settings.properties = "\"queue.buffering.max.messages\" = 1000".to_owned();
-    bed.write_config();
-    bed.init();
-    bed.insert_in_transactions(1, 10_000, 100);
-    bed.kafka.stop("KILL");
-    let mut worker = bed.start();
+    let mut env = own_kafka();
+    env.settings.properties = "\"queue.buffering.max.messages\" = 1000".to_owned();
+    env.write_config();
+    env.init();
+    env.insert_in_transactions(1, 10_000, 100);
+    env.kafka.stop("KILL");
+    let mut worker = env.start();
     worker.wait_for_log("no answer from Kafka");
     worker.signal("TERM");
     assert_eq!(worker.wait_for(HANG).code(), Some(0));
 
-    let mut worker = bed.start();
+    let mut worker = env.start();
     worker.wait_for_log("no answer from Kafka");
-    bed.kafka.start_again();
+    env.kafka.start_again();
     worker.wait_until_streaming();
     // Stop Kafka again, this time with a full producer queue.
-    eventually("some of it arrives", || (bed.topic.count() > 1000).then_some(()));
-    bed.kafka.stop("KILL");
-    bed.kafka.start_again();
-    wait_until_confirmed(&mut bed);
+    eventually("some of it arrives", || (env.topic.count() > 1000).then_some(()));
+    env.kafka.stop("KILL");
+    env.kafka.start_again();
+    wait_until_confirmed(&mut env);
     assert!(worker.peak_rss_bytes() < RSS_LIMIT);
     worker.stop();
 }

@@ -26,19 +26,19 @@ fn run_at(folder: &Path, environment: &[(&str, &str)], arguments: &[&str]) -> Co
 
 /// Copies the test's configuration into a new directory under the default file name, and returns
 /// that directory.
-fn directory_with_config(bed: &TestEnv) -> std::path::PathBuf {
+fn directory_with_config(env: &TestEnv) -> std::path::PathBuf {
     let folder = servers::folder("beside");
-    std::fs::copy(&bed.config, folder.join("outbox-tailer.toml")).unwrap();
+    std::fs::copy(&env.config, folder.join("outbox-tailer.toml")).unwrap();
     folder
 }
 
 #[apply(test)]
 fn the_file_in_the_working_directory_is_used_and_reported() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let folder = directory_with_config(&bed);
+    let mut env = TestEnv::new();
+    env.init();
+    let folder = directory_with_config(&env);
     let ended = run_at(&folder, &[], &["status"]);
-    assert!(ended.stdout.contains(&bed.slot), "{ended:#?}");
+    assert!(ended.stdout.contains(&env.slot), "{ended:#?}");
     assert!(ended.stderr.contains("using configuration file outbox-tailer.toml"));
     let named = run_at(&folder, &[], &["--config", "other.toml", "status"]);
     assert_eq!(named.code, Some(2));
@@ -52,22 +52,22 @@ fn the_file_in_the_working_directory_is_used_and_reported() {
 
 #[apply(test)]
 fn the_default_file_is_ignored_if_the_environment_is_complete() {
-    let mut bed = TestEnv::new();
-    bed.init();
+    let mut env = TestEnv::new();
+    env.init();
     let folder = servers::folder("beside");
     std::fs::write(folder.join("outbox-tailer.toml"), "of = 'something else'").unwrap();
-    let url = bed.postgres.url(&bed.database);
+    let url = env.postgres.url(&env.database);
     let environment = [
         ("OUTBOX_TAILER_DATABASE_URL", url.as_str()),
-        ("OUTBOX_TAILER_BROKERS", &bed.brokers),
-        ("OUTBOX_TAILER_SLOT", &bed.slot),
-        ("OUTBOX_TAILER_PUBLICATION", &bed.publication),
+        ("OUTBOX_TAILER_BROKERS", &env.brokers),
+        ("OUTBOX_TAILER_SLOT", &env.slot),
+        ("OUTBOX_TAILER_PUBLICATION", &env.publication),
         ("OUTBOX_TAILER_KAFKA_SERVICE_HOST", "127.0.0.9"),
         ("OUTBOX_TAILER_KAFKA_PORT", "tcp://127.0.0.9:9092"),
         ("OUTBOX_TAILER_KAFKA_PORT_9092_TCP", "tcp://127.0.0.9:9092"),
     ];
     let ended = run_at(&folder, &environment, &["status"]);
-    assert!(ended.stdout.contains(&bed.slot), "{ended:#?}");
+    assert!(ended.stdout.contains(&env.slot), "{ended:#?}");
     let without = run_at(&folder, &environment[1..], &["status"]);
     assert_eq!(without.code, Some(2));
     assert!(without.stderr.contains("outbox-tailer.toml: unknown field `of`"), "{}", without.stderr);
@@ -75,8 +75,8 @@ fn the_default_file_is_ignored_if_the_environment_is_complete() {
 
 #[apply(test)]
 fn an_applications_url_connects_to_its_server() {
-    let mut bed = TestEnv::new();
-    let (port, database) = (bed.postgres.port, bed.database.clone());
+    let mut env = TestEnv::new();
+    let (port, database) = (env.postgres.port, env.database.clone());
     for url in [
         format!(
             "postgres://postgres@127.0.0.1:{port}/{database}?schema=public&connection_limit=5&pgbouncer=true"
@@ -87,42 +87,42 @@ fn an_applications_url_connects_to_its_server() {
             "postgres://postgres@localhost:{port}/{database}?hostaddr=127.0.0.1&sslmode=prefer&connect_timeout=5&client_encoding=UTF8&gssencmode=disable&keepalives_count=3&sslsni=1"
         ),
     ] {
-        bed.settings.url.clone_from(&url);
-        bed.write_config();
-        let ended = bed.run(&["init"]);
+        env.settings.url.clone_from(&url);
+        env.write_config();
+        let ended = env.run(&["init"]);
         assert_eq!(ended.code, Some(0), "{url}: {}", ended.stderr);
     }
-    bed.settings.url = format!("postgres://postgres@127.0.0.1:{port}/{database}?sslrotcert=/x");
-    bed.write_config();
-    bed.assert_usage_error(&["init"], &["unknown parameter `sslrotcert`", "did you mean `sslrootcert`?"]);
+    env.settings.url = format!("postgres://postgres@127.0.0.1:{port}/{database}?sslrotcert=/x");
+    env.write_config();
+    env.assert_usage_error(&["init"], &["unknown parameter `sslrotcert`", "did you mean `sslrootcert`?"]);
 }
 
 #[apply(test)]
 fn a_passfile_logs_in() {
-    let bed = TestEnv::new();
-    let file = bed.config.with_file_name("passfile");
-    std::fs::write(&file, format!("127.0.0.1:{}:*:postgres:S3cr3t\n", bed.postgres.port + 1)).unwrap();
-    let url = format!("{}?passfile={}", bed.postgres.url(&bed.database), file.display());
-    let ended = bed.run(&["--database-url", &url, "init"]);
+    let env = TestEnv::new();
+    let file = env.config.with_file_name("passfile");
+    std::fs::write(&file, format!("127.0.0.1:{}:*:postgres:S3cr3t\n", env.postgres.port + 1)).unwrap();
+    let url = format!("{}?passfile={}", env.postgres.url(&env.database), file.display());
+    let ended = env.run(&["--database-url", &url, "init"]);
     assert_eq!(ended.code, Some(2));
     assert!(ended.stderr.contains("no entry for this host, port, database and user"), "{}", ended.stderr);
-    std::fs::write(&file, format!("127.0.0.1:{}:*:postgres:S3cr3t\n", bed.postgres.port)).unwrap();
-    let ended = bed.run(&["--database-url", &url, "init"]);
+    std::fs::write(&file, format!("127.0.0.1:{}:*:postgres:S3cr3t\n", env.postgres.port)).unwrap();
+    let ended = env.run(&["--database-url", &url, "init"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
 }
 
 #[apply(test)]
 fn ignored_url_parameters_are_logged() {
-    let mut bed = TestEnv::new();
-    bed.settings.url = format!("{}?pool=5&schema=public", bed.postgres.url(&bed.database));
-    bed.write_config();
-    let ended = bed.run(&["--log", "Information", "init"]);
+    let mut env = TestEnv::new();
+    env.settings.url = format!("{}?pool=5&schema=public", env.postgres.url(&env.database));
+    env.write_config();
+    let ended = env.run(&["--log", "Information", "init"]);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
     assert!(ended.stderr.contains("ignoring pool: only an application's"), "{}", ended.stderr);
     assert!(ended.stderr.contains("ignoring schema: the schema is part of outbox.table"));
-    let quiet = bed.run(&["--log", "warning", "init"]);
+    let quiet = env.run(&["--log", "warning", "init"]);
     assert!(!quiet.stderr.contains("ignoring"), "{}", quiet.stderr);
-    let refused = bed.run(&["--log", "inof", "init"]);
+    let refused = env.run(&["--log", "inof", "init"]);
     assert_eq!(refused.code, Some(2));
     assert!(refused.line().contains("--log \"inof\" is not a valid log filter"), "{}", refused.stderr);
 }
@@ -157,19 +157,19 @@ fn a_demo_ignores_the_configured_tables_and_reports_why_kafka_is_unreachable() {
 
 #[apply(test)]
 fn a_topic_that_is_new_to_the_slot_is_logged() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    bed.start_streaming().stop();
-    let other = format!("{}.other", bed.topic.name);
-    Topic::create(&bed.brokers, &other, 3, &[]);
-    bed.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{other}'\n");
-    bed.write_config();
-    bed.wait_slot_released();
+    let mut env = TestEnv::new();
+    env.init();
+    env.start_streaming().stop();
+    let other = format!("{}.other", env.topic.name);
+    Topic::create(&env.brokers, &other, 3, &[]);
+    env.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{other}'\n");
+    env.write_config();
+    env.wait_slot_released();
     for is_new in [true, false] {
-        let mut worker = bed.start_streaming();
+        let mut worker = env.start_streaming();
         let logged = worker.logged("has not published to this topic before");
         assert_eq!(logged.len(), usize::from(is_new), "{:#?}", worker.log());
         worker.stop();
-        bed.wait_slot_released();
+        env.wait_slot_released();
     }
 }

@@ -15,12 +15,12 @@ use crate::support::worker::{self, CommandOutput};
 
 /// Runs `status` as text and as JSON, asserts the exit code and that both agree, and returns the
 /// first line and the JSON.
-fn status(bed: &TestEnv, arguments: &[&str], code: i32) -> (String, Value) {
+fn status(env: &TestEnv, arguments: &[&str], code: i32) -> (String, Value) {
     // On a busy machine any server may miss the short timeout and be reported as unreachable, so
     // retry.
     let ask = |how: &[&str]| {
         eventually("both servers respond", || {
-            let ended = bed.run(&[how, arguments].concat());
+            let ended = env.run(&[how, arguments].concat());
             (code == 4 || ended.code != Some(4)).then_some(ended)
         })
     };
@@ -44,20 +44,20 @@ fn document(ended: &CommandOutput) -> Value {
 
 /// Returns an initialized environment whose worker listens on a known port.
 fn observed() -> TestEnv {
-    let mut bed = TestEnv::new();
-    bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
-    bed.write_config();
-    bed.init();
-    bed
+    let mut env = TestEnv::new();
+    env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
+    env.write_config();
+    env.init();
+    env
 }
 
 #[apply(test)]
 fn status_is_fine_with_a_running_worker_and_does_not_disturb_it() {
-    let mut bed = observed();
-    let mut worker = bed.start_streaming();
-    let load = Load::start(&bed, 2, Duration::from_millis(2));
+    let mut env = observed();
+    let mut worker = env.start_streaming();
+    let load = Load::start(&env, 2, Duration::from_millis(2));
     let json = eventually("the worker reports that it is streaming", || {
-        let (first, json) = status(&bed, &[], 0);
+        let (first, json) = status(&env, &[], 0);
         let worker = &json["worker"];
         let told = first.starts_with("FINE: streaming, ")
             && worker["state"] == "streaming"
@@ -65,48 +65,48 @@ fn status_is_fine_with_a_running_worker_and_does_not_disturb_it() {
         (told && json["position"]["committed_at"].is_f64()).then_some(json)
     });
     load.stop();
-    let walsender = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
-    assert_eq!(json["slot"]["active_pid"], bed.value::<i32>(&walsender));
+    let walsender = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
+    assert_eq!(json["slot"]["active_pid"], env.value::<i32>(&walsender));
     assert_eq!(
         (&json["slot"]["name"], &json["slot"]["wal_status"]),
-        (&bed.slot.clone().into(), &"reserved".into())
+        (&env.slot.clone().into(), &"reserved".into())
     );
     for figure in ["unconfirmed_bytes", "retained_bytes", "lag_seconds"] {
         assert!(json["slot"][figure].is_number(), "{figure}: {json:#}");
     }
     assert!(json["slot"]["headroom_bytes"].is_null(), "without a limit: {json:#}");
-    let instance: String = bed.value("SELECT instance FROM outbox_tailer.position");
+    let instance: String = env.value("SELECT instance FROM outbox_tailer.position");
     assert_eq!(json["position"]["instance"], instance);
     assert!(json["position"]["lsn"].as_str().unwrap().contains('/'), "{json:#}");
-    assert_eq!(json["topics"][&bed.topic.name], serde_json::json!({ "partitions": 6, "placed": 6 }));
+    assert_eq!(json["topics"][&env.topic.name], serde_json::json!({ "partitions": 6, "placed": 6 }));
     assert!(json["refusal"].is_null() && json["errors"].as_object().unwrap().values().all(Value::is_null));
-    let (_, verdict) = bed.wait_delivered();
-    assert_eq!((verdict.duplicates, worker.logged("streaming").len()), (0, 1), "the stream was disturbed");
+    let (_, verdict) = env.wait_delivered();
+    assert_eq!((verdict.duplicates, worker.stream_starts().len()), (0, 1), "the stream was disturbed");
     worker.stop();
 }
 
 #[apply(test)]
 fn without_a_worker_the_status_goes_from_waiting_to_lagging() {
-    let mut bed = observed();
-    let (first, json) = status(&bed, &[], 0);
+    let mut env = observed();
+    let (first, json) = status(&env, &[], 0);
     assert!(first.starts_with("WAITING: no worker has been connected"), "{first}");
     assert!(json["worker"].is_null() && json["errors"]["worker"].as_str().unwrap().contains("no worker responds"));
-    bed.insert_many(1, 2000);
+    env.insert_many(1, 2000);
     let (first, _) = eventually("the slot is read in time", || {
-        Some(status(&bed, &["--lag-seconds", "600"], 0)).filter(|(first, _)| first.contains("events are pending"))
+        Some(status(&env, &["--lag-seconds", "600"], 0)).filter(|(first, _)| first.contains("events are pending"))
     });
     assert!(first.starts_with("WAITING: events are pending, no worker has been connected"), "{first}");
     let json = eventually("a second has passed", || {
-        let ended = bed.run(&["status", "--json", "--lag-seconds", "1"]);
+        let ended = env.run(&["status", "--json", "--lag-seconds", "1"]);
         (ended.code == Some(6)).then(|| document(&ended))
     });
     assert_eq!(json["status"], "lagging");
     assert!(json["slot"]["lag_seconds"].as_f64().unwrap() >= 1.0, "{json:#}");
     assert!(json["slot"]["unconfirmed_bytes"].as_u64().unwrap() > 100_000, "{json:#}");
-    let mut worker = bed.start_streaming();
-    bed.wait_confirmed();
+    let mut worker = env.start_streaming();
+    env.wait_confirmed();
     eventually("the lag is gone", || {
-        let ended = bed.run(&["status", "--lag-seconds", "1"]);
+        let ended = env.run(&["status", "--lag-seconds", "1"]);
         (ended.code == Some(0)).then_some(())
     });
     worker.stop();
@@ -117,45 +117,45 @@ fn without_a_worker_the_status_goes_from_waiting_to_lagging() {
 #[apply(test)]
 fn a_frozen_worker_is_not_fine_with_or_without_its_page() {
     let server = Postgres::start(&["wal_sender_timeout=0", "autovacuum=off"]);
-    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    bed.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
-    bed.write_config();
-    bed.init();
-    bed.log_in_as_tailer();
-    let mut worker = bed.start_and_deliver(1);
-    bed.wait_confirmed();
-    let says = |bed: &TestEnv, arguments: &[&str], text: &str| {
+    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
+    env.write_config();
+    env.init();
+    env.log_in_as_tailer();
+    let mut worker = env.start_and_deliver(1);
+    env.wait_confirmed();
+    let says = |env: &TestEnv, arguments: &[&str], text: &str| {
         let arguments = [&["status"], arguments].concat();
-        eventually(text, || Some(bed.run(&arguments)).filter(|ended| ended.stdout.starts_with(text))).code
+        eventually(text, || Some(env.run(&arguments)).filter(|ended| ended.stdout.starts_with(text))).code
     };
-    says(&bed, &[], "FINE: streaming");
+    says(&env, &[], "FINE: streaming");
     worker.signal("STOP");
-    says(&bed, &[], "WAITING: the worker accepts HTTP connections");
-    bed.settings.observe = "listen = 'off'".to_owned();
-    bed.write_config();
-    bed.insert(2, 1);
-    assert_eq!(says(&bed, &["--lag-seconds", "2"], "LAGGING"), Some(6));
+    says(&env, &[], "WAITING: the worker accepts HTTP connections");
+    env.settings.observe = "listen = 'off'".to_owned();
+    env.write_config();
+    env.insert(2, 1);
+    assert_eq!(says(&env, &["--lag-seconds", "2"], "LAGGING"), Some(6));
     says(
-        &bed,
+        &env,
         &["--lag-seconds", "600"],
         "WAITING: events are pending, a worker is connected to the slot but has left an event unconfirmed",
     );
     worker.signal("CONT");
-    bed.wait_delivered();
-    says(&bed, &[], "FINE: streaming");
+    env.wait_delivered();
+    says(&env, &[], "FINE: streaming");
     worker.stop();
 }
 
 #[apply(test)]
 fn a_recovered_position_is_not_said_to_precede_the_first_event() {
-    let mut bed = TestEnv::with_small_wal_limit();
-    bed.init();
-    bed.start_and_deliver(1).stop();
-    bed.wait_slot_released();
-    bed.sql(&format!("SELECT pg_drop_replication_slot('{}')", bed.slot));
-    bed.run_ok(&["recover"]);
+    let mut env = TestEnv::with_small_wal_limit();
+    env.init();
+    env.start_and_deliver(1).stop();
+    env.wait_slot_released();
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    env.run_ok(&["recover"]);
     let screen = eventually("PostgreSQL answers", || {
-        Some(bed.run(&["status"]).stdout).filter(|screen| screen.contains("\nposition "))
+        Some(env.run(&["status"]).stdout).filter(|screen| screen.contains("\nposition "))
     });
     assert!(!screen.contains("before the first event"), "{screen}");
 }
@@ -165,15 +165,15 @@ fn a_recovered_position_is_not_said_to_precede_the_first_event() {
 #[before_release]
 fn the_lag_of_a_remote_worker_is_detected() {
     let server = Postgres::start(&[]);
-    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    bed.settings.worker = "window_events = 1".to_owned();
-    bed.write_config();
-    bed.init();
-    bed.insert_in_transactions(1, 20_000, 1);
-    bed.sql("CHECKPOINT");
-    let mut worker = bed.start_streaming();
+    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    env.settings.worker = "window_events = 1".to_owned();
+    env.write_config();
+    env.init();
+    env.insert_in_transactions(1, 20_000, 1);
+    env.sql("CHECKPOINT");
+    let mut worker = env.start_streaming();
     let json = eventually("it has the slot for a second and is behind", || {
-        let ended = bed.run(&["status", "--json", "--lag-seconds", "1"]);
+        let ended = env.run(&["status", "--json", "--lag-seconds", "1"]);
         let json = document(&ended);
         assert!(
             json["slot"]["unconfirmed_bytes"].as_u64().is_none_or(|bytes| bytes > 64 << 10),
@@ -188,33 +188,33 @@ fn the_lag_of_a_remote_worker_is_detected() {
 #[apply(test)]
 fn a_refusal_is_shown_with_the_command_that_clears_it() {
     let limit = [("max.message.bytes", "10000")];
-    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
-    bed.init();
-    let mut worker = bed.start_streaming();
+    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    env.init();
+    let mut worker = env.start_streaming();
     let large = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                  VALUES (7, 1, 'x', to_jsonb(repeat('x', 20000))) RETURNING event_id::text";
-    let id: String = bed.value(large);
+    let id: String = env.value(large);
     worker.wait_for_refusal("poison");
     eventually("the refusal is recorded", || {
-        bed.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
+        env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
     });
-    let (first, json) = status(&bed, &[], 3);
+    let (first, json) = status(&env, &[], 3);
     assert!(first.starts_with("REFUSED: ") && first.contains(&format!("outbox-tailer skip {id}")), "{first}");
     assert_eq!(json["refusal"]["kind"], "poison");
     // The refusal is also shown while no worker is running.
     worker.stop();
-    status(&bed, &[], 3);
-    assert_eq!(bed.run(&["skip", &id]).code, Some(0));
-    let (first, json) = status(&bed, &["--lag-seconds", "600"], 0);
+    status(&env, &[], 3);
+    assert_eq!(env.run(&["skip", &id]).code, Some(0));
+    let (first, json) = status(&env, &["--lag-seconds", "600"], 0);
     assert!(json["refusal"].is_null(), "the event was skipped: {first}");
-    bed.skipped_ids.insert(id);
+    env.skipped_ids.insert(id);
 
-    let drop = format!("SELECT pg_drop_replication_slot('{}')", bed.slot);
-    bed.sql(&drop);
-    let (first, json) = status(&bed, &[], 3);
+    let drop = format!("SELECT pg_drop_replication_slot('{}')", env.slot);
+    env.sql(&drop);
+    let (first, json) = status(&env, &[], 3);
     assert!(first.contains("does not exist") && first.contains("run `outbox-tailer recover`"), "{first}");
     assert_eq!((&json["refusal"]["kind"], &json["slot"]["wal_status"]), (&"gap".into(), &"missing".into()));
-    let screen = bed.run(&["status"]).stdout;
+    let screen = env.run(&["status"]).stdout;
     assert!(screen.contains("missing") && !screen.contains("WAL until"), "{screen}");
     assert!(json["slot"]["lag_seconds"].is_null(), "{json:#}");
 }
@@ -222,70 +222,70 @@ fn a_refusal_is_shown_with_the_command_that_clears_it() {
 #[apply(test)]
 fn unreserved_comes_before_lost() {
     let settings = ["max_slot_wal_keep_size=16MB", "max_wal_size=1GB", "min_wal_size=32MB"];
-    let mut bed = TestEnv::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
-    bed.init();
-    bed.sql("CREATE TABLE noise (t text)");
-    let (_, json) = status(&bed, &[], 0);
+    let mut env = TestEnv::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
+    env.init();
+    env.sql("CREATE TABLE noise (t text)");
+    let (_, json) = status(&env, &[], 0);
     let headroom = json["slot"]["headroom_bytes"].as_u64().unwrap();
     assert!((1..48 << 20).contains(&headroom), "{json:#}");
-    let wal_status = format!("SELECT wal_status FROM pg_replication_slots WHERE slot_name = '{}'", bed.slot);
+    let wal_status = format!("SELECT wal_status FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
     eventually("the slot is unreserved", || {
-        bed.sql("INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 20000)");
-        (bed.value::<String>(&wal_status) == "unreserved").then_some(())
+        env.sql("INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 20000)");
+        (env.value::<String>(&wal_status) == "unreserved").then_some(())
     });
-    let (first, json) = status(&bed, &[], 6);
+    let (first, json) = status(&env, &[], 6);
     assert!(first.contains("may remove WAL"), "{first}");
     assert_eq!(
         (&json["slot"]["wal_status"], &json["slot"]["headroom_bytes"]),
         (&"unreserved".into(), &0.into())
     );
     eventually("the slot is lost", || {
-        bed.sql("INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 20000)");
-        bed.sql("CHECKPOINT");
-        (bed.value::<String>(&wal_status) == "lost").then_some(())
+        env.sql("INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 20000)");
+        env.sql("CHECKPOINT");
+        (env.value::<String>(&wal_status) == "lost").then_some(())
     });
-    let (first, json) = status(&bed, &[], 3);
+    let (first, json) = status(&env, &[], 3);
     assert!(first.contains("is lost") && first.contains("run `outbox-tailer recover`"), "{first}");
     assert!(json["slot"]["retained_bytes"].is_null(), "{json:#}");
-    let ended = bed.run(&["peek"]);
+    let ended = env.run(&["peek"]);
     assert_eq!((ended.code, ended.stdout.as_str()), (Some(3), ""), "{ended:#?}");
     assert!(ended.line().contains("is lost"), "{ended:#?}");
 }
 
 #[apply(test)]
 fn postgresql_that_is_down_or_unresponsive_is_reported() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let url = bed.settings.url.clone();
-    let proxy = Proxy::start(bed.postgres.port);
+    let mut env = TestEnv::new();
+    env.init();
+    let url = env.settings.url.clone();
+    let proxy = Proxy::start(env.postgres.port);
     for port in [free_port(), proxy.port] {
-        bed.settings.url = url.replace(&bed.postgres.port.to_string(), &port.to_string());
-        bed.write_config();
+        env.settings.url = url.replace(&env.postgres.port.to_string(), &port.to_string());
+        env.write_config();
         proxy.black_hole();
         let (first, json) = eventually("Kafka answers in time", || {
-            Some(status(&bed, &[], 4)).filter(|(_, json)| json["topics"].is_object())
+            Some(status(&env, &[], 4)).filter(|(_, json)| json["topics"].is_object())
         });
         assert!(first.starts_with("UNREACHABLE: ") && first.contains("PostgreSQL"), "{first}");
         assert!(json["slot"].is_null() && json["errors"]["postgres"].is_string(), "{json:#}");
-        assert_eq!(json["topics"][&bed.topic.name]["partitions"], 6, "Kafka is still queried: {json:#}");
+        assert_eq!(json["topics"][&env.topic.name]["partitions"], 6, "Kafka is still queried: {json:#}");
     }
 }
 
 #[apply(test)]
 fn kafka_that_is_down_or_unresponsive_is_reported() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let proxy = Proxy::start(bed.kafka.port);
+    let mut env = TestEnv::new();
+    env.init();
+    let proxy = Proxy::start(env.kafka.port);
     proxy.black_hole();
     for port in [free_port(), proxy.port] {
-        bed.brokers = format!("127.0.0.1:{port}");
-        bed.write_config();
+        env.brokers = format!("127.0.0.1:{port}");
+        env.write_config();
         let (first, json) = eventually("PostgreSQL answers in time", || {
-            let (first, json) = status(&bed, &[], 4);
+            let (first, json) = status(&env, &[], 4);
             (!first.contains("PostgreSQL") && json["errors"]["postgres"].is_null()).then_some((first, json))
         });
         assert!(
-            first.starts_with("UNREACHABLE: ") && first.contains(&format!("Kafka at {}", bed.brokers)),
+            first.starts_with("UNREACHABLE: ") && first.contains(&format!("Kafka at {}", env.brokers)),
             "{first}"
         );
         assert!(json["topics"].is_null() && json["slot"]["wal_status"] == "reserved", "{json:#}");
@@ -294,26 +294,26 @@ fn kafka_that_is_down_or_unresponsive_is_reported() {
 
 #[apply(test)]
 fn a_missing_topic_and_a_missing_init_are_reported() {
-    let bed = TestEnv::new();
-    let (first, _) = status(&bed, &[], 2);
+    let env = TestEnv::new();
+    let (first, _) = status(&env, &[], 2);
     assert!(first.starts_with("MISTAKE: ") && first.contains("outbox-tailer init"), "{first}");
-    let mut bed = TestEnv::new();
-    bed.init();
-    bed.topic.delete();
-    eventually("the topic is gone", || (!bed.topic.exists()).then_some(()));
-    let missing = format!("topic {} does not exist", bed.topic.name);
-    eventually(&missing, || status(&bed, &[], 4).0.contains(&missing).then_some(()));
+    let mut env = TestEnv::new();
+    env.init();
+    env.topic.delete();
+    eventually("the topic is gone", || (!env.topic.exists()).then_some(()));
+    let missing = format!("topic {} does not exist", env.topic.name);
+    eventually(&missing, || status(&env, &[], 4).0.contains(&missing).then_some(()));
 }
 
 #[apply(test)]
 fn the_workers_role_is_enough() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    bed.insert(1, 2);
-    bed.log_in_as_tailer();
-    let (_, json) = status(&bed, &[], 0);
+    let mut env = TestEnv::new();
+    env.init();
+    env.insert(1, 2);
+    env.log_in_as_tailer();
+    let (_, json) = status(&env, &[], 0);
     assert!(json["position"].is_object(), "{json:#}");
-    let ended = bed.run(&["peek", "--json"]);
+    let ended = env.run(&["peek", "--json"]);
     assert_eq!((ended.code, ended.stdout.lines().count()), (Some(0), 2), "{ended:#?}");
 }
 
@@ -321,12 +321,12 @@ fn the_workers_role_is_enough() {
 #[before_release]
 fn status_and_peek_work_on_older_servers() {
     for version in ["14", "15", "16", "17"] {
-        let mut bed = TestEnv::on(Arc::new(Postgres::start_version(version, &[])), servers::shared_kafka());
-        bed.init();
-        bed.insert(1, 2);
-        let (_, json) = status(&bed, &[], 0);
+        let mut env = TestEnv::on(Arc::new(Postgres::start_version(version, &[])), servers::shared_kafka());
+        env.init();
+        env.insert(1, 2);
+        let (_, json) = status(&env, &[], 0);
         assert!(json["slot"]["lag_seconds"].is_number(), "{version}: {json:#}");
-        let ended = bed.run(&["peek", "--json"]);
+        let ended = env.run(&["peek", "--json"]);
         assert_eq!((ended.code, ended.stdout.lines().count()), (Some(0), 2), "{version}: {ended:#?}");
     }
 }
@@ -334,12 +334,12 @@ fn status_and_peek_work_on_older_servers() {
 /// The server is idle, so that the worker does not notice the change for a while.
 #[apply(test)]
 fn a_changed_publication_is_reported_while_the_worker_still_streams() {
-    let mut bed = TestEnv::on(servers::short_transaction_postgres(), servers::shared_kafka());
-    bed.init();
-    let mut worker = bed.start_and_deliver(1);
-    let publication = bed.publication.clone();
-    bed.sql(&format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event"));
-    let (first, json) = status(&bed, &[], 3);
+    let mut env = TestEnv::on(servers::short_transaction_postgres(), servers::shared_kafka());
+    env.init();
+    let mut worker = env.start_and_deliver(1);
+    let publication = env.publication.clone();
+    env.sql(&format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event"));
+    let (first, json) = status(&env, &[], 3);
     assert!(
         first.contains("was removed from publication") && first.contains("outbox-tailer recover"),
         "{first}"
@@ -350,25 +350,25 @@ fn a_changed_publication_is_reported_while_the_worker_still_streams() {
 
 #[apply(test)]
 fn the_status_is_fine_after_a_handback() {
-    let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, &[]);
-    bed.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
-    bed.exempt(&[Invariant::PositionBehindTopic], "the position begins before the last events of the pollers");
-    bed.create_observer_now();
-    bed.run_ok(&["cutover", "--drain", "--wait", "100"]);
-    let mut worker = bed.start_streaming();
-    bed.run_ok(&["handback", "--wait", "100"]);
-    let (first, json) = status(&bed, &[], 0);
+    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, &[]);
+    env.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
+    env.exempt(&[Invariant::PositionBehindTopic], "the position begins before the last events of the pollers");
+    env.create_observer_now();
+    env.run_ok(&["cutover", "--drain", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    env.run_ok(&["handback", "--wait", "100"]);
+    let (first, json) = status(&env, &[], 0);
         assert!(first.starts_with("FINE: pollers deliver the outbox"), "{first}");
     assert!(json["slot"]["wal_status"].is_null() && json["slot"]["headroom_bytes"].is_null(), "{json:#}");
     worker.stop();
-    status(&bed, &[], 0);
+    status(&env, &[], 0);
 }
 
 #[apply(test)]
 fn watch_repeats_until_its_output_is_closed() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let mut watching = worker::spawn(&bed.config, &["status", "--json", "--watch", "0"]);
+    let mut env = TestEnv::new();
+    env.init();
+    let mut watching = worker::spawn(&env.config, &["status", "--json", "--watch", "0"]);
     let lines = BufReader::new(watching.stdout.take().unwrap()).lines();
     // Allow for some iterations that time out and report `unreachable`.
     let looks = lines.map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap());

@@ -12,17 +12,17 @@ use crate::support::{eventually, within};
 
 #[apply(test)]
 fn a_steady_stream_meets_the_delivery_guarantees() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let load = Load::start(&bed, 4, Duration::from_millis(2));
+    let mut env = TestEnv::new();
+    env.init();
+    let mut worker = env.start_streaming();
+    let load = Load::start(&env, 4, Duration::from_millis(2));
     eventually("a thousand events are committed", || {
-        (bed.value::<i64>("SELECT count(*) FROM outbox_event") > 1000).then_some(())
+        (env.value::<i64>("SELECT count(*) FROM outbox_event") > 1000).then_some(())
     });
     load.stop();
-    let (_, verdict) = bed.wait_delivered();
+    let (_, verdict) = env.wait_delivered();
     assert_eq!(verdict.duplicates, 0);
-    bed.wait_confirmed();
+    env.wait_confirmed();
     worker.stop();
 }
 
@@ -31,30 +31,30 @@ fn a_steady_stream_meets_the_delivery_guarantees() {
 fn the_primary_is_found_among_dead_hosts_and_standbys() {
     let primary = Arc::new(Postgres::start(&[]));
     let standby = Postgres::standby_of(&primary, &[]);
-    let mut bed = TestEnv::on(primary, servers::shared_kafka());
-    bed.init();
+    let mut env = TestEnv::on(primary, servers::shared_kafka());
+    env.init();
     let dead = servers::free_port();
-    bed.settings.url = format!(
+    env.settings.url = format!(
         "postgres://postgres@127.0.0.1:{dead},127.0.0.1:{},127.0.0.1:{}/{}",
-        standby.port, bed.postgres.port, bed.database
+        standby.port, env.postgres.port, env.database
     );
-    bed.write_config();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 3);
-    bed.wait_delivered();
+    env.write_config();
+    let mut worker = env.start_streaming();
+    env.insert(1, 3);
+    env.wait_delivered();
     worker.stop();
     // With only the standby server in the URL, the worker cannot stream and logs why.
-    bed.settings.url = format!("postgres://postgres@127.0.0.1:{}/{}", standby.port, bed.database);
-    bed.write_config();
-    bed.start().wait_for_log("is a standby server");
+    env.settings.url = format!("postgres://postgres@127.0.0.1:{}/{}", standby.port, env.database);
+    env.write_config();
+    env.start().wait_for_log("is a standby server");
 }
 
 /// Configures the worker to use the server's Unix socket.
-fn by_unix_socket(bed: &mut TestEnv) {
-    let directory = bed.value::<String>("SELECT trim(current_setting('unix_socket_directories'), '\"')");
-    let port = bed.postgres.port;
-    bed.settings.url = format!("host={directory} port={port} user=postgres dbname={}", bed.database);
-    bed.write_config();
+fn by_unix_socket(env: &mut TestEnv) {
+    let directory = env.value::<String>("SELECT trim(current_setting('unix_socket_directories'), '\"')");
+    let port = env.postgres.port;
+    env.settings.url = format!("host={directory} port={port} user=postgres dbname={}", env.database);
+    env.write_config();
 }
 
 /// A worker that is slower than the server never waits for input, but must still answer keepalives.
@@ -63,14 +63,14 @@ fn by_unix_socket(bed: &mut TestEnv) {
 fn a_backlog_from_a_unix_socket_comes_in_one_session() {
     // The timeout is far shorter than the backlog takes, yet longer than a busy machine may stall
     // the worker.
-    let mut bed = TestEnv::on(Arc::new(Postgres::start(&["wal_sender_timeout=5s"])), servers::shared_kafka());
-    bed.settings.postgres = "silence_timeout_ms = 5000".to_owned();
-    bed.settings.worker = "window_events = 400000\nwindow_bytes = 1000000000".to_owned(); // never wait for Kafka either
-    by_unix_socket(&mut bed);
-    bed.init();
-    bed.insert_in_transactions(1, 120_000, 1000);
-    let mut worker = bed.start_streaming();
-    let (_, verdict) = bed.wait_delivered();
+    let mut env = TestEnv::on(Arc::new(Postgres::start(&["wal_sender_timeout=5s"])), servers::shared_kafka());
+    env.settings.postgres = "silence_timeout_ms = 5000".to_owned();
+    env.settings.worker = "window_events = 400000\nwindow_bytes = 1000000000".to_owned(); // never wait for Kafka either
+    by_unix_socket(&mut env);
+    env.init();
+    env.insert_in_transactions(1, 120_000, 1000);
+    let mut worker = env.start_streaming();
+    let (_, verdict) = env.wait_delivered();
     assert_eq!(verdict.duplicates, 0);
     assert!(worker.logged("session ended").is_empty(), "{:#?}", worker.logged("session ended"));
     worker.stop();
@@ -78,18 +78,18 @@ fn a_backlog_from_a_unix_socket_comes_in_one_session() {
 
 #[apply(test)]
 fn a_unix_socket_works_for_both_sessions() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    by_unix_socket(&mut bed);
-    bed.settings.observe = "listen = 'off'".to_owned(); // the sampler's connection would make the count unpredictable
-    bed.write_config();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 100);
-    bed.wait_delivered();
+    let mut env = TestEnv::new();
+    env.init();
+    by_unix_socket(&mut env);
+    env.settings.observe = "listen = 'off'".to_owned(); // the sampler's connection would make the count unpredictable
+    env.write_config();
+    let mut worker = env.start_streaming();
+    env.insert(1, 100);
+    env.wait_delivered();
     let unix =
         "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'outbox-tailer' AND client_port = -1
                 AND datname = current_database()";
-    assert_eq!(bed.value::<i64>(unix), 2);
+    assert_eq!(env.value::<i64>(unix), 2);
     worker.stop();
 }
 
@@ -113,25 +113,25 @@ fn kafka_is_reached_over_tls_with_a_password() {
         &format!("ssl.keystore.location={}", folder.join("broker.p12").display()),
         "ssl.keystore.password=changeit",
     ]);
-    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::new(kafka));
-    bed.init();
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::new(kafka));
+    env.init();
     let ca = folder.join("ca.pem");
     std::fs::write(folder.join("password"), "S3cr3t\n").unwrap();
-    bed.settings.kafka = format!("sasl_password_file = {:?}", folder.join("password"));
-    bed.settings.properties = format!(
+    env.settings.kafka = format!("sasl_password_file = {:?}", folder.join("password"));
+    env.settings.properties = format!(
         "'security.protocol' = 'SASL_SSL'\n'sasl.mechanism' = 'PLAIN'\n'sasl.username' = 'tailer'\n'ssl.ca.location' = {ca:?}\n'compression.type' = 'zstd'"
     );
-    bed.brokers = format!("localhost:{port}");
-    bed.write_config();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 10);
-    bed.wait_delivered();
+    env.brokers = format!("localhost:{port}");
+    env.write_config();
+    let mut worker = env.start_streaming();
+    env.insert(1, 10);
+    env.wait_delivered();
     worker.stop();
 
     // The password file is read again on each attempt. A wrong password is retried and never
     // printed.
     std::fs::write(folder.join("password"), "wr0ng\n").unwrap();
-    let mut worker = bed.start();
+    let mut worker = env.start();
     let line = worker.wait_for_log("uthentication");
     assert!(line["message"].as_str().unwrap().starts_with("waiting: "), "{line}");
     std::fs::write(folder.join("password"), "S3cr3t\n").unwrap();
@@ -145,19 +145,19 @@ fn kafka_is_reached_over_tls_with_a_password() {
 fn a_suspended_walsender_times_out_and_streaming_resumes_when_it_continues() {
     // The worker's silence timeout is never shorter than wal_sender_timeout.
     let server = Postgres::start(&["wal_sender_timeout=8s"]);
-    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    bed.init();
-    bed.settings.postgres = "silence_timeout_ms = 2000".to_owned();
-    bed.write_config();
-    let mut worker = bed.start_streaming();
-    bed.insert(1, 3);
-    bed.wait_delivered();
-    let walsender = bed.value::<i32>(&format!(
+    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    env.init();
+    env.settings.postgres = "silence_timeout_ms = 2000".to_owned();
+    env.write_config();
+    let mut worker = env.start_streaming();
+    env.insert(1, 3);
+    env.wait_delivered();
+    let walsender = env.value::<i32>(&format!(
         "SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'",
-        bed.slot
+        env.slot
     ));
     signal(walsender, "STOP");
-    bed.insert(1, 3);
+    env.insert(1, 3);
     worker.wait_for_log("PostgreSQL has sent nothing");
     worker.wait_for_log(&format!(
         "previous connection, which the server has not closed yet (active for PID {walsender})"
@@ -165,7 +165,7 @@ fn a_suspended_walsender_times_out_and_streaming_resumes_when_it_continues() {
     assert!(worker.get("/readyz").1.starts_with("disconnected: "), "the worker must not report standby");
     signal(walsender, "CONT");
     worker.wait_for_session(2);
-    bed.wait_delivered();
+    env.wait_delivered();
     worker.stop();
 }
 
@@ -218,9 +218,9 @@ fn the_demo_ends_by_itself_and_counts() {
 
 #[apply(test)]
 fn the_demo_without_kafka_uses_the_mock_broker_and_says_so() {
-    let bed = servers::short_transaction_postgres();
+    let env = servers::short_transaction_postgres();
     let output = Command::new(env!("CARGO_BIN_EXE_outbox-tailer"))
-        .args(["--database-url", &bed.url("postgres"), "demo", "--events", "300", "--rate", "0"])
+        .args(["--database-url", &env.url("postgres"), "demo", "--events", "300", "--rate", "0"])
         .env_clear()
         .output()
         .unwrap();
@@ -229,7 +229,7 @@ fn the_demo_without_kafka_uses_the_mock_broker_and_says_so() {
     assert!(text.contains("mock broker"), "{text}");
     assert_eq!(summary(&text)[..4], [("events", 300), ("published", 300), ("lost", 0), ("inverted", 0)]);
     let left = "SELECT count(*) FROM pg_replication_slots WHERE slot_name LIKE '%demo%'";
-    assert_eq!(bed.connect("postgres").query_one(left, &[]).unwrap().get::<_, i64>(0), 0);
+    assert_eq!(env.connect("postgres").query_one(left, &[]).unwrap().get::<_, i64>(0), 0);
 }
 
 #[apply(test)]

@@ -59,25 +59,25 @@ impl Certified {
 }
 
 /// Reloads the server's configuration and certificates, and waits until that has taken effect.
-fn reload(bed: &mut TestEnv) {
-    let before: std::time::SystemTime = bed.value("SELECT pg_conf_load_time()");
-    bed.sql("SELECT pg_reload_conf()");
+fn reload(env: &mut TestEnv) {
+    let before: std::time::SystemTime = env.value("SELECT pg_conf_load_time()");
+    env.sql("SELECT pg_reload_conf()");
     eventually("the server has read its files", || {
-        let row = bed.connect().query_one("SELECT pg_conf_load_time()", &[]).unwrap();
+        let row = env.connect().query_one("SELECT pg_conf_load_time()", &[]).unwrap();
         (row.get::<_, std::time::SystemTime>(0) > before).then_some(())
     });
 }
 
 /// Starts a TLS server with a CA-signed certificate (the manual's second recipe), and creates a
 /// role with a password.
-fn bed(authority: &Certified) -> TestEnv {
+fn env(authority: &Certified) -> TestEnv {
     let server = server_with_passwords("17", &["ssl=on", "ssl_ca_file=root.crt"]);
     std::fs::write(server.data.join("root.crt"), authority.certificate.to_pem().unwrap()).unwrap();
     certify("localhost", Some(authority)).write(&server.data, "server");
     server.start_again();
-    let mut bed = TestEnv::on(Arc::new(server), shared_kafka());
-    bed.sql("CREATE ROLE app SUPERUSER LOGIN PASSWORD 'right'");
-    bed
+    let mut env = TestEnv::on(Arc::new(server), shared_kafka());
+    env.sql("CREATE ROLE app SUPERUSER LOGIN PASSWORD 'right'");
+    env
 }
 
 #[apply(test)]
@@ -86,12 +86,12 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     let folder = servers::folder("certificates");
     let authority = certify("root.example", None);
     authority.write(&folder, "root");
-    let mut bed = bed(&authority);
-    let (port, database) = (bed.postgres.port, bed.database.clone());
-    let connects = |bed: &mut TestEnv, host: &str, user: &str, parameters: &str| {
-        bed.settings.url = format!("postgres://{user}@{host}:{port}/{database}?{parameters}");
-        bed.write_config();
-        let ended = bed.run(&["init", "--dry-run"]);
+    let mut env = env(&authority);
+    let (port, database) = (env.postgres.port, env.database.clone());
+    let connects = |env: &mut TestEnv, host: &str, user: &str, parameters: &str| {
+        env.settings.url = format!("postgres://{user}@{host}:{port}/{database}?{parameters}");
+        env.write_config();
+        let ended = env.run(&["init", "--dry-run"]);
         assert!(ended.code == Some(0) || ended.stderr.lines().count() == 1, "{ended:#?}");
         ended
             .code
@@ -103,40 +103,40 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     // The certificate is version 1 and has the name only in its CN. With a password, its digest is
     // part of the login.
     for parameters in ["sslmode=verify-ca", "sslmode=verify-full", "channel_binding=require"] {
-        connects(&mut bed, "localhost", "app:right", &format!("{parameters}&{root}")).unwrap();
+        connects(&mut env, "localhost", "app:right", &format!("{parameters}&{root}")).unwrap();
     }
-    let wrong_name = connects(&mut bed, "127.0.0.1", "app:right", &root).unwrap_err();
+    let wrong_name = connects(&mut env, "127.0.0.1", "app:right", &root).unwrap_err();
     assert!(wrong_name.contains("is for localhost, not for 127.0.0.1"), "{wrong_name}");
-    connects(&mut bed, "127.0.0.1", "app:right", &format!("sslmode=verify-ca&{root}")).unwrap();
+    connects(&mut env, "127.0.0.1", "app:right", &format!("sslmode=verify-ca&{root}")).unwrap();
 
     // A client certificate from the same CA replaces the password.
     certify("app", Some(&authority)).write(&folder, "client");
     let rules = "local all all trust\nhostnossl all postgres all trust\nhostssl all app all cert\n";
-    std::fs::write(bed.postgres.data.join("pg_hba.conf"), rules).unwrap();
-    reload(&mut bed);
+    std::fs::write(env.postgres.data.join("pg_hba.conf"), rules).unwrap();
+    reload(&mut env);
     let own = format!("sslcert={0}/client.crt&sslkey={0}/client.key", folder.display());
-    connects(&mut bed, "localhost", "app", &format!("{root}&{own}")).unwrap();
-    connects(&mut bed, "localhost", "app", &root).unwrap_err();
+    connects(&mut env, "localhost", "app", &format!("{root}&{own}")).unwrap();
+    connects(&mut env, "localhost", "app", &root).unwrap_err();
     // The server accepts this role only without TLS.
-    connects(&mut bed, "localhost", "postgres", "sslmode=prefer").unwrap();
-    connects(&mut bed, "localhost", "postgres", "sslmode=require").unwrap_err();
+    connects(&mut env, "localhost", "postgres", "sslmode=prefer").unwrap();
+    connects(&mut env, "localhost", "postgres", "sslmode=require").unwrap_err();
 
     // A self-signed certificate (the manual's first recipe) works too, also when the server is
     // limited to TLS 1.2.
     let own = certify("localhost", None);
-    own.write(&bed.postgres.data, "server");
+    own.write(&env.postgres.data, "server");
     own.write(&folder, "own");
     let rules = "local all all trust\nhost all all all trust\n";
-    std::fs::write(bed.postgres.data.join("pg_hba.conf"), rules).unwrap();
+    std::fs::write(env.postgres.data.join("pg_hba.conf"), rules).unwrap();
     for newest in ["TLSv1.3", "TLSv1.2"] {
-        bed.sql(&format!("ALTER SYSTEM SET ssl_max_protocol_version = '{newest}'"));
-        reload(&mut bed);
-        connects(&mut bed, "localhost", "app", &format!("sslrootcert={}/own.crt", folder.display())).unwrap();
-        let unknown = connects(&mut bed, "localhost", "app", &root).unwrap_err();
+        env.sql(&format!("ALTER SYSTEM SET ssl_max_protocol_version = '{newest}'"));
+        reload(&mut env);
+        connects(&mut env, "localhost", "app", &format!("sslrootcert={}/own.crt", folder.display())).unwrap();
+        let unknown = connects(&mut env, "localhost", "app", &root).unwrap_err();
         assert!(unknown.contains("certificate is not trusted: self"), "{unknown}"); // "self-signed" or "self signed"
     }
-    connects(&mut bed, "localhost", "app", "sslrootcert=system").unwrap_err();
-    let weak = connects(&mut bed, "localhost", "app", "sslrootcert=system&sslmode=require").unwrap_err();
+    connects(&mut env, "localhost", "app", "sslrootcert=system").unwrap_err();
+    let weak = connects(&mut env, "localhost", "app", "sslrootcert=system&sslmode=require").unwrap_err();
     assert!(weak.contains("verify-full"), "{weak}");
     let _ = std::fs::remove_dir_all(folder);
 }
@@ -144,53 +144,53 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
 #[apply(test)]
 #[before_release]
 fn a_server_without_tls_is_fatal_at_startup_and_transient_later() {
-    let mut bed = bed(&certify("root.example", None));
-    bed.settings.postgres = "tls_mode = 'require'".to_owned();
-    bed.settings.url = bed.settings.url.replace("postgres@", "app:right@");
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.sql("ALTER SYSTEM SET ssl = off");
-    reload(&mut bed);
+    let mut env = env(&certify("root.example", None));
+    env.settings.postgres = "tls_mode = 'require'".to_owned();
+    env.settings.url = env.settings.url.replace("postgres@", "app:right@");
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql("ALTER SYSTEM SET ssl = off");
+    reload(&mut env);
     for arguments in [&["run"][..], &["init"], &["status"]] {
-        let ended = bed.run(arguments);
+        let ended = env.run(arguments);
         assert_eq!(ended.code, Some(2), "{arguments:?}: {ended:#?}");
         assert!((ended.stdout + &ended.stderr).contains("has no TLS"), "does not support TLS");
     }
-    bed.terminate("walsender");
+    env.terminate("walsender");
     assert_eq!(worker.wait_for_log("does not support TLS")["ready"], false);
-    bed.sql("ALTER SYSTEM SET ssl = on");
-    reload(&mut bed);
+    env.sql("ALTER SYSTEM SET ssl = on");
+    reload(&mut env);
     worker.wait_for_session(2);
-    bed.insert(1, 1);
-    bed.wait_delivered();
+    env.insert(1, 1);
+    env.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_backlog_arrives_over_tls_and_the_worker_survives_a_server_crash() {
-    let mut bed = bed(&certify("root.example", None));
-    bed.settings.postgres = "tls_mode = 'require'".to_owned();
-    bed.settings.url = bed.settings.url.replace("postgres@", "app:right@");
-    bed.write_config();
-    bed.init();
-    bed.exempt(&[Invariant::SlotForward], "a crash resets the slot to its last saved state");
+    let mut env = env(&certify("root.example", None));
+    env.settings.postgres = "tls_mode = 'require'".to_owned();
+    env.settings.url = env.settings.url.replace("postgres@", "app:right@");
+    env.write_config();
+    env.init();
+    env.exempt(&[Invariant::SlotForward], "a crash resets the slot to its last saved state");
     // Cause many TLS records in one read, and messages that span several records.
-    bed.insert_many(1, 10_000);
-    bed.note_bytes = 100_000;
-    bed.insert_many(2, 20);
-    let mut worker = bed.start_streaming();
-    assert_eq!(bed.wait_delivered().0.len(), 10_020);
+    env.insert_many(1, 10_000);
+    env.note_bytes = 100_000;
+    env.insert_many(2, 20);
+    let mut worker = env.start_streaming();
+    assert_eq!(env.wait_delivered().0.len(), 10_020);
     // The sockets close without a close_notify alert, which must not be reported as a TLS
     // configuration error.
-    bed.postgres.stop("immediate");
+    env.postgres.stop("immediate");
     let waiting = worker.wait_for_log("waiting: ");
     assert!(!waiting.to_string().contains("over TLS"), "{waiting}");
-    bed.postgres.start_again();
-    bed.client = bed.connect();
+    env.postgres.start_again();
+    env.client = env.connect();
     worker.wait_for_session(2);
-    bed.insert(1, 1);
-    bed.wait_delivered();
+    env.insert(1, 1);
+    env.wait_delivered();
     worker.stop();
 }
 
@@ -215,11 +215,11 @@ fn error_response(code: &str, message: &str) -> Vec<u8> {
 
 #[apply(test)]
 fn permanent_connection_failures_are_distinguished_from_transient_ones() {
-    let mut bed = TestEnv::new();
+    let mut env = TestEnv::new();
     let mut answered = |says: Vec<u8>, mode: &str| {
-        bed.settings.url = format!("postgres://app@127.0.0.1:{}/shop?sslmode={mode}", listener(says));
-        bed.write_config();
-        worker::run(&bed.config, &["init"])
+        env.settings.url = format!("postgres://app@127.0.0.1:{}/shop?sslmode={mode}", listener(says));
+        env.write_config();
+        worker::run(&env.config, &["init"])
     };
     let http = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n".to_vec();
     let ssh = b"SSH-2.0-OpenSSH_9.2p1\r\n".to_vec();
@@ -318,11 +318,11 @@ fn route_replication(server: u16, route: Route) -> (u16, std::sync::mpsc::Receiv
 
 #[apply(test)]
 fn the_replication_connection_enforces_channel_binding() {
-    let mut bed = bed(&certify("root.example", None));
+    let mut env = env(&certify("root.example", None));
     let rules = "local all all trust\nhost all postgres 127.0.0.1/32 trust\nhostssl all app 127.0.0.1/32 scram-sha-256\n\
                  hostssl all app 127.0.0.2/32 password\nhostssl all app 127.0.0.3/32 trust\n";
-    std::fs::write(bed.postgres.data.join("pg_hba.conf"), rules).unwrap();
-    reload(&mut bed);
+    std::fs::write(env.postgres.data.join("pg_hba.conf"), rules).unwrap();
+    reload(&mut env);
     // Authentication requests, as in the PostgreSQL manual's "Message Formats".
     let request =
         |kind: u8, data: &[u8]| [&[b'R', 0, 0, 0, 8 + data.len() as u8, 0, 0, 0, kind], data].concat();
@@ -337,33 +337,33 @@ fn the_replication_connection_enforces_channel_binding() {
         (Route::Mock(b"Z\0\0\0\x05I".to_vec()), "before authentication had finished"),
     ];
     for (route, says) in cases {
-        let (port, received) = route_replication(bed.postgres.port, route);
-        bed.settings.url = format!(
+        let (port, received) = route_replication(env.postgres.port, route);
+        env.settings.url = format!(
             "postgres://app:right@127.0.0.1:{port}/{}?sslmode=prefer&channel_binding=require",
-            bed.database
+            env.database
         );
-        bed.write_config();
-        let ended = bed.run(&["accept-gap"]);
+        env.write_config();
+        let ended = env.run(&["accept-gap"]);
         assert!(ended.code != Some(0) && ended.stderr.contains(says), "{says}: {ended:#?}");
         assert_eq!(received.recv().unwrap(), b"", "{says}");
     }
 
-    let port = bed.postgres.port;
-    bed.settings.url =
-        format!("postgres://app:right@127.0.0.1:{port}/{}?channel_binding=require", bed.database);
-    bed.write_config();
-    bed.init();
-    bed.start_and_deliver(1).stop();
+    let port = env.postgres.port;
+    env.settings.url =
+        format!("postgres://app:right@127.0.0.1:{port}/{}?channel_binding=require", env.database);
+    env.write_config();
+    env.init();
+    env.start_and_deliver(1).stop();
 }
 
 #[apply(test)]
 fn verify_ca_without_a_ca_file_is_reported() {
-    let mut bed = TestEnv::new();
-    bed.settings.postgres = "tls_mode = 'verify-ca'".to_owned();
-    bed.write_config();
-    let checked = bed.run(&["check"]);
+    let mut env = TestEnv::new();
+    env.settings.postgres = "tls_mode = 'verify-ca'".to_owned();
+    env.write_config();
+    let checked = env.run(&["check"]);
     assert!(checked.stdout.contains("note  tls_verify_ca"), "{checked:#?}");
-    let mut worker = worker::Worker::start(&bed.config, &[]);
+    let mut worker = worker::Worker::start(&env.config, &[]);
     worker.wait_for_log("outbox-tailer is starting");
     eventually("the worker has tried to connect", || {
         (worker.try_wait().is_some() || !worker.logged("waiting: ").is_empty()).then_some(())

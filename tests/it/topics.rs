@@ -16,41 +16,41 @@ const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY
 
 /// Returns a test environment whose topics are named `PREFIX.AGGREGATETYPE`, and the unique prefix.
 fn routed_env(kafka: &str) -> (TestEnv, String) {
-    let mut bed = TestEnv::new();
+    let mut env = TestEnv::new();
     let prefix = unique();
-    bed.sql(TABLE);
-    kafka.clone_into(&mut bed.settings.kafka);
-    bed.settings.outbox = format!(
+    env.sql(TABLE);
+    kafka.clone_into(&mut env.settings.kafka);
+    env.settings.outbox = format!(
         "[[outbox]]\ntable = 'outbox'\npreset = 'debezium-router'\ntopic = '{prefix}.{{aggregatetype}}'\n"
     );
-    bed.exempt(EVENTS, "they are in topics of their own");
-    bed.write_config();
-    bed.init();
-    (bed, prefix)
+    env.exempt(EVENTS, "they are in topics of their own");
+    env.write_config();
+    env.init();
+    (env, prefix)
 }
 
-fn insert(bed: &mut TestEnv, kind: &str, keys: std::ops::Range<u32>) {
-    bed.sql(&format!(
+fn insert(env: &mut TestEnv, kind: &str, keys: std::ops::Range<u32>) {
+    env.sql(&format!(
         "INSERT INTO outbox (aggregatetype, aggregateid, payload) SELECT '{kind}', k, k FROM generate_series({}, {}) k",
         keys.start,
         keys.end - 1
     ));
 }
 
-fn topic(bed: &TestEnv, name: &str, partitions: i32) -> Topic {
-    Topic::create(&bed.topic.brokers, name, partitions, &[])
+fn topic(env: &TestEnv, name: &str, partitions: i32) -> Topic {
+    Topic::create(&env.topic.brokers, name, partitions, &[])
 }
 
 #[apply(test)]
 fn events_are_routed_by_a_column_and_wait_for_a_missing_topic() {
-    let (mut bed, prefix) = routed_env("");
+    let (mut env, prefix) = routed_env("");
     let name = |kind: &str| format!("{prefix}.{kind}");
-    let mut orders = topic(&bed, &name("Order"), 3);
-    let mut worker = bed.start();
+    let mut orders = topic(&env, &name("Order"), 3);
+    let mut worker = env.start();
     worker.wait_until_streaming();
-    insert(&mut bed, "Order", 0..20);
-    insert(&mut bed, "customer", 0..5);
-    insert(&mut bed, "Order", 20..40);
+    insert(&mut env, "Order", 0..20);
+    insert(&mut env, "customer", 0..5);
+    insert(&mut env, "Order", 20..40);
     let said = worker.wait_for_log("an event has been waiting").to_string();
     assert!(said.contains(&format!("topic {prefix}.customer does not exist")), "{said}");
     assert!(said.contains("of unconfirmed WAL"), "{said}");
@@ -59,17 +59,17 @@ fn events_are_routed_by_a_column_and_wait_for_a_missing_topic() {
         let (code, body) = worker.get("/readyz");
         (code == 503 && body.contains("an event has been waiting")).then_some(())
     });
-    let customers = topic(&bed, &name("customer"), 2);
+    let customers = topic(&env, &name("customer"), 2);
     assert_eq!(customers.wait_for_count(5).len(), 5);
     assert_eq!(orders.wait_for_count(40).len(), 40);
     assert_eq!(worker.wait_for_log("is now available")["ready"], true);
     // Keys keep their partitions, also in the next session, which resolves both topics at startup.
     orders.grow(6);
     worker.stop();
-    let mut worker = bed.start();
+    let mut worker = env.start();
     worker.wait_until_streaming();
     eventually("the worker knows the topic", || worker.get("/metrics").1.contains(&name("customer")).then_some(()));
-    insert(&mut bed, "Order", 0..20);
+    insert(&mut env, "Order", 0..20);
     let messages = orders.wait_for_count(60);
     assert_eq!(messages.len(), 60, "there must be no duplicates");
     assert!(messages.iter().all(|message| message.partition < 3), "{messages:?}");
@@ -81,14 +81,14 @@ fn events_are_routed_by_a_column_and_wait_for_a_missing_topic() {
 
 #[apply(test)]
 fn check_suggests_a_grant_if_its_role_cannot_read_the_topic_column() {
-    let (mut bed, prefix) = routed_env("");
-    insert(&mut bed, "refund", 0..1);
-    bed.log_in_as_tailer();
-    let blind: Value = serde_json::from_str(&bed.run(&["check", "--json"]).stdout).unwrap();
+    let (mut env, prefix) = routed_env("");
+    insert(&mut env, "refund", 0..1);
+    env.log_in_as_tailer();
+    let blind: Value = serde_json::from_str(&env.run(&["check", "--json"]).stdout).unwrap();
     let note = blind["notes"].as_array().unwrap().iter().find(|note| note["name"] == "topics_unchecked");
-    bed.sql(note.unwrap_or_else(|| panic!("{blind:#}"))["fix"].as_str().unwrap());
+    env.sql(note.unwrap_or_else(|| panic!("{blind:#}"))["fix"].as_str().unwrap());
     eventually("check reports the missing topic", || {
-        let found = bed.run(&["check"]).stdout;
+        let found = env.run(&["check"]).stdout;
         assert!(!found.contains("topics_unchecked"), "{found}");
         found.contains(&format!("{prefix}.refund")).then_some(())
     });
@@ -96,24 +96,24 @@ fn check_suggests_a_grant_if_its_role_cannot_read_the_topic_column() {
 
 #[apply(test)]
 fn missing_topics_are_created_up_to_topics_max() {
-    let (mut bed, prefix) =
+    let (mut env, prefix) =
         routed_env("topics_max = 2\nnew_topics = { partitions = 4, settings = { 'retention.ms' = '3600000' } }");
-    let mut worker = bed.start();
+    let mut worker = env.start();
     worker.wait_until_streaming();
-    insert(&mut bed, "a", 0..10);
-    insert(&mut bed, "b", 0..10);
+    insert(&mut env, "a", 0..10);
+    insert(&mut env, "b", 0..10);
     let created: Vec<Topic> =
-        ["a", "b"].map(|kind| Topic::at(&bed.topic.brokers, &format!("{prefix}.{kind}"), 4)).into();
+        ["a", "b"].map(|kind| Topic::at(&env.topic.brokers, &format!("{prefix}.{kind}"), 4)).into();
     for topic in &created {
         assert_eq!(topic.wait_for_count(10).len(), 10);
     }
-    insert(&mut bed, "c", 0..1);
+    insert(&mut env, "c", 0..1);
     let why = worker.wait_for_refusal("kafka");
     assert!(
         why.contains(&format!("topic {prefix}.c would exceed kafka.topics_max (2)")),
         "{why}"
     );
-    assert!(!Topic::at(&bed.topic.brokers, &format!("{prefix}.c"), 1).exists());
+    assert!(!Topic::at(&env.topic.brokers, &format!("{prefix}.c"), 1).exists());
     for topic in created {
         topic.delete();
     }
@@ -122,15 +122,15 @@ fn missing_topics_are_created_up_to_topics_max() {
 /// librdkafka keeps a batch for a partition that was ever paused, instead of failing it when the topic disappears.
 #[apply(test)]
 fn a_topic_that_is_deleted_under_the_worker_is_created_again() {
-    let (mut bed, prefix) = routed_env("new_topics = { partitions = 1 }");
-    let mut worker = bed.start_streaming();
-    let topic = Topic::at(&bed.topic.brokers, &format!("{prefix}.a"), 1);
-    insert(&mut bed, "a", 0..100);
+    let (mut env, prefix) = routed_env("new_topics = { partitions = 1 }");
+    let mut worker = env.start_streaming();
+    let topic = Topic::at(&env.topic.brokers, &format!("{prefix}.a"), 1);
+    insert(&mut env, "a", 0..100);
     topic.wait_for_count(100);
-    bed.wait_confirmed();
+    env.wait_confirmed();
     topic.delete();
     eventually("the topic is gone", || (!topic.exists()).then_some(()));
-    insert(&mut bed, "a", 100..110);
+    insert(&mut env, "a", 100..110);
     eventually("the topic is created again", || topic.exists().then_some(()));
     assert_eq!(topic.wait_for_count(10).len(), 10);
     worker.stop();
@@ -139,20 +139,20 @@ fn a_topic_that_is_deleted_under_the_worker_is_created_again() {
 
 #[apply(test)]
 fn init_creates_the_configured_topics_if_new_topics_is_set() {
-    let mut bed = TestEnv::new();
+    let mut env = TestEnv::new();
     let name = unique();
-    bed.settings.kafka = "new_topics = { partitions = 4 }".to_owned();
-    bed.settings.outbox = format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{name}'\n");
-    bed.exempt(EVENTS, "they are in a topic of their own");
-    bed.write_config();
-    let created = Topic::at(&bed.topic.brokers, &name, 4);
-    let dry = bed.run_ok(&["init", "--dry-run"]);
+    env.settings.kafka = "new_topics = { partitions = 4 }".to_owned();
+    env.settings.outbox = format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{name}'\n");
+    env.exempt(EVENTS, "they are in a topic of their own");
+    env.write_config();
+    let created = Topic::at(&env.topic.brokers, &name, 4);
+    let dry = env.run_ok(&["init", "--dry-run"]);
     assert!(dry.stdout.contains(&format!("-- create topic {name} in Kafka")), "{dry:#?}");
     assert!(!created.exists());
-    let init = bed.run_ok(&["init"]);
+    let init = env.run_ok(&["init"]);
     assert!(init.stdout.contains(&format!("created topic {name}")), "{init:#?}");
-    let mut worker = bed.start();
-    bed.insert(1, 10);
+    let mut worker = env.start();
+    env.insert(1, 10);
     assert_eq!(created.wait_for_count(10).len(), 10);
     worker.stop();
     created.delete();
@@ -160,23 +160,23 @@ fn init_creates_the_configured_topics_if_new_topics_is_set() {
 
 #[apply(test)]
 fn init_creates_no_topic_if_kafka_would_reject_one() {
-    let mut bed = TestEnv::new();
+    let mut env = TestEnv::new();
     let name = unique();
     let [witness, letters, events] = ["witness", "dead", "events"].map(|what| format!("{name}.{what}"));
-    bed.settings.witness = format!("topic = '{witness}'");
-    bed.settings.outbox = format!(
+    env.settings.witness = format!("topic = '{witness}'");
+    env.settings.outbox = format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{events}'\non_poison = 'dead_letter'\ndead_letter_topic = '{letters}'\n"
     );
-    bed.exempt(EVENTS, "they are in a topic of their own");
-    let topics = [witness, letters, events].map(|name| Topic::at(&bed.topic.brokers, &name, 1));
+    env.exempt(EVENTS, "they are in a topic of their own");
+    let topics = [witness, letters, events].map(|name| Topic::at(&env.topic.brokers, &name, 1));
     let wrong = ["replication_factor = 9", "settings = { 'retention.ms' = 'a week' }"];
     for new_topics in wrong {
-        bed.settings.kafka = format!("new_topics = {{ {new_topics} }}");
-        bed.write_config();
+        env.settings.kafka = format!("new_topics = {{ {new_topics} }}");
+        env.write_config();
         let says = [&format!("rejects the creation of topic {name}.events: "), "correct kafka.new_topics"];
-        bed.assert_usage_error(&["init", "--dry-run"], &says);
-        bed.assert_usage_error(&["init"], &says);
-        let found = findings(&bed, &[]);
+        env.assert_usage_error(&["init", "--dry-run"], &says);
+        env.assert_usage_error(&["init"], &says);
+        let found = findings(&env, &[]);
         let missing: Vec<&Value> = found.iter().filter(|found| found["name"] == "topic_missing").collect();
         assert!(missing.len() == 1 && missing[0]["found"].to_string().contains(says[0]), "{found:#?}");
         let fix = missing[0]["fix"].as_str().unwrap();
@@ -185,41 +185,41 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
         assert_eq!(last["name"], "not_set_up", "the other faults must be fixed before `init`: {found:#?}");
     }
     assert!(!topics.iter().any(Topic::exists));
-    bed.settings.kafka = "new_topics = {}".to_owned();
-    bed.write_config();
-    assert!(!names(&findings(&bed, &[])).contains(&"topic_missing"), "`init` will create them");
-    bed.init();
+    env.settings.kafka = "new_topics = {}".to_owned();
+    env.write_config();
+    assert!(!names(&findings(&env, &[])).contains(&"topic_missing"), "`init` will create them");
+    env.init();
     assert!(topics.iter().all(Topic::exists));
     for topic in &topics[1..] {
         topic.delete();
         eventually("it is gone", || (!topic.exists()).then_some(()));
     }
-    let found = findings(&bed, &[]);
+    let found = findings(&env, &[]);
     let fixes = found.iter().filter(|found| found["name"] == "topic_missing").map(|found| &found["fix"]);
     let fixes: Vec<_> = fixes.collect();
     assert!(fixes.len() == 2 && fixes.iter().all(|fix| fix.to_string().contains("`outbox-tailer init`")), "{fixes:?}");
-    let stdout = bed.run_ok(&["init"]).stdout;
+    let stdout = env.run_ok(&["init"]).stdout;
     assert_eq!(stdout.lines().filter(|line| line.starts_with("created ") && line.contains("topic")).count(), 2, "{stdout}");
     assert!(topics.iter().all(Topic::exists));
     topics[1].delete();
     eventually("it is gone", || (!topics[1].exists()).then_some(()));
-    bed.sql(&format!("DROP PUBLICATION {}", bed.publication));
-    assert_eq!(bed.run(&["init"]).code, Some(3));
+    env.sql(&format!("DROP PUBLICATION {}", env.publication));
+    assert_eq!(env.run(&["init"]).code, Some(3));
     assert!(!topics[1].exists(), "a refused `init` must create nothing");
     topics.iter().for_each(Topic::delete);
 }
 
 #[apply(test)]
 fn a_worker_that_cannot_create_a_topic_waits_for_it_and_is_not_ready() {
-    let (mut bed, prefix) = routed_env("");
-    bed.settings.kafka = "new_topics = { replication_factor = 9 }".to_owned();
-    bed.write_config();
-    assert!(names(&findings(&bed, &[])).contains(&"new_topics"));
+    let (mut env, prefix) = routed_env("");
+    env.settings.kafka = "new_topics = { replication_factor = 9 }".to_owned();
+    env.write_config();
+    assert!(names(&findings(&env, &[])).contains(&"new_topics"));
     let says = ["rejects the creation of any topic", "correct kafka.new_topics"];
-    bed.assert_usage_error(&["init", "--start-over"], &says);
-    let mut worker = bed.start();
+    env.assert_usage_error(&["init", "--start-over"], &says);
+    let mut worker = env.start();
     worker.wait_until_streaming();
-    insert(&mut bed, "a", 0..10);
+    insert(&mut env, "a", 0..10);
     let said = worker.wait_for_log("an event has been waiting").to_string();
     assert!(said.contains(&format!("rejects the creation of topic {prefix}.a")), "{said}");
     eventually("the worker has retried", || {
@@ -227,27 +227,27 @@ fn a_worker_that_cannot_create_a_topic_waits_for_it_and_is_not_ready() {
         let waited = body.split_once("waiting for this topic for ")?.1;
         (code == 503 && !["0.", "1.", "2."].iter().any(|short| waited.starts_with(short))).then_some(())
     });
-    let created = topic(&bed, &format!("{prefix}.a"), 2);
+    let created = topic(&env, &format!("{prefix}.a"), 2);
     assert_eq!(created.wait_for_count(10).len(), 10);
-    assert_eq!(worker.logged("streaming").len(), 1, "{:?}", worker.log());
+    assert_eq!(worker.stream_starts().len(), 1, "{:?}", worker.log());
     worker.stop();
     created.delete();
 }
 
 #[apply(test)]
 fn a_topic_that_is_deleted_while_streaming_is_reported_and_nothing_is_lost() {
-    let (mut bed, prefix) = routed_env("");
+    let (mut env, prefix) = routed_env("");
     let name = format!("{prefix}.Order");
-    let orders = topic(&bed, &name, 1);
-    let mut worker = bed.start();
-    insert(&mut bed, "Order", 0..5);
+    let orders = topic(&env, &name, 1);
+    let mut worker = env.start();
+    insert(&mut env, "Order", 0..5);
     orders.wait_for_count(5);
     orders.delete();
     eventually("it is deleted", || (!orders.exists()).then_some(()));
-    insert(&mut bed, "Order", 5..10);
+    insert(&mut env, "Order", 5..10);
     let said = worker.wait_for_log("has not acknowledged the oldest event").to_string();
     assert!(said.contains(&format!("topic {name} no longer exists")), "{said}");
-    let recreated = topic(&bed, &name, 1);
+    let recreated = topic(&env, &name, 1);
     let keys: Vec<String> = recreated.wait_for_count(5).iter().map(|message| message.key()).collect();
     assert_eq!(keys[keys.len() - 5..], ["5", "6", "7", "8", "9"]);
     worker.stop();
@@ -256,20 +256,20 @@ fn a_topic_that_is_deleted_while_streaming_is_reported_and_nothing_is_lost() {
 
 #[apply(test)]
 fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
-    let (mut bed, prefix) = routed_env("");
+    let (mut env, prefix) = routed_env("");
     let name = |kind: &str| format!("{prefix}.{kind}");
-    let topics = ["a", "b"].map(|kind| topic(&bed, &name(kind), 2));
+    let topics = ["a", "b"].map(|kind| topic(&env, &name(kind), 2));
     for kind in ["a", "b", "c"] {
-        insert(&mut bed, kind, 0..1);
+        insert(&mut env, kind, 0..1);
     }
-    let said = bed.run_ok(&["init"]).stdout;
+    let said = env.run_ok(&["init"]).stdout;
     assert!(said.contains(&format!("routed to topic {prefix}.c, which does not exist")), "{said}");
     assert!(!said.contains(&name("a")), "{said}");
-    let found = bed.run(&["check"]);
+    let found = env.run(&["check"]);
     assert_eq!(found.code, Some(3), "{}", found.stdout);
     assert!(found.stdout.contains(&format!("topic {prefix}.c does not exist, but rows in the outbox")));
-    let last = topic(&bed, &name("c"), 2);
-    let mut worker = bed.start();
+    let last = topic(&env, &name("c"), 2);
+    let mut worker = env.start();
     for topic in topics.iter().chain([&last]) {
         topic.wait_for_count(1);
     }
@@ -277,24 +277,24 @@ fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
     worker.stop();
     // `--accept-kafka` also updates the partition counts of the topics that rows were routed to.
     let placed = "SELECT count(*) FROM outbox_tailer.position p, jsonb_object_keys(p.partitions)";
-    assert_eq!(bed.value::<i64>(placed), 3);
+    assert_eq!(env.value::<i64>(placed), 3);
     last.delete();
-    bed.run_ok(&["init", "--accept-kafka"]);
-    assert_eq!(bed.value::<i64>(placed), 2);
+    env.run_ok(&["init", "--accept-kafka"]);
+    assert_eq!(env.value::<i64>(placed), 2);
     topics.iter().for_each(Topic::delete);
 }
 
 #[apply(test)]
 fn rows_deleted_in_the_same_transaction_are_published_and_check_reports_the_risk() {
-    let (mut bed, prefix) = routed_env("");
-    let orders = topic(&bed, &format!("{prefix}.Order"), 1);
-    let mut worker = bed.start_streaming();
+    let (mut env, prefix) = routed_env("");
+    let orders = topic(&env, &format!("{prefix}.Order"), 1);
+    let mut worker = env.start_streaming();
     for _ in 0..3 {
-        bed.sql("BEGIN; INSERT INTO outbox (aggregatetype, aggregateid, payload) VALUES ('Order', 1, 'x'); DELETE FROM outbox; COMMIT");
+        env.sql("BEGIN; INSERT INTO outbox (aggregatetype, aggregateid, payload) VALUES ('Order', 1, 'x'); DELETE FROM outbox; COMMIT");
     }
     assert_eq!(orders.wait_for_count(3).len(), 3);
     eventually("check sees the statistics", || {
-        let found = bed.run(&["check"]).stdout;
+        let found = env.run(&["check"]).stdout;
         found.contains("every inserted row was deleted (3 rows)").then_some(())
     });
     worker.stop();
@@ -319,19 +319,19 @@ fn init_waits_until_the_broker_knows_the_created_topics() {
         "controller.quorum.request.timeout.ms=60000",
         "broker.session.timeout.ms=60000",
     ]);
-    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::new(broker));
-    bed.exempt(EVENTS, "no events are written");
-    bed.settings.kafka = "new_topics = {}".to_owned();
-    bed.settings.outbox =
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::new(broker));
+    env.exempt(EVENTS, "no events are written");
+    env.settings.kafka = "new_topics = {}".to_owned();
+    env.settings.outbox =
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = 'events'\non_poison = 'dead_letter'\ndead_letter_topic = 'dead'\n".to_owned();
-    bed.write_config();
-    bed.init();
+    env.write_config();
+    env.init();
     for name in ["events", "dead"] {
-        let topic = Topic::at(&bed.topic.brokers, name, 1);
+        let topic = Topic::at(&env.topic.brokers, name, 1);
         topic.delete();
         eventually("it is gone", || (!topic.exists()).then_some(()));
         proxy.delay(Duration::from_millis(700));
-        bed.run_ok(&["init"]);
+        env.run_ok(&["init"]);
         assert!(topic.exists(), "{name}");
         proxy.delay(Duration::ZERO);
     }

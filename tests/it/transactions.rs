@@ -27,25 +27,25 @@ fn assert_rss(worker: &Worker) {
 #[apply(test)]
 #[before_release]
 fn one_large_transaction_takes_less_than_64_mb() {
-    let mut bed = TestEnv::new();
-    let rows = bed.rows_exceeding_memory();
+    let mut env = TestEnv::new();
+    let rows = env.rows_exceeding_memory();
     let counted = rows > 1_000_000;
     if counted {
-        bed.exempt(EVENTS, "the events do not fit in memory, so they are only counted");
+        env.exempt(EVENTS, "the events do not fit in memory, so they are only counted");
     }
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.insert_many(1, rows);
-    let end: PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert_many(1, rows);
+    let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
     if counted {
         let limit = Duration::from_secs(3600);
-        within(limit, "all rows arrive", &mut || (bed.topic.count() >= rows).then_some(()));
-        assert_eq!(bed.topic.count(), rows);
+        within(limit, "all rows arrive", &mut || (env.topic.count() >= rows).then_some(()));
+        assert_eq!(env.topic.count(), rows);
     } else {
-        assert_eq!(bed.wait_delivered().1.duplicates, 0);
+        assert_eq!(env.wait_delivered().1.duplicates, 0);
     }
-    bed.insert(1, 1); // the slot must also follow later commits
-    eventually("the slot is confirmed past it", || (bed.positions().0 >= end.into()).then_some(()));
+    env.insert(1, 1); // the slot must also follow later commits
+    eventually("the slot is confirmed past it", || (env.positions().0 >= end.into()).then_some(()));
     eprintln!("rows={rows} peak_kb={}", worker.peak_rss_bytes() >> 10);
     assert_rss(&worker);
     worker.stop();
@@ -53,15 +53,15 @@ fn one_large_transaction_takes_less_than_64_mb() {
 
 #[apply(test)]
 fn a_large_backlog_drains_in_less_than_64_mb() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let rows = bed.rows_exceeding_memory();
-    bed.insert_in_transactions(1, rows / 2, 1);
-    bed.insert_in_transactions(2, rows / 2, 5000);
-    let mut worker = bed.start_streaming();
-    let (_, verdict) = bed.wait_delivered();
+    let mut env = TestEnv::new();
+    env.init();
+    let rows = env.rows_exceeding_memory();
+    env.insert_in_transactions(1, rows / 2, 1);
+    env.insert_in_transactions(2, rows / 2, 5000);
+    let mut worker = env.start_streaming();
+    let (_, verdict) = env.wait_delivered();
     assert_eq!(verdict.duplicates, 0);
-    bed.wait_confirmed();
+    env.wait_confirmed();
     assert_rss(&worker);
     worker.stop();
 }
@@ -70,40 +70,40 @@ fn a_large_backlog_drains_in_less_than_64_mb() {
 fn long_and_short_transactions_interleave_across_restarts() {
     // Use a dedicated server, because the open transactions would block slot creation in other
     // tests.
-    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let (mut first, mut second) = (bed.connect(), bed.connect());
+    let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    env.init();
+    let mut worker = env.start_streaming();
+    let (mut first, mut second) = (env.connect(), env.connect());
     let mut long = first.transaction().unwrap();
     let mut longer = second.transaction().unwrap();
     // All transactions insert events for key 1, so that commit order and statement order differ.
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES ($1, $2, 'OrderPaid', '{}')";
-    let short = |bed: &mut TestEnv, revision: i64| {
-        bed.client.execute(insert, &[&1i64, &revision]).unwrap();
+    let short = |env: &mut TestEnv, revision: i64| {
+        env.client.execute(insert, &[&1i64, &revision]).unwrap();
         for key in 2..20i64 {
-            bed.client.execute(insert, &[&key, &revision]).unwrap();
+            env.client.execute(insert, &[&key, &revision]).unwrap();
         }
     };
     long.execute(insert, &[&1i64, &1000i64]).unwrap();
     longer.execute(insert, &[&1i64, &2000i64]).unwrap();
-    short(&mut bed, 1);
-    bed.wait_delivered();
+    short(&mut env, 1);
+    env.wait_delivered();
     worker.stop();
 
     long.execute(insert, &[&1i64, &1001i64]).unwrap();
-    short(&mut bed, 2);
-    worker = bed.start_streaming();
+    short(&mut env, 2);
+    worker = env.start_streaming();
     long.commit().unwrap();
-    short(&mut bed, 3);
+    short(&mut env, 3);
     worker.kill();
 
     longer.execute(insert, &[&1i64, &2001i64]).unwrap();
-    worker = bed.start_streaming();
-    short(&mut bed, 4);
+    worker = env.start_streaming();
+    short(&mut env, 4);
     longer.commit().unwrap();
-    short(&mut bed, 5);
-    let (messages, _) = bed.wait_delivered();
-    bed.wait_confirmed();
+    short(&mut env, 5);
+    let (messages, _) = env.wait_delivered();
+    env.wait_confirmed();
     let mut seen = Vec::new();
     for revision in messages.iter().filter(|m| m.key() == "1").map(|m| m.header("revision").unwrap()) {
         if !seen.contains(&revision) {
@@ -116,19 +116,19 @@ fn long_and_short_transactions_interleave_across_restarts() {
 
 #[apply(test)]
 fn a_row_that_a_savepoint_rolls_back_is_never_published() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let mut worker = bed.start_streaming();
+    let mut env = TestEnv::new();
+    env.init();
+    let mut worker = env.start_streaming();
     let row = |revision| {
         format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, {revision}, 'OrderPaid', '{{}}');"
         )
     };
     let (one, two, three, four) = (row(1), row(2), row(3), row(4));
-    bed.sql(&format!(
+    env.sql(&format!(
         "BEGIN; {one} SAVEPOINT a; {two} SAVEPOINT b; {three} ROLLBACK TO b; RELEASE a; {four} COMMIT"
     ));
-    let (messages, _) = bed.wait_delivered();
+    let (messages, _) = env.wait_delivered();
     let revisions: Vec<_> = messages.iter().map(|m| m.header("revision").unwrap()).collect();
     assert_eq!(revisions, ["1", "2", "4"]);
     worker.stop();
@@ -141,122 +141,122 @@ const PARTITIONED: &str = "CREATE TABLE outbox_event (
     CREATE TABLE outbox_2 PARTITION OF outbox_event FOR VALUES FROM (2) TO (3)";
 
 fn partitioned() -> TestEnv {
-    let mut bed = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), PARTITIONED, &[]);
-    bed.init();
-    bed
+    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), PARTITIONED, &[]);
+    env.init();
+    env
 }
 
-fn insert_day(bed: &mut TestEnv, table: &str, day: i32, events: i64) {
+fn insert_day(env: &mut TestEnv, table: &str, day: i32, events: i64) {
     let sql = format!(
         "INSERT INTO {table} (order_id, revision, event_type, payload, day)
          SELECT 1, {day} * 1000 + n, 'OrderPaid', '{{}}', {day} FROM generate_series(1, {events}) n"
     );
-    bed.sql(&sql);
+    env.sql(&sql);
 }
 
 #[apply(test)]
 fn a_partitioned_outbox_accepts_new_partitions_while_running() {
-    let mut bed = partitioned();
-    let mut worker = bed.start_streaming();
-    insert_day(&mut bed, "outbox_event", 1, 10);
-    insert_day(&mut bed, "outbox_2", 2, 10);
-    bed.sql("CREATE TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4)");
-    insert_day(&mut bed, "outbox_event", 3, 10);
-    insert_day(&mut bed, "outbox_3", 3, 10);
+    let mut env = partitioned();
+    let mut worker = env.start_streaming();
+    insert_day(&mut env, "outbox_event", 1, 10);
+    insert_day(&mut env, "outbox_2", 2, 10);
+    env.sql("CREATE TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4)");
+    insert_day(&mut env, "outbox_event", 3, 10);
+    insert_day(&mut env, "outbox_3", 3, 10);
     worker.wait_for_log("new partitions");
     // Rows inserted before a table becomes a partition are not streamed.
-    bed.sql("CREATE TABLE outbox_4 (LIKE outbox_event INCLUDING ALL)");
-    insert_day(&mut bed, "outbox_4", 4, 5);
-    bed.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_4 FOR VALUES FROM (4) TO (5)");
-    insert_day(&mut bed, "outbox_event", 4, 1);
-    bed.sql("CREATE TABLE outbox_5 (LIKE outbox_event INCLUDING ALL)");
-    bed.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_5 FOR VALUES FROM (5) TO (6)");
-    insert_day(&mut bed, "outbox_event", 5, 2);
+    env.sql("CREATE TABLE outbox_4 (LIKE outbox_event INCLUDING ALL)");
+    insert_day(&mut env, "outbox_4", 4, 5);
+    env.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_4 FOR VALUES FROM (4) TO (5)");
+    insert_day(&mut env, "outbox_event", 4, 1);
+    env.sql("CREATE TABLE outbox_5 (LIKE outbox_event INCLUDING ALL)");
+    env.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_5 FOR VALUES FROM (5) TO (6)");
+    insert_day(&mut env, "outbox_event", 5, 2);
     let detach = "ALTER TABLE outbox_event DETACH PARTITION outbox_1; DROP TABLE outbox_1";
-    bed.sql(detach);
-    insert_day(&mut bed, "outbox_event", 3, 10);
-    let (messages, verdict) = bed.wait_delivered();
+    env.sql(detach);
+    insert_day(&mut env, "outbox_event", 3, 10);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (53, 0));
-    bed.wait_confirmed();
+    env.wait_confirmed();
     assert!(worker.logged("refused: ").is_empty());
     worker.stop();
     // The accepted partitions persist across a restart.
-    worker = bed.start_streaming();
-    insert_day(&mut bed, "outbox_event", 3, 1);
-    bed.wait_delivered();
+    worker = env.start_streaming();
+    insert_day(&mut env, "outbox_event", 3, 1);
+    env.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_reattached_partition_halts_the_worker() {
-    let mut bed = partitioned();
-    let mut worker = bed.start_streaming();
-    insert_day(&mut bed, "outbox_event", 1, 10);
-    insert_day(&mut bed, "outbox_event", 2, 10);
-    bed.wait_delivered();
-    bed.wait_confirmed();
-    let delivered = bed.committed();
-    bed.sql("ALTER TABLE outbox_event DETACH PARTITION outbox_2");
-    insert_day(&mut bed, "outbox_2", 2, 10); // never streamed
-    bed.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_2 FOR VALUES FROM (2) TO (3)");
-    insert_day(&mut bed, "outbox_event", 1, 1);
+    let mut env = partitioned();
+    let mut worker = env.start_streaming();
+    insert_day(&mut env, "outbox_event", 1, 10);
+    insert_day(&mut env, "outbox_event", 2, 10);
+    env.wait_delivered();
+    env.wait_confirmed();
+    let delivered = env.committed();
+    env.sql("ALTER TABLE outbox_event DETACH PARTITION outbox_2");
+    insert_day(&mut env, "outbox_2", 2, 10); // never streamed
+    env.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_2 FOR VALUES FROM (2) TO (3)");
+    insert_day(&mut env, "outbox_event", 1, 1);
     let said = worker.wait_for_refusal("publication");
     assert!(said.contains("detached and attached again"), "{said}");
-    let (confirmed, _) = bed.positions();
-    let last = bed.committed().events.last().unwrap().end_lsn;
+    let (confirmed, _) = env.positions();
+    let last = env.committed().events.last().unwrap().end_lsn;
     assert!(confirmed < last, "nothing after the change is confirmed");
     worker.stop();
-    let mut worker = bed.start();
+    let mut worker = env.start();
     worker.wait_for_refusal("publication");
-    let messages = bed.topic.wait_for(delivered.ids());
-    crate::support::oracle::check(&bed.committed(), &messages);
+    let messages = env.topic.wait_for(delivered.ids());
+    crate::support::oracle::check(&env.committed(), &messages);
 }
 
 /// The first phase of DETACH CONCURRENTLY updates the partition's catalog row while it is still
 /// attached.
 #[apply(test)]
 fn a_concurrent_detach_does_not_halt_the_worker() {
-    let mut bed = partitioned();
-    let mut worker = bed.start_streaming();
-    insert_day(&mut bed, "outbox_event", 2, 10);
-    let mut reader = bed.connect();
+    let mut env = partitioned();
+    let mut worker = env.start_streaming();
+    insert_day(&mut env, "outbox_event", 2, 10);
+    let mut reader = env.connect();
     let mut transaction = reader.transaction().unwrap();
     transaction.query("SELECT count(*) FROM outbox_event", &[]).unwrap();
-    let mut other = bed.connect();
+    let mut other = env.connect();
     let detaching = std::thread::spawn(move || {
         other.batch_execute("ALTER TABLE outbox_event DETACH PARTITION outbox_2 CONCURRENTLY").unwrap();
     });
     let pending = "SELECT count(*) FROM pg_inherits WHERE inhdetachpending";
-    eventually("the detach waits for the reader", || (bed.value::<i64>(pending) == 1).then_some(()));
-    insert_day(&mut bed, "outbox_event", 1, 5);
-    bed.wait_confirmed();
+    eventually("the detach waits for the reader", || (env.value::<i64>(pending) == 1).then_some(()));
+    insert_day(&mut env, "outbox_event", 1, 5);
+    env.wait_confirmed();
     transaction.commit().unwrap();
     detaching.join().unwrap();
-    insert_day(&mut bed, "outbox_event", 1, 5);
-    bed.wait_delivered();
-    bed.wait_confirmed();
+    insert_day(&mut env, "outbox_event", 1, 5);
+    env.wait_delivered();
+    env.wait_confirmed();
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
 
 #[apply(test)]
 fn an_unlogged_partition_halts_the_worker() {
-    let mut bed = partitioned();
-    let mut worker = bed.start_streaming();
-    insert_day(&mut bed, "outbox_event", 1, 10);
-    bed.wait_delivered();
-    bed.wait_confirmed();
-    bed.sql("BEGIN"); // otherwise the worker might halt before the last event is inserted
-    bed.sql("CREATE UNLOGGED TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4)");
-    insert_day(&mut bed, "outbox_event", 3, 5); // not in the WAL
-    insert_day(&mut bed, "outbox_event", 1, 1);
-    bed.sql("COMMIT");
+    let mut env = partitioned();
+    let mut worker = env.start_streaming();
+    insert_day(&mut env, "outbox_event", 1, 10);
+    env.wait_delivered();
+    env.wait_confirmed();
+    env.sql("BEGIN"); // otherwise the worker might halt before the last event is inserted
+    env.sql("CREATE UNLOGGED TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4)");
+    insert_day(&mut env, "outbox_event", 3, 5); // not in the WAL
+    insert_day(&mut env, "outbox_event", 1, 1);
+    env.sql("COMMIT");
     let said = worker.wait_for_refusal("publication");
     assert!(said.contains("not WAL-logged"), "{said}");
     worker.stop();
-    let mut worker = bed.start();
+    let mut worker = env.start();
     worker.wait_for_refusal("publication");
-    bed.wait_delivered();
+    env.wait_delivered();
 }
 
 /// A foreign table's rows are never in the WAL. Detecting that needs no working foreign server.
@@ -266,8 +266,8 @@ fn a_foreign_table_partition_halts_the_worker() {
     let tables = PARTITIONED.replace(", PRIMARY KEY (event_id, day)", "");
     let foreign = "CREATE FOREIGN DATA WRAPPER none; CREATE SERVER nowhere FOREIGN DATA WRAPPER none;
         CREATE FOREIGN TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4) SERVER nowhere";
-    let bed = || TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &tables, &[]);
-    let mut late = bed();
+    let env = || TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &tables, &[]);
+    let mut late = env();
     late.sql(foreign);
     let publication = late.publication.clone();
     late.sql(&format!(
@@ -275,18 +275,18 @@ fn a_foreign_table_partition_halts_the_worker() {
     ));
     late.assert_usage_error(&["init"], &["partition public.outbox_event/", "is not WAL-logged"]);
 
-    let mut bed = bed();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    insert_day(&mut bed, "outbox_event", 1, 10);
-    bed.wait_delivered();
-    bed.wait_confirmed();
-    bed.sql(foreign);
-    insert_day(&mut bed, "outbox_event", 1, 1);
+    let mut env = env();
+    env.init();
+    let mut worker = env.start_streaming();
+    insert_day(&mut env, "outbox_event", 1, 10);
+    env.wait_delivered();
+    env.wait_confirmed();
+    env.sql(foreign);
+    insert_day(&mut env, "outbox_event", 1, 1);
     let said = worker.wait_for_refusal("publication");
     assert!(said.contains("is not WAL-logged"), "{said}");
     worker.stop();
-    let mut worker = bed.start();
+    let mut worker = env.start();
     worker.wait_for_refusal("publication");
 }
 
@@ -296,44 +296,44 @@ fn a_foreign_table_partition_halts_the_worker() {
 fn an_outbox_attached_to_a_published_table_halts_the_worker() {
     let root = "CREATE TABLE all_events (LIKE outbox_event) PARTITION BY RANGE (order_id)";
     let attach = "ALTER TABLE all_events ATTACH PARTITION outbox_event DEFAULT";
-    let publication = |bed: &mut TestEnv| {
+    let publication = |env: &mut TestEnv| {
         let make = format!(
             "CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert', publish_via_partition_root = true)",
-            bed.publication
+            env.publication
         );
-        bed.sql(&make);
+        env.sql(&make);
     };
     let mut late = TestEnv::new();
     publication(&mut late);
     late.sql(&format!("{root}; {attach}"));
     late.assert_usage_error(&["init"], &["public.outbox_event is a partition or child of another table"]);
 
-    let mut bed = TestEnv::new();
+    let mut env = TestEnv::new();
     // No more outbox rows are streamed, so only idle position writes, triggered by other WAL,
     // detect the change.
-    bed.settings.worker = "idle_interval_ms = 100".to_owned();
-    bed.write_config();
-    bed.sql(root);
-    publication(&mut bed);
-    bed.init();
-    let mut worker = bed.start_and_deliver(5);
-    bed.sql(attach);
-    bed.insert(1, 1);
-    bed.sql("CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 2000)");
+    env.settings.worker = "idle_interval_ms = 100".to_owned();
+    env.write_config();
+    env.sql(root);
+    publication(&mut env);
+    env.init();
+    let mut worker = env.start_and_deliver(5);
+    env.sql(attach);
+    env.insert(1, 1);
+    env.sql("CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 2000)");
     let said = worker.wait_for_refusal("publication");
     assert!(said.contains("public.outbox_event is a partition or child of another table"), "{said}");
     worker.stop();
-    let mut worker = bed.start();
+    let mut worker = env.start();
     worker.wait_for_refusal("publication");
-    assert_eq!(bed.topic.count(), 5);
+    assert_eq!(env.topic.count(), 5);
 }
 
 #[apply(test)]
 fn columns_are_added_dropped_moved_and_renamed_under_load() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let load = Load::start(&bed, 2, Duration::from_millis(3));
+    let mut env = TestEnv::new();
+    env.init();
+    let mut worker = env.start_streaming();
+    let load = Load::start(&env, 2, Duration::from_millis(3));
     let row = |revision: i64, kind: &str| {
         format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (9999, {revision}, '{kind}', '{{\"n\": {revision}}}');"
@@ -356,12 +356,12 @@ fn columns_are_added_dropped_moved_and_renamed_under_load() {
         row(5, "renamed"),
     ];
     for step in &steps {
-        bed.sql(step);
+        env.sql(step);
     }
     load.stop();
-    let (messages, verdict) = bed.wait_delivered();
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!(verdict.duplicates, 0);
-    bed.wait_confirmed();
+    env.wait_confirmed();
     let of_ours: Vec<_> = messages
         .iter()
         .filter(|m| m.key() == "9999")
@@ -375,30 +375,30 @@ fn columns_are_added_dropped_moved_and_renamed_under_load() {
 }
 
 /// Creates a publication with PostgreSQL's default, which publishes all operations.
-fn default_publication(bed: &mut TestEnv) {
+fn default_publication(env: &mut TestEnv) {
     let make = format!(
         "ALTER TABLE outbox_event REPLICA IDENTITY FULL; CREATE PUBLICATION {} FOR TABLE outbox_event",
-        bed.publication
+        env.publication
     );
-    bed.sql(&make);
+    env.sql(&make);
 }
 
 #[apply(test)]
 fn a_row_deleted_in_its_own_transaction_is_published() {
     for everything in [false, true] {
-        let mut bed = TestEnv::new();
+        let mut env = TestEnv::new();
         if everything {
-            default_publication(&mut bed);
+            default_publication(&mut env);
         }
-        bed.init();
-        let mut worker = bed.start_streaming();
-        bed.sql(
+        env.init();
+        let mut worker = env.start_streaming();
+        env.sql(
             "BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (9, 1, 'OrderPaid', '{\"a\": 1}');
              DELETE FROM outbox_event; COMMIT",
         );
-        let (messages, _) = bed.wait_delivered();
+        let (messages, _) = env.wait_delivered();
         assert_eq!(messages.iter().map(|m| m.value()).collect::<Vec<_>>(), [r#"{"a": 1}"#]);
-        bed.wait_confirmed();
+        env.wait_confirmed();
         worker.stop();
         assert_eq!(counted(&worker, "ignored_deletes"), u64::from(everything));
     }
@@ -406,19 +406,19 @@ fn a_row_deleted_in_its_own_transaction_is_published() {
 
 #[apply(test)]
 fn updates_and_deletes_are_ignored_and_counted() {
-    let mut bed = TestEnv::new();
-    default_publication(&mut bed);
-    bed.init();
-    let mut worker = bed.start_streaming();
+    let mut env = TestEnv::new();
+    default_publication(&mut env);
+    env.init();
+    let mut worker = env.start_streaming();
     for revision in 1..=300i64 {
-        bed.insert(revision % 7, 1);
-        bed.sql("UPDATE outbox_event SET event_type = 'Published' WHERE event_type <> 'Published'");
+        env.insert(revision % 7, 1);
+        env.sql("UPDATE outbox_event SET event_type = 'Published' WHERE event_type <> 'Published'");
     }
-    bed.sql("DELETE FROM outbox_event");
-    bed.insert(100, 1);
-    let (messages, verdict) = bed.wait_delivered();
+    env.sql("DELETE FROM outbox_event");
+    env.insert(100, 1);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (301, 0));
-    bed.wait_confirmed();
+    env.wait_confirmed();
     worker.stop();
     assert_eq!((counted(&worker, "ignored_updates"), counted(&worker, "ignored_deletes")), (300, 300));
     worker.wait_for_log("only inserts are needed");
@@ -427,50 +427,50 @@ fn updates_and_deletes_are_ignored_and_counted() {
 
 #[apply(test)]
 fn rollbacks_and_empty_transactions_produce_no_record() {
-    let mut bed = TestEnv::new();
-    bed.sql("CREATE TABLE other (n int)");
-    bed.init();
-    let mut worker = bed.start_streaming();
+    let mut env = TestEnv::new();
+    env.sql("CREATE TABLE other (n int)");
+    env.init();
+    let mut worker = env.start_streaming();
     let row =
         "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'OrderPaid', '{}')";
     for n in 0..300 {
-        bed.sql(&format!("BEGIN; {row}; ROLLBACK"));
-        bed.sql(&format!("INSERT INTO other VALUES ({n})"));
+        env.sql(&format!("BEGIN; {row}; ROLLBACK"));
+        env.sql(&format!("INSERT INTO other VALUES ({n})"));
     }
-    let before: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
-    bed.sql(row);
-    let (messages, _) = bed.wait_delivered();
+    let before: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
+    env.sql(row);
+    let (messages, _) = env.wait_delivered();
     assert_eq!(messages.len(), 1);
-    bed.wait_confirmed();
-    assert!(bed.positions().0 >= u64::from(before));
+    env.wait_confirmed();
+    assert!(env.positions().0 >= u64::from(before));
     worker.stop();
 }
 
 #[apply(test)]
 fn truncates_are_ignored_and_counted() {
-    let mut bed = TestEnv::new();
-    bed.sql("CREATE TABLE other (n int)");
-    default_publication(&mut bed);
-    bed.init();
-    bed.exempt(EVENTS, "the same id is inserted twice");
+    let mut env = TestEnv::new();
+    env.sql("CREATE TABLE other (n int)");
+    default_publication(&mut env);
+    env.init();
+    env.exempt(EVENTS, "the same id is inserted twice");
     // The first change that this worker sees on the table is the truncation.
-    let mut worker = bed.start_streaming();
-    bed.sql("TRUNCATE outbox_event");
-    let row = |bed: &mut TestEnv, id: u8| {
+    let mut worker = env.start_streaming();
+    env.sql("TRUNCATE outbox_event");
+    let row = |env: &mut TestEnv, id: u8| {
         let sql = format!(
             "INSERT INTO outbox_event VALUES ('00000000-0000-0000-0000-{id:012}', 1, {id}, 'OrderPaid', '{{}}')"
         );
-        bed.sql(&sql);
+        env.sql(&sql);
     };
-    row(&mut bed, 1);
-    bed.sql("TRUNCATE outbox_event, other RESTART IDENTITY CASCADE");
-    row(&mut bed, 1); // a reused id is a new event, not a duplicate
-    row(&mut bed, 2);
-    eventually("three messages", || (bed.topic.count() >= 3).then_some(()));
-    let ids: Vec<_> = bed.topic.read().iter().map(|m| m.id()).collect();
+    row(&mut env, 1);
+    env.sql("TRUNCATE outbox_event, other RESTART IDENTITY CASCADE");
+    row(&mut env, 1); // a reused id is a new event, not a duplicate
+    row(&mut env, 2);
+    eventually("three messages", || (env.topic.count() >= 3).then_some(()));
+    let ids: Vec<_> = env.topic.read().iter().map(|m| m.id()).collect();
     let id = |n: u8| format!("00000000-0000-0000-0000-{n:012}");
     assert_eq!(ids, [id(1), id(1), id(2)]);
-    bed.wait_confirmed();
+    env.wait_confirmed();
     worker.stop();
     assert_eq!(counted(&worker, "ignored_truncates"), 2);
 }
@@ -479,16 +479,16 @@ fn truncates_are_ignored_and_counted() {
 fn prepared_transactions_are_published_when_committed() {
     // Use a dedicated server, because prepared transactions block slot creation.
     let server = Postgres::start(&["max_prepared_transactions=10"]);
-    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let (one, two) = (format!("{}_1", bed.slot), format!("{}_2", bed.slot));
-    let prepare = |bed: &mut TestEnv, key: i64, name: &str| {
-        bed.sql("BEGIN");
-        bed.insert(key, 3);
-        bed.sql(&format!("PREPARE TRANSACTION '{name}'"));
+    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    env.init();
+    let mut worker = env.start_streaming();
+    let (one, two) = (format!("{}_1", env.slot), format!("{}_2", env.slot));
+    let prepare = |env: &mut TestEnv, key: i64, name: &str| {
+        env.sql("BEGIN");
+        env.insert(key, 3);
+        env.sql(&format!("PREPARE TRANSACTION '{name}'"));
     };
-    let url = bed.postgres.url(&bed.database);
+    let url = env.postgres.url(&env.database);
     // A prepared transaction left behind would hold up every later `init` on this server.
     let _clean = Defer(|| {
         let mut client = postgres::Client::connect(&url, postgres::NoTls).unwrap();
@@ -496,18 +496,18 @@ fn prepared_transactions_are_published_when_committed() {
             let _ = client.batch_execute(&format!("ROLLBACK PREPARED '{name}'"));
         }
     });
-    prepare(&mut bed, 1, &one);
-    prepare(&mut bed, 2, &two);
-    bed.insert(3, 1);
-    bed.wait_delivered();
-    bed.wait_confirmed();
-    assert_eq!(bed.topic.count(), 1);
+    prepare(&mut env, 1, &one);
+    prepare(&mut env, 2, &two);
+    env.insert(3, 1);
+    env.wait_delivered();
+    env.wait_confirmed();
+    assert_eq!(env.topic.count(), 1);
     worker.stop();
-    worker = bed.start_streaming();
-    bed.sql(&format!("COMMIT PREPARED '{one}'"));
-    bed.sql(&format!("ROLLBACK PREPARED '{two}'"));
-    bed.insert(3, 1);
-    let (messages, verdict) = bed.wait_delivered();
+    worker = env.start_streaming();
+    env.sql(&format!("COMMIT PREPARED '{one}'"));
+    env.sql(&format!("ROLLBACK PREPARED '{two}'"));
+    env.insert(3, 1);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (5, 0));
     assert!(messages.iter().all(|m| m.key() != "2"));
     worker.stop();
@@ -515,61 +515,61 @@ fn prepared_transactions_are_published_when_committed() {
 
 #[apply(test)]
 fn logical_messages_are_ignored() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let mut worker = bed.start_streaming();
+    let mut env = TestEnv::new();
+    env.init();
+    let mut worker = env.start_streaming();
     for round in 1..=3 {
         for _ in 0..30 {
-            bed.sql("SELECT pg_logical_emit_message(false, 'hb', 'x')");
-            bed.insert(round, 1);
-            bed.sql("BEGIN; SELECT pg_logical_emit_message(true, 'foo', 'y')");
-            bed.insert(round, 1);
-            bed.sql("SELECT pg_logical_emit_message(false, 'hb', 'x'); COMMIT");
+            env.sql("SELECT pg_logical_emit_message(false, 'hb', 'x')");
+            env.insert(round, 1);
+            env.sql("BEGIN; SELECT pg_logical_emit_message(true, 'foo', 'y')");
+            env.insert(round, 1);
+            env.sql("SELECT pg_logical_emit_message(false, 'hb', 'x'); COMMIT");
         }
-        bed.sql("SELECT pg_logical_emit_message(true, 'foo', 'last'); SELECT pg_logical_emit_message(false, 'hb', 'last')");
-        bed.wait_delivered();
+        env.sql("SELECT pg_logical_emit_message(true, 'foo', 'last'); SELECT pg_logical_emit_message(false, 'hb', 'last')");
+        env.wait_delivered();
         worker.stop();
-        worker = bed.start_streaming();
+        worker = env.start_streaming();
     }
-    bed.insert(9, 1);
-    let (messages, verdict) = bed.wait_delivered();
+    env.insert(9, 1);
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (181, 0));
-    bed.wait_confirmed();
+    env.wait_confirmed();
     worker.stop();
 }
 
 #[apply(test)]
 fn a_copy_killed_half_way_replays_from_its_start() {
     const ROWS: i64 = 20_000;
-    let mut bed = TestEnv::new();
+    let mut env = TestEnv::new();
     // Slow the worker down so that it can be killed half way, and let only commits advance the
     // position.
-    bed.settings.properties = "\"linger.ms\" = 50".to_owned();
-    bed.settings.worker = "window_events = 100\nidle_interval_ms = 600000".to_owned();
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_and_deliver(10);
-    let before: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
+    env.settings.properties = "\"linger.ms\" = 50".to_owned();
+    env.settings.worker = "window_events = 100\nidle_interval_ms = 600000".to_owned();
+    env.write_config();
+    env.init();
+    let mut worker = env.start_and_deliver(10);
+    let before: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
     let mut copy =
-        bed.client.copy_in("COPY outbox_event (order_id, revision, event_type, payload) FROM STDIN").unwrap();
+        env.client.copy_in("COPY outbox_event (order_id, revision, event_type, payload) FROM STDIN").unwrap();
     for n in 0..ROWS {
         writeln!(copy, "{}\t{}\tOrderPaid\t{{\"n\": {n}}}", 100 + n % 50, 1 + n / 50).unwrap();
     }
     copy.finish().unwrap();
-    eventually("1,000 rows are in Kafka", || (bed.topic.count() >= 1_000).then_some(()));
+    eventually("1,000 rows are in Kafka", || (env.topic.count() >= 1_000).then_some(()));
     worker.kill();
-    let at_the_kill = bed.topic.count();
+    let at_the_kill = env.topic.count();
     assert!(at_the_kill < ROWS, "killed too late: {at_the_kill} rows were in Kafka");
-    bed.settings.properties.clear();
-    bed.settings.worker = "idle_interval_ms = 600000".to_owned();
-    bed.write_config();
-    worker = bed.start_streaming();
-    let (_, verdict) = bed.wait_delivered();
+    env.settings.properties.clear();
+    env.settings.worker = "idle_interval_ms = 600000".to_owned();
+    env.write_config();
+    worker = env.start_streaming();
+    let (_, verdict) = env.wait_delivered();
     assert!(verdict.duplicates as i64 >= at_the_kill - 10, "the transaction is replayed from its start");
-    bed.wait_confirmed();
-    let committed = bed.committed();
+    env.wait_confirmed();
+    let committed = env.committed();
     let end = committed.events.last().unwrap().end_lsn;
-    for confirmed in bed.sampled() {
+    for confirmed in env.sampled() {
         let inside = confirmed > u64::from(before) && confirmed < end;
         assert!(!inside, "{confirmed:X} is inside the transaction ({before}, {end:X})");
     }
@@ -578,21 +578,21 @@ fn a_copy_killed_half_way_replays_from_its_start() {
 
 #[apply(test)]
 fn the_order_of_a_key_is_the_order_of_commits() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    let mut other = bed.connect();
+    let mut env = TestEnv::new();
+    env.init();
+    let mut worker = env.start_streaming();
+    let mut other = env.connect();
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, $1, 'OrderPaid', '{}')";
     let mut first = other.transaction().unwrap();
     first.execute(insert, &[&1i64]).unwrap();
-    bed.client.execute(insert, &[&2i64]).unwrap();
+    env.client.execute(insert, &[&2i64]).unwrap();
     first.commit().unwrap();
-    bed.sql("BEGIN");
+    env.sql("BEGIN");
     for revision in 3..=5i64 {
-        bed.client.execute(insert, &[&revision]).unwrap();
+        env.client.execute(insert, &[&revision]).unwrap();
     }
-    bed.sql("COMMIT");
-    let (messages, _) = bed.wait_delivered();
+    env.sql("COMMIT");
+    let (messages, _) = env.wait_delivered();
     let revisions: Vec<_> = messages.iter().map(|m| m.header("revision").unwrap()).collect();
     assert_eq!(revisions, ["2", "1", "3", "4", "5"]);
     worker.stop();
@@ -600,29 +600,29 @@ fn the_order_of_a_key_is_the_order_of_commits() {
 
 #[apply(test)]
 fn other_tables_in_the_publication_are_ignored() {
-    let mut bed = TestEnv::new();
-    bed.sql("CREATE TABLE orders (order_id bigint, payload text)");
-    let make = format!("CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert')", bed.publication);
-    bed.sql(&make);
-    bed.init();
-    let mut worker = bed.start_streaming();
+    let mut env = TestEnv::new();
+    env.sql("CREATE TABLE orders (order_id bigint, payload text)");
+    let make = format!("CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert')", env.publication);
+    env.sql(&make);
+    env.init();
+    let mut worker = env.start_streaming();
     worker.wait_for_log("every table of the database");
     for key in 0..10 {
-        bed.sql("BEGIN; INSERT INTO orders SELECT n, repeat('x', 100) FROM generate_series(1, 2000) n");
-        bed.insert(key, 1);
-        bed.sql("COMMIT; INSERT INTO orders SELECT n, repeat('x', 100) FROM generate_series(1, 2000) n");
+        env.sql("BEGIN; INSERT INTO orders SELECT n, repeat('x', 100) FROM generate_series(1, 2000) n");
+        env.insert(key, 1);
+        env.sql("COMMIT; INSERT INTO orders SELECT n, repeat('x', 100) FROM generate_series(1, 2000) n");
     }
-    bed.insert(10, 1); // once this event arrives, all earlier rows have been counted
-    let ids: Vec<String> = bed
+    env.insert(10, 1); // once this event arrives, all earlier rows have been counted
+    let ids: Vec<String> = env
         .client
         .query("SELECT event_id::text FROM outbox_event ORDER BY order_id", &[])
         .unwrap()
         .iter()
         .map(|row| row.get(0))
         .collect();
-    let (messages, verdict) = bed.wait_delivered();
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (ids.len(), 0));
-    bed.wait_confirmed();
+    env.wait_confirmed();
     worker.stop();
     // The publication also includes the worker's own tables.
     assert!(counted(&worker, "ignored_other_tables") >= 40_000);
@@ -631,17 +631,17 @@ fn other_tables_in_the_publication_are_ignored() {
 
 #[apply(test)]
 fn the_slot_of_an_idle_outbox_advances_while_other_tables_are_busy() {
-    let mut bed = TestEnv::new();
-    bed.settings.worker = "idle_interval_ms = 500".to_owned();
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_and_deliver(1);
-    let mut other = bed.postgres.connect("postgres");
+    let mut env = TestEnv::new();
+    env.settings.worker = "idle_interval_ms = 500".to_owned();
+    env.write_config();
+    env.init();
+    let mut worker = env.start_and_deliver(1);
+    let mut other = env.postgres.connect("postgres");
     let place = "SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = $1";
-    let slot = bed.slot.clone();
-    let mut here = bed.connect();
+    let slot = env.slot.clone();
+    let mut here = env.connect();
     for neighbour in [&mut here, &mut other] {
-        let restart_before: PgLsn = bed.client.query_one(place, &[&slot]).unwrap().get(0);
+        let restart_before: PgLsn = env.client.query_one(place, &[&slot]).unwrap().get(0);
         let noise = format!("noise_{slot}");
         neighbour.batch_execute(&format!("CREATE TABLE {noise} (t text)")).unwrap();
         for _ in 0..6 {
@@ -651,18 +651,18 @@ fn the_slot_of_an_idle_outbox_advances_while_other_tables_are_busy() {
             neighbour.batch_execute(&insert).unwrap();
         }
         neighbour.batch_execute(&format!("DROP TABLE {noise}")).unwrap();
-        let written: PgLsn = bed.value("SELECT pg_current_wal_insert_lsn()");
+        let written: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
         let written = u64::from(written) - (16 << 20);
-        bed.sql("CHECKPOINT");
-        eventually("the slot follows to within 16 MB", || (bed.positions().0 > written).then_some(()));
+        env.sql("CHECKPOINT");
+        eventually("the slot follows to within 16 MB", || (env.positions().0 > written).then_some(()));
         eventually("the server may remove WAL", || {
-            bed.sql("CHECKPOINT");
-            let restart: PgLsn = bed.client.query_one(place, &[&slot]).unwrap().get(0);
+            env.sql("CHECKPOINT");
+            let restart: PgLsn = env.client.query_one(place, &[&slot]).unwrap().get(0);
             (restart > restart_before).then_some(())
         });
     }
-    bed.insert(1, 1);
-    let (_, verdict) = bed.wait_delivered();
+    env.insert(1, 1);
+    let (_, verdict) = env.wait_delivered();
     assert_eq!(verdict.duplicates, 0);
     worker.stop();
 }
@@ -672,33 +672,33 @@ fn the_slot_of_an_idle_outbox_advances_while_other_tables_are_busy() {
 fn an_idle_database_is_not_kept_busy_by_position_writes() {
     for version in ["18", "14"] {
         let postgres = Postgres::start_version(version, &["autovacuum=off"]);
-        let mut bed = TestEnv::on(Arc::new(postgres), servers::shared_kafka());
-        bed.settings.worker = "idle_interval_ms = 100\nposition_interval_ms = 10".to_owned();
-        bed.write_config();
-        bed.init();
-        let mut worker = bed.start_and_deliver(5);
+        let mut env = TestEnv::on(Arc::new(postgres), servers::shared_kafka());
+        env.settings.worker = "idle_interval_ms = 100\nposition_interval_ms = 10".to_owned();
+        env.write_config();
+        env.init();
+        let mut worker = env.start_and_deliver(5);
         let row = "SELECT xmin::text || ' ' || updated_at FROM outbox_tailer.position";
-        let written: String = bed.value(row);
+        let written: String = env.value(row);
         let watched = Instant::now();
         // Check for fifty idle intervals that the row is not written.
         while watched.elapsed() < Duration::from_secs(5) {
-            assert_eq!(bed.value::<String>(row), written, "PostgreSQL {version}");
+            assert_eq!(env.value::<String>(row), written, "PostgreSQL {version}");
             std::thread::sleep(Duration::from_millis(50));
         }
-        bed.wait_delivered();
+        env.wait_delivered();
         worker.stop();
     }
 }
 
 #[apply(test)]
 fn the_flush_position_never_goes_back() {
-    let mut bed = TestEnv::new();
-    bed.sql("CREATE TABLE noise (t text)");
-    bed.init();
-    let mut worker = bed.start_streaming();
+    let mut env = TestEnv::new();
+    env.sql("CREATE TABLE noise (t text)");
+    env.init();
+    let mut worker = env.start_streaming();
     let stop = Arc::new(AtomicBool::new(false));
     let watcher = {
-        let (stop, slot, mut client) = (Arc::clone(&stop), bed.slot.clone(), bed.connect());
+        let (stop, slot, mut client) = (Arc::clone(&stop), env.slot.clone(), env.connect());
         std::thread::spawn(move || {
             let sql = "SELECT pid, flush_lsn FROM pg_stat_replication
                        JOIN pg_replication_slots ON active_pid = pid WHERE slot_name = $1 AND flush_lsn IS NOT NULL";
@@ -714,17 +714,17 @@ fn the_flush_position_never_goes_back() {
             last.len()
         })
     };
-    let load = Load::start(&bed, 3, Duration::from_millis(2));
+    let load = Load::start(&env, 3, Duration::from_millis(2));
     for reconnect in 2..=4 {
-        let before = bed.topic.count();
-        bed.sql("INSERT INTO noise SELECT repeat('x', 500) FROM generate_series(1, 2000)");
-        eventually("events flow", || (bed.topic.count() > before + 200).then_some(()));
-        bed.terminate("walsender");
+        let before = env.topic.count();
+        env.sql("INSERT INTO noise SELECT repeat('x', 500) FROM generate_series(1, 2000)");
+        eventually("events flow", || (env.topic.count() > before + 200).then_some(()));
+        env.terminate("walsender");
         worker.wait_for_session(reconnect);
     }
     load.stop();
-    let (_, _) = bed.wait_delivered();
-    bed.wait_confirmed();
+    let (_, _) = env.wait_delivered();
+    env.wait_confirmed();
     stop.store(true, Ordering::Relaxed);
     assert!(watcher.join().unwrap() >= 4, "four connections were seen");
     worker.stop();
@@ -732,17 +732,17 @@ fn the_flush_position_never_goes_back() {
 
 #[apply(test)]
 fn ten_restarts_cause_no_duplicates() {
-    let mut bed = TestEnv::new();
-    bed.settings.worker = "position_interval_ms = 600000".to_owned(); // only the stop writes the position
-    bed.write_config();
-    bed.init();
+    let mut env = TestEnv::new();
+    env.settings.worker = "position_interval_ms = 600000".to_owned(); // only the stop writes the position
+    env.write_config();
+    env.init();
     for round in 1..=10 {
-        let mut worker = bed.start_streaming();
-        bed.insert(round, 50);
-        eventually("all are in the topic", || (bed.topic.count() >= round * 50).then_some(()));
+        let mut worker = env.start_streaming();
+        env.insert(round, 50);
+        eventually("all are in the topic", || (env.topic.count() >= round * 50).then_some(()));
         worker.stop();
-        bed.wait_confirmed(); // the stopped worker must have confirmed everything
+        env.wait_confirmed(); // the stopped worker must have confirmed everything
     }
-    let (messages, verdict) = bed.wait_delivered();
+    let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (500, 0));
 }

@@ -17,8 +17,8 @@ use crate::support::worker::{CommandOutput, run_in};
 #[before_release]
 fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wrong() {
     let server = Postgres::start(&["wal_level=replica", "max_wal_senders=0", "max_replication_slots=0"]);
-    let mut bed = TestEnv::on(Arc::new(server), shared_kafka());
-    bed.assert_usage_error(
+    let mut env = TestEnv::on(Arc::new(server), shared_kafka());
+    env.assert_usage_error(
         &["init"],
         &[
             "wal_level is replica",
@@ -28,81 +28,81 @@ fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wron
         ],
     );
     // Fix the settings one at a time, as an operator would.
-    let fix = |bed: &mut TestEnv, setting: &str| {
-        bed.sql(&format!("ALTER SYSTEM SET {setting}"));
-        bed.postgres.stop("fast");
-        bed.postgres.start_again();
-        bed.client = bed.connect();
+    let fix = |env: &mut TestEnv, setting: &str| {
+        env.sql(&format!("ALTER SYSTEM SET {setting}"));
+        env.postgres.stop("fast");
+        env.postgres.start_again();
+        env.client = env.connect();
     };
-    fix(&mut bed, "max_replication_slots = 5");
-    let ended = bed.assert_usage_error(&["init"], &["wal_level is replica", "max_wal_senders is 0"]);
+    fix(&mut env, "max_replication_slots = 5");
+    let ended = env.assert_usage_error(&["init"], &["wal_level is replica", "max_wal_senders is 0"]);
     assert!(!ended.line().contains("max_replication_slots"), "{}", ended.line());
-    fix(&mut bed, "max_wal_senders = 5");
-    let ended = bed.assert_usage_error(&["init"], &["wal_level is replica"]);
+    fix(&mut env, "max_wal_senders = 5");
+    let ended = env.assert_usage_error(&["init"], &["wal_level is replica"]);
     assert!(!ended.line().contains("max_"), "{}", ended.line());
-    fix(&mut bed, "wal_level = logical");
-    fix(&mut bed, "max_replication_slots = 1");
-    bed.assert_usage_error(&["init"], &["max_replication_slots is 1, and 0 slots"]);
-    fix(&mut bed, "max_replication_slots = 2");
-    assert_eq!(bed.run(&["init"]).code, Some(0));
+    fix(&mut env, "wal_level = logical");
+    fix(&mut env, "max_replication_slots = 1");
+    env.assert_usage_error(&["init"], &["max_replication_slots is 1, and 0 slots"]);
+    fix(&mut env, "max_replication_slots = 2");
+    assert_eq!(env.run(&["init"]).code, Some(0));
 }
 
 /// Creates a role, configures the program to log in with it, and returns its name.
-fn role(bed: &mut TestEnv, attributes: &str) -> String {
-    let name = format!("r_{}", bed.database);
-    bed.sql(&format!("CREATE ROLE {name} LOGIN {attributes}"));
-    bed.log_in_as(&name);
+fn role(env: &mut TestEnv, attributes: &str) -> String {
+    let name = format!("r_{}", env.database);
+    env.sql(&format!("CREATE ROLE {name} LOGIN {attributes}"));
+    env.log_in_as(&name);
     name
 }
 
 #[apply(test)]
 fn a_role_without_replication_is_named() {
-    let mut bed = TestEnv::new();
-    role(&mut bed, "NOREPLICATION");
-    bed.assert_usage_error(&["init"], &["REPLICATION", "SQLSTATE 42501"]);
+    let mut env = TestEnv::new();
+    role(&mut env, "NOREPLICATION");
+    env.assert_usage_error(&["init"], &["REPLICATION", "SQLSTATE 42501"]);
 }
 
 #[apply(test)]
 fn a_privilege_error_suggests_the_check_command() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    role(&mut bed, "REPLICATION");
-    bed.assert_usage_error(&["run"], &["permission denied for schema outbox_tailer", "check --for"]);
-    let name = format!("r_{}", bed.database);
-    bed.sql(&format!("GRANT USAGE ON SCHEMA outbox_tailer TO {name}; GRANT SELECT ON outbox_tailer.schema_version TO {name}"));
-    bed.assert_usage_error(&["run"], &["permission denied for table position", "check --for"]);
+    let mut env = TestEnv::new();
+    env.init();
+    role(&mut env, "REPLICATION");
+    env.assert_usage_error(&["run"], &["permission denied for schema outbox_tailer", "check --for"]);
+    let name = format!("r_{}", env.database);
+    env.sql(&format!("GRANT USAGE ON SCHEMA outbox_tailer TO {name}; GRANT SELECT ON outbox_tailer.schema_version TO {name}"));
+    env.assert_usage_error(&["run"], &["permission denied for table position", "check --for"]);
 }
 
 #[apply(test)]
 fn a_missing_database_is_named() {
-    let mut bed = TestEnv::new();
-    bed.settings.url = bed.postgres.url("no_such_database");
-    bed.write_config();
+    let mut env = TestEnv::new();
+    env.settings.url = env.postgres.url("no_such_database");
+    env.write_config();
     for command in ["init", "run"] {
-        bed.assert_usage_error(&[command], &["\"no_such_database\" does not exist"]);
+        env.assert_usage_error(&[command], &["\"no_such_database\" does not exist"]);
     }
 }
 
 #[apply(test)]
 fn run_before_init_says_so() {
-    let mut bed = TestEnv::new();
-    bed.assert_usage_error(&["run"], &["outbox_tailer", "outbox-tailer init"]);
-    bed.init();
+    let mut env = TestEnv::new();
+    env.assert_usage_error(&["run"], &["outbox_tailer", "outbox-tailer init"]);
+    env.init();
     // Use another slot in the same database.
-    bed.slot = format!("other_{}", bed.database);
-    bed.write_config();
-    let slot = bed.slot.clone();
-    bed.assert_usage_error(&["run"], &[&slot, "run `outbox-tailer init`"]);
-    bed.assert_usage_error(&["skip", "1"], &[&slot, "run `outbox-tailer init`"]);
+    env.slot = format!("other_{}", env.database);
+    env.write_config();
+    let slot = env.slot.clone();
+    env.assert_usage_error(&["run"], &[&slot, "run `outbox-tailer init`"]);
+    env.assert_usage_error(&["skip", "1"], &[&slot, "run `outbox-tailer init`"]);
 }
 
 #[apply(test)]
 fn a_dropped_publication_is_a_refusal_even_at_the_first_start() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let publication = bed.publication.clone();
-    bed.sql(&format!("DROP PUBLICATION {publication}"));
-    let ended = bed.run(&["run", "--exit-on-refusal"]);
+    let mut env = TestEnv::new();
+    env.init();
+    let publication = env.publication.clone();
+    env.sql(&format!("DROP PUBLICATION {publication}"));
+    let ended = env.run(&["run", "--exit-on-refusal"]);
     assert_eq!(ended.code, Some(3), "{ended:#?}");
     assert!(
         ended.stderr.contains(&format!("publication {publication} no longer exists")),
@@ -112,81 +112,81 @@ fn a_dropped_publication_is_a_refusal_even_at_the_first_start() {
 }
 
 /// Configures one `[[outbox]]` section for `table`, with extra lines of TOML.
-fn outbox(bed: &mut TestEnv, table: &str, lines: &str) {
-    bed.settings.outbox = format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n{lines}\n", bed.topic.name);
-    bed.write_config();
+fn outbox(env: &mut TestEnv, table: &str, lines: &str) {
+    env.settings.outbox = format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n{lines}\n", env.topic.name);
+    env.write_config();
 }
 
 #[apply(test)]
 fn after_init_a_mistyped_table_is_not_reported_as_a_publication_change() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    outbox(&mut bed, "public.outbox_events", "");
-    bed.assert_usage_error(&["run"], &["table public.outbox_events is configured in [[outbox]] but does not exist"]);
+    let mut env = TestEnv::new();
+    env.init();
+    outbox(&mut env, "public.outbox_events", "");
+    env.assert_usage_error(&["run"], &["table public.outbox_events is configured in [[outbox]] but does not exist"]);
 }
 
 #[apply(test)]
 fn bad_outbox_tables_are_named() {
-    let mut bed = TestEnv::new();
-    outbox(&mut bed, "public.outbox_events", "");
-    bed.assert_usage_error(&["init"], &["table public.outbox_events does not exist"]);
-    outbox(&mut bed, "public.outbox_event", "key = 'orderid'");
-    bed.assert_usage_error(&["init"], &["table public.outbox_event has no column \"orderid\"", "order_id"]);
-    outbox(&mut bed, "public.outbox_event", "headers = [{ name = 'x', column = ['a', 'b'] }]");
-    bed.assert_usage_error(&["init"], &["no column \"a\" or \"b\""]);
-    outbox(&mut bed, "public.outbox_event", "timestamp_column = 'event_type'");
+    let mut env = TestEnv::new();
+    outbox(&mut env, "public.outbox_events", "");
+    env.assert_usage_error(&["init"], &["table public.outbox_events does not exist"]);
+    outbox(&mut env, "public.outbox_event", "key = 'orderid'");
+    env.assert_usage_error(&["init"], &["table public.outbox_event has no column \"orderid\"", "order_id"]);
+    outbox(&mut env, "public.outbox_event", "headers = [{ name = 'x', column = ['a', 'b'] }]");
+    env.assert_usage_error(&["init"], &["no column \"a\" or \"b\""]);
+    outbox(&mut env, "public.outbox_event", "timestamp_column = 'event_type'");
     let why = "column event_type of table public.outbox_event cannot be used as the record timestamp";
-    bed.assert_usage_error(&["init"], &[why]);
-    let found = bed.run(&["check"]);
+    env.assert_usage_error(&["init"], &[why]);
+    let found = env.run(&["check"]);
     assert!(found.code == Some(3) && found.stdout.contains(why), "{found:#?}");
-    bed.sql("CREATE VIEW outbox_view AS SELECT * FROM outbox_event");
-    outbox(&mut bed, "public.outbox_view", "");
-    bed.assert_usage_error(&["init"], &["public.outbox_view"]);
-    outbox(&mut bed, "public.outbox_event", "");
-    bed.sql("CREATE TABLE outbox_child () INHERITS (outbox_event)");
-    bed.assert_usage_error(&["init"], &["public.outbox_event", "child tables (INHERITS)"]);
-    bed.sql("DROP TABLE outbox_child; ALTER TABLE outbox_event ADD g text GENERATED ALWAYS AS ('x') STORED");
-    outbox(&mut bed, "public.outbox_event", "headers = [{ name = 'g', column = 'g' }]");
-    bed.assert_usage_error(&["init"], &["no column \"g\""]);
-    bed.sql("ALTER TABLE outbox_event SET UNLOGGED");
-    outbox(&mut bed, "public.outbox_event", "");
-    bed.assert_usage_error(&["init"], &["public.outbox_event", "logged"]);
+    env.sql("CREATE VIEW outbox_view AS SELECT * FROM outbox_event");
+    outbox(&mut env, "public.outbox_view", "");
+    env.assert_usage_error(&["init"], &["public.outbox_view"]);
+    outbox(&mut env, "public.outbox_event", "");
+    env.sql("CREATE TABLE outbox_child () INHERITS (outbox_event)");
+    env.assert_usage_error(&["init"], &["public.outbox_event", "child tables (INHERITS)"]);
+    env.sql("DROP TABLE outbox_child; ALTER TABLE outbox_event ADD g text GENERATED ALWAYS AS ('x') STORED");
+    outbox(&mut env, "public.outbox_event", "headers = [{ name = 'g', column = 'g' }]");
+    env.assert_usage_error(&["init"], &["no column \"g\""]);
+    env.sql("ALTER TABLE outbox_event SET UNLOGGED");
+    outbox(&mut env, "public.outbox_event", "");
+    env.assert_usage_error(&["init"], &["public.outbox_event", "logged"]);
 }
 
 #[apply(test)]
 fn an_error_about_a_preset_column_names_the_preset_and_the_overriding_key() {
-    let mut bed = TestEnv::new();
-    let assert_reported = |bed: &mut TestEnv, commands: &[&str], says: &[&str]| {
+    let mut env = TestEnv::new();
+    let assert_reported = |env: &mut TestEnv, commands: &[&str], says: &[&str]| {
         for command in commands {
-            bed.assert_usage_error(&[command], says);
+            env.assert_usage_error(&[command], says);
         }
-        let check = bed.run(&["check"]);
+        let check = env.run(&["check"]);
         assert!(check.code == Some(3) && says.iter().all(|text| check.stdout.contains(text)), "{check:#?}");
     };
-    bed.sql("ALTER TABLE outbox_event RENAME order_id TO customer_id");
-    assert_reported(&mut bed, &["init"], &["\"order_id\"", "default preset \"order\"", "key = "]);
+    env.sql("ALTER TABLE outbox_event RENAME order_id TO customer_id");
+    assert_reported(&mut env, &["init"], &["\"order_id\"", "default preset \"order\"", "key = "]);
 
 // The user wrote this name, so the preset is not to blame, although it has the same one.
-    outbox(&mut bed, "public.outbox_event", "key = 'order_id'");
-    assert!(!bed.assert_usage_error(&["init"], &["\"order_id\""]).line().contains("preset"));
+    outbox(&mut env, "public.outbox_event", "key = 'order_id'");
+    assert!(!env.assert_usage_error(&["init"], &["\"order_id\""]).line().contains("preset"));
 
-    bed.sql("ALTER TABLE outbox_event RENAME customer_id TO order_id; ALTER TABLE outbox_event ADD timestamp text");
-    bed.init();
-    outbox(&mut bed, "public.outbox_event", "preset = 'debezium'\nid = 'event_id'\nkey = 'order_id'");
-    assert_reported(&mut bed, &["init", "run"], &["\"type\"", "preset \"debezium\"", "headers = "]);
+    env.sql("ALTER TABLE outbox_event RENAME customer_id TO order_id; ALTER TABLE outbox_event ADD timestamp text");
+    env.init();
+    outbox(&mut env, "public.outbox_event", "preset = 'debezium'\nid = 'event_id'\nkey = 'order_id'");
+    assert_reported(&mut env, &["init", "run"], &["\"type\"", "preset \"debezium\"", "headers = "]);
 
 // This column exists, but has an unsuitable type.
-    outbox(&mut bed, "public.outbox_event", "preset = 'quarkus'\nid = 'event_id'\nkey = 'order_id'");
-    assert_reported(&mut bed, &["init", "run"], &["preset \"quarkus\"", "timestamp_column = "]);
+    outbox(&mut env, "public.outbox_event", "preset = 'quarkus'\nid = 'event_id'\nkey = 'order_id'");
+    assert_reported(&mut env, &["init", "run"], &["preset \"quarkus\"", "timestamp_column = "]);
 }
 
 #[apply(test)]
 fn a_preset_column_that_is_missing_only_in_the_wal_names_the_preset() {
-    let mut bed = TestEnv::new();
-    bed.exempt(EVENTS, "the only event cannot be published");
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.sql(
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the only event cannot be published");
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(
         "BEGIN; ALTER TABLE outbox_event RENAME order_id TO customer_id;
          INSERT INTO outbox_event (customer_id, revision, event_type, payload) VALUES (1, 1, 'x', '{}');
          ALTER TABLE outbox_event RENAME customer_id TO order_id; COMMIT",
@@ -196,8 +196,8 @@ fn a_preset_column_that_is_missing_only_in_the_wal_names_the_preset() {
 }
 #[apply(test)]
 fn bad_configuration_is_rejected_before_any_connection() {
-    let mut bed = TestEnv::new();
-    let good = bed.settings.clone();
+    let mut env = TestEnv::new();
+    let good = env.settings.clone();
     let mut cases: Vec<(&str, &str, &[&str])> = vec![
         ("postgres", "publicaton = 'x'", &["publicaton", "did you mean `publication`"]),
         ("postgres", "tls_mode = 'verify_full'", &["verify_full", "verify-full"]),
@@ -248,57 +248,57 @@ fn bad_configuration_is_rejected_before_any_connection() {
             "outbox" => settings.outbox = line.to_owned(),
             _ => settings.url = line.to_owned(),
         }
-        bed.settings = settings;
-        bed.write_config();
-        bed.assert_usage_error(&["init"], says);
+        env.settings = settings;
+        env.write_config();
+        env.assert_usage_error(&["init"], says);
     }
-    bed.settings = good;
-    bed.write_config();
+    env.settings = good;
+    env.write_config();
     // Only librdkafka can validate this property, when the first Kafka client is created.
-    bed.init();
-    bed.settings.properties = "'no.such.property' = 1".to_owned();
-    bed.write_config();
-    bed.assert_usage_error(&["run"], &["no.such.property"]);
-    std::fs::write(&bed.config, "[postgres\nurl = 1").unwrap();
-    let place = format!("{}, line 1", bed.config.display());
-    bed.assert_usage_error(&["init"], &[&place]);
-    bed.config = PathBuf::from("/no/such/file.toml");
-    bed.assert_usage_error(&["init"], &["/no/such/file.toml"]);
+    env.init();
+    env.settings.properties = "'no.such.property' = 1".to_owned();
+    env.write_config();
+    env.assert_usage_error(&["run"], &["no.such.property"]);
+    std::fs::write(&env.config, "[postgres\nurl = 1").unwrap();
+    let place = format!("{}, line 1", env.config.display());
+    env.assert_usage_error(&["init"], &[&place]);
+    env.config = PathBuf::from("/no/such/file.toml");
+    env.assert_usage_error(&["init"], &["/no/such/file.toml"]);
 }
 
 #[apply(test)]
 fn an_invalid_topic_is_rejected_by_name() {
-    let mut bed = TestEnv::new();
+    let mut env = TestEnv::new();
     let long = "t".repeat(250);
     for topic in ["bad topic", "a/b", "créé", "..", "", &long] {
-        bed.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n");
-        bed.write_config();
-        bed.assert_usage_error(&["init"], &[&format!("topic {topic:?} is not a valid Kafka topic name")]);
-        bed.assert_usage_error(&["run"], &["is not a valid Kafka topic name"]);
+        env.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n");
+        env.write_config();
+        env.assert_usage_error(&["init"], &[&format!("topic {topic:?} is not a valid Kafka topic name")]);
+        env.assert_usage_error(&["run"], &["is not a valid Kafka topic name"]);
     }
 }
 
 #[apply(test)]
 fn slot_names_follow_the_servers_rule() {
-    let mut bed = TestEnv::new();
-    let good = bed.slot.clone();
+    let mut env = TestEnv::new();
+    let good = env.slot.clone();
     let a64 = "a".repeat(64);
     let b64 = format!("{}b", "a".repeat(63));
     for slot in ["MySlot", "orders-cdc", &a64, &b64, ""] {
-        bed.slot = slot.to_owned();
-        bed.write_config();
-        bed.assert_usage_error(&["init"], &["postgres.slot", "1 to 63 characters"]);
+        env.slot = slot.to_owned();
+        env.write_config();
+        env.assert_usage_error(&["init"], &["postgres.slot", "1 to 63 characters"]);
     }
     // The flag is validated too.
-    bed.slot = good;
-    bed.write_config();
-    bed.assert_usage_error(&["--slot", "MySlot", "init"], &["MySlot", "1 to 63 characters"]);
-    bed.slot = bed.database.replace(|c: char| !c.is_ascii_digit(), "");
-    bed.write_config();
-    bed.init();
-    bed.insert(1, 1);
-    let _worker = bed.start_streaming();
-    bed.wait_delivered();
+    env.slot = good;
+    env.write_config();
+    env.assert_usage_error(&["--slot", "MySlot", "init"], &["MySlot", "1 to 63 characters"]);
+    env.slot = env.database.replace(|c: char| !c.is_ascii_digit(), "");
+    env.write_config();
+    env.init();
+    env.insert(1, 1);
+    let _worker = env.start_streaming();
+    env.wait_delivered();
 }
 
 #[apply(test)]
@@ -308,52 +308,52 @@ fn only_exact_names_are_used() {
         OUTBOX.replace("outbox_event (", "a_b.outbox_event ("),
         OUTBOX.replace("outbox_event (", "axb.outbox_event (")
     );
-    let mut bed = TestEnv::with(servers::shared_postgres(), shared_kafka(), &tables, &[]);
-    let of_sibling = |bed: &mut TestEnv| {
-        let slot = format!("{}x1yx", bed.database.replace('_', "z"));
+    let mut env = TestEnv::with(servers::shared_postgres(), shared_kafka(), &tables, &[]);
+    let of_sibling = |env: &mut TestEnv| {
+        let slot = format!("{}x1yx", env.database.replace('_', "z"));
         let state = "SELECT s.slot_name || ' ' || s.restart_lsn || ' ' || s.confirmed_flush_lsn || ' ' || p::text
                      FROM pg_replication_slots s JOIN outbox_tailer.position p ON p.slot = s.slot_name WHERE s.slot_name = $1";
-        let state: String = bed.client.query_one(state, &[&slot]).unwrap().get(0);
+        let state: String = env.client.query_one(state, &[&slot]).unwrap().get(0);
         state
     };
-    let database = bed.database.clone();
-    bed.slot = format!("{}x1yx", database.replace('_', "z"));
-    bed.publication = "pxub".to_owned();
-    outbox(&mut bed, "axb.outbox_event", "");
-    bed.init();
-    let before = of_sibling(&mut bed);
+    let database = env.database.clone();
+    env.slot = format!("{}x1yx", database.replace('_', "z"));
+    env.publication = "pxub".to_owned();
+    outbox(&mut env, "axb.outbox_event", "");
+    env.init();
+    let before = of_sibling(&mut env);
 
-    bed.exempt(EVENTS, "the observer slot streams the sibling table");
+    env.exempt(EVENTS, "the observer slot streams the sibling table");
     // As LIKE patterns, these names would match the sibling's names.
-    bed.slot = format!("{database}_1_x");
-    bed.publication = "p_ub".to_owned();
-    outbox(&mut bed, "a_b.outbox_event", "");
-    let init = bed.run(&["init", "--wait", "100"]);
+    env.slot = format!("{database}_1_x");
+    env.publication = "p_ub".to_owned();
+    outbox(&mut env, "a_b.outbox_event", "");
+    let init = env.run(&["init", "--wait", "100"]);
     assert_eq!(init.code, Some(0), "{}", init.stderr);
-    let mut worker = bed.start_streaming();
+    let mut worker = env.start_streaming();
     let insert = |schema: &str, key: i64| {
         format!(
             "INSERT INTO {schema}.outbox_event (order_id, revision, event_type, payload) VALUES ({key}, 1, 'x', '{{}}')"
         )
     };
-    bed.sql(&insert("axb", 1));
-    bed.sql(&insert("a_b", 2));
-    let messages = bed.topic.wait_for_count(1);
+    env.sql(&insert("axb", 1));
+    env.sql(&insert("a_b", 2));
+    let messages = env.topic.wait_for_count(1);
     assert_eq!(messages.iter().map(|m| m.key()).collect::<Vec<_>>(), ["2"]);
     worker.stop();
-    bed.run(&["skip", "none"]);
-    let again = bed.run(&["init", "--start-over", "--from-now", "--wait", "100"]);
+    env.run(&["skip", "none"]);
+    let again = env.run(&["init", "--start-over", "--from-now", "--wait", "100"]);
     assert_eq!(again.code, Some(0), "{}", again.stderr);
-    assert_eq!(of_sibling(&mut bed), before);
+    assert_eq!(of_sibling(&mut env), before);
 }
 
 #[apply(test)]
 fn flags_override_the_environment_which_overrides_the_file() {
-    let mut bed = TestEnv::new();
-    let (url, slot, publication) = (bed.settings.url.clone(), bed.slot.clone(), bed.publication.clone());
-    let config = bed.config.to_str().unwrap().to_owned();
-    let outbox = format!("[{{ table = 'outbox_event', topic = '{}' }}]", bed.topic.name);
-    let brokers = bed.kafka.brokers();
+    let mut env = TestEnv::new();
+    let (url, slot, publication) = (env.settings.url.clone(), env.slot.clone(), env.publication.clone());
+    let config = env.config.to_str().unwrap().to_owned();
+    let outbox = format!("[{{ table = 'outbox_event', topic = '{}' }}]", env.topic.name);
+    let brokers = env.kafka.brokers();
     let all = [
         ("OUTBOX_TAILER_POSTGRES_URL", url.as_str()),
         ("OUTBOX_TAILER_POSTGRES_SLOT", &slot),
@@ -366,8 +366,8 @@ fn flags_override_the_environment_which_overrides_the_file() {
     // (a) The environment alone is enough.
     works(run_in(&all, &["init", "--wait", "100"]));
     // (b) The environment overrides the file, and a flag overrides both.
-    bed.settings.url = "postgres://nobody@127.0.0.1:1/nowhere".to_owned();
-    bed.write_config();
+    env.settings.url = "postgres://nobody@127.0.0.1:1/nowhere".to_owned();
+    env.write_config();
     works(run_in(&[("OUTBOX_TAILER_CONFIG", &config), all[0]], &["init"]));
     works(run_in(
         &[
@@ -406,12 +406,12 @@ fn percent_encoded(text: &str) -> String {
     text.bytes().map(|b| format!("%{b:02X}")).collect()
 }
 
-fn owner_with_password(bed: &mut TestEnv, password: &str) -> String {
-    let name = format!("app_{}", bed.database);
+fn owner_with_password(env: &mut TestEnv, password: &str) -> String {
+    let name = format!("app_{}", env.database);
     let create =
         "SELECT format('CREATE ROLE %I LOGIN SUPERUSER REPLICATION PASSWORD %L', $1::text, $2::text)";
-    let create: String = bed.client.query_one(create, &[&name, &password]).unwrap().get(0);
-    bed.sql(&create);
+    let create: String = env.client.query_one(create, &[&name, &password]).unwrap().get(0);
+    env.sql(&create);
     name
 }
 
@@ -419,10 +419,10 @@ fn owner_with_password(bed: &mut TestEnv, password: &str) -> String {
 fn passwords_of_any_characters_log_in() {
     let server = server_with_passwords("18", &[]);
     server.start_again();
-    let mut bed = TestEnv::on(Arc::new(server), shared_kafka());
-    let user = owner_with_password(&mut bed, PASSWORD);
-    let (port, database) = (bed.postgres.port, bed.database.clone());
-    let file = bed.config.with_file_name("password");
+    let mut env = TestEnv::on(Arc::new(server), shared_kafka());
+    let user = owner_with_password(&mut env, PASSWORD);
+    let (port, database) = (env.postgres.port, env.database.clone());
+    let file = env.config.with_file_name("password");
     std::fs::write(&file, format!("{PASSWORD}\n")).unwrap();
     let plain = format!("postgres://{user}@127.0.0.1:{port}/{database}");
     let escaped = PASSWORD.replace('\\', "\\\\").replace('\'', "\\'");
@@ -439,24 +439,24 @@ fn passwords_of_any_characters_log_in() {
         ),
     ];
     for (url, settings) in &ways {
-        bed.settings.url.clone_from(url);
-        bed.settings.postgres.clone_from(settings);
-        bed.write_config();
-        let ended = bed.run(&["init"]);
+        env.settings.url.clone_from(url);
+        env.settings.postgres.clone_from(settings);
+        env.write_config();
+        let ended = env.run(&["init"]);
         assert_eq!(ended.code, Some(0), "{settings}: {}", ended.stderr);
         // This tests both connections: replication for streaming, and SQL for the position row.
-        let mut worker = bed.start_streaming();
-        bed.insert(1, 1);
-        bed.topic.wait_for_count(1);
+        let mut worker = env.start_streaming();
+        env.insert(1, 1);
+        env.topic.wait_for_count(1);
         worker.stop();
     }
     // A password from the environment is not expanded.
     let literal = "a$HOME$b";
-    bed.sql(&format!("ALTER ROLE {user} PASSWORD '{literal}'"));
-    bed.settings.url = plain;
-    bed.settings.postgres.clear();
-    bed.write_config();
-    let config = bed.config.to_str().unwrap().to_owned();
+    env.sql(&format!("ALTER ROLE {user} PASSWORD '{literal}'"));
+    env.settings.url = plain;
+    env.settings.postgres.clear();
+    env.write_config();
+    let config = env.config.to_str().unwrap().to_owned();
     let ended = run_in(
         &[("HOME", "/root"), ("OUTBOX_TAILER_CONFIG", &config), ("OUTBOX_TAILER_POSTGRES_PASSWORD", literal)],
         &["init"],
@@ -464,14 +464,14 @@ fn passwords_of_any_characters_log_in() {
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
 
     // A missing or wrong password is rejected.
-    bed.assert_usage_error(&["init"], &["password", "127.0.0.1"]);
+    env.assert_usage_error(&["init"], &["password", "127.0.0.1"]);
     for (settings, says) in
         [("password = 'wrong'", "password authentication failed"), ("password_file = '/no/file'", "/no/file")]
     {
-        bed.settings.postgres = settings.to_owned();
-        bed.write_config();
-        bed.assert_usage_error(&["init"], &[says]);
-        bed.assert_usage_error(&["run"], &[says]);
+        env.settings.postgres = settings.to_owned();
+        env.write_config();
+        env.assert_usage_error(&["init"], &[says]);
+        env.assert_usage_error(&["run"], &[says]);
     }
 }
 
@@ -480,63 +480,63 @@ fn no_secret_is_printed() {
     const SECRETS: [&str; 2] = ["S3cr3t%40x", "S3cr3t@x"];
     let server = server_with_passwords("18", &[]);
     server.start_again();
-    let mut bed = TestEnv::on(Arc::new(server), shared_kafka());
-    let user = owner_with_password(&mut bed, SECRETS[1]);
+    let mut env = TestEnv::on(Arc::new(server), shared_kafka());
+    let user = owner_with_password(&mut env, SECRETS[1]);
     let url =
         |port: u16, database: &str| format!("postgres://{user}:{}@127.0.0.1:{port}/{database}", SECRETS[0]);
-    let good = url(bed.postgres.port, &bed.database);
+    let good = url(env.postgres.port, &env.database);
     let hides = |what: &str, printed: &str| {
         assert!(!SECRETS.iter().any(|secret| printed.contains(secret)), "{what}: {printed}");
     };
-    let runs = |bed: &mut TestEnv, what: &str, code: i32, arguments: &[&str]| {
-        bed.write_config();
+    let runs = |env: &mut TestEnv, what: &str, code: i32, arguments: &[&str]| {
+        env.write_config();
         for log in ["info", "trace"] {
-            let ended = bed.run(&[&["--log", log], arguments].concat());
+            let ended = env.run(&[&["--log", log], arguments].concat());
             assert_eq!(ended.code, Some(code), "{what}: {ended:#?}");
             hides(what, &ended.stderr);
             hides(what, &ended.stdout);
         }
     };
-    bed.settings.url = url(1, "nowhere");
-    runs(&mut bed, "a wrong port", 4, &["init"]);
-    bed.settings.url = format!("postgres://u:{}@127.0.0.1:port/x", SECRETS[0]);
-    runs(&mut bed, "a bad URL", 2, &["init"]);
-    bed.settings.url = format!("host=127.0.0.1 user=u password='{} dbname=x", SECRETS[1]);
-    runs(&mut bed, "an open quote", 2, &["init"]);
-    bed.settings.url = url(bed.postgres.port, "no_such_database");
-    runs(&mut bed, "a missing database", 2, &["init"]);
-    bed.settings.url.clone_from(&good);
-    bed.settings.postgres = format!("pasword = '{}'", SECRETS[1]);
-    runs(&mut bed, "a misspelt key", 2, &["init"]);
-    bed.settings.postgres = format!("password = ['{}']", SECRETS[1]);
-    runs(&mut bed, "a password of another type", 2, &["init"]);
-    bed.settings.postgres = "password = 2718281828".to_owned();
-    bed.write_config();
-    assert!(!bed.assert_usage_error(&["init"], &["password"]).line().contains("2718281828"));
-    bed.settings.postgres = format!("password = '{}", SECRETS[1]);
-    runs(&mut bed, "a password whose quote is open", 2, &["init"]);
-    bed.settings.postgres.clear();
-    bed.settings.properties = format!("'sasl.password' = '{}'", SECRETS[1]);
-    runs(&mut bed, "a SASL password among the properties", 2, &["init"]);
-    bed.settings.properties.clear();
-    bed.sql(&format!("ALTER ROLE {user} PASSWORD 'another'"));
-    runs(&mut bed, "a wrong password", 2, &["run"]);
-    bed.sql(&format!("ALTER ROLE {user} PASSWORD '{}'", SECRETS[1]));
-    runs(&mut bed, "help", 0, &["--help"]);
-    runs(&mut bed, "a dry run", 0, &["init", "--dry-run"]);
-    runs(&mut bed, "init", 0, &["init"]);
+    env.settings.url = url(1, "nowhere");
+    runs(&mut env, "a wrong port", 4, &["init"]);
+    env.settings.url = format!("postgres://u:{}@127.0.0.1:port/x", SECRETS[0]);
+    runs(&mut env, "a bad URL", 2, &["init"]);
+    env.settings.url = format!("host=127.0.0.1 user=u password='{} dbname=x", SECRETS[1]);
+    runs(&mut env, "an open quote", 2, &["init"]);
+    env.settings.url = url(env.postgres.port, "no_such_database");
+    runs(&mut env, "a missing database", 2, &["init"]);
+    env.settings.url.clone_from(&good);
+    env.settings.postgres = format!("pasword = '{}'", SECRETS[1]);
+    runs(&mut env, "a misspelt key", 2, &["init"]);
+    env.settings.postgres = format!("password = ['{}']", SECRETS[1]);
+    runs(&mut env, "a password of another type", 2, &["init"]);
+    env.settings.postgres = "password = 2718281828".to_owned();
+    env.write_config();
+    assert!(!env.assert_usage_error(&["init"], &["password"]).line().contains("2718281828"));
+    env.settings.postgres = format!("password = '{}", SECRETS[1]);
+    runs(&mut env, "a password whose quote is open", 2, &["init"]);
+    env.settings.postgres.clear();
+    env.settings.properties = format!("'sasl.password' = '{}'", SECRETS[1]);
+    runs(&mut env, "a SASL password among the properties", 2, &["init"]);
+    env.settings.properties.clear();
+    env.sql(&format!("ALTER ROLE {user} PASSWORD 'another'"));
+    runs(&mut env, "a wrong password", 2, &["run"]);
+    env.sql(&format!("ALTER ROLE {user} PASSWORD '{}'", SECRETS[1]));
+    runs(&mut env, "help", 0, &["--help"]);
+    runs(&mut env, "a dry run", 0, &["init", "--dry-run"]);
+    runs(&mut env, "init", 0, &["init"]);
 
     // Check the log of a worker that streams, and of one that fails SASL authentication.
-    let mut worker = bed.start_with(&["--log", "trace"]);
+    let mut worker = env.start_with(&["--log", "trace"]);
     worker.wait_until_streaming();
-    bed.insert(1, 1);
-    bed.topic.wait_for_count(1);
+    env.insert(1, 1);
+    env.topic.wait_for_count(1);
     worker.stop();
     hides("a worker", &format!("{:?}", worker.log()));
-    bed.settings.kafka = format!("sasl_password = '{}'", SECRETS[1]);
-    bed.settings.properties = "'security.protocol' = 'SASL_PLAINTEXT'\n'sasl.mechanisms' = 'PLAIN'\n'sasl.username' = 'u'\ndebug = 'security,broker'".to_owned();
-    bed.write_config();
-    let mut worker = bed.start_with(&["--log", "trace"]);
+    env.settings.kafka = format!("sasl_password = '{}'", SECRETS[1]);
+    env.settings.properties = "'security.protocol' = 'SASL_PLAINTEXT'\n'sasl.mechanisms' = 'PLAIN'\n'sasl.username' = 'u'\ndebug = 'security,broker'".to_owned();
+    env.write_config();
+    let mut worker = env.start_with(&["--log", "trace"]);
     worker.wait_for_log("waiting: no answer from Kafka");
     worker.stop();
     hides("a worker without access to Kafka", &format!("{:?}", worker.log()));
@@ -544,33 +544,33 @@ fn no_secret_is_printed() {
 
 #[apply(test)]
 fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
-    let mut bed = TestEnv::new();
-    let (slot, database) = (bed.slot.clone(), bed.database.clone());
-    let refuses = |bed: &mut TestEnv, says: &str| {
+    let mut env = TestEnv::new();
+    let (slot, database) = (env.slot.clone(), env.database.clone());
+    let refuses = |env: &mut TestEnv, says: &str| {
         for arguments in [&["init"][..], &["init", "--adopt-slot", &slot], &["init", "--start-over"]] {
-            bed.assert_usage_error(arguments, &[&format!("slot {slot}"), says]);
+            env.assert_usage_error(arguments, &[&format!("slot {slot}"), says]);
         }
-        bed.assert_usage_error(&["run"], &["init"]);
+        env.assert_usage_error(&["run"], &["init"]);
     };
-    let drop_slot = |bed: &mut TestEnv| bed.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
+    let drop_slot = |env: &mut TestEnv| env.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
 
-    bed.sql(&format!("SELECT pg_create_physical_replication_slot('{slot}')"));
-    refuses(&mut bed, "physical");
-    drop_slot(&mut bed);
-    bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')"));
-    refuses(&mut bed, "test_decoding");
-    drop_slot(&mut bed);
-    bed.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput', false, true)"));
-    refuses(&mut bed, "two_phase");
-    drop_slot(&mut bed);
-    let mut other = bed.connect();
+    env.sql(&format!("SELECT pg_create_physical_replication_slot('{slot}')"));
+    refuses(&mut env, "physical");
+    drop_slot(&mut env);
+    env.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')"));
+    refuses(&mut env, "test_decoding");
+    drop_slot(&mut env);
+    env.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput', false, true)"));
+    refuses(&mut env, "two_phase");
+    drop_slot(&mut env);
+    let mut other = env.connect();
     other
         .batch_execute(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput', true)"))
         .unwrap();
-    refuses(&mut bed, "temporary");
+    refuses(&mut env, "temporary");
     drop(other);
     crate::support::eventually("the temporary slot is gone", || {
-        bed.value::<bool>(&format!(
+        env.value::<bool>(&format!(
             "SELECT NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{slot}')"
         ))
         .then_some(())
@@ -581,20 +581,20 @@ fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
         .batch_execute(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"))
         .unwrap();
     refuses(
-        &mut bed,
+        &mut env,
         &format!("belongs to database {}, not {database}", other.database),
     );
-    bed.assert_usage_error(&["init"], &[&format!("connect to database {}", other.database)]);
+    env.assert_usage_error(&["init"], &[&format!("connect to database {}", other.database)]);
     drop(other); // this also drops its slots
 
     // After `init`, the slot is replaced with a physical one.
-    bed.init();
-    drop_slot(&mut bed);
-    bed.sql(&format!("SELECT pg_create_physical_replication_slot('{slot}')"));
-    let ended = bed.run(&["run", "--exit-on-refusal"]);
+    env.init();
+    drop_slot(&mut env);
+    env.sql(&format!("SELECT pg_create_physical_replication_slot('{slot}')"));
+    let ended = env.run(&["run", "--exit-on-refusal"]);
     assert_eq!(ended.code, Some(3), "{ended:#?}");
     assert!(ended.stderr.contains(&format!("slot {slot} is a physical slot")), "{}", ended.stderr);
-    drop_slot(&mut bed);
+    drop_slot(&mut env);
 }
 
 /// A CA that issues test certificates in PEM format.
@@ -642,16 +642,16 @@ pub fn server_with_tls(authority: &TestCa) -> Postgres {
 fn tls_modes_mean_what_they_mean_in_libpq() {
     let folder = servers::folder("certificates");
     let (right, wrong) = (TestCa::new(&folder, "right"), TestCa::new(&folder, "wrong"));
-    let mut bed = TestEnv::on(Arc::new(server_with_tls(&right)), shared_kafka());
-    bed.settings.observe = "listen = 'off'".to_owned(); // the monitoring session would connect at an unpredictable time
-    let user = owner_with_password(&mut bed, PASSWORD);
-    let (port, database) = (bed.postgres.port, bed.database.clone());
-    let set = |bed: &mut TestEnv, mode: &str, ca: Option<&TestCa>, host: &str| {
-        bed.settings.url =
+    let mut env = TestEnv::on(Arc::new(server_with_tls(&right)), shared_kafka());
+    env.settings.observe = "listen = 'off'".to_owned(); // the monitoring session would connect at an unpredictable time
+    let user = owner_with_password(&mut env, PASSWORD);
+    let (port, database) = (env.postgres.port, env.database.clone());
+    let set = |env: &mut TestEnv, mode: &str, ca: Option<&TestCa>, host: &str| {
+        env.settings.url =
             format!("postgres://{user}:{}@{host}:{port}/{database}", percent_encoded(PASSWORD));
         let ca = ca.map_or(String::new(), |ca| format!("tls_ca_file = '{}'", ca.file.display()));
-        bed.settings.postgres = format!("tls_mode = '{mode}'\n{ca}");
-        bed.write_config();
+        env.settings.postgres = format!("tls_mode = '{mode}'\n{ca}");
+        env.write_config();
     };
     let (right, wrong) = (Some(&right), Some(&wrong));
     let cases = [
@@ -672,12 +672,12 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
         ("verify-full", None, "localhost", false),
     ];
     for (mode, ca, host, connects) in cases {
-        set(&mut bed, mode, ca, host);
+        set(&mut env, mode, ca, host);
         if connects {
-            let ended = bed.run(&["init"]);
+            let ended = env.run(&["init"]);
             assert_eq!(ended.code, Some(0), "{mode} {host}: {ended:#?}");
         } else {
-            bed.assert_usage_error(&["init"], &[host, "certificate"]);
+            env.assert_usage_error(&["init"], &[host, "certificate"]);
         }
     }
     // Both sessions of a running worker obey the same setting.
@@ -687,38 +687,38 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
         ("require", None, true),
         ("verify-full", right, true),
     ] {
-        set(&mut bed, mode, ca, "localhost");
-        let mut worker = bed.start_streaming();
+        set(&mut env, mode, ca, "localhost");
+        let mut worker = env.start_streaming();
         let sql = format!(
             "SELECT a.backend_type || ' ' || s.ssl FROM pg_stat_ssl s JOIN pg_stat_activity a USING (pid) WHERE a.usename = '{user}' ORDER BY 1"
         );
         let expected = [format!("client backend {encrypted}"), format!("walsender {encrypted}")];
         // The previous worker's sessions might still be closing.
         eventually(mode, || {
-            let sessions = bed.client.query(&sql, &[]).unwrap();
+            let sessions = env.client.query(&sql, &[]).unwrap();
             sessions.iter().map(|row| row.get::<_, String>(0)).eq(expected.iter().cloned()).then_some(())
         });
         worker.stop();
     }
     // Use the TLS parameters of a URL, as copied from psql.
-    set(&mut bed, "verify-full", None, "localhost");
-    bed.settings.postgres.clear();
-    bed.settings.url.push_str(&format!("?sslmode=verify-full&sslrootcert={}", right.unwrap().file.display()));
-    bed.write_config();
-    assert_eq!(bed.run(&["init"]).code, Some(0));
+    set(&mut env, "verify-full", None, "localhost");
+    env.settings.postgres.clear();
+    env.settings.url.push_str(&format!("?sslmode=verify-full&sslrootcert={}", right.unwrap().file.display()));
+    env.write_config();
+    assert_eq!(env.run(&["init"]).code, Some(0));
     // Make the server reject connections without TLS.
     let rules = format!(
         "local all all trust\nhostnossl all {user} all reject\nhost all postgres all trust\nhost all all all scram-sha-256\n"
     );
-    std::fs::write(bed.postgres.data.join("pg_hba.conf"), rules).unwrap();
-    bed.sql("SELECT pg_reload_conf()");
+    std::fs::write(env.postgres.data.join("pg_hba.conf"), rules).unwrap();
+    env.sql("SELECT pg_reload_conf()");
     crate::support::eventually("plain connections are rejected", || {
-        set(&mut bed, "disable", None, "localhost");
-        let ended = bed.run(&["init"]);
+        set(&mut env, "disable", None, "localhost");
+        let ended = env.run(&["init"]);
         (ended.code == Some(2) && ended.line().contains("pg_hba.conf")).then_some(())
     });
-    set(&mut bed, "require", None, "localhost");
-    assert_eq!(bed.run(&["init"]).code, Some(0));
+    set(&mut env, "require", None, "localhost");
+    assert_eq!(env.run(&["init"]).code, Some(0));
     let _ = std::fs::remove_dir_all(folder);
 }
 
@@ -728,24 +728,24 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
 fn scram_is_bound_to_the_tls_channel() {
     let folder = servers::folder("certificates");
     let (right, wrong) = (TestCa::new(&folder, "right"), TestCa::new(&folder, "wrong"));
-    let mut bed = TestEnv::on(Arc::new(server_with_tls(&right)), shared_kafka());
-    let user = owner_with_password(&mut bed, PASSWORD);
-    let database = bed.database.clone();
+    let mut env = TestEnv::on(Arc::new(server_with_tls(&right)), shared_kafka());
+    let user = owner_with_password(&mut env, PASSWORD);
+    let database = env.database.clone();
     // With a fixed buffer size the program connects once. Otherwise a slow response makes it
     // reconnect, which shifts the connection numbers.
-    bed.settings.postgres = "tls_mode = 'require'\nreceive_buffer_bytes = 131072".to_owned();
+    env.settings.postgres = "tls_mode = 'require'\nreceive_buffer_bytes = 131072".to_owned();
     let mut intercepted = |user: &str, connection| {
         let interceptor = Interceptor {
-            server_port: bed.postgres.port,
+            server_port: env.postgres.port,
             ca_certificate: std::fs::read_to_string(&right.file).unwrap(),
             presented: wrong.certify("localhost"),
             connection,
         };
         let port = interceptor.start();
-        bed.settings.url =
+        env.settings.url =
             format!("postgres://{user}:{}@localhost:{port}/{database}", percent_encoded(PASSWORD));
-        bed.write_config();
-        bed.run(&["init"])
+        env.write_config();
+        env.run(&["init"])
     };
     // The interception works: it goes unnoticed if the server asks for no password.
     let trusted = intercepted("postgres", None);
@@ -763,68 +763,68 @@ fn scram_is_bound_to_the_tls_channel() {
 
 #[apply(test)]
 fn a_missing_topic_is_waited_for() {
-    let mut bed = TestEnv::new();
-    bed.init();
-    let name = format!("late-{}", bed.database);
-    bed.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{name}'\n");
-    bed.topic.name.clone_from(&name);
-    bed.write_config();
-    bed.insert(1, 5);
-    let before = bed.positions();
-    let mut worker = bed.start();
+    let mut env = TestEnv::new();
+    env.init();
+    let name = format!("late-{}", env.database);
+    env.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{name}'\n");
+    env.topic.name.clone_from(&name);
+    env.write_config();
+    env.insert(1, 5);
+    let before = env.positions();
+    let mut worker = env.start();
     let line = worker.wait_for_log(&format!("waiting: topic {name} does not exist"));
     assert_eq!(line["ready"], false);
     // The worker retries, but does not log each attempt.
     let connections = "SELECT sessions FROM pg_stat_database WHERE datname = current_database()";
-    let first: i64 = bed.value(connections);
+    let first: i64 = env.value(connections);
     crate::support::eventually("the worker has retried several times", || {
-        (bed.value::<i64>(connections) > first + 8).then_some(())
+        (env.value::<i64>(connections) > first + 8).then_some(())
     });
     let logged = worker.logged("waiting: ").len();
         assert!(logged < 5, "logged {logged} times"); // a slow broker adds lines with a different cause
-    assert_eq!(bed.positions(), before);
-    bed.topic = Topic::create(&bed.kafka.brokers(), &name, 6, &[]);
+    assert_eq!(env.positions(), before);
+    env.topic = Topic::create(&env.kafka.brokers(), &name, 6, &[]);
     worker.wait_until_streaming();
-    assert_eq!(bed.wait_delivered().1.duplicates, 0);
-    bed.wait_confirmed();
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
+    env.wait_confirmed();
 }
 
 #[apply(test)]
 fn an_unreachable_server_is_waited_for() {
-    let mut bed = TestEnv::on(Arc::new(Postgres::start(&[])), shared_kafka());
-    bed.init();
-    bed.postgres.stop("fast");
-    let ended = bed.run(&["init"]);
+    let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), shared_kafka());
+    env.init();
+    env.postgres.stop("fast");
+    let ended = env.run(&["init"]);
     assert_eq!(ended.code, Some(4), "{ended:#?}");
-    assert!(ended.line().contains(&format!("127.0.0.1:{}", bed.postgres.port)), "{}", ended.line());
-    let mut worker = bed.start();
+    assert!(ended.line().contains(&format!("127.0.0.1:{}", env.postgres.port)), "{}", ended.line());
+    let mut worker = env.start();
     let line = worker.wait_for_log("waiting: ");
     assert_eq!(line["ready"], false);
     assert!(
-        line["message"].as_str().unwrap().contains(&format!("127.0.0.1:{}", bed.postgres.port)),
+        line["message"].as_str().unwrap().contains(&format!("127.0.0.1:{}", env.postgres.port)),
         "{line}"
     );
-    bed.postgres.start_again();
+    env.postgres.start_again();
     worker.wait_until_streaming();
-    bed.client = postgres::Client::connect(&bed.postgres.url(&bed.database), NoTls).unwrap();
-    bed.insert(1, 1);
-    bed.wait_delivered();
+    env.client = postgres::Client::connect(&env.postgres.url(&env.database), NoTls).unwrap();
+    env.insert(1, 1);
+    env.wait_delivered();
     worker.stop();
 }
 
 #[apply(test)]
 fn an_unreachable_broker_is_waited_for() {
     let kafka = Arc::new(Kafka::start(&[]));
-    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&kafka));
-    bed.init();
-    bed.insert(1, 1);
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&kafka));
+    env.init();
+    env.insert(1, 1);
     kafka.stop("TERM");
-    let mut worker = bed.start();
+    let mut worker = env.start();
     let line = worker.wait_for_log("waiting: ");
     assert_eq!(line["ready"], false);
     assert!(line["message"].as_str().unwrap().contains(&kafka.brokers()), "{line}");
     kafka.start_again();
     worker.wait_until_streaming();
-    assert_eq!(bed.wait_delivered().1.duplicates, 0);
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
     worker.stop();
 }

@@ -12,7 +12,7 @@ use postgres::types::PgLsn;
 
 use crate::results::Results;
 use crate::load::{self, Load};
-use crate::support::bed::{self, Bed, EVENTS, POSITIONS};
+use crate::support::test_env::{self, TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Kafka, Postgres};
@@ -21,7 +21,7 @@ use crate::support::worker::Worker;
 const SETTINGS: &[&str] = &["hot_standby_feedback=on", "primary_slot_name=standby", "wal_keep_size=256MB"];
 
 struct Cluster {
-    bed: Bed,
+    env: TestEnv,
     worker: Worker,
     /// Open transactions on another table, oldest first. They delay the consistent point.
     open: VecDeque<Client>,
@@ -43,95 +43,95 @@ pub fn run(
         "CREATE TABLE sales_order (order_id bigint PRIMARY KEY, revision bigint NOT NULL DEFAULT 0);
          INSERT INTO sales_order SELECT generate_series(1, {}); CREATE TABLE other (n integer); {}",
         load::ORDERS,
-        bed::OUTBOX
+        test_env::OUTBOX
     );
-    let mut bed = Bed::with(Arc::new(Postgres::start(SETTINGS)), kafka, &tables, &[]);
-    bed.exempt(EVENTS, "the test's own slot is not on the standby");
-    bed.exempt(POSITIONS, "there are several slots and rows");
+    let mut env = TestEnv::with(Arc::new(Postgres::start(SETTINGS)), kafka, &tables, &[]);
+    env.exempt(EVENTS, "the test's own slot is not on the standby");
+    env.exempt(POSITIONS, "there are several slots and rows");
     let mut spare_port = servers::free_port();
-    let hosts = format!("127.0.0.1:{},127.0.0.1:{spare_port}", bed.postgres.port);
-    bed.settings.url = format!("postgres://postgres@{hosts}/{}", bed.database);
-    bed.sessions = format!("{}?target_session_attrs=read-write", bed.settings.url);
-    bed.settings.worker = "watermark_interval_ms = 300".to_owned();
+    let hosts = format!("127.0.0.1:{},127.0.0.1:{spare_port}", env.postgres.port);
+    env.settings.url = format!("postgres://postgres@{hosts}/{}", env.database);
+    env.primary_url = format!("{}?target_session_attrs=read-write", env.settings.url);
+    env.settings.worker = "watermark_interval_ms = 300".to_owned();
     if exactly_once {
-        bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
+        env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     }
-    bed.write_config();
-    bed.does(&["init"]);
-    let load = Load::start(&bed.sessions, None, &mut random);
-    let worker = bed.streaming();
-    let mut cluster = Cluster { bed, worker, open: VecDeque::new(), long: None, random };
+    env.write_config();
+    env.run_ok(&["init"]);
+    let load = Load::start(&env.primary_url, None, &mut random);
+    let worker = env.start_streaming();
+    let mut cluster = Cluster { env, worker, open: VecDeque::new(), long: None, random };
     for _ in 0..failovers {
         let standby = cluster.standby(spare_port);
-        spare_port = cluster.bed.postgres.port;
+        spare_port = cluster.env.postgres.port;
         figures.copied_slots += 1;
         figures.gaps += usize::from(cluster.fail_over(standby));
     }
     drop(load);
 
-    let Cluster { mut bed, mut worker, .. } = cluster;
-    let end: PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
+    let Cluster { mut env, mut worker, .. } = cluster;
+    let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
     eventually("the position passes every event", || {
-        bed.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
-        (bed.positions().1 >= end.into()).then_some(())
+        env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
+        (env.positions().1 >= end.into()).then_some(())
     });
     worker.stop();
     let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
     let event = |row: postgres::Row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 };
     let committed =
-        Committed { events: bed.client.query(sql, &[]).unwrap().into_iter().map(event).collect() };
+        Committed { events: env.client.query(sql, &[]).unwrap().into_iter().map(event).collect() };
     // A committed Kafka transaction becomes visible a moment later.
     let deadline = Instant::now() + Duration::from_secs(10);
     let found = eventually("the topic is read", || {
-        Some(oracle::judge(&committed, &bed.topic.read()))
+        Some(oracle::compare(&committed, &env.topic.read()))
             .filter(|found| found.lost.is_empty() || Instant::now() > deadline)
     });
     figures.add(committed.events.len(), &found);
     figures.seconds += began.elapsed().as_secs_f64();
-    if exactly_once && found.repeats > 0 {
-        figures.broken.push(format!("{} events are duplicated", found.repeats));
+    if exactly_once && found.duplicates > 0 {
+        figures.broken.push(format!("{} events are duplicated", found.duplicates));
     }
 }
 
 impl Cluster {
     /// Starts a standby, copies the slot to it, and advances the copy a few times.
     fn standby(&mut self, port: u16) -> Postgres {
-        self.bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
-        let mut standby = Postgres::stopped_standby_of(&self.bed.postgres, SETTINGS);
+        self.env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+        let mut standby = Postgres::stopped_standby_of(&self.env.postgres, SETTINGS);
         standby.port = port;
         standby.start_again();
         // The worker publishes nothing that the standby lacks, so the table holds every published event.
-        self.bed.reload("SET synchronized_standby_slots = 'standby'");
-        let created: PgLsn = self.bed.value("SELECT pg_current_wal_insert_lsn()");
+        self.env.reload("SET synchronized_standby_slots = 'standby'");
+        let created: PgLsn = self.env.value("SELECT pg_current_wal_insert_lsn()");
         self.churn();
         self.long = self.random.bool().then(|| self.begin());
         let moved = format!(
             "SELECT restart_lsn >= '{created}' FROM pg_replication_slots WHERE slot_name = '{}'",
-            self.bed.slot
+            self.env.slot
         );
         // Until then the base backup has the slot's snapshot.
         eventually("the slot restarts after the base backup", || {
             self.churn();
-            self.bed.value::<bool>(&moved).then_some(())
+            self.env.value::<bool>(&moved).then_some(())
         });
         standby.stop("fast");
-        standby.copy_slot_from(&self.bed.postgres, &self.bed.slot);
+        standby.copy_slot_from(&self.env.postgres, &self.env.slot);
         standby.start_again();
         for _ in 0..self.random.usize(0..4) {
             self.churn();
-            let confirmed = PgLsn::from(self.bed.positions().0);
+            let confirmed = PgLsn::from(self.env.positions().0);
             let advance = format!(
                 "SET statement_timeout = 1000; SELECT pg_replication_slot_advance('{}', '{confirmed}')",
-                self.bed.slot
+                self.env.slot
             );
             // It can time out, as Patroni's does.
-            let _ = standby.connect(&self.bed.database).batch_execute(&advance);
+            let _ = standby.connect(&self.env.database).batch_execute(&advance);
         }
         standby
     }
 
     fn begin(&self) -> Client {
-        let mut client = self.bed.connect();
+        let mut client = self.env.connect();
         client.batch_execute("BEGIN; INSERT INTO other VALUES (1)").unwrap();
         client
     }
@@ -141,15 +141,15 @@ impl Cluster {
         self.open.push_back(self.begin());
         let keep = [0, 1, 1, 2][self.random.usize(..4)];
         self.open.drain(..self.open.len().saturating_sub(keep));
-        self.bed.sql("SELECT pg_log_standby_snapshot()");
+        self.env.sql("SELECT pg_log_standby_snapshot()");
         std::thread::sleep(Duration::from_millis(self.random.u64(0..300))); // waits for a random time
     }
 
     /// Promotes the standby and waits until the worker has caught up. Returns whether `recover` was
     /// needed.
     fn fail_over(&mut self, standby: Postgres) -> bool {
-        let bed = &mut self.bed;
-        bed.postgres.stop("immediate");
+        let env = &mut self.env;
+        env.postgres.stop("immediate");
         self.open.clear();
         self.long = None;
         let dies = self.random.bool();
@@ -157,27 +157,27 @@ impl Cluster {
             self.worker.kill();
         }
         let refusals = if dies { 0 } else { self.worker.logged("refused: ").len() };
-        bed.postgres = Arc::new(standby);
-        bed.client = bed.connect();
-        bed.sql("SELECT pg_promote()");
-        bed.reload("RESET synchronized_standby_slots");
+        env.postgres = Arc::new(standby);
+        env.client = env.connect();
+        env.sql("SELECT pg_promote()");
+        env.reload("RESET synchronized_standby_slots");
         if dies {
-            self.worker = bed.start();
+            self.worker = env.start();
         }
-        let end: PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
+        let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
         let halted = eventually("the worker catches up or halts", || {
             let halted = self.worker.logged("refused: ").len() > refusals;
-            (halted || bed.positions().1 > end.into()).then_some(halted)
+            (halted || env.positions().1 > end.into()).then_some(halted)
         });
         if halted {
             let refusal = self.worker.logged("refused: ").remove(refusals);
             assert_eq!(refusal["refusal"], "gap", "{refusal}");
             eprintln!("{}", refusal["message"]);
-            bed.refusal_is_recorded();
-            assert_eq!(bed.run(&["prune", "--retention", "0s"]).code, Some(3));
-            bed.does(&["recover"]);
-            let end: PgLsn = bed.value("SELECT pg_current_wal_flush_lsn()");
-            eventually("the worker catches up", || (bed.positions().1 > end.into()).then_some(()));
+            env.wait_refusal_recorded();
+            assert_eq!(env.run(&["prune", "--retention", "0s"]).code, Some(3));
+            env.run_ok(&["recover"]);
+            let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
+            eventually("the worker catches up", || (env.positions().1 > end.into()).then_some(()));
         }
         halted
     }

@@ -13,7 +13,7 @@ use crate::results::Results;
 use crate::load::{self, Load};
 use crate::promotion;
 use crate::requests;
-use crate::support::bed::{self, Bed, Rule};
+use crate::support::test_env::{self, TestEnv, Invariant};
 use crate::support::eventually;
 use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::{self, Message};
@@ -76,7 +76,7 @@ const LIMIT_BYTES: &str = "100000";
 const PROGRESS: Duration = Duration::from_secs(30);
 
 pub struct TortureEnv<'a> {
-    pub bed: Bed,
+    pub env: TestEnv,
     pub worker: Worker,
     pub standby: Option<Postgres>,
     pub random: fastrand::Rng,
@@ -125,38 +125,38 @@ impl<'a> TortureEnv<'a> {
             "CREATE TABLE sales_order (order_id bigint PRIMARY KEY, revision bigint NOT NULL DEFAULT 0);
              INSERT INTO sales_order SELECT generate_series(1, {}); {}",
             load::ORDERS,
-            bed::OUTBOX
+            test_env::OUTBOX
         );
         let settings = if with_standby { promotion::SETTINGS } else { &[] };
         let postgres = Arc::new(Postgres::start(settings));
         let limit = [("max.message.bytes", LIMIT_BYTES)];
         let limits = if poison.is_some() { &limit[..] } else { &[] };
-        let mut bed = Bed::with(postgres, Arc::clone(&cluster[0]), &tables, limits);
-        let proxy = faults.contains(&FaultKind::Requests).then(|| KafkaProxy::start(&bed.brokers));
+        let mut env = TestEnv::with(postgres, Arc::clone(&cluster[0]), &tables, limits);
+        let proxy = faults.contains(&FaultKind::Requests).then(|| KafkaProxy::start(&env.brokers));
         if let Some(proxy) = &proxy {
-            bed.brokers = proxy.brokers();
-            bed.write_config();
+            env.brokers = proxy.brokers();
+            env.write_config();
         }
         if poison.is_some() {
-            enable_parking(&mut bed);
+            enable_parking(&mut env);
         }
         if exactly_once {
-            bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
-            bed.exempt(&[Rule::PositionBehindTopic], "committed records become visible after a short delay");
-            bed.write_config();
+            env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+            env.exempt(&[Invariant::PositionBehindTopic], "committed records become visible after a short delay");
+            env.write_config();
         }
-        bed.exempt(&[Rule::SlotForward], "a crash rewinds a slot to its last saved state");
+        env.exempt(&[Invariant::SlotForward], "a crash rewinds a slot to its last saved state");
         if with_standby {
-            bed.init_with_failover();
+            env.init_with_failover();
         } else {
-            bed.init();
+            env.init();
         }
-        let standby = with_standby.then(|| promotion::first_standby(&mut bed));
-        let watch = Watch::start(&bed.topic);
-        let load = Some(Load::start(&bed.sessions, poison, &mut random));
-        let worker = bed.streaming();
+        let standby = with_standby.then(|| promotion::first_standby(&mut env));
+        let watch = Watch::start(&env.topic);
+        let load = Some(Load::start(&env.primary_url, poison, &mut random));
+        let worker = env.start_streaming();
         let mut ground = TortureEnv {
-            bed,
+            env,
             worker,
             standby,
             random,
@@ -214,11 +214,11 @@ impl<'a> TortureEnv<'a> {
     /// fault may interrupt the retry.
     fn retry_parked(&mut self) {
         self.figures.retries += 1;
-        self.bed.topic.set("max.message.bytes", "10000000");
+        self.env.topic.set("max.message.bytes", "10000000");
         let wait = if self.random.bool() { "0" } else { "30" };
-        self.bed.run(&["parked", "--retry", "--wait", wait]);
+        self.env.run(&["parked", "--retry", "--wait", wait]);
         if self.random.bool() {
-            self.bed.topic.set("max.message.bytes", LIMIT_BYTES);
+            self.env.topic.set("max.message.bytes", LIMIT_BYTES);
         }
     }
 
@@ -226,7 +226,7 @@ impl<'a> TortureEnv<'a> {
         self.random_pause(400);
         self.worker.kill();
         self.record_fault(FaultKind::Kill);
-        self.worker = self.bed.start();
+        self.worker = self.env.start();
         // Some workers are killed again while they start or catch up.
         match self.random.u8(0..8) {
             0 => {}
@@ -240,10 +240,10 @@ impl<'a> TortureEnv<'a> {
 
     fn postgres(&mut self) {
         self.random_pause(400);
-        self.bed.postgres.stop("immediate");
+        self.env.postgres.stop("immediate");
         self.record_fault(FaultKind::Postgres);
-        self.bed.postgres.start_again();
-        self.bed.client = self.bed.connect();
+        self.env.postgres.start_again();
+        self.env.client = self.env.connect();
         self.wait_for_recovery(false);
         self.wait_for_catch_up();
     }
@@ -278,7 +278,7 @@ impl<'a> TortureEnv<'a> {
         if let Some(returning) = self.returning.take() {
             returning.join().expect("the broker starts again");
         }
-        let topic = &self.bed.topic;
+        let topic = &self.env.topic;
         let consumer: BaseConsumer = oracle::consumer(&topic.brokers);
         eventually("every replica is in sync", || {
             let metadata = consumer.fetch_metadata(None, Duration::from_secs(5)).ok()?;
@@ -328,8 +328,8 @@ impl<'a> TortureEnv<'a> {
 
     /// Waits until the position has passed everything that is committed now.
     pub fn wait_for_catch_up(&mut self) {
-        let end: PgLsn = self.bed.value("SELECT pg_current_wal_flush_lsn()");
-        eventually("the worker catches up", || (self.bed.positions().1 >= end.into()).then_some(()));
+        let end: PgLsn = self.env.value("SELECT pg_current_wal_flush_lsn()");
+        eventually("the worker catches up", || (self.env.positions().1 >= end.into()).then_some(()));
         self.steady = true;
     }
 
@@ -339,7 +339,7 @@ impl<'a> TortureEnv<'a> {
             if let Some(at) = self.watch.recovered(all) {
                 return at;
             }
-            let ended = self.worker.has_ended();
+            let ended = self.worker.try_wait();
             let log = || self.worker.log().split_off(self.worker.log().len().saturating_sub(5));
             assert!(ended.is_none(), "the worker ended with {ended:?}: {:#?}", log());
             assert!(Instant::now() < deadline, "no new message within {LIMIT:?}: {:#?}", log());
@@ -349,7 +349,7 @@ impl<'a> TortureEnv<'a> {
 
     /// Returns the topic's messages, without the events that were lost with an old primary.
     pub fn messages(&self) -> Vec<Message> {
-        let mut messages = self.bed.topic.read();
+        let mut messages = self.env.topic.read();
         messages.retain(|message| !self.phantoms.contains(&message.id()));
         messages
     }
@@ -358,32 +358,32 @@ impl<'a> TortureEnv<'a> {
     pub fn finish(mut self) {
         self.wait_for_replicas();
         drop(self.load.take());
-        self.bed.client = self.bed.connect();
-        let committed = self.bed.committed();
+        self.env.client = self.env.connect();
+        let committed = self.env.committed();
         if self.poison.is_some() {
-            self.bed.topic.set("max.message.bytes", "10000000");
+            self.env.topic.set("max.message.bytes", "10000000");
             // On an idle server, the position does not advance beyond the last event.
             let last = committed.events.last().map_or(0, |event| event.end_lsn);
             eventually("the worker has passed every event", || {
-                (self.bed.positions().1 >= last).then_some(())
+                (self.env.positions().1 >= last).then_some(())
             });
             eventually("nothing is parked", || {
-                self.bed.run(&["parked", "--retry"]);
-                self.bed.run(&["parked"]).stdout.contains("no events are parked or dead-lettered").then_some(())
+                self.env.run(&["parked", "--retry"]);
+                self.env.run(&["parked"]).stdout.contains("no events are parked or dead-lettered").then_some(())
             });
         }
         self.wait_for_all(&committed);
         self.count_repeats();
         let last = committed.events.last().map_or(0, |event| event.end_lsn);
-        eventually("everything is confirmed", || (self.bed.positions().0 >= last).then_some(()));
-        let samples = self.bed.unwatch();
+        eventually("everything is confirmed", || (self.env.positions().0 >= last).then_some(()));
+        let samples = self.env.stop_sampling();
         let messages = self.messages();
         self.figures.samples += samples.count();
         self.figures.seconds += self.began.elapsed().as_secs_f64();
-        let found = oracle::judge(&committed, &messages);
+        let found = oracle::compare(&committed, &messages);
         self.figures.add(committed.events.len(), &found);
-        if self.exactly_once && found.repeats > 0 {
-            self.figures.broken.push(format!("{} events are duplicated", found.repeats));
+        if self.exactly_once && found.duplicates > 0 {
+            self.figures.broken.push(format!("{} events are duplicated", found.duplicates));
         }
         if let Some(overlaps @ 1..) = self.proxy.as_ref().map(KafkaProxy::overlaps) {
             self.figures
@@ -391,7 +391,7 @@ impl<'a> TortureEnv<'a> {
                 .push(format!("{overlaps} batches followed an unanswered one of their partition"));
         }
         self.agrees_with_the_table(&committed);
-        self.bed.check_samples(&samples, &committed, &messages);
+        self.env.check_samples(&samples, &committed, &messages);
         assert!(self.worker.logged("refused: ").is_empty(), "{:#?}", self.worker.log());
         self.worker.stop();
     }
@@ -414,7 +414,7 @@ impl<'a> TortureEnv<'a> {
     fn agrees_with_the_table(&mut self, committed: &oracle::Committed) {
         let sql = "SELECT order_id::text, array_agg(event_id::text ORDER BY revision),
                           count(*) = max(revision) FROM outbox_event GROUP BY 1";
-        let rows = self.bed.client.query(sql, &[]).unwrap();
+        let rows = self.env.client.query(sql, &[]).unwrap();
         let table: BTreeMap<String, Vec<String>> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
         assert!(rows.iter().all(|row| row.get(2)), "an order's revisions have a gap");
         let mut slot: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -427,11 +427,11 @@ impl<'a> TortureEnv<'a> {
 
 /// Enables `park_key`. With compression, the worker cannot detect every oversized event, so the
 /// broker rejects some.
-fn enable_parking(bed: &mut Bed) {
-    let topic = &bed.topic.name;
-    bed.settings.outbox =
+fn enable_parking(env: &mut TestEnv) {
+    let topic = &env.topic.name;
+    env.settings.outbox =
         format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n");
-    bed.settings.properties = "\"compression.type\" = \"lz4\"".to_owned();
-    bed.write_config();
-    bed.exempt(&[Rule::PositionBehindTopic], "the position passes quarantined events");
+    env.settings.properties = "\"compression.type\" = \"lz4\"".to_owned();
+    env.write_config();
+    env.exempt(&[Invariant::PositionBehindTopic], "the position passes quarantined events");
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use postgres::types::PgLsn;
 
 use crate::environment::{TortureEnv, FaultKind};
-use crate::support::bed::Bed;
+use crate::support::test_env::TestEnv;
 use crate::support::oracle::Event;
 use crate::support::servers::{self, Postgres};
 use crate::support::worker::Worker;
@@ -19,20 +19,20 @@ const ALARM: &str = "no longer in the database";
 
 /// Creates the first standby, whose slots are not synchronized yet, and adds it to all connection
 /// URLs.
-pub fn first_standby(bed: &mut Bed) -> Postgres {
-    let standby = create_standby(bed, servers::free_port());
-    bed.settings.url = format!(
+pub fn first_standby(env: &mut TestEnv) -> Postgres {
+    let standby = create_standby(env, servers::free_port());
+    env.settings.url = format!(
         "postgres://postgres@127.0.0.1:{},127.0.0.1:{}/{}",
-        bed.postgres.port, standby.port, bed.database
+        env.postgres.port, standby.port, env.database
     );
-    bed.sessions = format!("{}?target_session_attrs=read-write", bed.settings.url);
-    bed.write_config();
+    env.primary_url = format!("{}?target_session_attrs=read-write", env.settings.url);
+    env.write_config();
     standby
 }
 
-fn create_standby(bed: &mut Bed, port: u16) -> Postgres {
-    bed.sql("SELECT pg_create_physical_replication_slot('standby', true)");
-    let mut standby = Postgres::stopped_standby_of(&bed.postgres, SETTINGS);
+fn create_standby(env: &mut TestEnv, port: u16) -> Postgres {
+    env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+    let mut standby = Postgres::stopped_standby_of(&env.postgres, SETTINGS);
     standby.port = port;
     standby.start_again();
     standby
@@ -43,19 +43,19 @@ impl TortureEnv<'_> {
     /// standby has received.
     pub fn synchronise(&mut self) {
         let standby = self.standby.as_ref().expect("there is a standby");
-        let (bed, mut standby_client) = (&mut self.bed, standby.connect("postgres"));
-        let slots = [bed.slot.clone(), bed.observer()];
+        let (env, mut standby_client) = (&mut self.env, standby.connect("postgres"));
+        let slots = [env.slot.clone(), env.observer()];
         within(crate::environment::LIMIT, "the slots are on the standby", &mut || {
             // The standby persists a slot only once the slot needs no WAL from before the base
             // backup.
-            bed.take_committed();
-            bed.sql("SELECT pg_log_standby_snapshot()");
+            env.take_committed();
+            env.sql("SELECT pg_log_standby_snapshot()");
             std::thread::sleep(std::time::Duration::from_millis(100)); // polls a condition
             let synced = "SELECT count(*) FROM pg_replication_slots
                           WHERE synced AND NOT temporary AND slot_name::text = ANY($1)";
             (standby_client.query_one(synced, &[&&slots[..]]).unwrap().get::<_, i64>(0) == 2).then_some(())
         });
-        self.bed.reload("SET synchronized_standby_slots = 'standby'");
+        self.env.reload("SET synchronized_standby_slots = 'standby'");
     }
 
     /// Promotes the standby, which is lagging every second time. Some workers are killed with the
@@ -68,54 +68,54 @@ impl TortureEnv<'_> {
             self.fall_behind(&standby);
         }
         self.random_pause(400);
-        self.bed.postgres.stop("immediate");
-        let samples = self.bed.unwatch();
+        self.env.postgres.stop("immediate");
+        let samples = self.env.stop_sampling();
         self.figures.samples += samples.count();
         if dies {
             self.worker.kill();
         }
         let alarms = self.worker.logged(ALARM).len();
-        let old = std::mem::replace(&mut self.bed.postgres, Arc::new(standby));
+        let old = std::mem::replace(&mut self.env.postgres, Arc::new(standby));
         let port = old.port;
         let mut committed = None;
         if lags {
             committed = Some(self.committed_on_old_primary(old));
-            self.bed.postgres.start_again();
+            self.env.postgres.start_again();
         }
 
         self.record_fault(FaultKind::Promotion);
-        self.bed.client = self.bed.postgres.connect(&self.bed.database);
-        self.bed.sql("SELECT pg_promote()");
-        self.bed.reload("RESET synchronized_standby_slots");
+        self.env.client = self.env.postgres.connect(&self.env.database);
+        self.env.sql("SELECT pg_promote()");
+        self.env.reload("RESET synchronized_standby_slots");
         if dies {
-            self.worker = Worker::start(&self.bed.config, &[]);
+            self.worker = Worker::start(&self.env.config, &[]);
         }
         self.wait_for_recovery(false);
 
-        let committed = committed.unwrap_or_else(|| self.bed.take_committed());
+        let committed = committed.unwrap_or_else(|| self.env.take_committed());
         let messages = self.messages();
-        self.bed.check_samples(&samples, &committed, &messages);
+        self.env.check_samples(&samples, &committed, &messages);
         // If the standby was in sync, no event may be lost.
         if lags {
             let end = self.switch_point();
-            let gone = self.bed.forget_past(end);
+            let gone = self.env.forget_past(end);
             let alarms = if dies { 0 } else { alarms };
             let there = messages.iter().map(|message| message.id()).collect();
             self.check_phantoms(gone, &there, samples.confirmed(), alarms);
         }
-        self.bed.watch();
-        self.standby = Some(create_standby(&mut self.bed, port));
+        self.env.start_sampling();
+        self.standby = Some(create_standby(&mut self.env, port));
         self.synchronise();
         self.wait_for_catch_up();
     }
 
     /// Stops the standby, and waits until the worker has confirmed WAL that the standby lacks.
     fn fall_behind(&mut self, standby: &Postgres) {
-        self.bed.reload("RESET synchronized_standby_slots");
+        self.env.reload("RESET synchronized_standby_slots");
         standby.stop("fast");
-        let end: PgLsn = self.bed.value("SELECT pg_current_wal_flush_lsn()");
+        let end: PgLsn = self.env.value("SELECT pg_current_wal_flush_lsn()");
         eventually("the worker is ahead of the standby", || {
-            (self.bed.positions().0 > end.into()).then_some(())
+            (self.env.positions().0 > end.into()).then_some(())
         });
     }
 
@@ -125,8 +125,8 @@ impl TortureEnv<'_> {
         let mut primary = Arc::into_inner(primary).expect("no other reference to the old primary remains");
         primary.port = servers::free_port();
         primary.start_again();
-        self.bed.client = primary.connect(&self.bed.database);
-        let committed = self.bed.take_committed();
+        self.env.client = primary.connect(&self.env.database);
+        let committed = self.env.take_committed();
         primary.stop("immediate");
         committed
     }
@@ -134,8 +134,8 @@ impl TortureEnv<'_> {
     /// Returns the LSN at which the new primary's timeline forks from the old one.
     fn switch_point(&mut self) -> u64 {
         let sql = "SELECT pg_read_file('pg_wal/' || lpad(upper(to_hex(timeline_id)), 8, '0') || '.history') FROM pg_control_checkpoint()";
-        self.bed.sql("CHECKPOINT"); // updates the timeline in the control file
-        let history: String = self.bed.value(sql);
+        self.env.sql("CHECKPOINT"); // updates the timeline in the control file
+        let history: String = self.env.value(sql);
         let last = history.lines().rev().find(|line| !line.trim().is_empty()).expect("a history");
         last.split_whitespace().nth(1).unwrap().parse::<PgLsn>().unwrap().into()
     }
@@ -152,7 +152,7 @@ impl TortureEnv<'_> {
     ) {
         let ids: Vec<&String> = lost.iter().map(|event| &event.id).collect();
         let sql = "SELECT count(*) FROM outbox_event WHERE event_id::text = ANY($1)";
-        let left: i64 = self.bed.client.query_one(sql, &[&ids]).unwrap().get(0);
+        let left: i64 = self.env.client.query_one(sql, &[&ids]).unwrap().get(0);
         assert_eq!(left, 0, "an event past the end of the old history is still in the table");
         let said = self.worker.logged(ALARM);
         assert!(said.len() > alarms, "the worker did not report the events lost with the old primary: {:#?}", self.worker.log());

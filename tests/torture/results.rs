@@ -45,9 +45,9 @@ impl Results {
         self.events += events;
         self.lost += found.lost.len();
         self.inverted += found.inverted.len();
-        self.invented += found.invented.len();
+        self.invented += found.spurious.len();
         for (what, ids) in
-            [("lost", &found.lost), ("inverted", &found.inverted), ("invented", &found.invented)]
+            [("lost", &found.lost), ("inverted", &found.inverted), ("invented", &found.spurious)]
         {
             if !ids.is_empty() {
                 self.broken.push(format!(

@@ -5,7 +5,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::support::bed::{Bed, EVENTS};
+use crate::support::test_env::{TestEnv, EVENTS};
 use crate::support::eventually;
 use crate::support::oracle::{Reader, Topic};
 use crate::support::servers::{Kafka, Postgres};
@@ -17,13 +17,13 @@ const KEYS: u64 = 1000;
 const TABLE: &str = "CREATE TABLE outbox_event (
     event_id uuid NOT NULL, order_id bigint NOT NULL, revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL)";
 
-fn new_env() -> Bed {
+fn new_env() -> TestEnv {
     let settings = ["max_wal_size=8GB", "checkpoint_timeout=1h", "synchronous_commit=off"];
     let (postgres, kafka) = (Postgres::start(&settings), Kafka::start(&[]));
-    let mut bed = Bed::with(Arc::new(postgres), Arc::new(kafka), TABLE, &[]);
-    bed.exempt(EVENTS, "the tally verifies the events, because a list would not fit in memory");
-    bed.init();
-    bed
+    let mut env = TestEnv::with(Arc::new(postgres), Arc::new(kafka), TABLE, &[]);
+    env.exempt(EVENTS, "the tally verifies the events, because a list would not fit in memory");
+    env.init();
+    env
 }
 
 /// Returns a statement that inserts the events numbered `from..to`.
@@ -36,21 +36,21 @@ fn insert(from: u64, to: u64) -> String {
 
 /// Commits `rows` events in one transaction, and returns whether all arrived.
 pub fn one_transaction(rows: u64) -> bool {
-    let mut bed = new_env();
-    let worker = bed.streaming();
+    let mut env = new_env();
+    let worker = env.start_streaming();
     let began = Instant::now();
-    bed.sql(&insert(0, rows));
-    report(&bed, &worker, rows, began, "one_transaction")
+    env.sql(&insert(0, rows));
+    report(&env, &worker, rows, began, "one_transaction")
 }
 
 /// Commits `rows` events in transactions of 100 while Kafka is down, and returns whether all
 /// arrived.
 pub fn backlog(rows: u64) -> bool {
-    let mut bed = new_env();
-    let worker = bed.streaming();
-    bed.kafka.stop("KILL");
+    let mut env = new_env();
+    let worker = env.start_streaming();
+    env.kafka.stop("KILL");
     let began = Instant::now();
-    bed.sql(&format!(
+    env.sql(&format!(
         "DO $do$ BEGIN FOR i IN 0..{rows} - 1 BY 100 LOOP {}; COMMIT; END LOOP; END $do$",
         insert(0, 0).replace("0::bigint, 0 - 1", &format!("i, least(i + 100, {rows}) - 1"))
     ));
@@ -58,13 +58,13 @@ pub fn backlog(rows: u64) -> bool {
     eventually("the worker has waited", || (!worker.logged(says).is_empty()).then_some(()));
     let (peak, _) = peaks_kb(&worker);
     println!("while Kafka is down: peak_rss_kb={peak}");
-    bed.kafka.start_again();
-    report(&bed, &worker, rows, began, "backlog")
+    env.kafka.start_again();
+    report(&env, &worker, rows, began, "backlog")
 }
 
-fn report(bed: &Bed, worker: &Worker, rows: u64, began: Instant, name: &str) -> bool {
+fn report(env: &TestEnv, worker: &Worker, rows: u64, began: Instant, name: &str) -> bool {
     let committed_s = began.elapsed().as_secs();
-    let counts = read(&bed.topic, rows);
+    let counts = read(&env.topic, rows);
     let (peak, address_space) = peaks_kb(worker);
     println!(
         "{name}={rows} committed_s={committed_s} arrived_s={} lost={} inverted={} invented={} repeats={} \
@@ -72,13 +72,13 @@ fn report(bed: &Bed, worker: &Worker, rows: u64, began: Instant, name: &str) -> 
         began.elapsed().as_secs(),
         counts.lost,
         counts.inverted,
-        counts.foreign,
-        counts.repeats
+        counts.spurious,
+        counts.duplicates
     );
-    if !counts.kept_the_promise() {
+    if !counts.meets_guarantees() {
         println!("{:#?}", worker.log());
     }
-    counts.kept_the_promise()
+    counts.meets_guarantees()
 }
 
 /// Reads the topic until every event has arrived, or nothing arrives for two minutes.
@@ -90,7 +90,7 @@ fn read(topic: &Topic, rows: u64) -> Counts {
         for message in reader.messages.drain(..) {
             let revision = message.header("revision").unwrap_or_default();
             let key = message.key.as_deref().unwrap_or_default();
-            tally.take(message.partition, message.id().as_bytes(), key, revision.as_bytes());
+            tally.record(message.partition, message.id().as_bytes(), key, revision.as_bytes());
             progress = Instant::now();
         }
     }

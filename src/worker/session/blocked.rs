@@ -67,15 +67,15 @@ impl Unacknowledged {
 }
 
 impl Session {
-    pub(super) fn oldest_unacknowledged(&self, course: &SessionStats) -> Option<BlockedEvent> {
-        let (seq, id, key) = course.unacknowledged.oldest()?;
+    pub(super) fn oldest_unacknowledged(&self, stats: &SessionStats) -> Option<BlockedEvent> {
+        let (seq, id, key) = stats.unacknowledged.oldest()?;
         let event = self.state.relay.driver.poison(seq, &id, key, Unpublishable::Refused(String::new()))?;
         Some(BlockedEvent::new(&event, Some(self.state.progress().in_flight(seq)?.bytes)))
     }
 
     /// Updates the event that an operator may skip: one that Kafka does not acknowledge, or one that waits for its topic.
-    pub(super) fn watch_blocked(&self, course: &SessionStats) {
-        let unacknowledged = course.stuck.then(|| self.oldest_unacknowledged(course)).flatten();
+    pub(super) fn watch_blocked(&self, stats: &SessionStats) {
+        let unacknowledged = stats.stuck.then(|| self.oldest_unacknowledged(stats)).flatten();
         let without_topic = || self.topic_resolver.wait_reason().and_then(|_| self.state.relay.event_without_topic());
         let blocked = unacknowledged.or_else(|| Some(BlockedEvent::new(&*without_topic()?, None)));
         if *self.notes.blocked.borrow() != blocked {

@@ -20,7 +20,7 @@ const WITNESS_STALLED: &str = "the position has not been written to the witness,
 
 impl Session {
     /// Copies the session's figures and state into the shared status.
-    pub(super) fn update_status(&self, course: &SessionStats, behind: bool) {
+    pub(super) fn update_status(&self, stats: &SessionStats, behind: bool) {
         let relay = &self.state.relay;
         let progress = self.state.progress();
         self.shared_status.set_progress(StreamProgress {
@@ -36,7 +36,7 @@ impl Session {
                 ignored: relay.ignored(),
                 quarantined: relay.quarantine().counts(),
                 unexpanded: relay.driver.unexpanded.counts,
-                ..course.counts
+                ..stats.counts
             },
         });
         if self.state.is_ending() {
@@ -47,13 +47,13 @@ impl Session {
             self.shared_status.set_state(WorkerState::Blocked, self.with_blocked(&why));
         } else if let Some(why) = &kafka.fault {
             self.shared_status.set_state(WorkerState::Blocked, self.with_blocked(why));
-        } else if let Some(why) = self.rejection.as_ref().filter(|_| !course.stuck) {
+        } else if let Some(why) = self.rejection.as_ref().filter(|_| !stats.stuck) {
             self.shared_status.set_state(WorkerState::Blocked, why.clone());
-        } else if course.stuck {
+        } else if stats.stuck {
             let text = format!("Kafka has not acknowledged the oldest event{}", likely_cause(&kafka));
             self.shared_status.set_state(WorkerState::Blocked, self.with_blocked(&text));
-        } else if course.stalled.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
-            let busy = course.busy.as_ref().map(|why| format!("the position row cannot be updated: {why}"));
+        } else if stats.stalled.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
+            let busy = stats.busy.as_ref().map(|why| format!("the position row cannot be updated: {why}"));
             self.shared_status.set_state(WorkerState::Blocked, busy.as_deref().unwrap_or(WITNESS_STALLED));
         } else {
             self.shared_status.set_state(if behind { WorkerState::CatchingUp } else { WorkerState::Streaming }, "");
@@ -62,18 +62,18 @@ impl Session {
 
     /// Runs the periodic checks, about once a second. Fails if PostgreSQL or Kafka has not
     /// responded for too long.
-    pub(super) async fn tick(&mut self, course: &mut SessionStats) -> Result<()> {
+    pub(super) async fn tick(&mut self, stats: &mut SessionStats) -> Result<()> {
         self.producer.check()?;
-        if self.state.stuck(course.now()) >= MISSING_TOPIC_AFTER {
+        if self.state.stuck(stats.now()) >= MISSING_TOPIC_AFTER {
             self.producer.check_topics(&self.kafka.borrow())?;
         }
         self.topic_resolver.tick();
         if self.topic_resolver.rejections_expired() {
             self.state.relay.driver.router.forget_rejected_topics();
         }
-        let status = self.state.tick(course.now()).map_err(|lost| match lost {
+        let status = self.state.tick(stats.now()).map_err(|lost| match lost {
             SessionTimeout::Silent(silent) => {
-                course.server_silent = true;
+                stats.server_silent = true;
                 let silent = silent.as_secs();
                 Error::transient(format!("PostgreSQL has sent nothing on the replication connection for {silent} s, although a reply was requested"))
             }
@@ -84,21 +84,21 @@ impl Session {
         })?;
         if let Some(status) = status {
             self.send_status(status).await?;
-            if !self.state.is_ending() && (self.is_paused() || !self.state.has_room(course.now())) {
+            if !self.state.is_ending() && (self.is_paused() || !self.state.has_room(stats.now())) {
                 self.stream.read_while_paused().await?;
             }
         }
-        course.shown = 0;
+        stats.shown = 0;
         self.log_unexpanded();
         self.shared_status.set_lost_topics(self.notes.lost.borrow().len());
         self.shared_status.set_kafka_metrics(self.producer.statistics());
         for (topic, partitions) in &self.kafka.borrow().partitions {
             self.shared_status.set_partition_count(topic, *partitions);
         }
-        self.watch_rejection(course);
-        self.watch_position(course);
-        self.watch_kafka(course);
-        self.watch_blocked(course);
+        self.watch_rejection(stats);
+        self.watch_position(stats);
+        self.watch_kafka(stats);
+        self.watch_blocked(stats);
         Ok(())
     }
 
@@ -110,37 +110,37 @@ impl Session {
     }
 
     /// Logs when witness writes stall or resume. A stalled position row is logged elsewhere.
-    fn watch_position(&self, course: &mut SessionStats) {
+    fn watch_position(&self, stats: &mut SessionStats) {
         let (flush, acknowledged) = (&self.state.flush, self.state.progress().confirmable());
         let (told, persisted) = (flush.confirmed_flush_lsn(), flush.position());
         let waits = told < persisted || acknowledged.is_some_and(|p| p.events_end > persisted);
-        let moved = course.stalled.is_none_or(|(was, _)| was != told);
-        course.stalled = match course.stalled {
+        let moved = stats.stalled.is_none_or(|(was, _)| was != told);
+        stats.stalled = match stats.stalled {
             _ if !waits => None,
             Some(since) if !moved => Some(since),
             _ => Some((told, Instant::now())),
         };
-        let is_held_up = course.busy.is_none()
+        let is_held_up = stats.busy.is_none()
             && told < persisted
-            && course.stalled.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER);
-        if is_held_up && !course.stall_logged {
+            && stats.stalled.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER);
+        if is_held_up && !stats.stall_logged {
             tracing::warn!(
                 ready = false,
                 position = %persisted,
                 "{WITNESS_STALLED}"
             );
         }
-        if course.stall_logged && !is_held_up {
+        if stats.stall_logged && !is_held_up {
             tracing::info!(ready = true, "writes to the witness succeed again");
         }
-        course.stall_logged = is_held_up;
+        stats.stall_logged = is_held_up;
     }
 
     /// Clears the previous session's rejection once the broker accepts an event, or none is
     /// waiting.
-    fn watch_rejection(&mut self, course: &SessionStats) {
-        let is_idle = self.state.progress().in_flight_events() == 0 && course.now() >= STUCK_AFTER;
-        if self.rejection.is_some() && (course.counts.acknowledged > 0 || is_idle) {
+    fn watch_rejection(&mut self, stats: &SessionStats) {
+        let is_idle = self.state.progress().in_flight_events() == 0 && stats.now() >= STUCK_AFTER;
+        if self.rejection.is_some() && (stats.counts.acknowledged > 0 || is_idle) {
             self.rejection = None;
             tracing::info!(ready = true, "streaming: Kafka accepts events again");
         }
@@ -148,17 +148,17 @@ impl Session {
 
     /// Logs missing acknowledgements, unless a Kafka outage, which was already logged, explains
     /// them.
-    fn watch_kafka(&self, course: &mut SessionStats) {
-        let now = course.now();
+    fn watch_kafka(&self, stats: &mut SessionStats) {
+        let now = stats.now();
         let is_stuck = self.state.stuck(now) >= STUCK_AFTER;
-        let was_stuck = std::mem::replace(&mut course.stuck, is_stuck);
+        let was_stuck = std::mem::replace(&mut stats.stuck, is_stuck);
         let answers = self.kafka.borrow().fault.is_none();
         if was_stuck && !is_stuck {
-            course.stuck_logged = false;
+            stats.stuck_logged = false;
             tracing::info!(ready = answers, "Kafka acknowledges events again");
         }
-        if is_stuck && !course.stuck_logged && answers && now - course.reachable_since >= STUCK_AFTER {
-            course.stuck_logged = true;
+        if is_stuck && !stats.stuck_logged && answers && now - stats.reachable_since >= STUCK_AFTER {
+            stats.stuck_logged = true;
             tracing::warn!(
                 ready = false,
                 in_flight = self.state.progress().in_flight_events(),

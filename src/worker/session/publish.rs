@@ -32,36 +32,36 @@ const DISPATCH_DELAY_MAX: Duration = Duration::from_millis(100);
 
 impl Session {
     /// Publishes the buffered events. Returns whether more are left for the next turn.
-    pub(super) async fn publish(&mut self, course: &mut SessionStats, reports: &mut Vec<Report>) -> Result<bool> {
-        let published = self.publish_buffered(course).await;
+    pub(super) async fn publish(&mut self, stats: &mut SessionStats, reports: &mut Vec<Report>) -> Result<bool> {
+        let published = self.publish_buffered(stats).await;
         // Each dispatch costs a round trip to librdkafka's main thread, so it waits until no more can be decoded.
-        let now = course.now();
-        if !matches!(published, Ok(true)) || now >= course.last_dispatch + DISPATCH_DELAY_MAX {
-            course.last_dispatch = now;
-            self.take_reports(course, reports);
+        let now = stats.now();
+        if !matches!(published, Ok(true)) || now >= stats.last_dispatch + DISPATCH_DELAY_MAX {
+            stats.last_dispatch = now;
+            self.take_reports(stats, reports);
             self.producer.dispatch(true);
         }
         match published {
             Ok(more) => {
                 if more {
-                    self.reset_silence(course); // a Unix socket is also read while publishing
+                    self.reset_silence(stats); // a Unix socket is also read while publishing
                 }
                 return Ok(more);
             }
             // The events in flight before the refusal can still be delivered and confirmed.
             Err(error) if matches!(error.kind, ErrorKind::Refusal(_)) || is_untranslatable(&error) => {
-                self.state.end(course.now(), true);
-                self.refuse(course, error);
+                self.state.end(stats.now(), true);
+                self.refuse(stats, error);
             }
             // The events in flight can still be acknowledged, and the position can advance.
-            Err(_) if self.state.is_ending() => self.state.end(course.now(), true),
+            Err(_) if self.state.is_ending() => self.state.end(stats.now(), true),
             Err(error) => return Err(error),
         }
         Ok(false)
     }
 
     /// Passes the topic resolver's result to the router, so that the waiting event can continue.
-    pub(super) fn on_topics_resolved(&mut self, course: &mut SessionStats, met: Result<TopicResolution>) -> Result<()> {
+    pub(super) fn on_topics_resolved(&mut self, stats: &mut SessionStats, met: Result<TopicResolution>) -> Result<()> {
         match met {
             Ok(TopicResolution::Rejected { topic, why }) => self.state.relay.driver.router.reject_topic(topic, why),
             Ok(TopicResolution::Topics(topics)) => {
@@ -72,8 +72,8 @@ impl Session {
                 }
             }
             Err(error) if matches!(error.kind, ErrorKind::Refusal(_)) => {
-                self.state.end(course.now(), true);
-                self.refuse(course, error);
+                self.state.end(stats.now(), true);
+                self.refuse(stats, error);
             }
             Err(error) => return Err(error),
         }
@@ -82,8 +82,8 @@ impl Session {
 
     /// Decodes buffered messages and passes their records to the producer while the window has
     /// room. Returns whether it stopped only to give other work a turn.
-    async fn publish_buffered(&mut self, course: &mut SessionStats) -> Result<bool> {
-        let now = course.now();
+    async fn publish_buffered(&mut self, stats: &mut SessionStats) -> Result<bool> {
+        let now = stats.now();
         for _ in 0..MESSAGES_AT_ONCE {
             if !self.state.has_room(now) || self.is_paused() {
                 return Ok(false);
@@ -93,7 +93,7 @@ impl Session {
                 self.state.relay.resume(now)
             } else {
                 let Some(received) = self.stream.take()? else { return Ok(false) };
-                let Some((lsn, data)) = self.wal_data(course, received)? else { continue };
+                let Some((lsn, data)) = self.wal_data(stats, received)? else { continue };
                 message = match &self.encoding {
                     Some(encoding) => encoding.utf8(data).await?,
                     None => data,
@@ -104,13 +104,13 @@ impl Session {
             };
             match outcome {
                 Outcome::Publish { seq, record } | Outcome::DeadLetter { seq, record, .. } => {
-                    let shown = (course.shown < SHOWN_EVENTS).then(|| {
+                    let shown = (stats.shown < SHOWN_EVENTS).then(|| {
                         let (id, key) = id_and_key(&record);
                         (shortened(id), shortened(key))
                     });
-                    course.unacknowledged.push(seq, &record);
+                    stats.unacknowledged.push(seq, &record);
                     self.producer.send(seq, &record);
-                    self.record_published(course, seq, shown);
+                    self.record_published(stats, seq, shown);
                 }
                 Outcome::Ignored(IgnoreReason::Skipped(place)) => {
                     tracing::warn!(%place, "event skipped at an operator's request");
@@ -124,7 +124,7 @@ impl Session {
     }
 
     /// Returns the LSN and payload of an XLogData message, and handles any other message itself.
-    fn wal_data(&mut self, course: &mut SessionStats, received: StreamMessage) -> Result<Option<(Lsn, Bytes)>> {
+    fn wal_data(&mut self, stats: &mut SessionStats, received: StreamMessage) -> Result<Option<(Lsn, Bytes)>> {
         match received {
             StreamMessage::Wal { lsn, data } => return Ok(Some((lsn, data))),
             StreamMessage::Keepalive { wal_end, reply_requested } => {
@@ -133,34 +133,34 @@ impl Session {
             StreamMessage::Notice { rows_skipped: true, text } => {
                 return Err(publication_refusal(&format!("PostgreSQL is omitting rows from the replication stream: {text}")));
             }
-            StreamMessage::Notice { text, .. } => course.log_notice(&text),
+            StreamMessage::Notice { text, .. } => stats.log_notice(&text),
         }
         Ok(None)
     }
 
     /// Counts an event that was passed to the producer, and shows it on the status page.
-    fn record_published(&mut self, course: &mut SessionStats, seq: Seq, shown: Option<(String, String)>) {
-        course.counts.published += 1;
+    fn record_published(&mut self, stats: &mut SessionStats, seq: Seq, shown: Option<(String, String)>) {
+        stats.counts.published += 1;
         let Some(event) = self.state.progress().in_flight(seq) else { return };
-        course.last_sent = Some(event.place);
+        stats.last_sent = Some(event.place);
         if self.suspects_until.take_if(|last| event.place >= *last).is_some() {
             self.state.relay.driver.window.resume_batching();
         }
-        if course.published.is_some_and(|last| event.place <= last) {
-            course.counts.duplicates += 1;
+        if stats.published.is_some_and(|last| event.place <= last) {
+            stats.counts.duplicates += 1;
         } else {
-            course.published = Some(event.place);
+            stats.published = Some(event.place);
         }
         if let Some((id, key)) = shown {
-            course.shown += 1;
+            stats.shown += 1;
             let table = self.state.relay.driver.router.table_name(event.table);
             self.shared_status.record_published(RecentEvent { at: SystemTime::now(), table, id, key });
         }
     }
 
-    pub(super) fn take_reports(&mut self, course: &mut SessionStats, reports: &mut Vec<Report>) {
+    pub(super) fn take_reports(&mut self, stats: &mut SessionStats, reports: &mut Vec<Report>) {
         self.producer.take_reports(reports);
-        let now = course.now();
+        let now = stats.now();
         if !reports.is_empty() && self.transactions.is_none() {
             // Measure latency first: applying a report removes the event from the window.
             let clock = postgres_micros(SystemTime::now());
@@ -169,31 +169,31 @@ impl Session {
                 Report::Failed { .. } => None,
             });
             for event in acked {
-                course.counts.acknowledged += 1;
-                course.counts.latency.record(clock - event.commit_time_micros);
+                stats.counts.acknowledged += 1;
+                stats.counts.latency.record(clock - event.commit_time_micros);
             }
         }
         for report in reports.drain(..) {
-            self.report(course, report, now);
+            self.report(stats, report, now);
         }
     }
 
     /// Applies a delivery report. After a failed delivery the producer is purged.
-    fn report(&mut self, course: &mut SessionStats, report: Report, now: Duration) {
+    fn report(&mut self, stats: &mut SessionStats, report: Report, now: Duration) {
         if let Report::Acked(seq) = report {
-            course.unacknowledged.acknowledged(seq);
+            stats.unacknowledged.acknowledged(seq);
         }
         if let Err(fault) = self.state.report(report, now) {
             if let (DeliveryFault::Batch(_), Some((topic, limit))) = (&fault, self.producer.rejected_size()) {
                 let rejected = limit.min(self.state.progress().in_flight_bytes());
-                course.batch_limit = Some((topic.to_owned(), rejected / 2));
+                stats.batch_limit = Some((topic.to_owned(), rejected / 2));
             }
             self.producer.purge();
             if let DeliveryFault::ToSetAside(poison) = &fault {
                 self.shared_status.forget_event(&poison.event_id);
-                course.rejected_event = Some(poison.clone());
+                stats.rejected_event = Some(poison.clone());
             }
-            course.fail(fault_error(fault, &self.producer));
+            stats.fail(fault_error(fault, &self.producer));
         }
     }
 }

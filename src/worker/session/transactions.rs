@@ -28,26 +28,26 @@ impl Session {
     }
 
     /// Handles the result of a Kafka commit. On success its events count as acknowledged.
-    pub(super) fn committed(&mut self, course: &mut SessionStats, done: Result<CommitOutcome>) -> Result<()> {
+    pub(super) fn committed(&mut self, stats: &mut SessionStats, done: Result<CommitOutcome>) -> Result<()> {
         if let Some(transactions) = &mut self.transactions {
             transactions.commit = None;
         }
         if done.is_err() {
             // A rejected event is a more useful error than the failure of its transaction.
-            self.take_reports(course, &mut Vec::new());
-            return if course.result.is_err() { Ok(()) } else { done.map(drop) };
+            self.take_reports(stats, &mut Vec::new());
+            return if stats.result.is_err() { Ok(()) } else { done.map(drop) };
         }
         let clock = postgres_micros(std::time::SystemTime::now());
         for event in self.state.progress().all_in_flight() {
-            course.counts.acknowledged += 1;
-            course.counts.latency.record(clock - event.commit_time_micros);
-            course.committed = Some(event.place);
+            stats.counts.acknowledged += 1;
+            stats.counts.latency.record(clock - event.commit_time_micros);
+            stats.committed = Some(event.place);
         }
         self.state.committed();
         match done? {
             CommitOutcome::Continued => Ok(()),
             // The next session finds the position in the witness record.
-            CommitOutcome::NeedsNewEpoch => Err(std::mem::replace(&mut course.result, Ok(())).err().unwrap_or_else(|| {
+            CommitOutcome::NeedsNewEpoch => Err(std::mem::replace(&mut stats.result, Ok(())).err().unwrap_or_else(|| {
                 Error::transient("the Kafka transaction was committed after a retry; restarting with a new producer epoch")
             })),
         }

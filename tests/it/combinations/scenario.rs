@@ -36,7 +36,7 @@ const PARKING_STEPS: [Step; 3] = [Step::Retry, Step::KillDuringRetry, Step::Give
 pub struct Scenario {
     /// This field comes first so that the worker is dropped before the environment drops its slot.
     worker: Worker,
-    bed: TestEnv,
+    env: TestEnv,
     options: Options,
     rng: Rng,
     /// The event topics, and then the dead letter topic.
@@ -73,38 +73,38 @@ impl Scenario {
     fn start(options: Options, rng: Rng) -> Self {
         let Options { delivery, on_poison, topic_suffix, payload_format, encoding, compression, .. } =
             options;
-        let mut bed = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), "", &[]);
-        let name = format!("{}_events", bed.database);
-        bed.sql(&format!(
+        let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), "", &[]);
+        let name = format!("{}_events", env.database);
+        env.sql(&format!(
             "CREATE DATABASE {name} ENCODING '{encoding}' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'"
         ));
-        bed.database.clone_from(&name);
-        bed.settings.url = bed.postgres.url(&name);
-        bed.client = bed.connect();
-        bed.sql(TABLE);
-        bed.settings.kafka = format!("delivery = '{delivery}'");
-        bed.settings.properties = format!("'compression.type' = '{compression}'");
-        bed.settings.witness = format!("topic = '{name}-witness'");
-        options.window.clone_into(&mut bed.settings.worker);
-        bed.settings.outbox = format!(
+        env.database.clone_from(&name);
+        env.settings.url = env.postgres.url(&name);
+        env.client = env.connect();
+        env.sql(TABLE);
+        env.settings.kafka = format!("delivery = '{delivery}'");
+        env.settings.properties = format!("'compression.type' = '{compression}'");
+        env.settings.witness = format!("topic = '{name}-witness'");
+        options.window.clone_into(&mut env.settings.worker);
+        env.settings.outbox = format!(
             "[[outbox]]\ntable = 'outbox_event'\ntopic = '{name}{topic_suffix}'\npayload_format = '{payload_format}'\non_poison = '{on_poison}'\n"
         );
         if on_poison == "dead_letter" {
-            bed.settings.outbox += &format!("dead_letter_topic = '{name}-dead'\n");
+            env.settings.outbox += &format!("dead_letter_topic = '{name}-dead'\n");
         }
-        bed.write_config();
+        env.write_config();
 
-        let names = BTreeSet::from(TYPES.map(|event_type| topic_name(&bed, &options, event_type)));
+        let names = BTreeSet::from(TYPES.map(|event_type| topic_name(&env, &options, event_type)));
         let limit = options.limit_bytes.to_string();
         let settings = [("max.message.bytes", limit.as_str())];
-        let mut topics = Topic::create_all(&bed.brokers, &Vec::from_iter(names), PARTITIONS, &settings);
-        topics.push(Topic::create(&bed.brokers, &format!("{name}-dead"), 1, &[]));
-        bed.run_ok(&["init", "--wait", "100"]);
-        let mut worker = Worker::start(&bed.config, &[]);
+        let mut topics = Topic::create_all(&env.brokers, &Vec::from_iter(names), PARTITIONS, &settings);
+        topics.push(Topic::create(&env.brokers, &format!("{name}-dead"), 1, &[]));
+        env.run_ok(&["init", "--wait", "100"]);
+        let mut worker = Worker::start(&env.config, &[]);
         worker.wait_until_streaming();
         Scenario {
             worker,
-            bed,
+            env,
             options,
             rng,
             readers: topics.iter().map(Reader::new).collect(),
@@ -135,7 +135,7 @@ impl Scenario {
                 statements += &event.insert_statement();
                 self.events.push(event);
             }
-            self.bed.client.batch_execute(&statements).unwrap();
+            self.env.client.batch_execute(&statements).unwrap();
         }
     }
 
@@ -157,7 +157,7 @@ impl Scenario {
             Step::KillDuringRetry => {
                 self.settle();
                 let sessions = self.worker.logged("session ended").len();
-                let mut retry = worker::spawn(&self.bed.config, &["parked", "--retry", "--wait", "100"]);
+                let mut retry = worker::spawn(&self.env.config, &["parked", "--retry", "--wait", "100"]);
                 eventually("the retry begins", || {
                     let has_begun = self.worker.logged("session ended").len() > sessions;
                     (has_begun || retry.try_wait().unwrap().is_some()).then_some(())
@@ -179,7 +179,7 @@ impl Scenario {
     }
 
     fn start_worker(&mut self) {
-        self.worker = Worker::start(&self.bed.config, &[]);
+        self.worker = Worker::start(&self.env.config, &[]);
     }
 
     fn event(&self, id: &str) -> &Event {
@@ -213,7 +213,7 @@ impl Scenario {
             if self.options.on_poison == "park_key" {
                 let sql =
                     "SELECT event_id FROM outbox_tailer.set_aside WHERE way = 'parked' AND wanted IS NULL";
-                accounted.extend(self.bed.client.query(sql, &[]).unwrap().iter().map(|row| row.get(0)));
+                accounted.extend(self.env.client.query(sql, &[]).unwrap().iter().map(|row| row.get(0)));
             }
             let missing = self.events.iter().filter(|event| !accounted.contains(&event.id));
             let missing: Vec<_> = missing.map(|event| (event.id.clone(), event.kind)).collect();
@@ -221,13 +221,13 @@ impl Scenario {
                 return;
             }
             assert!(self.worker.try_wait().is_none(), "the worker has ended");
-            let status = || self.bed.run(&["status"]).stdout;
+            let status = || self.env.run(&["status"]).stdout;
             assert!(began.elapsed() < SETTLE_TIMEOUT, "not accounted for: {missing:?}\n{}", status());
-            if self.bed.value("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
-                && let Some(id) = self.suggested_skip(&self.bed.run(&["status"]))
+            if self.env.value("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
+                && let Some(id) = self.suggested_skip(&self.env.run(&["status"]))
                 && !accounted.contains(&id)
             {
-                self.bed.run_ok(&["skip", &id]);
+                self.env.run_ok(&["skip", &id]);
                 self.skipped.insert(id);
             }
             poll(began);
@@ -236,7 +236,7 @@ impl Scenario {
 
     /// Returns the ids of the events that are parked for a reason of their own, not behind another.
     fn blockers(&self) -> Vec<String> {
-        let listed = self.bed.run_ok(&["parked", "--json"]).stdout;
+        let listed = self.env.run_ok(&["parked", "--json"]).stdout;
         let listed = listed.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
         let blockers = listed.filter(|event| event["why"].is_string());
         let id = |event: Value| {
@@ -249,7 +249,7 @@ impl Scenario {
 
     /// Runs `parked`, which exits with 3 if events stay parked.
     fn ask_worker(&self, arguments: &[&str]) {
-        let ended = self.bed.run(&[&["parked", "--wait", "100"], arguments].concat());
+        let ended = self.env.run(&[&["parked", "--wait", "100"], arguments].concat());
         assert!(matches!(ended.code, Some(0 | 3)), "{arguments:?}: {ended:#?}");
     }
 
@@ -275,7 +275,7 @@ impl Scenario {
         let key = self.events.iter().rev().find_map(|event| event.key.clone()).unwrap();
         let streamed = self.readers[..self.readers.len() - 1].iter().flat_map(|reader| &reader.messages);
         let ids: Vec<_> = streamed.filter(|record| record.key() == key).map(Message::id).collect();
-        let ended = self.bed.run_retrying_timeouts(&["backfill", "--key", &key]);
+        let ended = self.env.run_retrying_timeouts(&["backfill", "--key", &key]);
         // The header that a backfill adds can take an event above the limit.
         let is_near_limit =
             |id: &String| self.event(id).kind == EventKind::NearLimit && ended.stderr.contains(&format!("{id} "));
@@ -288,14 +288,14 @@ impl Scenario {
 
     fn lose_slot(&mut self) {
         self.worker.kill();
-        let drop_slot = format!("SELECT pg_drop_replication_slot('{}')", self.bed.slot);
-        eventually("the slot is dropped", || self.bed.client.batch_execute(&drop_slot).ok());
+        let drop_slot = format!("SELECT pg_drop_replication_slot('{}')", self.env.slot);
+        eventually("the slot is dropped", || self.env.client.batch_execute(&drop_slot).ok());
         self.write();
         let mut skips: Vec<String> = Vec::new();
         loop {
             let mut arguments = vec!["recover", "--wait", "100"];
             arguments.extend(skips.iter().flat_map(|id| ["--skip", id]));
-            let ended = self.bed.run_retrying_timeouts(&arguments);
+            let ended = self.env.run_retrying_timeouts(&arguments);
             if ended.code == Some(0) {
                 break;
             }
@@ -316,10 +316,10 @@ impl Scenario {
             while let Some(id) = self.give_up_first() {
                 assert!(self.event(&id).kind.is_never_publishable(), "{id} stayed parked");
             }
-            assert_eq!(self.bed.run_ok(&["parked", "--json"]).stdout, "");
+            assert_eq!(self.env.run_ok(&["parked", "--json"]).stdout, "");
             self.settle();
         }
-        eventually("`status` is FINE", || self.bed.run(&["status"]).stdout.starts_with("FINE").then_some(()));
+        eventually("`status` is FINE", || self.env.run(&["status"]).stdout.starts_with("FINE").then_some(()));
         self.worker.stop();
     }
 
@@ -341,7 +341,7 @@ impl Scenario {
             let (copies, streamed): (Vec<_>, Vec<_>) =
                 records.into_iter().partition(|record| record.header("backfill").is_some());
             let expected = self.events.iter().filter(|event| {
-                topic_name(&self.bed, &self.options, event.event_type) == topic.name
+                topic_name(&self.env, &self.options, event.event_type) == topic.name
                     && !self.skipped.contains(&event.id)
                     && !dead_letters.contains(&event.id)
             });
@@ -370,10 +370,10 @@ impl Drop for Scenario {
             eprintln!("{:?} failed after: {}", self.options, self.history.join(", "));
         }
         self.topics.iter().for_each(Topic::delete);
-        Topic::at(&self.bed.brokers, &format!("{}-witness", self.bed.database), 1).delete();
+        Topic::at(&self.env.brokers, &format!("{}-witness", self.env.database), 1).delete();
     }
 }
 
-fn topic_name(bed: &TestEnv, options: &Options, event_type: &str) -> String {
-    format!("{}{}", bed.database, options.topic_suffix.replace("{event_type}", event_type))
+fn topic_name(env: &TestEnv, options: &Options, event_type: &str) -> String {
+    format!("{}{}", env.database, options.topic_suffix.replace("{event_type}", event_type))
 }

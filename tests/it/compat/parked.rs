@@ -18,36 +18,36 @@ fn older_release_records() -> Option<String> {
 }
 
 fn parking_shop(tables: &str) -> TestEnv {
-    let mut bed = shop(tables);
-    let topic = &bed.topic.name;
-    bed.settings.outbox =
+    let mut env = shop(tables);
+    let topic = &env.topic.name;
+    env.settings.outbox =
         format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n");
-    bed.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    bed.write_config();
-    bed
+    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    env.write_config();
+    env
 }
 
-fn parked_ids(bed: &TestEnv) -> Vec<String> {
+fn parked_ids(env: &TestEnv) -> Vec<String> {
     let id = |line| serde_json::from_str::<Value>(line).unwrap()["event_id"].as_str().unwrap().to_owned();
-    bed.run_ok(&["parked", "--json"]).stdout.lines().map(id).collect()
+    env.run_ok(&["parked", "--json"]).stdout.lines().map(id).collect()
 }
 
 /// Writes the fixture: order 2 has two parked events, and all others are published.
 fn record() {
-    let mut bed = parking_shop(OUTBOX);
-    bed.run_ok(&["init", "--wait", "100"]);
-    let mut worker = bed.start_streaming();
-    pay(&mut bed, 1, 1, 10);
-    pay(&mut bed, 2, 1, 10);
-    pay(&mut bed, 2, 2, TOO_LARGE);
-    pay(&mut bed, 2, 3, 10);
-    let last = pay(&mut bed, 1, 2, 10);
-    bed.topic.wait_for([&last]);
-    eventually("two events are parked", || (parked_ids(&bed).len() == 2).then_some(()));
+    let mut env = parking_shop(OUTBOX);
+    env.run_ok(&["init", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    pay(&mut env, 1, 1, 10);
+    pay(&mut env, 2, 1, 10);
+    pay(&mut env, 2, 2, TOO_LARGE);
+    pay(&mut env, 2, 3, 10);
+    let last = pay(&mut env, 1, 2, 10);
+    env.topic.wait_for([&last]);
+    eventually("two events are parked", || (parked_ids(&env).len() == 2).then_some(()));
     worker.stop();
-    stored::save_database(&mut bed, file);
-    stored::save_rows(&mut bed, file);
-    stored::remove_witness(&bed);
+    stored::save_database(&mut env, file);
+    stored::save_rows(&mut env, file);
+    stored::remove_witness(&env);
 }
 
 #[apply(test)]
@@ -56,34 +56,34 @@ fn events_that_f51eefd_parked_are_listed_and_delivered_once() {
     if std::env::var_os("OUTBOX_COMPAT_RECORD_PARKED").is_some() {
         record();
     }
-    let mut bed = parking_shop("");
-    stored::restore(&mut bed, file, |_| {});
-    assert_eq!(bed.value::<i32>("SELECT max(version)::integer FROM outbox_tailer.schema_version"), 3);
-    let witness: Value = serde_json::from_str(&stored::record(&bed)).unwrap();
+    let mut env = parking_shop("");
+    stored::restore(&mut env, file, |_| {});
+    assert_eq!(env.value::<i32>("SELECT max(version)::integer FROM outbox_tailer.schema_version"), 3);
+    let witness: Value = serde_json::from_str(&stored::record(&env)).unwrap();
     assert_eq!(witness["in_transaction"], true, "{witness}");
-    assert_eq!(witness["published"]["event_id"], id(&mut bed, 1, 2), "{witness}");
-    let mut parked = vec![id(&mut bed, 2, 2), id(&mut bed, 2, 3)];
-    assert_eq!(parked_ids(&bed), parked);
+    assert_eq!(witness["published"]["event_id"], id(&mut env, 1, 2), "{witness}");
+    let mut parked = vec![id(&mut env, 2, 2), id(&mut env, 2, 3)];
+    assert_eq!(parked_ids(&env), parked);
 
-    parked.push(pay(&mut bed, 2, 4, 10));
-    let other = pay(&mut bed, 1, 3, 10);
-    let mut worker = bed.start_streaming();
-    bed.topic.wait_for([&other]);
-    eventually("the new event waits behind the old ones", || (parked_ids(&bed) == parked).then_some(()));
-    bed.topic.set("max.message.bytes", "1000000");
+    parked.push(pay(&mut env, 2, 4, 10));
+    let other = pay(&mut env, 1, 3, 10);
+    let mut worker = env.start_streaming();
+    env.topic.wait_for([&other]);
+    eventually("the new event waits behind the old ones", || (parked_ids(&env) == parked).then_some(()));
+    env.topic.set("max.message.bytes", "1000000");
     // The broker may apply the new limit a moment after it was set.
-    eventually("the retry succeeds", || (bed.run(&["parked", "--retry"]).code == Some(0)).then_some(()));
-    bed.topic.wait_for(&parked);
+    eventually("the retry succeeds", || (env.run(&["parked", "--retry"]).code == Some(0)).then_some(()));
+    env.topic.wait_for(&parked);
     worker.stop();
 
-    let records = bed.topic.read();
+    let records = env.topic.read();
     for (key, ids) in [("1", vec![other]), ("2", parked)] {
         let of_key = records.iter().filter(|record| record.key() == key);
         assert_eq!(of_key.map(|record| record.id()).collect::<Vec<_>>(), ids);
     }
     for record in records {
         let payload = format!("SELECT payload::text FROM outbox_event WHERE event_id = '{}'", record.id());
-        assert_eq!(record.value(), bed.value::<String>(&payload));
+        assert_eq!(record.value(), env.value::<String>(&payload));
     }
-    stored::remove_witness(&bed);
+    stored::remove_witness(&env);
 }

@@ -16,39 +16,39 @@ use crate::support::test_env::TestEnv;
 use crate::support::oracle::{self, Topic};
 use crate::support::servers::Postgres;
 
-pub fn witness_topic(bed: &TestEnv) -> String {
-    format!("{}.witness", bed.topic.name)
+pub fn witness_topic(env: &TestEnv) -> String {
+    format!("{}.witness", env.topic.name)
 }
 
-fn witness(bed: &TestEnv) -> Topic {
-    Topic::at(&bed.brokers, &witness_topic(bed), 1)
+fn witness(env: &TestEnv) -> Topic {
+    Topic::at(&env.brokers, &witness_topic(env), 1)
 }
 
-pub fn remove_witness(bed: &TestEnv) {
-    witness(bed).delete();
+pub fn remove_witness(env: &TestEnv) {
+    witness(env).delete();
 }
 
 /// Returns the raw value of the last witness record.
-pub fn record(bed: &TestEnv) -> String {
-    witness(bed).read().last().expect("the witness has a record").value()
+pub fn record(env: &TestEnv) -> String {
+    witness(env).read().last().expect("the witness has a record").value()
 }
 
 /// Returns the name of each placeholder, with its value on the test's servers.
-fn placeholders(bed: &mut TestEnv) -> Vec<(String, String)> {
+fn placeholders(env: &mut TestEnv) -> Vec<(String, String)> {
     let oids = "SELECT 'OID of ' || oid::regclass, oid::text FROM pg_class
                 WHERE relkind IN ('r', 'p') AND relnamespace = 'public'::regnamespace
                 UNION ALL SELECT 'OID of the publication', oid::text FROM pg_publication
                 UNION ALL SELECT 'OID of the membership of ' || prrelid::regclass, oid::text FROM pg_publication_rel";
     let mut all: Vec<(String, String)> =
-        bed.client.query(oids, &[]).unwrap().iter().map(|row| (row.get(0), row.get(1))).collect();
+        env.client.query(oids, &[]).unwrap().iter().map(|row| (row.get(0), row.get(1))).collect();
     // A parked event holds pgoutput's messages, which `pg_dump` prints in hexadecimal.
-    let oid: u32 = bed.value("SELECT 'outbox_event'::regclass::oid");
+    let oid: u32 = env.value("SELECT 'outbox_event'::regclass::oid");
     all.push(("hexadecimal OID of outbox_event".to_owned(), format!("{oid:08x}")));
-    let consumer: BaseConsumer = oracle::consumer(&bed.brokers);
+    let consumer: BaseConsumer = oracle::consumer(&env.brokers);
     let cluster = consumer.client().fetch_cluster_id(Duration::from_secs(30)).expect("a cluster id");
-    let system = bed.value("SELECT system_identifier::text FROM pg_control_system()");
+    let system = env.value("SELECT system_identifier::text FROM pg_control_system()");
     all.extend([("Kafka cluster".to_owned(), cluster), ("system identifier".to_owned(), system)]);
-    all.push(("name".to_owned(), bed.database.clone()));
+    all.push(("name".to_owned(), env.database.clone()));
     all
 }
 
@@ -77,10 +77,10 @@ fn without_transactions(text: &str) -> String {
     in_quotes(&text, |token| is_snapshot(token).then(|| "{snapshot}".to_owned()))
 }
 
-fn dump(bed: &TestEnv, options: &[&str]) -> String {
+fn dump(env: &TestEnv, options: &[&str]) -> String {
     let dumped = Command::new(Postgres::programs().join("pg_dump"))
         .args(options)
-        .args(["-d", &bed.postgres.url(&bed.database)])
+        .args(["-d", &env.postgres.url(&env.database)])
         .output()
         .unwrap();
     assert!(dumped.status.success(), "{}", String::from_utf8_lossy(&dumped.stderr));
@@ -91,8 +91,8 @@ fn dump(bed: &TestEnv, options: &[&str]) -> String {
 }
 
 /// Dumps schema `outbox_tailer` without its rows.
-pub fn schema(bed: &TestEnv) -> Vec<String> {
-    dump(bed, &["--schema-only", "--schema=outbox_tailer"]).lines().map(str::to_owned).collect()
+pub fn schema(env: &TestEnv) -> Vec<String> {
+    dump(env, &["--schema-only", "--schema=outbox_tailer"]).lines().map(str::to_owned).collect()
 }
 
 const DATABASE: &str = "database.sql";
@@ -105,42 +105,42 @@ const POSITION_PREFIX: &str = "-- position ";
 /// Returns the path of one of a fixture's [`FILES`].
 type Fixture = fn(&str) -> PathBuf;
 
-fn save(bed: &mut TestEnv, file: Fixture, name: &str, text: String) {
+fn save(env: &mut TestEnv, file: Fixture, name: &str, text: String) {
     let replace =
         |text: String, (written, value): (String, String)| text.replace(&value, &format!("{{{written}}}"));
-    std::fs::write(file(name), placeholders(bed).into_iter().fold(text, replace)).unwrap();
+    std::fs::write(file(name), placeholders(env).into_iter().fold(text, replace)).unwrap();
 }
 
 /// Saves the database without the worker's own rows. Call it when all events are delivered.
-pub fn save_database(bed: &mut TestEnv, file: Fixture) {
-    let text = dump(bed, &["--inserts", "--exclude-table-data=outbox_tailer.*"]);
-    save(bed, file, DATABASE, text);
+pub fn save_database(env: &mut TestEnv, file: Fixture) {
+    let text = dump(env, &["--inserts", "--exclude-table-data=outbox_tailer.*"]);
+    save(env, file, DATABASE, text);
 }
 
 /// Saves the worker's own rows and the witness record.
-pub fn save_rows(bed: &mut TestEnv, file: Fixture) {
-    let rows = without_transactions(&dump(bed, &["--inserts", "--data-only", "--schema=outbox_tailer"]));
-    let (_, position) = bed.positions();
-    save(bed, file, ROWS, format!("{POSITION_PREFIX}{}\n{rows}", PgLsn::from(position)));
-    let record = record(bed);
-    save(bed, file, WITNESS, record);
+pub fn save_rows(env: &mut TestEnv, file: Fixture) {
+    let rows = without_transactions(&dump(env, &["--inserts", "--data-only", "--schema=outbox_tailer"]));
+    let (_, position) = env.positions();
+    save(env, file, ROWS, format!("{POSITION_PREFIX}{}\n{rows}", PgLsn::from(position)));
+    let record = record(env);
+    save(env, file, WITNESS, record);
 }
 
 /// Restores the database and the witness record, and creates a slot. `since` writes the events that
 /// were not yet published.
-pub fn restore(bed: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
+pub fn restore(env: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
     let read = |name: &str| std::fs::read_to_string(file(name)).unwrap();
     // One query string is one transaction, so all catalog rows get the same `xmin`.
-    let database = read(DATABASE).replace("{name}", &bed.database);
-    bed.connect().batch_execute(&database).unwrap_or_else(|e| panic!("{DATABASE}: {e:?}"));
+    let database = read(DATABASE).replace("{name}", &env.database);
+    env.connect().batch_execute(&database).unwrap_or_else(|e| panic!("{DATABASE}: {e:?}"));
     let slot = format!(
         "SELECT lsn FROM pg_create_logical_replication_slot('{}', 'pgoutput', failover => true)",
-        bed.slot
+        env.slot
     );
-    let begins: PgLsn = bed.value(&slot);
-    let mut names = placeholders(bed);
-    names.push(("transaction".to_owned(), bed.value("SELECT xmin::text FROM pg_publication")));
-    names.push(("snapshot".to_owned(), bed.value("SELECT pg_current_snapshot()::text")));
+    let begins: PgLsn = env.value(&slot);
+    let mut names = placeholders(env);
+    names.push(("transaction".to_owned(), env.value("SELECT xmin::text FROM pg_publication")));
+    names.push(("snapshot".to_owned(), env.value("SELECT pg_current_snapshot()::text")));
 
     let rows = read(ROWS);
     let place = rows.lines().find_map(|line| line.strip_prefix(POSITION_PREFIX)).expect("a position");
@@ -153,13 +153,13 @@ pub fn restore(bed: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
             Some(PgLsn::from(lsn.wrapping_add(moved)).to_string())
         })
     };
-    bed.connect().batch_execute(&here(rows.clone())).unwrap_or_else(|e| panic!("{ROWS}: {e:?}"));
-    since(bed);
+    env.connect().batch_execute(&here(rows.clone())).unwrap_or_else(|e| panic!("{ROWS}: {e:?}"));
+    since(env);
 
-    let topic = Topic::create(&bed.brokers, &witness_topic(bed), 1, &[("cleanup.policy", "compact")]);
-    let system = bed.value::<String>("SELECT system_identifier::text FROM pg_control_system()");
-    let (key, record) = (format!("{system}/{}", bed.slot), here(read(WITNESS)));
-    let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", &bed.brokers).create().unwrap();
+    let topic = Topic::create(&env.brokers, &witness_topic(env), 1, &[("cleanup.policy", "compact")]);
+    let system = env.value::<String>("SELECT system_identifier::text FROM pg_control_system()");
+    let (key, record) = (format!("{system}/{}", env.slot), here(read(WITNESS)));
+    let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", &env.brokers).create().unwrap();
     producer.send(BaseRecord::to(&topic.name).partition(0).key(&key).payload(&record)).unwrap();
     producer.flush(Duration::from_secs(30)).unwrap();
 }

@@ -67,8 +67,8 @@ pub struct Observations {
 }
 
 impl Observations {
-    pub fn run_command(&mut self, bed: &TestEnv, arguments: &[&str]) {
-        let ended = bed.run(arguments);
+    pub fn run_command(&mut self, env: &TestEnv, arguments: &[&str]) {
+        let ended = env.run(arguments);
         self.codes.push(format!("{} {}", ended.code.expect("an exit code"), arguments.join(" ")));
         let mut found = BTreeSet::new();
         let documents = serde_json::Deserializer::from_str(&ended.stdout).into_iter::<Value>();
@@ -78,7 +78,7 @@ impl Observations {
             let findings = document["findings"].as_array().into_iter().flatten();
             found.extend(findings.map(|finding| format!("{} finds {}", arguments[0], finding["name"])));
         }
-        self.documents.extend(found.iter().map(|line| line.replace(&bed.topic.name, "{name}")));
+        self.documents.extend(found.iter().map(|line| line.replace(&env.topic.name, "{name}")));
     }
 
     pub fn query_endpoints(&mut self, worker: &mut Worker, state: &str) {
@@ -131,8 +131,8 @@ fn metric(line: &str) -> Option<String> {
 }
 
 /// Returns the records after the offsets `since`, without duplicates, ordered by key and offset.
-pub fn messages(bed: &TestEnv, since: &[i64]) -> Vec<String> {
-    let mut all = bed.topic.read();
+pub fn messages(env: &TestEnv, since: &[i64]) -> Vec<String> {
+    let mut all = env.topic.read();
     all.retain(|message| message.offset >= since[message.partition as usize]);
     all.sort_by_key(|message| (message.key.clone(), message.offset));
     let mut seen = BTreeSet::new();

@@ -11,28 +11,28 @@ const TABLE: &str =
 const INSERT: &str = "INSERT INTO outbox_event (order_id) VALUES (1)";
 const FLAG: &[&str] = &["cutover", "--flag", "sent", "--drain", "--wait", "60"];
 
-fn bed() -> TestEnv {
+fn env() -> TestEnv {
     TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), TABLE, &[])
 }
 
 /// Replaces the table. `rest` follows its column list.
-fn recreate(bed: &mut TestEnv, rest: &str) {
-    bed.sql(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public; {TABLE} {rest}"));
+fn recreate(env: &mut TestEnv, rest: &str) {
+    env.sql(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public; {TABLE} {rest}"));
 }
 
 /// Asserts that the dry run and the real run both refuse, and that neither changes anything.
-fn both_refuse(bed: &mut TestEnv, arguments: &[&str], says: &str) {
+fn both_refuse(env: &mut TestEnv, arguments: &[&str], says: &str) {
     let rows = "SELECT coalesce(string_agg(r::text, ',' ORDER BY event_id), '') FROM outbox_event r";
-    let before: String = bed.value(rows);
-    bed.assert_usage_error(&[arguments, &["--dry-run"]].concat(), &[says]);
-    bed.assert_usage_error(arguments, &[says]);
-    assert_eq!(bed.value::<String>(rows), before);
-    assert!(!bed.value::<bool>("SELECT EXISTS (SELECT FROM pg_trigger WHERE tgname = '~outbox_tailer')"));
+    let before: String = env.value(rows);
+    env.assert_usage_error(&[arguments, &["--dry-run"]].concat(), &[says]);
+    env.assert_usage_error(arguments, &[says]);
+    assert_eq!(env.value::<String>(rows), before);
+    assert!(!env.value::<bool>("SELECT EXISTS (SELECT FROM pg_trigger WHERE tgname = '~outbox_tailer')"));
 }
 
 #[apply(test)]
 fn a_flag_that_would_make_inserts_fail_is_refused() {
-    let mut bed = bed();
+    let mut env = env();
     let by = |key: &str, parent: &str| {
         format!(
             "PARTITION BY LIST ({key}); CREATE TABLE waiting PARTITION OF {parent} FOR VALUES IN (false);
@@ -65,69 +65,69 @@ fn a_flag_that_would_make_inserts_fail_is_refused() {
         (statuses, "violates foreign key constraint"),
         (after, "\"queue_sent_check\""),
     ] {
-        recreate(&mut bed, rest);
-        bed.sql(INSERT);
-        both_refuse(&mut bed, FLAG, says);
-        bed.sql(INSERT);
+        recreate(&mut env, rest);
+        env.sql(INSERT);
+        both_refuse(&mut env, FLAG, says);
+        env.sql(INSERT);
     }
-    recreate(&mut bed, statuses);
-    both_refuse(&mut bed, FLAG, "try again while an event is pending");
-    recreate(&mut bed, "; ALTER TABLE outbox_event ADD status varchar(4) DEFAULT 'NEW'");
+    recreate(&mut env, statuses);
+    both_refuse(&mut env, FLAG, "try again while an event is pending");
+    recreate(&mut env, "; ALTER TABLE outbox_event ADD status varchar(4) DEFAULT 'NEW'");
     let too_long = ["cutover", "--flag", "status", "--pending", "NEW", "--delivered", "DELIVERED"];
-    both_refuse(&mut bed, &too_long, "value too long");
+    both_refuse(&mut env, &too_long, "value too long");
 
     // The same objects are accepted if they allow the flag, and the trial leaves no event behind.
     recreate(
-        &mut bed,
+        &mut env,
         &format!(
             "{statuses}; INSERT INTO status VALUES (true); {}; CREATE UNIQUE INDEX ON outbox_event (event_id, sent);
              CREATE INDEX ON outbox_event (order_id) WHERE NOT sent",
             after.replace("CHECK (NOT sent)", "")
         ),
     );
-    bed.sql(INSERT);
-    bed.run_ok(&[FLAG, &["--dry-run"]].concat());
-    bed.run_ok(FLAG);
-    bed.sql(INSERT);
-    assert_eq!((bed.topic.count(), bed.value::<i64>("SELECT count(*) FROM queue")), (1, 2));
+    env.sql(INSERT);
+    env.run_ok(&[FLAG, &["--dry-run"]].concat());
+    env.run_ok(FLAG);
+    env.sql(INSERT);
+    assert_eq!((env.topic.count(), env.value::<i64>("SELECT count(*) FROM queue")), (1, 2));
 }
 
 #[apply(test)]
 fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
-    let mut bed = bed();
+    let mut env = env();
     // Two events of one key, and no column that gives their order.
-    bed.sql("ALTER TABLE outbox_event ALTER event_id DROP IDENTITY, DROP revision, ADD revision bigint");
-    bed.sql("INSERT INTO outbox_event (event_id, order_id) VALUES (1, 1), (2, 1)");
-    let topic = bed.topic.name.clone();
+    env.sql("ALTER TABLE outbox_event ALTER event_id DROP IDENTITY, DROP revision, ADD revision bigint");
+    env.sql("INSERT INTO outbox_event (event_id, order_id) VALUES (1, 1), (2, 1)");
+    let topic = env.topic.name.clone();
     let outbox = |more: &str| {
         format!(
             "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\npreset = 'debezium'\nid = 'event_id'\n{more}\n"
         )
     };
     let after_id = ["cutover", "--after-id", "0"];
-    bed.settings.outbox = outbox("key = 'order_id'\nheaders = []");
-    bed.write_config();
-    both_refuse(&mut bed, FLAG, "could not determine the order");
-    both_refuse(&mut bed, &after_id, "could not determine the order");
-    bed.settings.outbox = outbox("key = 'missing'\nheaders = []");
-    bed.write_config();
-    both_refuse(&mut bed, &after_id, "missing");
+    env.settings.outbox = outbox("key = 'order_id'\nheaders = []");
+    env.write_config();
+    both_refuse(&mut env, FLAG, "could not determine the order");
+    both_refuse(&mut env, &after_id, "could not determine the order");
+    env.settings.outbox = outbox("key = 'missing'\nheaders = []");
+    env.write_config();
+    both_refuse(&mut env, &after_id, "missing");
 
-    bed.settings.outbox.clear();
+    env.settings.outbox.clear();
     recreate(
-        &mut bed,
+        &mut env,
         "; CREATE PUBLICATION updates FOR TABLE outbox_event; INSERT INTO outbox_event (order_id, sent) VALUES (1, true)",
     );
-    bed.write_config();
-    both_refuse(&mut bed, FLAG, "does not have a replica identity");
+    env.write_config();
+    both_refuse(&mut env, FLAG, "does not have a replica identity");
 
     // An event without a key is a refusal, with exit code 3.
-    bed.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL; INSERT INTO outbox_event (order_id) VALUES (2), (NULL)");
-    bed.sql("ALTER TABLE outbox_event REPLICA IDENTITY FULL");
-    let before = bed.inventory();
+    env.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL; INSERT INTO outbox_event (order_id) VALUES (2), (NULL)");
+    env.sql("ALTER TABLE outbox_event REPLICA IDENTITY FULL");
+    let before = env.inventory();
     for arguments in [FLAG, &after_id] {
         for dry_run in [&["--dry-run"][..], &[]] {
-            let ended = bed.run_retrying_timeouts(&[arguments, dry_run].concat());
+            let ended = env.run_retrying_timeouts(&[arguments, dry_run].concat());
             assert_eq!(ended.code, Some(3), "{arguments:?} {dry_run:?}: {ended:#?}");
             assert!(
                 ended.line().contains("event 3 of public.outbox_event cannot be published"),
@@ -136,15 +136,15 @@ fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
             );
         }
     }
-    assert_eq!((bed.inventory(), bed.topic.count()), (before, 0));
+    assert_eq!((env.inventory(), env.topic.count()), (before, 0));
 
-    let role = format!("stranger_{}", bed.database);
-    bed.sql(&format!(
+    let role = format!("stranger_{}", env.database);
+    env.sql(&format!(
         "DROP PUBLICATION updates; CREATE ROLE {role} LOGIN REPLICATION; GRANT ALL ON DATABASE {} TO {role};
          GRANT ALL ON SCHEMA public TO {role}; GRANT ALL ON outbox_event TO {role}",
-        bed.database
+        env.database
     ));
-    bed.log_in_as(&role);
-    both_refuse(&mut bed, FLAG, "ownership of table public.outbox_event");
-    both_refuse(&mut bed, &after_id, "ownership of table public.outbox_event");
+    env.log_in_as(&role);
+    both_refuse(&mut env, FLAG, "ownership of table public.outbox_event");
+    both_refuse(&mut env, &after_id, "ownership of table public.outbox_event");
 }

@@ -66,27 +66,27 @@ fn a_topic_template_that_no_event_can_complete_is_rejected_at_start() {
 
 #[apply(test)]
 fn a_json_null_in_a_spread_column_gives_no_headers() {
-    let mut bed = TestEnv::new();
-    bed.sql("ALTER TABLE outbox_event ADD more json");
+    let mut env = TestEnv::new();
+    env.sql("ALTER TABLE outbox_event ADD more json");
     // The expression removes the colon, so the template is valid.
-    bed.settings.outbox = format!(
+    env.settings.outbox = format!(
         "[[outbox]]\ntable = 'outbox_event'\nheaders = [{{ column = 'more', spread = true }}]\n\
          topic = '{}:{{event_type}}'\ntopic_regex = '(.*):.*'\ntopic_replacement = '$1'\n",
-        bed.topic.name
+        env.topic.name
     );
-    bed.exempt(crate::support::test_env::EVENTS, "the events have other headers");
-    bed.write_config();
-    bed.init();
-    let mut worker = bed.start_streaming();
-    bed.sql(
+    env.exempt(crate::support::test_env::EVENTS, "the events have other headers");
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(
         r#"INSERT INTO outbox_event (order_id, revision, event_type, payload, more)
            VALUES (1, 1, 'x', '{}', 'null'), (1, 2, 'x', '{}', E' null\n'), (1, 3, 'x', '{}', NULL), (1, 4, 'x', '{}', '{"a": "b"}')"#,
     );
     crate::support::eventually("the events are published", || {
         assert_eq!(worker.logged("refused: ").first(), None);
-        (bed.topic.count() == 4).then_some(())
+        (env.topic.count() == 4).then_some(())
     });
-    let headers: Vec<usize> = bed.topic.read().iter().map(|message| message.headers.len()).collect();
+    let headers: Vec<usize> = env.topic.read().iter().map(|message| message.headers.len()).collect();
     assert_eq!(headers, [1, 1, 1, 2], "each has its id");
     worker.stop();
 }

@@ -23,44 +23,44 @@ fn assert_slow(from: usize, more: usize, count: impl Fn() -> usize) {
 fn an_empty_password_file_is_mentioned_only_when_a_login_fails() {
     let server = server_with_passwords("18", &[]);
     server.start_again();
-    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    let file = bed.config.with_file_name("password");
-    bed.settings.postgres = format!("password_file = {file:?}");
-    bed.settings.kafka = format!("sasl_password_file = {file:?}");
-    bed.write_config();
+    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    let file = env.config.with_file_name("password");
+    env.settings.postgres = format!("password_file = {file:?}");
+    env.settings.kafka = format!("sasl_password_file = {file:?}");
+    env.write_config();
     for empty in ["", "\n", "\r\n"] {
         std::fs::write(&file, empty).unwrap();
-        assert!(!bed.run_ok(&["init", "--dry-run"]).stderr.contains("empty"));
+        assert!(!env.run_ok(&["init", "--dry-run"]).stderr.contains("empty"));
     }
-    bed.init();
-    let mut worker = bed.start_and_deliver(1);
+    env.init();
+    let mut worker = env.start_and_deliver(1);
     assert!(worker.logged("empty").is_empty());
     worker.stop();
 
-    bed.sql("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'S3cr3t'");
-    bed.log_in_as("app");
-    bed.assert_usage_error(&["run"], &["password authentication failed", "is empty"]);
+    env.sql("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'S3cr3t'");
+    env.log_in_as("app");
+    env.assert_usage_error(&["run"], &["password authentication failed", "is empty"]);
     std::fs::write(&file, "wrong").unwrap();
-    assert!(!bed.assert_usage_error(&["run"], &["password authentication failed"]).line().contains("empty"));
+    assert!(!env.assert_usage_error(&["run"], &["password authentication failed"]).line().contains("empty"));
 }
 
 #[apply(test)]
 fn postgres_gets_fewer_than_one_rejected_login_a_second() {
     let server = server_with_passwords("18", &[]);
     server.start_again();
-    let mut bed = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    bed.init();
-    bed.sql("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'S3cr3t'");
-    bed.settings.postgres = "password = 'S3cr3t'".to_owned();
+    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    env.init();
+    env.sql("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'S3cr3t'");
+    env.settings.postgres = "password = 'S3cr3t'".to_owned();
     // Pruning is one more task that logs in, once a second.
-    bed.settings.worker = "[prune]\nretention = '1s'".to_owned();
-    bed.log_in_as("app");
-    let mut worker = bed.start_streaming();
-    bed.sql("ALTER ROLE app PASSWORD 'rotated'");
-    bed.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'");
-    assert_slow(3, 3, || bed.postgres.log().matches("password authentication failed").count());
+    env.settings.worker = "[prune]\nretention = '1s'".to_owned();
+    env.log_in_as("app");
+    let mut worker = env.start_streaming();
+    env.sql("ALTER ROLE app PASSWORD 'rotated'");
+    env.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'");
+    assert_slow(3, 3, || env.postgres.log().matches("password authentication failed").count());
     worker.wait_for_log("password authentication failed");
-    bed.sql("ALTER ROLE app PASSWORD 'S3cr3t'");
+    env.sql("ALTER ROLE app PASSWORD 'S3cr3t'");
     worker.wait_for_session(2);
 }
 
@@ -88,16 +88,16 @@ fn counting_proxy(upstream: u16) -> (u16, Arc<AtomicUsize>) {
 #[before_release]
 fn kafka_gets_fewer_than_one_rejected_login_a_second() {
     let guarded = SecuredKafka::start(&["tailer"], &[]);
-    let mut bed = TestEnv::on(servers::shared_postgres(), Arc::clone(&guarded.kafka));
-    bed.init();
-    guarded.log_in(&mut bed, "tailer");
-    let file = bed.config.with_file_name("password");
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&guarded.kafka));
+    env.init();
+    guarded.log_in(&mut env, "tailer");
+    let file = env.config.with_file_name("password");
     std::fs::write(&file, "wrong").unwrap();
     let (port, logins) = counting_proxy(guarded.port);
-    bed.settings.kafka = format!("sasl_password_file = {file:?}");
-    bed.brokers = format!("127.0.0.1:{port}");
-    bed.write_config();
-    let mut worker = bed.start();
+    env.settings.kafka = format!("sasl_password_file = {file:?}");
+    env.brokers = format!("127.0.0.1:{port}");
+    env.write_config();
+    let mut worker = env.start();
     worker.wait_for_log("rejected the login");
     assert_slow(1, 8, || logins.load(Ordering::Relaxed));
     std::fs::write(&file, "").unwrap();

@@ -30,20 +30,20 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
         )
     };
     let postgres = Arc::new(Postgres::start(&["log_statement=all"]));
-    let mut bed = TestEnv::with(postgres, kafka, &(0..tables).map(create).collect::<String>(), &[]);
-    bed.exempt(EVENTS, "they are in topics of their own");
-    bed.exempt(POSITIONS, "recover creates a slot, and then writes the position");
-    let prefix = bed.topic.name.clone();
+    let mut env = TestEnv::with(postgres, kafka, &(0..tables).map(create).collect::<String>(), &[]);
+    env.exempt(EVENTS, "they are in topics of their own");
+    env.exempt(POSITIONS, "recover creates a slot, and then writes the position");
+    let prefix = env.topic.name.clone();
     let names: Vec<String> = (0..topics).map(|n| format!("{prefix}.{n}")).collect();
-    Topic::create_all(&bed.brokers, &names, 1, &[]);
+    Topic::create_all(&env.brokers, &names, 1, &[]);
     let outbox = |n| {
         format!(
             "[[outbox]]\ntable = 't{n}'\npreset = 'debezium-router'\ntopic = '{prefix}.{{aggregatetype}}'\n"
         )
     };
-    bed.settings.outbox = (0..tables).map(outbox).collect();
-    bed.write_config();
-    bed.init();
+    env.settings.outbox = (0..tables).map(outbox).collect();
+    env.write_config();
+    env.init();
     let insert = |n| {
         format!(
             "INSERT INTO t{n} (aggregatetype, aggregateid, payload) SELECT k, '{n}/' || k, 'x' FROM generate_series(0, {topics} - 1) k;"
@@ -51,32 +51,32 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
     };
     let insert: String = (0..tables).map(insert).collect();
     let published = format!("published {} events", tables * topics);
-    bed.sql(&insert);
-    drop_slot(&mut bed);
-    let ended = recovers(&bed, &[]);
+    env.sql(&insert);
+    drop_slot(&mut env);
+    let ended = recovers(&env, &[]);
     assert!(ended.stdout.contains(&published), "{ended:#?}");
-    bed.sql(&insert);
-    drop_slot(&mut bed);
-    bed.postgres.stop("fast");
-    bed.postgres.start_again();
-    bed.client = bed.connect();
+    env.sql(&insert);
+    drop_slot(&mut env);
+    env.postgres.stop("fast");
+    env.postgres.start_again();
+    env.client = env.connect();
 
-    let proxy = KafkaProxy::start(&bed.brokers);
+    let proxy = KafkaProxy::start(&env.brokers);
     let reads = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&reads);
     proxy.set_rule(move |request| {
         counted.fetch_add(usize::from(request.api_key == LIST_OFFSETS), Ordering::Relaxed);
         Action::Forward
     });
-    bed.brokers = proxy.brokers();
-    bed.write_config();
-    let statements = |bed: &TestEnv| bed.postgres.log().matches("LOG:  ").count();
-    let before = statements(&bed);
+    env.brokers = proxy.brokers();
+    env.write_config();
+    let statements = |env: &TestEnv| env.postgres.log().matches("LOG:  ").count();
+    let before = statements(&env);
     let began = Instant::now();
-    let ended = recovers(&bed, &[]);
+    let ended = recovers(&env, &[]);
     let time = began.elapsed();
     assert!(ended.stdout.contains(&published), "{ended:#?}");
-    let work = Work { statements: statements(&bed) - before, reads: reads.load(Ordering::Relaxed), time };
+    let work = Work { statements: statements(&env) - before, reads: reads.load(Ordering::Relaxed), time };
     eprintln!("tables={tables} topics={topics} {work:?}");
     work
 }

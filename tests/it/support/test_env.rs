@@ -116,9 +116,9 @@ impl TestEnv {
     /// WAL; see [`TestEnv::lose_slot`].
     pub fn with_small_wal_limit() -> Self {
         let settings = ["max_slot_wal_keep_size=16MB", "max_wal_size=32MB", "min_wal_size=32MB"];
-        let mut bed = Self::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
-        bed.exempt(EVENTS, "the observer slot is invalidated too");
-        bed
+        let mut env = Self::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
+        env.exempt(EVENTS, "the observer slot is invalidated too");
+        env
     }
 
     pub fn with(
@@ -136,7 +136,7 @@ impl TestEnv {
         let config = servers::folder("config").join("outbox-tailer.toml");
         let slot = format!("s_{name}");
         let brokers = kafka.brokers();
-        let bed = TestEnv {
+        let env = TestEnv {
             primary_url: postgres.url(&name),
             consumed: Vec::new(),
             note_bytes: 100,
@@ -156,8 +156,8 @@ impl TestEnv {
             observing: Cell::new(false),
             sampler: RefCell::new(None),
         };
-        bed.write_config();
-        bed
+        env.write_config();
+        env
     }
 
     /// Writes the configuration file from the settings.
@@ -729,11 +729,11 @@ struct Sample {
 }
 
 impl Sampler {
-    fn start(bed: &TestEnv) -> Self {
+    fn start(env: &TestEnv) -> Self {
         let (stop, samples) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
         let (stopped, sink) = (Arc::clone(&stop), Arc::clone(&samples));
-        let (url, slot) = (bed.primary_url.clone(), bed.slot.clone());
-        let ends = oracle::EndOffsets::new(&bed.topic);
+        let (url, slot) = (env.primary_url.clone(), env.slot.clone());
+        let ends = oracle::EndOffsets::new(&env.topic);
         let thread = std::thread::spawn(move || {
             let (mut session, mut before) = (None, None);
             loop {
@@ -840,16 +840,16 @@ pub struct Load {
 impl Load {
     /// Starts the writers, each with its own keys. Some transactions have several events, some roll
     /// back to a savepoint, and some roll back entirely.
-    pub fn start(bed: &TestEnv, writers: i64, pause: std::time::Duration) -> Self {
-        Self::start_writers(bed, 0..writers, pause)
+    pub fn start(env: &TestEnv, writers: i64, pause: std::time::Duration) -> Self {
+        Self::start_writers(env, 0..writers, pause)
     }
 
     /// Starts the writers with these numbers. Do not reuse a number, because that writer would
     /// repeat its revisions.
-    pub fn start_writers(bed: &TestEnv, writers: std::ops::Range<i64>, pause: std::time::Duration) -> Self {
+    pub fn start_writers(env: &TestEnv, writers: std::ops::Range<i64>, pause: std::time::Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = |number: i64| {
-            let (stop, url) = (Arc::clone(&stop), bed.postgres.url(&bed.database));
+            let (stop, url) = (Arc::clone(&stop), env.postgres.url(&env.database));
             std::thread::spawn(move || {
                 let mut client = None;
                 let (mut commits, mut revision) = (0, 0);

@@ -55,13 +55,13 @@ impl SecuredKafka {
     }
 
     /// Configures the environment's worker and commands to authenticate as `user`.
-    pub fn log_in(&self, bed: &mut TestEnv, user: &str) {
-        bed.settings.kafka = "sasl_password = 'S3cr3t'".to_owned();
-        bed.settings.properties = format!(
+    pub fn log_in(&self, env: &mut TestEnv, user: &str) {
+        env.settings.kafka = "sasl_password = 'S3cr3t'".to_owned();
+        env.settings.properties = format!(
             "'security.protocol' = 'SASL_PLAINTEXT'\n'sasl.mechanism' = 'PLAIN'\n'sasl.username' = '{user}'"
         );
-        bed.brokers = format!("127.0.0.1:{}", self.port);
-        bed.write_config();
+        env.brokers = format!("127.0.0.1:{}", self.port);
+        env.write_config();
     }
 
     pub fn allow(&self, user: &str, topic: &str, operations: &[i8]) {

@@ -272,15 +272,15 @@ fn no_two_files_depend_on_each_other() {
 /// The types in each core file that the first release let other programs construct or match
 /// exhaustively.
 const RELEASED: [(&str, &str); 9] = [
-    ("line", "Bounds Lost Status Write Line"),
-    ("outbox", "Mapping Shared Owner ColumnName OutboxEvent Binding BindError"),
+    ("session_state", "SessionLimits SessionTimeout StatusUpdate PositionWrite SessionState"),
+    ("outbox", "Mapping SharedOwnership Owner ColumnName OutboxEvent Binding BindError"),
     ("pgoutput", "Message Begin Commit Relation Column Value DecodeError"),
-    ("place", "Place"),
+    ("event_position", "EventPosition"),
     ("progress", "Position InFlight"),
     ("relay", "Ignored"),
     ("relay::error", "RelayError"),
-    ("router", "TopicName Limits Record Unpublishable"),
-    ("start_check", "System Held Persisted Slot Facts Start NoStart"),
+    ("router", "TopicMetadata Limits Record Unpublishable"),
+    ("start_check", "System Checkpoint Persisted Slot Facts Start StartError"),
 ];
 
 #[test]
