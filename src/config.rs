@@ -233,7 +233,7 @@ pub(crate) mod tests {
 
     #[test]
     fn errors_for_common_typos_show_the_correct_syntax() {
-        for (file, says) in [
+        for (file, expected) in [
             ("[postgres]\ntls_mode = 'VERIFY-FULL'", "did you mean `verify-full`?"),
             ("[postgres]\ntls_mode = 'verify_ca'", "did you mean `verify-ca`?"),
             ("[outbox]\ntable = 't'", "write [[outbox]] with double brackets"),
@@ -251,8 +251,8 @@ pub(crate) mod tests {
             ("[postgres]\nslot =\u{a0}'s'", "replace the typographic quotes or spaces"),
             ("[Postgres]\nslot = 's'", "did you mean `postgres`?"),
         ] {
-            let said = error_of(file, &[]);
-            assert!(said.contains(says), "{file}: {said}");
+            let message = error_of(file, &[]);
+            assert!(message.contains(expected), "{file}: {message}");
         }
     }
 
@@ -260,8 +260,8 @@ pub(crate) mod tests {
     fn a_password_file_may_be_empty_but_not_missing() {
         let file = std::env::temp_dir().join(format!("outbox-tailer-empty-{}", std::process::id()));
         let config = format!("{BASE}sasl_password_file = {file:?}\n");
-        let said = || with(&config, &[]).unwrap().kafka.sasl_password().expect_err("the file does not exist").line();
-        assert!(said().starts_with(&format!("could not read kafka.sasl_password_file {}", file.display())));
+        let message = || with(&config, &[]).unwrap().kafka.sasl_password().expect_err("the file does not exist").line();
+        assert!(message().starts_with(&format!("could not read kafka.sasl_password_file {}", file.display())));
         std::fs::write(&file, "\n").unwrap();
         let kafka = with(&config, &[]).unwrap().kafka;
         assert_eq!(kafka.sasl_password().unwrap().unwrap().reveal(), "");

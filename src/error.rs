@@ -267,14 +267,14 @@ pub(crate) fn halted_at(event: &UnpublishableEvent, why: impl fmt::Display) -> D
     diagnostic.with_hint(format!("to skip the event, run `{skip}`")).suggesting(skip)
 }
 
-fn poison_detail(poison: &UnpublishableEvent) -> serde_json::Value {
+fn poison_detail(unpublishable: &UnpublishableEvent) -> serde_json::Value {
     serde_json::json!({
-        "event_id": poison.event_id,
-        "table": poison.table,
-        "key": poison.key,
-        "commit_lsn": poison.place.commit_lsn.to_string(),
-        "ordinal": poison.place.ordinal,
-        "why": poison.why.to_string(),
+        "event_id": unpublishable.event_id,
+        "table": unpublishable.table,
+        "key": unpublishable.key,
+        "commit_lsn": unpublishable.place.commit_lsn.to_string(),
+        "ordinal": unpublishable.place.ordinal,
+        "why": unpublishable.why.to_string(),
     })
 }
 

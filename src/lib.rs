@@ -1,6 +1,5 @@
-//! `outbox-tailer` tails a PostgreSQL outbox table through a logical replication slot into Kafka.
-//!
-//! One direction, one noun for each stage:
+//! `outbox-tailer` publishes the rows of a PostgreSQL outbox table to Kafka. It reads them from the
+//! WAL through a logical replication slot. `docs/architecture.md` explains the design and its terms.
 //!
 //! ```text
 //! slot ──CopyData──▶ pgoutput message ──▶ outbox event ──▶ record ──▶ Kafka
@@ -8,49 +7,44 @@
 //! slot ◀──confirmed flush LSN── persisted position ◀── progress ◀──────┘
 //! ```
 //!
-//! # What always holds
+//! # Invariants
 //!
-//! - Order of truth: broker acknowledged → position row committed → witness written → slot told.
-//!   Never otherwise, not even at shutdown.
-//! - Only [`core::progress`] yields an LSN that may be confirmed: the end of a commit, or a
-//!   keepalive's WAL end outside a transaction ([`core::relay`] sees to that), with everything before it acknowledged.
-//! - After a failed delivery nothing else is sent by that producer. The stream restarts from the
-//!   persisted position; one event is never retried alone.
-//! - An event that is set aside is committed in the statement that moves the position past it, so no key is known as
-//!   parked whose first event is still to come.
-//! - A session owns relay, producer, keeper and stream. What was in flight ends with it.
-//! - Whatever may mean lost history stops the stream until an operator's command clears it.
+//! - The order of durability is: broker acknowledged → position row committed → witness written →
+//!   slot confirmed. This also holds at shutdown.
+//! - Only [`core::progress`] yields an LSN that may be confirmed. It is the end of a commit, or a
+//!   keepalive's WAL end outside a transaction, and every event before it is acknowledged.
+//! - After a failed delivery, that producer sends nothing else. The stream restarts from the
+//!   persisted position; an event is never retried on its own.
+//! - A quarantined event is committed in the statement that moves the position past it, so a key is
+//!   never parked before the stream has reached its first parked event.
+//! - A streaming session owns its relay, producer, position writer and stream. Whatever is in flight
+//!   ends with the session.
+//! - If events might have been lost, the worker halts until an operator's command clears the refusal.
 //!
 //! # Modules
 //!
-//! Each module uses only those above it, and no two files need each other (`tests/structure.rs` checks both). Other programs
-//! may build on [`core`] and [`relay`].
+//! Each module uses only those above it, and no two files depend on each other; `tests/structure.rs`
+//! checks both. Other programs may build on [`core`] and [`relay`].
 //!
 //! - [`core`]: all decisions, without I/O, clock or tasks. It builds without the `worker` feature.
-//!   - Starting: `opening` orders the reads of a start, and `start_check` judges whether the stream may start.
-//!   - Publishing: `relay` turns the WAL into events (`row`); stored rows and parked copies are the other sources. `driver`
-//!     publishes events from any of them: `routing` decides what becomes of each, `window` tracks the records in flight, and
-//!     `aside` the parked events and dead letters. `plan`, `topics`, `convert`, `letter` and `router` build the record.
-//!   - Confirming: `line` decides what a session does next, and `flush` how far the slot may be confirmed.
-//! - `compat`: old paths and deprecated entry points of the library. Nothing else in this crate uses them.
-//! - `error`: what went wrong and what to do about it. `output`: results, notes and progress. `signals`: interrupted work.
-//! - `config`: file, environment and flags to settings, and which wins.
-//! - `postgres`: SQL sessions, and the replication session that streams.
-//! - `kafka`: the idempotent producer, what is asked of the brokers, and the witness: the record outside the database that
-//!   shows what a failover or a restore has lost.
-//! - `catalog`: what the system catalogs say about the publication, its tables, the slot and the server.
-//! - `ownership`: whether pollers or the stream deliver a row.
-//! - `state`: the worker's own tables: the position and who may move it (epoch), audit, parked events.
-//! - `stored`: the rows that an outbox still holds: read in order, published again, found in a topic.
+//! - `compat`: old paths and deprecated entry points of the library, which this crate does not use.
+//! - `error`: the error type. `output`: results, notes and progress. `signals`: Ctrl-C and SIGTERM.
+//! - `config`: settings from the file, the environment and flags.
+//! - `postgres`: SQL connections and the replication connection.
+//! - `kafka`: the producer, consumers, metadata requests and the witness.
+//! - `catalog`: system catalog queries about the publication, its tables, the slot and the server.
+//! - `ownership`: whether the pollers or the stream deliver a row.
+//! - `state`: the worker's own tables: position, audit records, watermarks and parked events.
+//! - `stored`: reads the rows of an outbox table, republishes them, and finds them in topics.
 //! - `prune`: deletes the rows that are known to be in Kafka.
-//! - `setup`: publication, slot, position row and fence: made, changed, removed.
-//! - `recovery`: a new slot for a lost one, after publishing what the topics lack.
+//! - `setup`: creates, changes and removes the publication, slot, position row and cutover trigger.
+//! - `recovery`: replaces a lost slot, after publishing the missing events.
 //! - `debezium`: translates a connector's configuration.
-//! - `inspect`: what does not hold, and what mends it.
-//! - `worker`: one stream after another, topics that are new to it, and what is told of it: metrics, health, the status page.
+//! - `inspect`: the checks of `outbox-tailer check`.
+//! - `worker`: runs streaming sessions, and serves metrics, health checks and the status page.
 //! - `cli`: the command line. `commands`: one file for each command.
-//! - `terminal`: standard output and standard error. `program`: logs, signals, exit codes.
-//! - `internal`: what the binary and the tests in `tests/` use beyond the library.
+//! - `terminal`: standard output and standard error. `program`: logging, signals and exit codes.
+//! - `internal`: items beyond the library that the binary and `tests/` use.
 #![warn(unreachable_pub)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
 

@@ -60,7 +60,7 @@ const UNDROPPABLE: &[SqlState] = &[
 /// Prunes in the background of the worker, each time a newer watermark passes the retention period.
 /// Errors are logged and retried, so it never returns.
 pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<()> {
-    let bounds = PruneLimits {
+    let limits = PruneLimits {
         retention,
         rows_max: u64::MAX,
         batch_rows: 1_000,
@@ -75,7 +75,7 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
         sleep(interval).await;
         let passed = async {
             let mut sql = connect(&config).await?;
-            pass(&config, &mut sql.client, &bounds, done).await
+            pass(&config, &mut sql.client, &limits, done).await
         };
         match passed.await {
             Ok(report) => {
@@ -113,11 +113,11 @@ pub(crate) async fn connect(config: &Config) -> Result<postgres::SqlSession> {
 pub(crate) async fn pass(
     config: &Config,
     client: &mut Client,
-    bounds: &PruneLimits,
+    limits: &PruneLimits,
     done: Option<i64>,
 ) -> Result<PruneReport> {
-    let mut report = PruneReport { dry_run: bounds.dry_run, ..PruneReport::default() };
-    if !bounds.dry_run {
+    let mut report = PruneReport { dry_run: limits.dry_run, ..PruneReport::default() };
+    if !limits.dry_run {
         // Wait briefly for the lock, because a process that has just exited can still hold it.
         let lock = "SELECT pg_advisory_lock(hashtextextended('outbox-tailer prune', 0))";
         client.execute(lock, &[]).await.map_err(|e| match e.code() {
@@ -128,18 +128,18 @@ pub(crate) async fn pass(
             _ => sql_error("could not acquire the advisory lock for pruning", e),
         })?;
     }
-    let carriers = SlotState::all(client, &config.postgres.slot).await?;
-    let Some(proof) = DeliveryProof::new(client, &carriers, bounds.retention).await? else { return Ok(report) };
+    let slot_states = SlotState::all(client, &config.postgres.slot).await?;
+    let Some(proof) = DeliveryProof::new(client, &slot_states, limits.retention).await? else { return Ok(report) };
     if done == Some(proof.watermark.xid) {
         return Ok(report);
     }
     report.before = Some(proof.watermark.taken_at.clone());
     report.xid = proof.watermark.xid;
     let now = position::describe(client, config).await?;
-    if let Some(problem) = diagnosis::publication(config, &carriers[0].row, &now).pop() {
+    if let Some(problem) = diagnosis::publication(config, &slot_states[0].row, &now).pop() {
         return Err(problem.error());
     }
-    let lost = lost_topics(config, client, &carriers).await?;
+    let lost = lost_topics(config, client, &slot_states).await?;
     // Concurrent changes cannot invalidate the proof: any row added to these tables later is newer
     // than the watermark.
     for table in &config.tables {
@@ -151,7 +151,7 @@ pub(crate) async fn pass(
             heap.check_recorded_ids(client, &proof).await?;
         }
         for heap in &heaps {
-            if report.rows >= bounds.rows_max {
+            if report.rows >= limits.rows_max {
                 return Ok(report);
             }
             if !proof.covers(heap, &now) {
@@ -164,8 +164,8 @@ pub(crate) async fn pass(
                 ));
                 continue;
             }
-            if heap.is_partition() && is_expired(client, heap, bounds.retention).await? {
-                match drop_partition(client, &proof, heap, bounds).await? {
+            if heap.is_partition() && is_expired(client, heap, limits.retention).await? {
+                match drop_partition(client, &proof, heap, limits).await? {
                     DropOutcome::Dropped(rows) => {
                         report.rows += rows;
                         report.partitions.push(heap.name.clone());
@@ -178,7 +178,7 @@ pub(crate) async fn pass(
                     DropOutcome::Kept => {}
                 }
             }
-            delete_rows(client, &proof, heap, bounds, &mut report).await?;
+            delete_rows(client, &proof, heap, limits, &mut report).await?;
         }
     }
     Ok(report)
@@ -187,11 +187,11 @@ pub(crate) async fn pass(
 /// Returns the topics that have lost events of any slot that streams the tables.
 ///
 /// Kafka is asked because no worker may have run since the loss. If it does not answer, the recorded losses decide.
-async fn lost_topics(config: &Config, client: &Client, carriers: &[SlotState]) -> Result<BTreeSet<String>> {
+async fn lost_topics(config: &Config, client: &Client, slot_states: &[SlotState]) -> Result<BTreeSet<String>> {
     let mut lost = BTreeSet::new();
-    for carrier in carriers {
-        let mut notes = TopicNotes::read(client, config, &carrier.slot).await?;
-        if carrier.row.kafka_cluster != carriers[0].row.kafka_cluster {
+    for slot_state in slot_states {
+        let mut notes = TopicNotes::read(client, config, &slot_state.slot).await?;
+        if slot_state.row.kafka_cluster != slot_states[0].row.kafka_cluster {
             notes.marks.clear(); // this configuration names other brokers
         }
         let compared = notes.compare(config, KAFKA_LIMIT).await;
@@ -240,12 +240,12 @@ enum DropOutcome {
     Locked,
 }
 
-async fn drop_partition(client: &mut Client, proof: &DeliveryProof, heap: &Heap, bounds: &PruneLimits) -> Result<DropOutcome> {
+async fn drop_partition(client: &mut Client, proof: &DeliveryProof, heap: &Heap, limits: &PruneLimits) -> Result<DropOutcome> {
     let references = References::to(client, heap).await?;
     for _ in 0..PARTITION_TRIES {
-        match try_drop(client, proof, heap, &references, bounds).await {
+        match try_drop(client, proof, heap, &references, limits).await {
             Ok(whole) => return Ok(whole),
-            Err(e) if has_sqlstate(&e, LOCKED) => sleep(bounds.pause).await,
+            Err(e) if has_sqlstate(&e, LOCKED) => sleep(limits.pause).await,
             Err(e) if has_sqlstate(&e, UNDROPPABLE) => return Ok(DropOutcome::Kept),
             Err(e) => return Err(sql_error(&format!("could not drop partition {}", heap.name), e)),
         }

@@ -76,8 +76,8 @@ pub(crate) struct PollerBacklog {
 pub(crate) async fn start_after_poller(init: &mut Init<'_>, args: &RecoverOptions, backlog: PollerBacklog) -> Result<()> {
     // This text is stored in the audit record and is not printed.
     let why = Error::transient("what the poller has not published yet comes first");
-    let ground = RecoveryContext { row: None, witness: None, cause: Some(why), position: None, is_slot_intact: false };
-    run_recovery(init, args, &ground, Some(backlog), false).await
+    let context = RecoveryContext { row: None, witness: None, cause: Some(why), position: None, is_slot_intact: false };
+    run_recovery(init, args, &context, Some(backlog), false).await
 }
 
 /// Publishes the missing events, then replaces the slot and the position row so that the worker can

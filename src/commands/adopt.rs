@@ -99,8 +99,8 @@ fn output_configuration(plan: &AdoptionPlan, to: Option<&Path>) -> Result<()> {
     let cannot = |e| Error::usage(format!("could not write {}", path.display())).with_source(e);
     let mut file = std::fs::File::create_new(path).map_err(cannot)?;
     file.write_all(plan.file.as_bytes()).map_err(cannot)?;
-    if let Some(beside) = second_slot_advice(plan) {
-        return print(&format!("wrote {}; review it. Note that {beside}\n", visible(&path.to_string_lossy())))
+    if let Some(advice) = second_slot_advice(plan) {
+        return print(&format!("wrote {}; review it. Note that {advice}\n", visible(&path.to_string_lossy())))
             .map(drop);
     }
     print(&format!(
@@ -183,8 +183,8 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
 }
 
 fn check_configuration(config: &Config, plan: &AdoptionPlan) -> Result<()> {
-    if let Some(beside) = second_slot_advice(plan) {
-        return Err(Error::usage(beside));
+    if let Some(advice) = second_slot_advice(plan) {
+        return Err(Error::usage(advice));
     }
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
     if *slot != plan.slot {

@@ -188,15 +188,15 @@ fn skip_published(run: &BackfillRun, selected: &mut Vec<TableSelection>) -> bool
 async fn check_encoding(config: &Config, selected: &mut [TableSelection]) -> Result<()> {
     let Some(encoding) = Utf8Converter::of(&config.postgres).await? else { return Ok(()) };
     for part in selected {
-        for odd in part.stored.find_unconvertible(config, &encoding, &part.condition()).await? {
-            if !part.stored.is_skipped(odd.id.as_bytes()) {
-                let refusal = odd.refusal(&part.stored.name);
+        for unconvertible in part.stored.find_unconvertible(config, &encoding, &part.condition()).await? {
+            if !part.stored.is_skipped(unconvertible.id.as_bytes()) {
+                let refusal = unconvertible.refusal(&part.stored.name);
                 return Err(Error::new(
                     refusal.kind,
                     refusal.diagnostic().with_hint("correct the row, or exclude it from the backfill's selection"),
                 ));
             }
-            part.stored.exclude(odd);
+            part.stored.exclude(unconvertible);
         }
     }
     Ok(())

@@ -287,11 +287,11 @@ async fn is_done(init: &Init<'_>, ownership: &Ownership) -> Result<bool> {
 /// The worker must publish those first; it halts at the first row that bypassed the trigger.
 async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
     let (client, config) = (&init.sql.client, init.config);
-    let carrier = SlotState::find(client, &config.postgres.slot).await?;
-    if carrier.row.refusal.is_some_and(|refusal| refusal.is(Refusal::Fence)) {
+    let slot_state = SlotState::find(client, &config.postgres.slot).await?;
+    if slot_state.row.refusal.is_some_and(|refusal| refusal.is(Refusal::Fence)) {
         return Ok(());
     }
-    if let Some(pid) = read_slot(client, &carrier.slot).await?.and_then(|slot| slot.active_pid) {
+    if let Some(pid) = read_slot(client, &slot_state.slot).await?.and_then(|slot| slot.active_pid) {
         return Err(Error::usage(
             Diagnostic::new("the cutover trigger on the outbox table was dropped or disabled")
                 .with_hint(format!("stop the worker (backend PID {pid}) and run this command again")),
@@ -299,7 +299,7 @@ async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
     }
     let mut reader = postgres::connect(&config.postgres).await?;
     let now = init.describe().await?;
-    match slot_changes::events(&mut reader.client, config, &now, carrier.row.confirmed, async |_| Ok(()))
+    match slot_changes::events(&mut reader.client, config, &now, slot_state.row.confirmed, async |_| Ok(()))
         .await?
     {
         0 => Ok(()),

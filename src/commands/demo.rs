@@ -42,8 +42,8 @@ pub(crate) async fn demo(common: &GlobalArgs, args: &DemoArgs, mut stop: watch::
     match &mock {
         Some(cluster) => {
             // The mock broker does not implement the admin API.
-            let made = cluster.create_topic(TOPIC, PARTITIONS, 1);
-            made.map_err(|e| Error::bug("could not create the topic on the mock broker").with_source(e))?;
+            let created = cluster.create_topic(TOPIC, PARTITIONS, 1);
+            created.map_err(|e| Error::bug("could not create the topic on the mock broker").with_source(e))?;
             outln!("broker: librdkafka's mock broker, inside this process (no Kafka brokers are configured)");
         }
         None => outln!("broker: Kafka at {}", config.kafka.brokers),

@@ -193,11 +193,11 @@ fn print_debezium_steps(confirmed: Lsn) {
 
 /// Counts the undelivered events in the slot. Fails if the count cannot be determined.
 async fn undelivered(config: &Config, client: &mut Client, now: &Descriptor) -> Result<u64> {
-    let carrier = SlotState::find(client, &config.postgres.slot).await?;
-    if let Some(problem) = diagnosis::publication(config, &carrier.row, now).pop() {
+    let slot_state = SlotState::find(client, &config.postgres.slot).await?;
+    if let Some(problem) = diagnosis::publication(config, &slot_state.row, now).pop() {
         return Err(problem.error());
     }
-    slot_changes::events(client, config, now, carrier.row.confirmed, async |_| Ok(())).await
+    slot_changes::events(client, config, now, slot_state.row.confirmed, async |_| Ok(())).await
 }
 
 fn refuse_undelivered(slot: &str, left: &Result<u64>) -> Result<()> {

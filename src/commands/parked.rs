@@ -153,13 +153,13 @@ fn list(events: &[QuarantineEntry], json: bool) -> Result<()> {
             0 => String::new(),
             behind => format!("; {} parked behind it", counted_as(behind, "later event of its key is", "later events of its key are")),
         };
-        let way = match (event.is_parked, event.is_stored) {
+        let disposition = match (event.is_parked, event.is_stored) {
             (true, _) => "parked",
             (false, false) => "dead letter",
             (false, true) => "dead letter (value kept in the database)",
         };
         text += &format!(
-            "{way:<11}  {} of {}, key {}, {} ago: {}{behind}\n",
+            "{disposition:<11}  {} of {}, key {}, {} ago: {}{behind}\n",
             show(&event.event_id),
             visible(&event.table),
             event.key.as_deref().map_or("NULL".into(), show),

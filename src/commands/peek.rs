@@ -324,14 +324,14 @@ fn quarantine_note(event: &QuarantinedEvent) -> String {
     let Some(why) = event.why.clone() else {
         return "an event will be parked because an earlier event with the same key is parked".to_owned();
     };
-    let poison = UnpublishableEvent {
+    let unpublishable = UnpublishableEvent {
         table: event.table_name.clone(),
         event_id: event.event_id.clone(),
         key: event.key.as_deref().map(|key| texts::display(key).into_owned()),
         place: event.place,
         why: Unpublishable::Refused(why),
     };
-    format!("{}; the worker will park it or send it to the dead-letter topic", RelayError::Poison(Box::new(poison)))
+    format!("{}; the worker will park it or send it to the dead-letter topic", RelayError::Poison(Box::new(unpublishable)))
 }
 
 /// A Kafka record as text. Invalid UTF-8, which only an SQL_ASCII database can send, is replaced.

@@ -18,7 +18,7 @@ use crate::state::audit::AuditAction;
 /// Returns a refusal if it is uncertain which rows were published: the slot is missing, there is a
 /// gap, or the publication has changed.
 pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
-    let bounds = PruneLimits {
+    let limits = PruneLimits {
         retention: args.retention.or(config.prune.retention).unwrap_or(RETENTION),
         rows_max: args.max_rows.unwrap_or(u64::MAX),
         batch_rows: args.batch_rows,
@@ -26,7 +26,7 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
         dry_run: args.dry_run,
     };
     let mut client = connect(config).await?;
-    let report = pass(config, &mut client.client, &bounds, None).await?;
+    let report = pass(config, &mut client.client, &limits, None).await?;
     if !args.dry_run && (report.rows > 0 || !report.partitions.is_empty()) {
         let detail = json!({ "before": report.before, "rows": report.rows, "partitions": report.partitions });
         AuditAction::Prune.record(&client.client, &config.postgres.slot, &detail).await?;
@@ -35,7 +35,7 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
         let json = serde_json::to_string(&report).map_err(|e| Error::bug("could not serialize the prune report as JSON").with_source(e))?;
         format!("{json}\n")
     } else {
-        report.text(&bounds)
+        report.text(&limits)
     };
     print(&text).map(drop)
 }

@@ -25,16 +25,16 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
     require_replication(config).await?;
     init.refuse_after_handback().await?;
     check_columns(&init.sql.client, &config.tables).await?;
-    let ground = RecoveryContext::read(&init, args).await?;
+    let context = RecoveryContext::read(&init, args).await?;
     let ownership = Ownership::read(&init.sql.client, &config.postgres.slot).await?;
     if let Some(ownership) = &ownership {
         // Pending poller-owned rows must be published before any stream-owned row.
         ownership.allows_stream(&init.sql.client).await?;
     }
-    if ground.cause.is_none() {
+    if context.cause.is_none() {
         print(&format!("nothing to recover: replication slot {} can resume streaming from the stored position\n", config.postgres.slot))?;
         return Ok(());
     }
     let is_stream_owned = ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Streaming);
-    run_recovery(&mut init, args, &ground, None, is_stream_owned).await
+    run_recovery(&mut init, args, &context, None, is_stream_owned).await
 }

@@ -45,9 +45,9 @@ const ESTIMATE_MAX_SECONDS: f64 = 7.0 * 86_400.0;
 /// Prints the status once, or repeatedly until Ctrl-C with `--watch`. Returns the exit code.
 pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
     let Some(pause) = args.watch else {
-        let look = StatusReport::collect(config, args).await;
-        print_verbatim(&look.text(args.json))?;
-        return Ok(look.summary().0.exit_code());
+        let report = StatusReport::collect(config, args).await;
+        print_verbatim(&report.text(args.json))?;
+        return Ok(report.summary().0.exit_code());
     };
     let in_place = !args.json && std::io::stdout().is_terminal();
     let watching = async {
@@ -152,7 +152,7 @@ impl<'a> StatusReport<'a> {
         let has_slot = server.as_ref().is_ok_and(|server| server.sample.slot.is_some());
         let dangers = if has_slot { dangers } else { Vec::new() };
         let lag_seconds_max = args.lag_seconds as f64;
-        let mut look = StatusReport {
+        let mut report = StatusReport {
             failover_risks: dangers,
             missing_witness,
             lost_topics,
@@ -160,21 +160,21 @@ impl<'a> StatusReport<'a> {
         };
         // Probing decodes WAL, so skip it if the worker is known to be halted, blocked or caught
         // up.
-        let keeps_up = look.worker.as_ref().is_ok_and(|worker| worker.ready)
-            && look
+        let keeps_up = report.worker.as_ref().is_ok_and(|worker| worker.ready)
+            && report
                 .worker_slot_metrics()
                 .and_then(|slot| slot.lag_seconds)
                 .is_some_and(|lag| lag < STALLED_AFTER.as_secs_f64());
-        if let Ok(server) = &look.server
+        if let Ok(server) = &report.server
             && has_slot
             && !keeps_up
-            && look.refusal().is_none()
-            && look.blocked_reason(server).is_none()
+            && report.refusal().is_none()
+            && report.blocked_reason(server).is_none()
             && server.phase != Some(OwnershipPhase::Draining)
         {
-            look.progress = progress::probe(config, &server.sample).await;
+            report.progress = progress::probe(config, &server.sample).await;
         }
-        look
+        report
     }
 
     fn new(
@@ -191,7 +191,7 @@ impl<'a> StatusReport<'a> {
             }
                         _ => Ok(WorkerStatus { diagnostic: without_advice_to_run("status", worker.diagnostic), ..worker }),
         });
-        let told = worker.as_ref().ok().and_then(|worker| {
+        let reported = worker.as_ref().ok().and_then(|worker| {
             let refusal = Refusal::from_name(worker.refusal.as_ref()?).unwrap_or(Refusal::Gap);
             Some(Error::refusal(refusal, worker.diagnostic.clone()))
         });
@@ -203,7 +203,7 @@ impl<'a> StatusReport<'a> {
             worker,
             worker_is_frozen: reply.is_frozen,
             progress: Ok(SlotProgress::Advancing),
-            reported_refusal: told,
+            reported_refusal: reported,
             failover_risks: Vec::new(),
             missing_witness: None,
             lost_topics: BTreeSet::new(),

@@ -82,7 +82,7 @@ mod tests {
         assert!(with(&config(&format!("tls_ca_file = '{good}'")), &[]).is_ok());
         // The file is not read when TLS is disabled.
         assert!(with(&config("tls_ca_file = '/no/ca'\ntls_mode = 'disable'"), &[]).is_ok());
-        for (settings, says) in [
+        for (settings, expected) in [
             ("tls_ca_file = '/no/ca.pem'".to_owned(), "postgres.tls_ca_file: could not read /no/ca.pem: "),
             (format!("tls_ca_file = '{}'", folder.display()), "postgres.tls_ca_file: could not read "),
             (format!("tls_ca_file = '{der}'"), "convert it: openssl x509 -inform der"),
@@ -96,8 +96,8 @@ mod tests {
                 "is encrypted; decrypt it",
             ),
         ] {
-            let said = error_of(&config(&settings), &[]);
-            assert!(said.contains(says), "{settings}: {said}");
+            let message = error_of(&config(&settings), &[]);
+            assert!(message.contains(expected), "{settings}: {message}");
         }
         std::fs::remove_dir_all(&folder).unwrap();
     }

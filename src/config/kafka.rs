@@ -340,17 +340,17 @@ mod tests {
 
     #[test]
     fn invalid_broker_addresses_are_rejected_without_being_printed() {
-        let said =
+        let message =
             |brokers: &str| with(BASE, &[("OUTBOX_TAILER_KAFKA_BROKERS", brokers)]).map_err(|e| e.line());
         for brokers in ["b", "b:9092, c:9093", "[::1]:9092", "PLAINTEXT://b:9092", "kafka_1.x-y:1,"] {
-            assert!(said(brokers).is_ok(), "{brokers}");
+            assert!(message(brokers).is_ok(), "{brokers}");
         }
         for brokers in ["b:999999", "sasl://u:S3cr3t@b:9092", "'b:9092'", "b:9092;c:9092", ":9092"] {
-            let text = said(brokers).unwrap_err();
+            let text = message(brokers).unwrap_err();
             assert!(text.contains("write host:port") && !text.contains("S3cr3t"), "{brokers}: {text}");
         }
         assert!(
-            said("SSL://b:9092").unwrap_err().contains("uses SSL://, but security.protocol is PLAINTEXT")
+            message("SSL://b:9092").unwrap_err().contains("uses SSL://, but security.protocol is PLAINTEXT")
         );
     }
 

@@ -351,8 +351,8 @@ mod tests {
         }
         // A user might set these by analogy with other programs, so they are errors.
         for name in ["KAFKA_PORT", "POSTGRES_PORT", "POSTGRES_HOST", "KAFKA_PORT_9092", "KAFKA_PORT_X_TCP"] {
-            let said = error_of(BASE, &[(&format!("OUTBOX_TAILER_{name}"), "9092")]);
-            assert!(said.contains("unknown environment variable"), "{said}");
+            let message = error_of(BASE, &[(&format!("OUTBOX_TAILER_{name}"), "9092")]);
+            assert!(message.contains("unknown environment variable"), "{message}");
         }
     }
 
@@ -379,17 +379,17 @@ mod tests {
     #[test]
     fn a_very_long_unknown_name_is_rejected_quickly() {
         let began = std::time::Instant::now();
-        let said = error_of(BASE, &[(&format!("OUTBOX_TAILER_KAFKA_{}", "A".repeat(100_000)), "x")]);
-        assert!(said.contains("unknown environment variable OUTBOX_TAILER_KAFKA_AAA") && said.len() < 3000, "{said}");
-        let said = error_of(&format!("{BASE}{} = 1\n", "a".repeat(100_000)), &[]);
-        assert!(said.contains("unknown field `aaa") && said.len() < 3000, "{said}");
+        let message = error_of(BASE, &[(&format!("OUTBOX_TAILER_KAFKA_{}", "A".repeat(100_000)), "x")]);
+        assert!(message.contains("unknown environment variable OUTBOX_TAILER_KAFKA_AAA") && message.len() < 3000, "{message}");
+        let message = error_of(&format!("{BASE}{} = 1\n", "a".repeat(100_000)), &[]);
+        assert!(message.contains("unknown field `aaa") && message.len() < 3000, "{message}");
         assert!(began.elapsed() < std::time::Duration::from_secs(1), "{:?}", began.elapsed());
     }
 
     #[test]
     fn a_variable_with_invalid_utf8_is_reported() {
-        let said = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_PASSWORD", "p\u{fffd}")]);
-        assert_eq!(said, "environment variable OUTBOX_TAILER_POSTGRES_PASSWORD is not valid UTF-8");
+        let message = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_PASSWORD", "p\u{fffd}")]);
+        assert_eq!(message, "environment variable OUTBOX_TAILER_POSTGRES_PASSWORD is not valid UTF-8");
         assert!(with(BASE, &[("OUTBOX_TAILER_THEIRS", "\u{fffd}")]).is_ok());
     }
 

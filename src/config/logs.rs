@@ -96,8 +96,8 @@ mod tests {
     #[test]
     fn an_invalid_filter_is_rejected_instead_of_silencing_the_log() {
         for given in ["inof", "warn info", "info,sesion", "outbox_tailer=loud", "", ","] {
-            let said = log_filter(given).expect_err(given).line();
-            assert!(said.contains("is not a valid log filter; use error, warn, info"), "{said}");
+            let message = log_filter(given).expect_err(given).line();
+            assert!(message.contains("is not a valid log filter; use error, warn, info"), "{message}");
         }
     }
 }

@@ -641,13 +641,13 @@ mod tests {
 
     #[test]
     fn conflicting_keys_are_rejected() {
-        let said = |table: &str| {
+        let message = |table: &str| {
             error_of(&format!("{BASE}[[outbox]]\ntable = 'o'\ntopic = 't'\npreset = 'debezium'\n{table}"), &[])
         };
         let member = "envelope = [{ name = 'payload', column = 'type' }]";
-        assert!(said(member).contains("\"payload\" is already in use"));
-        assert!(said("timestamp = 'commit'\ntimestamp_column = 'at'").contains("both set"));
-        assert!(said("timestamp_unit = 'us'").contains("requires timestamp_column"));
+        assert!(message(member).contains("\"payload\" is already in use"));
+        assert!(message("timestamp = 'commit'\ntimestamp_column = 'at'").contains("both set"));
+        assert!(message("timestamp_unit = 'us'").contains("requires timestamp_column"));
     }
 
     #[test]

@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_parameter_but_not_its_value() {
-        for (url, says) in [
+        for (url, expected) in [
             (
                 "postgres://u:S3cr3t@h/d?sslrotcert=V4lue",
                 "unknown parameter `sslrotcert`; did you mean `sslrootcert`?",
@@ -328,9 +328,9 @@ mod tests {
             ("Host=h;Username=u;Password=S3cr3t;Database=d", "cannot be separated by semicolons"),
             ("u:S3cr3t@h/d", "write postgres://user:password@host:5432/database"),
         ] {
-            let said = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", url)]);
-            assert!(said.starts_with("postgres.url: ") && said.contains(says), "{url}: {said}");
-            assert!(!said.contains("S3cr3t") && !said.contains("V4lue"), "{said}");
+            let message = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", url)]);
+            assert!(message.starts_with("postgres.url: ") && message.contains(expected), "{url}: {message}");
+            assert!(!message.contains("S3cr3t") && !message.contains("V4lue"), "{message}");
         }
     }
 
@@ -360,15 +360,15 @@ mod tests {
                     assert_eq!(format!("{:?}", settings.url.get_hosts()), r#"[Tcp("h")]"#, "{url}");
                 }
                 Err(e) => {
-                    let said = e.line();
-                    assert!(said.contains("%40 "), "{url}: {said}");
-                    assert!(!said.contains("ret"), "{url}: {said}");
+                    let message = e.line();
+                    assert!(message.contains("%40 "), "{url}: {message}");
+                    assert!(!message.contains("ret"), "{url}: {message}");
                 }
             }
         }
         for pairs in ["host=h user=u password=two wor=ds", "host=h user=u password=two words dbname=d"] {
-            let said = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", pairs)]);
-            assert!(said.contains("in quotes") && !said.contains("wor="), "{said}");
+            let message = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", pairs)]);
+            assert!(message.contains("in quotes") && !message.contains("wor="), "{message}");
         }
     }
 

@@ -169,8 +169,8 @@ fn claims(token: &str) -> Option<Claims> {
 fn base64url(text: &str) -> Option<Vec<u8>> {
     const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let (mut bytes, mut bits, mut bit_count) = (Vec::with_capacity(text.len()), 0u32, 0);
-    for letter in text.trim_end_matches('=').bytes() {
-        let value = ALPHABET.iter().position(|known| *known == letter)?;
+    for character in text.trim_end_matches('=').bytes() {
+        let value = ALPHABET.iter().position(|known| *known == character)?;
         bits = bits << 6 | u32::try_from(value).ok()?;
         bit_count += 6;
         if bit_count >= 8 {
@@ -254,14 +254,14 @@ mod tests {
 
     #[test]
     fn failures_to_get_a_token_are_explained() {
-        let says = |tokens: Arc<TokenProvider>| tokens.token().map(|_| ()).unwrap_err().line();
-        assert!(says(command(&["/nowhere/signer"])).contains("could not run /nowhere/signer"));
-        assert!(says(command(&["ls", "/nowhere"])).contains("ls failed with exit status: 2: ls: "));
-        assert!(says(command(&["true"])).contains("valid bearer token (got 0 bytes)"));
-        assert!(says(command(&["echo", "not a token"])).contains("valid bearer token (got 11 bytes)"));
+        let error_line = |tokens: Arc<TokenProvider>| tokens.token().map(|_| ()).unwrap_err().line();
+        assert!(error_line(command(&["/nowhere/signer"])).contains("could not run /nowhere/signer"));
+        assert!(error_line(command(&["ls", "/nowhere"])).contains("ls failed with exit status: 2: ls: "));
+        assert!(error_line(command(&["true"])).contains("valid bearer token (got 0 bytes)"));
+        assert!(error_line(command(&["echo", "not a token"])).contains("valid bearer token (got 11 bytes)"));
         // {"exp":1}
-        assert!(says(command(&["echo", "e30.eyJleHAiOjF9."])).contains("expired token"));
+        assert!(error_line(command(&["echo", "e30.eyJleHAiOjF9."])).contains("expired token"));
         let file = TokenProvider::new(TokenSource::File("/nowhere/token".into()));
-        assert!(says(file).contains("kafka.oauth_token_file: could not read /nowhere/token"));
+        assert!(error_line(file).contains("kafka.oauth_token_file: could not read /nowhere/token"));
     }
 }

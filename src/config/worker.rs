@@ -159,7 +159,7 @@ mod tests {
         }
         let config = with(&format!("{BASE}[prune]\nretention = '7d'\n"), &[]).unwrap();
         assert_eq!(config.prune.retention, Some(Duration::from_secs(604_800)));
-        let said = error_of(BASE, &[("OUTBOX_TAILER_PRUNE_RETENTION", "7 days")]);
-        assert!(said.contains("prune.retention = \"7 days\": expected a number and a unit"), "{said}");
+        let message = error_of(BASE, &[("OUTBOX_TAILER_PRUNE_RETENTION", "7 days")]);
+        assert!(message.contains("prune.retention = \"7 days\": expected a number and a unit"), "{message}");
     }
 }

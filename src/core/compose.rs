@@ -119,13 +119,13 @@ impl<'a> RecordComposer<'_, 'a> {
         buffer: &mut Vec<u8>,
         unexpanded: &mut Option<UnexpandedReason>,
     ) -> Result<RecordPart<'a>, ConvertError> {
-        let (form, payload) = (self.outbox.payload_form, self.event.payload);
-        if self.outbox.tombstones && convert::is_blank(form, column, payload) {
+        let (format, payload) = (self.outbox.payload_form, self.event.payload);
+        if self.outbox.tombstones && convert::is_blank(format, column, payload) {
             return Ok(RecordPart::Borrowed(None));
         }
         if self.outbox.envelope.is_empty() {
             let from = buffer.len();
-            let written = convert::write_payload(form, column, payload, buffer, unexpanded)?;
+            let written = convert::write_payload(format, column, payload, buffer, unexpanded)?;
             return Ok(RecordPart::new(written, payload, from..buffer.len()));
         }
         let fields = self.outbox.envelope.iter().zip(self.layout.envelope.clone());
@@ -138,7 +138,7 @@ impl<'a> RecordComposer<'_, 'a> {
         let routed = routed.map(String::from_utf8_lossy).unwrap_or_default();
         let name = format!("{}.{routed}.Value", self.outbox.envelope_schema);
         let from = buffer.len();
-        convert::write_payload_envelope(form, &name, (column, payload), &fields, buffer, unexpanded)?;
+        convert::write_payload_envelope(format, &name, (column, payload), &fields, buffer, unexpanded)?;
         Ok(RecordPart::Buffered(from..buffer.len()))
     }
 

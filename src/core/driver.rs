@@ -351,9 +351,9 @@ impl Driver {
 
     /// Returns whether `on_poison` has something left to try for a rejected event. A rejected dead letter is tried once
     /// more, without the payload.
-    pub(crate) fn quarantines(&self, poison: &UnpublishableEvent) -> bool {
-        let table = self.router.tables.iter().find(|table| table.name() == poison.table);
-        match (table.map(|table| table.on_poison()), self.quarantine.rejection(poison.place, &poison.event_id)) {
+    pub(crate) fn quarantines(&self, unpublishable: &UnpublishableEvent) -> bool {
+        let table = self.router.tables.iter().find(|table| table.name() == unpublishable.table);
+        match (table.map(|table| table.on_poison()), self.quarantine.rejection(unpublishable.place, &unpublishable.event_id)) {
             (None | Some(OnPoison::Stop), _) => false,
             (_, None) => true,
             (Some(on_poison), Some(refused)) => *on_poison != OnPoison::ParkKey && !refused.dead_letter_rejected,

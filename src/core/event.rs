@@ -217,8 +217,8 @@ impl Header {
 
 /// Decodes a value in an integer or JSON format back to its column text. Other formats are returned
 /// unchanged.
-fn plain(form: Format, written: &[u8]) -> Cow<'_, [u8]> {
-    let (object, member) = match form {
+fn plain(format: Format, written: &[u8]) -> Cow<'_, [u8]> {
+    let (object, member) = match format {
         Format::Integer if matches!(written.len(), 2 | 4 | 8) => {
             let sign = if written[0] < 0x80 { 0 } else { -1 };
             let number = written.iter().fold(sign, |number: i64, byte| number << 8 | i64::from(*byte));

@@ -267,7 +267,7 @@ impl Outbox {
         let forms = [self.key_form, self.payload_form, self.header_form];
         self.tombstones
             || !self.envelope.is_empty()
-            || forms.iter().any(|form| *form != Format::Text)
+            || forms.iter().any(|format| *format != Format::Text)
             || self.headers.iter().any(|header| !matches!(header, Header::Column(..)))
     }
 }

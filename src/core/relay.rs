@@ -187,8 +187,8 @@ impl Relay {
 
     /// Sets the parked keys and dead letters of earlier sessions. Call this before the first
     /// message.
-    pub fn set_quarantine(&mut self, asides: Quarantine) {
-        self.driver.quarantine = asides;
+    pub fn set_quarantine(&mut self, quarantine: Quarantine) {
+        self.driver.quarantine = quarantine;
     }
 
     pub fn quarantine(&self) -> &Quarantine {

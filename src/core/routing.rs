@@ -127,7 +127,7 @@ impl Router {
     pub(super) fn route<'a>(
         &'a self,
         event: &Event<'a>,
-        asides: &Quarantine,
+        quarantine: &Quarantine,
         blocked: &BTreeSet<Partition>,
         scratch: &'a mut Scratch,
     ) -> RoutingDecision<'a> {
@@ -136,16 +136,16 @@ impl Router {
         let fields = event.fields(&plan.mapping);
         let place = event.origin.place;
         let skips = &self.options.skips;
-        let rejected = || asides.is_rejected(place).then(|| asides.rejection(place, &event.name())).flatten();
+        let rejected = || quarantine.is_rejected(place).then(|| quarantine.rejection(place, &event.name())).flatten();
 
         // The reason is `None` for an event that is only parked behind an earlier event of its key.
         let reason = if event.origin.has_dead_letter {
             Some("the event's dead letter was published by an earlier streaming session".to_owned())
         } else if !skips.is_empty() && skips.contains(&(place, event.name())) {
             return RoutingDecision::Skip;
-        } else if !asides.is_empty() && asides.is_parked(plan.mapping.oid, fields.key) {
+        } else if !quarantine.is_empty() && quarantine.is_parked(plan.mapping.oid, fields.key) {
             None
-        } else if !asides.is_empty()
+        } else if !quarantine.is_empty()
             && let Some(rejected) = rejected()
         {
             Some(rejected.why.clone())
@@ -158,11 +158,11 @@ impl Router {
                 Err(why) => return RoutingDecision::Unpublishable(self.unpublishable_event(event, why)),
             }
         };
-        let aside = quarantined_event(plan, event, reason);
+        let quarantined = quarantined_event(plan, event, reason);
         match plan.on_poison() {
-            OnPoison::DeadLetter(topic) if aside.why.is_some() => {
+            OnPoison::DeadLetter(topic) if quarantined.why.is_some() => {
                 let with_payload = rejected().is_none_or(|rejected| !rejected.dead_letter_rejected);
-                match self.dead_letter(event, aside, topic, with_payload, topics, letter) {
+                match self.dead_letter(event, quarantined, topic, with_payload, topics, letter) {
                     Ok(RoutingDecision::DeadLetter(routed, _)) if blocked.contains(&routed.partition()) => {
                         RoutingDecision::Blocked(routed.partition())
                     }
@@ -170,7 +170,7 @@ impl Router {
                     Err(why) => RoutingDecision::Unpublishable(self.unpublishable_event(event, why)),
                 }
             }
-            _ => RoutingDecision::Park(aside),
+            _ => RoutingDecision::Park(quarantined),
         }
     }
 
@@ -219,8 +219,8 @@ impl Router {
         let intended = plan.topic(event.format.table, &fields, &self.topics, cache).ok();
         let intended = intended.as_ref().map(|intended| intended.name(&self.topics));
         let contents = DeadLetterContents { aside: &aside, topic: intended, payload };
-        let letter = build_dead_letter(plan, &event.format.bound, self.topics.get(topic), &fields, &contents, buffer);
-        let Some(DeadLetter { record, bytes, has_payload: is_whole }) = letter else {
+        let dead_letter = build_dead_letter(plan, &event.format.bound, self.topics.get(topic), &fields, &contents, buffer);
+        let Some(DeadLetter { record, bytes, has_payload: is_whole }) = dead_letter else {
             let why = aside.why.unwrap_or_default();
             return Err(Unpublishable::Refused(format!("{why}; the event's dead letter is too large as well, even without the payload")));
         };

@@ -190,12 +190,12 @@ struct Ending {
 }
 
 impl SessionState {
-    pub fn new(mut relay: Relay, flush: Flush, bounds: SessionLimits) -> Self {
+    pub fn new(mut relay: Relay, flush: Flush, limits: SessionLimits) -> Self {
         relay.driver.window.limits = Some(WindowLimits {
-            events: bounds.window_events,
-            bytes: bounds.window_bytes,
-            alone_over_bytes: bounds.alone_over_bytes,
-            knows_topic_limits: bounds.knows_limits,
+            events: limits.window_events,
+            bytes: limits.window_bytes,
+            alone_over_bytes: limits.alone_over_bytes,
+            knows_topic_limits: limits.knows_limits,
         });
         SessionState {
             received: flush.position(),
@@ -203,7 +203,7 @@ impl SessionState {
             flush,
             untaken: false,
             record: Checkpoint::empty(),
-            limits: bounds,
+            limits,
             last_write: Duration::ZERO,
             last_offer: (Duration::ZERO, Lsn::from(0)),
             last_status: (Duration::ZERO, Lsn::from(0)),
@@ -523,9 +523,9 @@ impl SessionState {
 
     /// Returns a standby status update, unless an identical one was just sent; it then stays due.
     pub fn status(&mut self, now: Duration, ask_reply: bool) -> Option<StatusUpdate> {
-        let (at, told) = self.last_status;
+        let (at, last_flushed) = self.last_status;
         let flushed = self.flush.confirmed_flush_lsn();
-        if told == flushed && now < at + REPEAT_STATUS && !ask_reply {
+        if last_flushed == flushed && now < at + REPEAT_STATUS && !ask_reply {
             return None;
         }
         self.status_due = false;

@@ -52,10 +52,10 @@ impl Server {
         slot_name: &str,
         slot: Option<&Slot>,
         row: Option<Persisted<'_>>,
-        held: &[Checkpoint],
+        checkpoint: &[Checkpoint],
     ) -> Result<Start, StartError> {
         let Server { database, system, history } = self;
-        check_start(&Facts { slot_name, database, system, history, slot, row, held })
+        check_start(&Facts { slot_name, database, system, history, slot, row, checkpoint })
     }
 }
 
@@ -160,7 +160,7 @@ pub struct Facts<'a> {
     pub slot: Option<&'a Slot>,
     pub row: Option<Persisted<'a>>,
     /// The checkpoints from this worker's memory and from the witness record.
-    pub held: &'a [Checkpoint],
+    pub checkpoint: &'a [Checkpoint],
 }
 
 /// The result of a successful start check: where streaming resumes.
@@ -231,7 +231,7 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
     // `phantom` is the published range that a failover lost. `proven` is how far this server's
     // history was published.
     let (mut phantom, mut proven): (Option<(Lsn, Lsn)>, Option<Lsn>) = (None, None);
-    for checkpoint in facts.held {
+    for checkpoint in facts.checkpoint {
         facts.check_not_modified(&row, checkpoint)?;
         let (survives, lost) = facts.surviving_history(&row, checkpoint)?;
         if lost.is_some_and(|(_, to)| phantom.is_none_or(|(_, known)| known < to)) {
@@ -251,7 +251,7 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
     }
     // A quarantined event is committed with the position row and exists nowhere else, so it is lost
     // with that update.
-    let set_aside = facts.held.iter().filter_map(|checkpoint| checkpoint.set_aside).max();
+    let set_aside = facts.checkpoint.iter().filter_map(|checkpoint| checkpoint.set_aside).max();
     if let Some(last) = set_aside.filter(|last| confirmed > position && *last >= position) {
         let cause = format!(
             "replication slot {name} was synchronized up to {confirmed}, ahead of the stored position {position}: events that were parked or dead-lettered in between, the last one at {last}, might have been lost with the old primary"
@@ -260,7 +260,7 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
     }
     let from = position.max(confirmed);
     let passing =
-        facts.held.iter().filter_map(|checkpoint| facts.replay_filter(checkpoint, from).transpose()).next_back().transpose()?;
+        facts.checkpoint.iter().filter_map(|checkpoint| facts.replay_filter(checkpoint, from).transpose()).next_back().transpose()?;
     Ok(Start { from, phantom, passing })
 }
 
@@ -304,7 +304,7 @@ impl<'a> Facts<'a> {
         let Some(row) = self.row.filter(|row| row.system_identifier == self.system.identifier) else {
             return problem;
         };
-        let checked = self.held.iter().try_for_each(|checkpoint| self.surviving_history(&row, checkpoint).map(drop));
+        let checked = self.checkpoint.iter().try_for_each(|checkpoint| self.surviving_history(&row, checkpoint).map(drop));
         checked.err().unwrap_or(problem)
     }
 
@@ -314,7 +314,7 @@ impl<'a> Facts<'a> {
         let is_own =
             |checkpoint: &Checkpoint| checkpoint.requested.is_some() && (checkpoint.epoch, &*checkpoint.instance) == (row.epoch, last);
         Err(match slot.holder.as_deref() {
-            _ if self.held.iter().any(is_own) => StartError::NotYet(format!(
+            _ if self.checkpoint.iter().any(is_own) => StartError::NotYet(format!(
                 "replication slot {name} is in use by this worker's previous connection, which the server has not closed yet (active for PID {pid})"
             )),
             None | Some(WORKER_NAME) => StartError::InUse(format!(
@@ -585,7 +585,7 @@ mod tests {
             history: &w.history,
             slot: w.slot.as_ref(),
             row: w.row,
-            held: &w.held,
+            checkpoint: &w.held,
         })
     }
 

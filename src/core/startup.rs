@@ -386,8 +386,8 @@ impl<C> Startup<C> {
     }
 
     /// Creates the state of the streaming session, once the position row is claimed.
-    pub fn session_state(&self, relay: Relay, Claim { record, flush }: Claim, bounds: SessionLimits) -> SessionState {
-        let mut line = SessionState::new(relay, flush, bounds);
+    pub fn session_state(&self, relay: Relay, Claim { record, flush }: Claim, limits: SessionLimits) -> SessionState {
+        let mut line = SessionState::new(relay, flush, limits);
         line.set_checkpoint(record);
         if self.one_by_one {
             line.send_one_by_one();

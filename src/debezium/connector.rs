@@ -129,8 +129,8 @@ pub(crate) async fn read(
     if let Some(list) = connector.settings.get("table.whitelist").cloned() {
         connector.settings.entry("table.include.list".to_owned()).or_insert(list);
     }
-    let mistake = |what| Error::usage(format!("{}: {what}", path.display()));
-    check(&connector.settings).map_err(mistake)?;
+    let usage_error = |what| Error::usage(format!("{}: {what}", path.display()));
+    check(&connector.settings).map_err(usage_error)?;
     let database = match ours {
         Some(ours) => Ok(ConnectorDatabase::open(ours).await?),
         None => ConnectorDatabase::connect_as_connector(&connector.settings).await,
@@ -138,13 +138,13 @@ pub(crate) async fn read(
     let tables = match (tables::named(&connector.settings), &database) {
         (Some(named), Ok(database)) => database.with_actual_case(named),
         (Some(named), Err(_)) => named,
-        (None, Ok(database)) => tables::find(&connector.settings, &database.tables).map_err(mistake)?,
+        (None, Ok(database)) => tables::find(&connector.settings, &database.tables).map_err(usage_error)?,
         (None, Err(e)) => {
             let why = format!("{} (the tables could not be looked up in the database: {})", tables::UNRESOLVED_TABLES, e.line());
-            return Err(mistake(why));
+            return Err(usage_error(why));
         }
     };
-    Ok((plan(connector, tables, brokers).map_err(mistake)?, database))
+    Ok((plan(connector, tables, brokers).map_err(usage_error)?, database))
 }
 
 /// Checks that this is a kind of connector whose slot can be taken over.
@@ -357,7 +357,7 @@ fn remaining_settings(tracker: &mut SettingTracker, router: &str, outbox: &Outbo
     };
     let has_schemas = [outbox.key_format, outbox.payload_format, outbox.header_format]
         .iter()
-        .any(|form| form.ends_with("-schema"));
+        .any(|format| format.ends_with("-schema"));
     let has_members = outbox.payload_format.starts_with("expanded");
     let names: BTreeSet<String> = tracker.remaining.keys().cloned().collect();
     for name in names {

@@ -78,7 +78,7 @@ fn converter(tracker: &mut SettingTracker, worker: &ConnectSettings, name: &str)
     {
         tracker.differs(&format!("outbox-tailer always encodes text as UTF-8"), "here all text is UTF-8");
     }
-    let form = match class.trim().rsplit('.').next().unwrap_or_default() {
+    let format = match class.trim().rsplit('.').next().unwrap_or_default() {
         "StringConverter" => ConverterFormat::Text,
         "SimpleHeaderConverter" => ConverterFormat::Header,
         "JsonConverter" => ConverterFormat::Json { schema },
@@ -89,7 +89,7 @@ fn converter(tracker: &mut SettingTracker, worker: &ConnectSettings, name: &str)
             return ConverterFormat::Text;
         }
     };
-    let what = match form {
+    let what = match format {
         ConverterFormat::Text | ConverterFormat::Header => "written as text",
         ConverterFormat::Bytes => "written as raw bytes",
         ConverterFormat::Integer => "written as a binary integer",
@@ -97,7 +97,7 @@ fn converter(tracker: &mut SettingTracker, worker: &ConnectSettings, name: &str)
         ConverterFormat::Json { schema: true } => "written as JSON with schemas",
     };
     tracker.lines.push(format!("  {name} = {}{place}: {what}", visible(&class)));
-    form
+    format
 }
 
 /// Returns the format to assume for a converter that is not set. Kafka's

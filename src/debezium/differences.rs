@@ -91,7 +91,7 @@ fn differing_keys(ours: &TableConfig, theirs: &TableConfig) -> Vec<&'static str>
     let same_headers =
         ours.headers.len() == theirs.headers.len() && ours.headers.iter().zip(&theirs.headers).all(header);
     // The text formats differ only for some column types, which `in_column_types` checks.
-    let is_text = |form: Format| matches!(form, Format::Text | Format::Connect(_) | Format::Java(_));
+    let is_text = |format: Format| matches!(format, Format::Text | Format::Connect(_) | Format::Java(_));
     let same_form = |ours: Format, theirs: Format| ours == theirs || (is_text(ours) && is_text(theirs));
     let same_topic = same(&ours.topic.clone().only([]), &theirs.topic.clone().only([]))
         || ours.topic.fixed().is_some_and(|topic| theirs.topic.may_route_to(topic)); // the record comparison verifies this

@@ -11,7 +11,7 @@ use crate::core::topics::TopicPattern;
 const ID: &str = "id";
 
 /// Translates the event router's settings, whose names start with the prefix `router`.
-pub(crate) fn read(tracker: &mut SettingTracker, router: &str, forms: ConverterFormats, way: ConnectorRuntime) -> OutboxSection {
+pub(crate) fn read(tracker: &mut SettingTracker, router: &str, forms: ConverterFormats, disposition: ConnectorRuntime) -> OutboxSection {
     let mut outbox = OutboxSection::default();
     topic(tracker, router, &mut outbox);
     let mut column = |theirs: &str, default: &str, ours: &str| {
@@ -22,9 +22,9 @@ pub(crate) fn read(tracker: &mut SettingTracker, router: &str, forms: ConverterF
     outbox.key = column("key", "aggregateid", "key");
     outbox.payload = column("payload", "payload", "payload");
     tracker.remaining.remove(&format!("{router}table.field.event.type")); // Debezium never reads it
-    placements(tracker, router, way, &mut outbox);
+    placements(tracker, router, disposition, &mut outbox);
     missing_columns(tracker, router, &mut outbox);
-    timestamp(tracker, router, way, &mut outbox);
+    timestamp(tracker, router, disposition, &mut outbox);
     if is_enabled(tracker, &format!("{router}route.tombstone.on.empty.payload"), "outbox.empty_payload") {
         outbox.tombstones = true;
     }
@@ -137,7 +137,7 @@ fn as_topic_pattern(column: &str, regex: &str, replacement: &str) -> Option<Stri
 
 /// Translates `table.fields.additional.placement`, a comma-separated list of
 /// `column:placement:alias`.
-fn placements(tracker: &mut SettingTracker, router: &str, way: ConnectorRuntime, outbox: &mut OutboxSection) {
+fn placements(tracker: &mut SettingTracker, router: &str, disposition: ConnectorRuntime, outbox: &mut OutboxSection) {
     let name = format!("{router}table.fields.additional.placement");
     let placements = tracker.remaining.get(&name).cloned().unwrap_or_default();
     let lower = placements.to_lowercase();
@@ -158,7 +158,7 @@ fn placements(tracker: &mut SettingTracker, router: &str, way: ConnectorRuntime,
                 header(tracker, &name, SectionHeader { name: alias, from: HeaderSource::Column(column.to_owned()) }, outbox);
             }
             "envelope" => outbox.envelope.push((alias, column.to_owned())),
-            "partition" if way == ConnectorRuntime::Server => tracker
+            "partition" if disposition == ConnectorRuntime::Server => tracker
                 .lines
                 .push(format!("  {column}:partition: not needed: Debezium Server ignores this placement and partitions by key, as outbox-tailer does")),
             "partition" => outbox.partition = Some(column.to_owned()),
@@ -194,9 +194,9 @@ fn missing_columns(tracker: &mut SettingTracker, router: &str, outbox: &mut Outb
     }
 }
 
-fn timestamp(tracker: &mut SettingTracker, router: &str, way: ConnectorRuntime, outbox: &mut OutboxSection) {
+fn timestamp(tracker: &mut SettingTracker, router: &str, disposition: ConnectorRuntime, outbox: &mut OutboxSection) {
     let name = format!("{router}table.field.event.timestamp");
-    if way == ConnectorRuntime::Server {
+    if disposition == ConnectorRuntime::Server {
         if tracker.remaining.contains_key(&name) {
             tracker.note(&name, "not needed: Debezium Server does not use it as the record timestamp");
         }
@@ -206,7 +206,7 @@ fn timestamp(tracker: &mut SettingTracker, router: &str, way: ConnectorRuntime, 
         tracker.becomes(&name, "outbox.timestamp_column").map(|column| column.trim().to_owned());
 }
 
-fn payload(tracker: &mut SettingTracker, router: &str, form: ConverterFormat, outbox: &mut OutboxSection) {
+fn payload(tracker: &mut SettingTracker, router: &str, format: ConverterFormat, outbox: &mut OutboxSection) {
     let name = format!("{router}table.expand.json.payload");
     let expanded = is_enabled(
         tracker,
@@ -214,17 +214,17 @@ fn payload(tracker: &mut SettingTracker, router: &str, form: ConverterFormat, ou
         "outbox.payload_format, which matches Debezium's output: null fields and empty arrays are dropped, numbers are formatted as in Java, and field order can vary in an array of objects with different fields; use \"text\" to publish the payload as stored",
     );
     let enveloped = !outbox.envelope.is_empty();
-    if form == ConverterFormat::Text && (expanded || enveloped) {
+    if format == ConverterFormat::Text && (expanded || enveloped) {
         tracker.lines.push("  value.converter: StringConverter writes an object as Struct{...}, which is not JSON, and outbox-tailer does the same; set outbox.payload_format = \"expanded\" for JSON".to_owned());
     }
-    if form == ConverterFormat::Bytes && enveloped {
+    if format == ConverterFormat::Bytes && enveloped {
         tracker.differs("value.converter", "a byte converter cannot write an envelope; outbox-tailer writes it as JSON");
     }
-    let schema = form == ConverterFormat::Json { schema: true };
-    outbox.payload_format = match form {
-        ConverterFormat::Bytes | ConverterFormat::Integer if !enveloped => form.name(),
+    let schema = format == ConverterFormat::Json { schema: true };
+    outbox.payload_format = match format {
+        ConverterFormat::Bytes | ConverterFormat::Integer if !enveloped => format.name(),
         ConverterFormat::Text if expanded => "expanded-java",
-        ConverterFormat::Text => form.name(),
+        ConverterFormat::Text => format.name(),
         _ if expanded && schema => "expanded-schema",
         _ if expanded => "expanded",
         _ => ConverterFormat::Json { schema }.name(),

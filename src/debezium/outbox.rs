@@ -90,13 +90,13 @@ impl OutboxSection {
             keys.extend([("topic_regex", toml_string(regex)), ("topic_replacement", toml_string(replacement))]);
         }
         keys.extend([("id", toml_string(&self.id)), ("key", toml_string(&self.key))]);
-        let form = |key, form: &str| (form != "text").then(|| (key, toml_string(form)));
-        keys.extend(form("key_format", self.key_format));
+        let format = |key, form: &str| (form != "text").then(|| (key, toml_string(form)));
+        keys.extend(format("key_format", self.key_format));
         // Debezium also publishes events without a key.
         keys.push(("null_key", toml_string("spread")));
         keys.extend(self.partition.as_ref().map(|column| ("partition", toml_string(column))));
         keys.push(("payload", toml_string(&self.payload)));
-        keys.extend(form("payload_format", self.payload_format));
+        keys.extend(format("payload_format", self.payload_format));
         if !self.expanded_keeps.is_empty() {
             let kept: Vec<String> = self.expanded_keeps.iter().map(|kept| toml_string(kept)).collect();
             keys.push(("expanded_keeps", format!("[{}]", kept.join(", "))));
@@ -118,7 +118,7 @@ impl OutboxSection {
         // All text formats print an id identically, so the format matters only for other headers.
         let is_text = matches!(self.header_format, "connect" | "java");
         let converted = !is_text || self.columns_in_headers().next().is_some();
-        keys.extend(form("header_format", self.header_format).filter(|_| converted));
+        keys.extend(format("header_format", self.header_format).filter(|_| converted));
         keys.extend(self.time_precision.as_ref().map(|mode| ("time_precision", toml_string(mode))));
         keys.extend(self.decimals.as_ref().map(|mode| ("decimals", toml_string(mode))));
         keys.extend(self.missing_ignored.then(|| ("missing_columns", toml_string("ignore"))));

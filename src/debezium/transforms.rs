@@ -175,19 +175,19 @@ fn transform(tracker: &mut SettingTracker, prefix: &str, gets: PredicateMatch, b
 /// Returns whether the part of the record that the transform applies to (key or value) has a
 /// schema.
 fn has_schema(class: &str, forms: ConverterFormats) -> bool {
-    let form = if class.ends_with("$Key") { forms.key } else { forms.value };
-    form == ConverterFormat::Json { schema: true }
+    let format = if class.ends_with("$Key") { forms.key } else { forms.value };
+    format == ConverterFormat::Json { schema: true }
 }
 
 /// Returns the header value that Connect writes for a literal, which it parses
 /// (`Values.parseString`) and formats again. Returns `None` if the result cannot be predicted.
-fn constant(literal: &str, form: ConverterFormat) -> Option<String> {
+fn constant(literal: &str, format: ConverterFormat) -> Option<String> {
     // Connect parses this as a date, and only `SimpleHeaderConverter` formats a date the same way.
     let is_date = literal.len() == 10
         && literal
             .char_indices()
             .all(|(at, c)| if matches!(at, 4 | 7) { c == '-' } else { c.is_ascii_digit() });
-    if (is_date && form != ConverterFormat::Header) || form == ConverterFormat::Integer {
+    if (is_date && format != ConverterFormat::Header) || format == ConverterFormat::Integer {
         return None;
     }
     let is_number = literal.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-'));
@@ -203,7 +203,7 @@ fn constant(literal: &str, form: ConverterFormat) -> Option<String> {
         },
         _ => ("string", literal.to_owned()),
     };
-    let ConverterFormat::Json { schema } = form else { return Some(printed) };
+    let ConverterFormat::Json { schema } = format else { return Some(printed) };
     let json = if kind == "string" { serde_json::Value::from(printed).to_string() } else { printed };
     Some(if schema {
         format!("{{\"schema\":{{\"type\":\"{kind}\",\"optional\":false}},\"payload\":{json}}}")

@@ -94,17 +94,17 @@ pub(crate) fn producer_with(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> R
 
 /// Fetches the metadata of the topics and waits for a producer id. Blocks the calling thread.
 pub(crate) fn fetch_metadata(producer: &ThreadedProducer<ProbeContext>, names: &[String]) -> Result<ProbeResult, ConnectionFailure> {
-    let (client, heard) = (producer.client(), &producer.context().errors.broker_errors);
+    let (client, broker_errors) = (producer.client(), &producer.context().errors.broker_errors);
     let mut leaders = BTreeSet::new();
     let (mut topics, mut brokers) = (BTreeMap::new(), 0);
     for name in names {
-        let metadata = client.fetch_metadata(Some(name), REQUEST_TIMEOUT).map_err(|_| heard.cause(false))?;
+        let metadata = client.fetch_metadata(Some(name), REQUEST_TIMEOUT).map_err(|_| broker_errors.cause(false))?;
         brokers = metadata.brokers().len();
         let found = metadata.topics().iter().find(|topic| topic.name() == name);
         let error = found.and_then(|topic| topic.error()).map(RDKafkaErrorCode::from);
         let partitions = found.map_or(&[][..], |topic| topic.partitions());
         if found.is_some_and(|topic| has_unreachable_leader(client, topic, &mut leaders, REQUEST_TIMEOUT)) {
-            return Err(heard.cause(true));
+            return Err(broker_errors.cause(true));
         }
         let least = |count: fn(&rdkafka::metadata::MetadataPartition) -> usize| {
             partitions.iter().map(count).min().unwrap_or(0)
@@ -132,7 +132,7 @@ pub(crate) fn fetch_metadata(producer: &ThreadedProducer<ProbeContext>, names: &
             break Some(ProducerIdFailure::Denied(reason));
         }
         if Instant::now() > until {
-            break Some(ProducerIdFailure::TimedOut(heard.cause(true)));
+            break Some(ProducerIdFailure::TimedOut(broker_errors.cause(true)));
         }
         std::thread::sleep(Duration::from_millis(20));
     };

@@ -258,8 +258,8 @@ pub(crate) async fn missing(server: &InspectedServer<'_>, purpose: Purpose, aske
     let publication = &server.config.postgres.publication;
     // Check `set_aside` if the schema exists. Otherwise the table will be created only if
     // `on_poison` requires it.
-    let is_made = server.has_schema().await? || server.config.uses_quarantine();
-    let own = needs.worker_tables.iter().copied().filter(|(name, _)| is_made || *name != SET_ASIDE.0);
+    let is_created = server.has_schema().await? || server.config.uses_quarantine();
+    let own = needs.worker_tables.iter().copied().filter(|(name, _)| is_created || *name != SET_ASIDE.0);
     let (names, wanted): (Vec<&str>, Vec<&str>) = own.unzip();
     let updates_ownership = purpose == Purpose::Recover;
     let mut findings = Vec::new();

@@ -116,8 +116,8 @@ fn connection_failure(config: &Config, cause: &ConnectionFailure) -> Finding {
     Finding::fault(name, found, needed, cause.hint)
 }
 
-pub(crate) fn unreachable_finding(config: &Config, said: &str) -> Finding {
-    let found = format!("no answer from Kafka at {}: {said}", config.kafka.brokers);
+pub(crate) fn unreachable_finding(config: &Config, message: &str) -> Finding {
+    let found = format!("no answer from Kafka at {}: {message}", config.kafka.brokers);
     let fix =
         "start the brokers, or correct kafka.brokers and the security settings; a running worker reconnects automatically";
     Finding::fault(UNREACHABLE, found, "a reachable broker", fix)

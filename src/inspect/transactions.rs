@@ -46,9 +46,9 @@ pub(crate) async fn check(config: &Config) -> Option<Finding> {
     let asked = spawn_blocking(move || {
         // Another check reports unreachable brokers.
         let is_there = producer.client().fetch_cluster_id(REQUEST_TIMEOUT).is_some();
-        let said = if is_there { producer.init_transactions(FIRST_TIMEOUT) } else { Ok(()) };
+        let result = if is_there { producer.init_transactions(FIRST_TIMEOUT) } else { Ok(()) };
         spawn_blocking(move || drop(producer)); // destroying a client blocks
-        said
+        result
     });
     let error = asked.await.ok()?.err()?;
     let code = match &error {

@@ -374,10 +374,10 @@ mod tests {
                 "did not respond in time",
             ),
         ];
-        for (said, kind, found) in cases {
-            let heard = BrokerErrors::default();
-            heard.record(said);
-            let lines = heard.latest();
+        for (message, kind, found) in cases {
+            let broker_errors = BrokerErrors::default();
+            broker_errors.record(message);
+            let lines = broker_errors.latest();
             let (broker, (_, reason)) = lines.iter().next().unwrap();
             let cause = classify("b:9", broker, reason);
             assert_eq!(cause.kind, kind, "{cause}");

@@ -159,10 +159,10 @@ impl Socket {
             self.delay = (queued < self.window_closed_bytes).then(|| CoalesceDelay::new(queued));
             self.reads.coalesced += u64::from(self.delay.is_some());
         }
-        while let Some(nap) = &self.delay {
-            tokio::time::sleep_until(nap.until).await;
+        while let Some(delay) = &self.delay {
+            tokio::time::sleep_until(delay.until).await;
             let queued = self.transport.queued_bytes()?;
-            if queued > nap.queued_bytes && queued < WINDOW_CLOSED_MAX_BYTES {
+            if queued > delay.queued_bytes && queued < WINDOW_CLOSED_MAX_BYTES {
                 self.delay = Some(CoalesceDelay::new(queued));
                 continue;
             }
@@ -263,11 +263,11 @@ pub(crate) async fn probe_for_misconfiguration(settings: &PostgresConfig, endpoi
             [b'E', ..] | [b'S'] => None,
             [b'N'] => needs_tls.then(|| no_tls(endpoint)),
             _ => {
-                let said = answer.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-                let said: String = said.chars().take_while(|c| !c.is_control()).take(40).collect();
+                let message = answer.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+                let message: String = message.chars().take_while(|c| !c.is_control()).take(40).collect();
                 Some(Error::usage(
                     Diagnostic::new(format!("{endpoint} is not a PostgreSQL server"))
-                        .with_detail(format!("it responded with {said:?}"))
+                        .with_detail(format!("it responded with {message:?}"))
                         .with_hint("correct the host and port in postgres.url"),
                 ))
             }

@@ -51,8 +51,8 @@ pub(crate) struct PruneReport {
 }
 
 impl PruneReport {
-    pub(crate) fn text(&self, bounds: &PruneLimits) -> String {
-        let age = seconds(bounds.retention.as_secs_f64());
+    pub(crate) fn text(&self, limits: &PruneLimits) -> String {
+        let age = seconds(limits.retention.as_secs_f64());
         let Some(before) = &self.before else {
             return format!(
                 "nothing to delete: no confirmed watermark is {age} old yet; a row's age counts from the first watermark after its commit, not from any of its columns, and a worker records one watermark a minute while events flow\n"

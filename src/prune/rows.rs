@@ -30,7 +30,7 @@ pub(crate) async fn delete_rows(
     client: &mut Client,
     proof: &DeliveryProof,
     heap: &Heap,
-    bounds: &PruneLimits,
+    limits: &PruneLimits,
     report: &mut PruneReport,
 ) -> Result<()> {
     let references = References::to(client, heap).await?;
@@ -47,15 +47,15 @@ pub(crate) async fn delete_rows(
     if references.has_self_reference() {
         starts.reverse();
     }
-    let mut sweep = RowPruner::new(proof, heap, &references, bounds);
+    let mut sweep = RowPruner::new(proof, heap, &references, limits);
     for (done, start) in (0..).zip(starts) {
-        if report.rows >= bounds.rows_max {
+        if report.rows >= limits.rows_max {
             break;
         }
         progress.update(done * u64::from(PAGES));
         let rows = sweep.scan(client, &(start..heap.pages.min(start.saturating_add(PAGES)))).await?;
-        let limit = usize::try_from(bounds.rows_max - report.rows).unwrap_or(usize::MAX);
-        if bounds.dry_run {
+        let limit = usize::try_from(limits.rows_max - report.rows).unwrap_or(usize::MAX);
+        if limits.dry_run {
             report.rows += rows.len().min(limit) as u64;
         } else {
             report.rows += sweep.delete_all(client, &rows, limit).await?;
@@ -64,7 +64,7 @@ pub(crate) async fn delete_rows(
             break;
         }
     }
-    if bounds.dry_run {
+    if limits.dry_run {
         let hidden = references.hidden();
         report.left.extend(
             hidden.map(|text| format!("{}: any events {text}; this role cannot read that table, so the dry run counts them as deletable", heap.name)),
@@ -88,7 +88,7 @@ struct RowPruner<'a> {
     proof: &'a DeliveryProof,
     heap: &'a Heap,
     references: &'a References,
-    bounds: &'a PruneLimits,
+    limits: &'a PruneLimits,
     /// The current batch size, in rows.
     size: usize,
     /// The number of rows kept, by reason.
@@ -99,9 +99,9 @@ struct RowPruner<'a> {
 }
 
 impl<'a> RowPruner<'a> {
-    fn new(proof: &'a DeliveryProof, heap: &'a Heap, references: &'a References, bounds: &'a PruneLimits) -> Self {
-        let (size, kept, left) = (bounds.batch_rows as usize, BTreeMap::new(), Vec::new());
-        RowPruner { proof, heap, references, bounds, size, kept, left, is_over: false }
+    fn new(proof: &'a DeliveryProof, heap: &'a Heap, references: &'a References, limits: &'a PruneLimits) -> Self {
+        let (size, kept, left) = (limits.batch_rows as usize, BTreeMap::new(), Vec::new());
+        RowPruner { proof, heap, references, limits, size, kept, left, is_over: false }
     }
 
     /// Returns the ctids of the rows in `pages` that are proven to be published and that no
@@ -149,9 +149,9 @@ impl<'a> RowPruner<'a> {
                     }
                     (rest, refusals) = (next, 0);
                     all += deleted;
-                    self.size = (size * 2).min(self.bounds.batch_rows as usize).max(1);
-                    let share = deleted as f64 / f64::from(self.bounds.batch_rows.max(1));
-                    sleep(self.bounds.pause.mul_f64(share)).await;
+                    self.size = (size * 2).min(self.limits.batch_rows as usize).max(1);
+                    let share = deleted as f64 / f64::from(self.limits.batch_rows.max(1));
+                    sleep(self.limits.pause.mul_f64(share)).await;
                 }
                 DeleteOutcome::Rejected(_) if size > 1 => self.size = size / 2,
                 DeleteOutcome::Rejected(why) => {

@@ -101,16 +101,16 @@ impl Recovery<'_> {
         let Some(encoding) = Utf8Converter::of(&self.config.postgres).await? else { return Ok(()) };
         for at in 0..self.tables.len() {
             let table = &self.tables[at];
-            for odd in table.find_unconvertible(self.config, &encoding, &self.condition(table)).await? {
+            for unconvertible in table.find_unconvertible(self.config, &encoding, &self.condition(table)).await? {
                 let table = &self.tables[at];
-                if self.args.skip.contains(&self.name_to_skip(&table.name, &odd.id)) {
-                    self.report.left_out.insert((table.name.clone(), odd.id.clone()));
+                if self.args.skip.contains(&self.name_to_skip(&table.name, &unconvertible.id)) {
+                    self.report.left_out.insert((table.name.clone(), unconvertible.id.clone()));
                 } else if self.config.tables[at].on_poison == OnPoison::Stop
-                    && !table.is_skipped(odd.id.as_bytes())
+                    && !table.is_skipped(unconvertible.id.as_bytes())
                 {
-                    self.note_unpublishable(odd.refusal(&table.name))?;
+                    self.note_unpublishable(unconvertible.refusal(&table.name))?;
                 }
-                self.tables[at].exclude(odd);
+                self.tables[at].exclude(unconvertible);
             }
         }
         self.encoding = Some(encoding);

@@ -84,7 +84,7 @@ impl Recovery<'_> {
         self.check_publishable()?;
         let set_aside = self.publisher.quarantined();
         let count = |way, has_reason| {
-            set_aside.iter().filter(|aside| aside.way == way && aside.why.is_some() == has_reason).count()
+            set_aside.iter().filter(|quarantined| quarantined.way == way && quarantined.why.is_some() == has_reason).count()
                 as u64
         };
         self.report.published = self.publisher.rows() - set_aside.len() as u64;

@@ -52,14 +52,14 @@ impl Init<'_> {
             }
             return Ok(());
         }
-        let made = self.create_slot_and_position().await;
+        let created = self.create_slot_and_position().await;
         let slot_is_there = || async { Ok(read_slot(&self.sql.client, self.slot_name()).await?.is_some()) };
-        if made.is_err() && made_publication && !slot_is_there().await? {
+        if created.is_err() && made_publication && !slot_is_there().await? {
             // Do not leave a publication without a slot behind.
             let drop = format!("DROP PUBLICATION IF EXISTS {}", escape_identifier(self.publication()));
             self.execute(&self.sql.client, "could not drop the new publication after slot creation failed", &drop).await?;
         }
-        made
+        created
     }
 
     /// Creates the publication unless a suitable one exists. Returns whether it was created.
@@ -85,11 +85,11 @@ impl Init<'_> {
             out_sql!("BEGIN;\n{};\n{create};\nCOMMIT;", lock_command(&self.config.tables));
             return Ok(false);
         }
-        let mut patience = LockRetry::new(Duration::from_secs(self.args.wait));
+        let mut lock_retry = LockRetry::new(Duration::from_secs(self.args.wait));
         loop {
             let transaction =
                 self.sql.client.transaction().await.map_err(|e| sql_error("could not start a transaction", e))?;
-            match lock_tables(&transaction, &self.config.tables, &patience).await {
+            match lock_tables(&transaction, &self.config.tables, &lock_retry).await {
                 Ok(()) => {
                     let what = format!("could not create publication {}", self.config.postgres.publication);
                     transaction.batch_execute(&create).await.map_err(|e| sql_error(&what, e))?;
@@ -99,7 +99,7 @@ impl Init<'_> {
                 }
                 Err(e) => {
                     transaction.rollback().await.map_err(|e| sql_error("could not roll back the transaction", e))?;
-                    patience.blocked(&self.sql.client, &self.config.tables, COMPATIBLE_WITH_LOCK, e).await?;
+                    lock_retry.blocked(&self.sql.client, &self.config.tables, COMPATIBLE_WITH_LOCK, e).await?;
                 }
             }
         }

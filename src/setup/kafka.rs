@@ -68,8 +68,8 @@ impl Init<'_> {
             }
             return Ok(());
         }
-        if let Some(made) = witness::prepare(self.config).await? {
-            outln!("{made}");
+        if let Some(created) = witness::prepare(self.config).await? {
+            outln!("{created}");
         }
         let mut replication =
             replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await?;

@@ -121,8 +121,8 @@ impl Init<'_> {
         let name = format!("outbox_tailer_init_{:016x}", fastrand::u64(..));
         let created = self.create_slot(replication, &name).await?;
         let field = |i: usize| created.get(i).cloned().flatten();
-        let made = || Some(TemporarySlot { name, point: field(1)?.parse().ok()?, snapshot: field(2)? });
-        made().ok_or_else(|| Error::bug("unexpected response to CREATE_REPLICATION_SLOT"))
+        let created = || Some(TemporarySlot { name, point: field(1)?.parse().ok()?, snapshot: field(2)? });
+        created().ok_or_else(|| Error::bug("unexpected response to CREATE_REPLICATION_SLOT"))
     }
 
     /// Runs `CREATE_REPLICATION_SLOT`, which waits for every open transaction. Aborts it on a

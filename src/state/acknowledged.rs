@@ -52,22 +52,22 @@ impl DeliveryProof {
         retention: Duration,
     ) -> Result<Option<Self>> {
         let Some(first) = slots.first() else { return Ok(None) };
-        let confirmed = slots.iter().map(|carrier| carrier.confirmed.min(carrier.row.confirmed)).min();
+        let confirmed = slots.iter().map(|slot_state| slot_state.confirmed.min(slot_state.row.confirmed)).min();
         let confirmed = confirmed.unwrap_or(first.confirmed);
         let Some(watermark) = Watermark::find(client, &first.slot, confirmed, retention).await? else {
             return Ok(None);
         };
-        let publications: Vec<&str> = slots.iter().map(|carrier| &*carrier.row.publication).collect();
+        let publications: Vec<&str> = slots.iter().map(|slot_state| &*slot_state.row.publication).collect();
         let mut skipped = Vec::new();
-        for carrier in slots {
-            skipped.extend(audit::skips(client, &carrier.slot).await?.into_iter().map(|(_, id)| id));
-            skipped.extend(quarantine::ids(client, &carrier.slot, true).await?.into_iter().map(|(_, id)| id));
+        for slot_state in slots {
+            skipped.extend(audit::skips(client, &slot_state.slot).await?.into_iter().map(|(_, id)| id));
+            skipped.extend(quarantine::ids(client, &slot_state.slot, true).await?.into_iter().map(|(_, id)| id));
         }
         Ok(Some(DeliveryProof {
             watermark,
-            slots: slots.iter().map(|carrier| carrier.slot.clone()).collect(),
+            slots: slots.iter().map(|slot_state| slot_state.slot.clone()).collect(),
             skipped,
-            accepted: slots.iter().map(|carrier| carrier.row.clone()).collect(),
+            accepted: slots.iter().map(|slot_state| slot_state.row.clone()).collect(),
             filters: RowFilters::read(client, &publications).await?,
         }))
     }
@@ -119,7 +119,7 @@ impl Heap {
                AND n.event_id::{}::text IS DISTINCT FROM n.event_id LIMIT 1",
             self.id_type
         );
-        let odd = client.query_opt(&sql, &[&proof.slots, &self.root]).await;
+        let mismatch = client.query_opt(&sql, &[&proof.slots, &self.root]).await;
         let another = |id: &str| {
             Error::refusal(
                 Refusal::Columns,
@@ -129,7 +129,7 @@ impl Heap {
                 ),
             )
         };
-        match odd {
+        match mismatch {
             Ok(None) => Ok(()),
             Ok(Some(row)) => Err(another(&format!(", such as {}", row.get::<_, String>(0)))),
             // SQLSTATE class 22 (data exception): a recorded id is not a valid value of the type.

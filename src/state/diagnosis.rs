@@ -55,11 +55,11 @@ impl StateSnapshot<'_> {
     }
 
     fn with_facts<T>(&self, decide: fn(&Facts<'_>) -> T) -> T {
-        let held = Vec::from_iter(self.witness.clone().flatten().map(Checkpoint::from));
+        let checkpoint = Vec::from_iter(self.witness.clone().flatten().map(Checkpoint::from));
         let Server { database, system, history } = &self.server;
         let row = self.row.as_ref().map(PositionRow::persisted);
         let slot = self.slot.as_ref();
-        decide(&Facts { slot_name: self.slot_name, database, system, history, slot, row, held: &held })
+        decide(&Facts { slot_name: self.slot_name, database, system, history, slot, row, checkpoint: &checkpoint })
     }
 
     /// Returns whether the unread witness record could justify a slot that is ahead of the position

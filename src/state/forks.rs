@@ -210,11 +210,11 @@ impl Forks {
         all.extend(traces.started_over_ms.map(before));
 
         // Add a fork for any loss since the position last moved.
-        let held = witness.cloned().map(Checkpoint::from);
+        let checkpoint = witness.cloned().map(Checkpoint::from);
         let evidence = LossEvidence {
             server,
             row: row.map(PositionRow::persisted),
-            witness: held.as_ref(),
+            witness: checkpoint.as_ref(),
             is_witness_exact: witness.is_some_and(|record| record.in_transaction),
             was_restarted: traces.update.is_some_and(|update| update.at_ms < traces.server_started_ms),
             is_logical_copy: is_other_server || traces.is_restored_dump(),

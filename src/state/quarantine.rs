@@ -19,8 +19,8 @@ use crate::postgres::time::{postgres_micros, system_time};
 const REFUSED: &str = "refused";
 const BATCH_BYTES: u64 = 4 << 20;
 
-fn name(way: Disposition) -> &'static str {
-    match way {
+fn name(disposition: Disposition) -> &'static str {
+    match disposition {
         Disposition::Parked => "parked",
         Disposition::DeadLetter => "dead_letter",
     }
@@ -57,9 +57,9 @@ pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
 /// Loads the slot's quarantine before a session streams. No other process may move the position
 /// meanwhile.
 pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Quarantine> {
-    let mut asides = Quarantine::new(limit);
+    let mut quarantine = Quarantine::new(limit);
     if !table_exists(client).await? {
-        return Ok(asides);
+        return Ok(quarantine);
     }
     let sql = "SELECT table_oid::oid, way, key, bytes, commit_lsn, ordinal, event_id, coalesce(why, ''), committed_at
                FROM outbox_tailer.set_aside
@@ -67,15 +67,15 @@ pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Qu
     for row in client.query(sql, &[&slot]).await.map_err(unreadable)? {
         let bytes = row.get::<_, i64>(3).unsigned_abs();
         match row.get::<_, &str>(1) {
-            "parked" => asides.record_parked(row.get(0), row.get(2), bytes),
+            "parked" => quarantine.record_parked(row.get(0), row.get(2), bytes),
             REFUSED => {
                 let place = EventPosition { commit_lsn: row.get(4), ordinal: row.get::<_, i64>(5).unsigned_abs() };
-                asides.record_rejection(place, row.get(6), row.get(7));
+                quarantine.record_rejection(place, row.get(6), row.get(7));
             }
-            _ => asides.record_dead_letter(postgres_micros(row.get(8)), bytes),
+            _ => quarantine.record_dead_letter(postgres_micros(row.get(8)), bytes),
         }
     }
-    Ok(asides)
+    Ok(quarantine)
 }
 
 /// Returns the commit LSN of the last event before `position` whose content is stored in the
@@ -132,10 +132,10 @@ pub(crate) fn batch_len(sizes: impl Iterator<Item = u64>) -> usize {
 }
 
 /// Inserts events in their order, with several statements if they are large.
-pub(crate) async fn insert(client: &impl GenericClient, slot: &str, mut asides: &[Arc<QuarantinedEvent>]) -> Result<()> {
-    while !asides.is_empty() {
-        let inserted = insert_batch(client, slot, asides).await;
-        asides = &asides[inserted.map_err(|e| sql_error("could not write to outbox_tailer.set_aside", e))?..];
+pub(crate) async fn insert(client: &impl GenericClient, slot: &str, mut quarantine: &[Arc<QuarantinedEvent>]) -> Result<()> {
+    while !quarantine.is_empty() {
+        let inserted = insert_batch(client, slot, quarantine).await;
+        quarantine = &quarantine[inserted.map_err(|e| sql_error("could not write to outbox_tailer.set_aside", e))?..];
     }
     Ok(())
 }
@@ -144,10 +144,10 @@ pub(crate) async fn insert(client: &impl GenericClient, slot: &str, mut asides: 
 pub(crate) async fn insert_batch(
     client: &impl GenericClient,
     slot: &str,
-    asides: &[Arc<QuarantinedEvent>],
+    quarantine: &[Arc<QuarantinedEvent>],
 ) -> Result<usize, tokio_postgres::Error> {
-    fn column<'a, T>(asides: &'a [Arc<QuarantinedEvent>], value: impl Fn(&'a QuarantinedEvent) -> T) -> Vec<T> {
-        asides.iter().map(|aside| value(aside)).collect()
+    fn column<'a, T>(quarantine: &'a [Arc<QuarantinedEvent>], value: impl Fn(&'a QuarantinedEvent) -> T) -> Vec<T> {
+        quarantine.iter().map(|quarantined| value(quarantined)).collect()
     }
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, key, commit_lsn, ordinal, committed_at, way, why, bytes, relation, message)
@@ -156,21 +156,21 @@ pub(crate) async fn insert_batch(
                            $9::text[], $10::bigint[], $11::bytea[], $12::bytea[])
                  WITH ORDINALITY AS a (oid, id, key, lsn, ordinal, at, way, why, bytes, relation, message, n)
                ORDER BY a.n";
-    let batch = &asides[..batch_len(asides.iter().map(|aside| aside.bytes))];
+    let batch = &quarantine[..batch_len(quarantine.iter().map(|quarantined| quarantined.bytes))];
     let text = |text: &str| text.replace('\0', "\u{fffd}"); // PostgreSQL's text cannot hold NUL
     let parameters: [&(dyn ToSql + Sync); 12] = [
         &slot,
-        &column(batch, |aside| aside.table),
-        &column(batch, |aside| text(&aside.event_id)),
-        &column(batch, |aside| &aside.key),
-        &column(batch, |aside| aside.place.commit_lsn),
-        &column(batch, |aside| aside.place.ordinal as i64),
-        &column(batch, |aside| system_time(aside.commit_time_micros)),
-        &column(batch, |aside| name(aside.way)),
-        &column(batch, |aside| aside.why.as_deref().map(text)),
-        &column(batch, |aside| aside.bytes as i64),
-        &column(batch, |aside| aside.messages.as_ref().map(|(relation, _)| relation)),
-        &column(batch, |aside| aside.messages.as_ref().map(|(_, message)| message)),
+        &column(batch, |quarantined| quarantined.table),
+        &column(batch, |quarantined| text(&quarantined.event_id)),
+        &column(batch, |quarantined| &quarantined.key),
+        &column(batch, |quarantined| quarantined.place.commit_lsn),
+        &column(batch, |quarantined| quarantined.place.ordinal as i64),
+        &column(batch, |quarantined| system_time(quarantined.commit_time_micros)),
+        &column(batch, |quarantined| name(quarantined.way)),
+        &column(batch, |quarantined| quarantined.why.as_deref().map(text)),
+        &column(batch, |quarantined| quarantined.bytes as i64),
+        &column(batch, |quarantined| quarantined.messages.as_ref().map(|(relation, _)| relation)),
+        &column(batch, |quarantined| quarantined.messages.as_ref().map(|(_, message)| message)),
     ];
     client.execute(sql, &parameters).await.map(|_| batch.len())
 }
@@ -199,15 +199,15 @@ forgotten AS (
     AND (a.way = 'refused' OR a.way = 'dead_letter' AND a.message IS NULL AND a.committed_at < now() - interval '30 days'))";
 
 /// Records that the broker rejected an event, so that the next session quarantines it.
-pub(crate) async fn record_rejection(client: &Client, slot: &str, poison: &UnpublishableEvent) -> Result<()> {
+pub(crate) async fn record_rejection(client: &Client, slot: &str, unpublishable: &UnpublishableEvent) -> Result<()> {
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, commit_lsn, ordinal, committed_at, way, why, bytes)
                SELECT $1, c.oid, $3, $4, $5, now(), 'refused', $6, 0
                FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname || '.' || c.relname = $2 AND c.relkind IN ('r', 'p')";
-    let EventPosition { commit_lsn, ordinal } = poison.place;
+    let EventPosition { commit_lsn, ordinal } = unpublishable.place;
     let parameters: [&(dyn ToSql + Sync); 6] =
-        [&slot, &poison.table, &poison.event_id, &commit_lsn, &(ordinal as i64), &poison.why.to_string()];
+        [&slot, &unpublishable.table, &unpublishable.event_id, &commit_lsn, &(ordinal as i64), &unpublishable.why.to_string()];
     let noted = client.execute(sql, &parameters).await;
     noted.map(drop).map_err(|e| sql_error("could not record that the broker rejected an event", e))
 }

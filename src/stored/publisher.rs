@@ -242,10 +242,10 @@ impl Publisher {
             _ => None,
         };
         let event = event.ok_or_else(|| Error::bug("a stored row does not match its table's column definitions"))?;
-        let aside = loop {
+        let quarantined = loop {
             self.wait(room, None).await?;
             self.fence().await?;
-            let (seq, record, aside) = match self.driver.submit(&event, self.began.elapsed()) {
+            let (seq, record, quarantined) = match self.driver.submit(&event, self.began.elapsed()) {
                 Outcome::Publish { seq, record } => (seq, record, None),
                 Outcome::DeadLetter { seq, record, event } => (seq, record, Some(event)),
                 Outcome::Parked(event) => break Some(event),
@@ -263,10 +263,10 @@ impl Publisher {
                 self.producer.send(seq, &record);
                 self.producer.dispatch(true);
             }
-            break aside;
+            break quarantined;
         };
         self.rows += 1;
-        Ok(aside)
+        Ok(quarantined)
     }
 
     /// Returns whether more events can be published, which is false after a failed delivery.
@@ -427,8 +427,8 @@ fn failed(fault: DeliveryFault, producer: &Producer) -> Error {
 }
 
 /// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
-fn unpublishable_error(poison: &UnpublishableEvent) -> Error {
-    let UnpublishableEvent { event_id, table, key, why, .. } = poison;
+fn unpublishable_error(unpublishable: &UnpublishableEvent) -> Error {
+    let UnpublishableEvent { event_id, table, key, why, .. } = unpublishable;
     let (id, key) = (quote::value(event_id), quote::value(key.as_deref().unwrap_or("NULL")));
     let text = format!("event {id} of table {} (key {key}) cannot be published: {why}", quote::text(table));
     Error::refusal(Refusal::Poison, text)

@@ -59,6 +59,6 @@ pub(crate) fn unproven(table: &StoredTable, passed: Option<&PassedWatermark>, un
         }
     };
     let astray = table.owner_column.as_ref().filter(|_| unstamped);
-    let astray = astray.map_or(String::new(), |column| format!(" OR {}", column.is_pending()));
-    format!("({unproven}{astray}) AND NOT {}", table.not_streamed)
+    let unstamped = astray.map_or(String::new(), |column| format!(" OR {}", column.is_pending()));
+    format!("({unproven}{unstamped}) AND NOT {}", table.not_streamed)
 }

@@ -152,13 +152,13 @@ impl TopicResolver {
     /// Fails with a refusal if the topic has fewer partitions than were recorded.
     pub(crate) async fn resolved(&mut self) -> Result<TopicResolution> {
         let Some(asking) = &mut self.task else { return std::future::pending().await };
-        let met = asking.join().await;
+        let resolution = asking.join().await;
         self.task = None;
-        let met = met.map(|(met, open)| {
+        let resolution = resolution.map(|(met, open)| {
             self.idle_connections = Some((open, Instant::now()));
             met
         });
-        match &met {
+        match &resolution {
             Ok(TopicResolution::Topics(topics)) => {
                 topics.iter().for_each(|(topic, _)| self.watched.add(topic.name.clone(), false));
                 self.remaining = self.remaining.saturating_sub(topics.len() - 1);
@@ -169,7 +169,7 @@ impl TopicResolver {
             }
             Err(_) => {}
         }
-        met
+        resolution
     }
 }
 

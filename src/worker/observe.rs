@@ -327,7 +327,7 @@ impl SharedStatus {
 ///
 /// Fails with a configuration error if the address cannot be bound. An address that is merely in
 /// use is retried in the background, because publishing matters more than metrics.
-pub(crate) fn start(config: &Config, board: &Arc<SharedStatus>) -> Result<()> {
+pub(crate) fn start(config: &Config, shared_status: &Arc<SharedStatus>) -> Result<()> {
     let Some(address) = config.observe.listen.clone() else { return Ok(()) };
     let listener = match TcpListener::bind(&address) {
         Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {
@@ -343,10 +343,10 @@ pub(crate) fn start(config: &Config, board: &Arc<SharedStatus>) -> Result<()> {
                             .with_source(e)
         })?),
     };
-    let (config, board) = (config.clone(), Arc::clone(board));
+    let (config, shared_status) = (config.clone(), Arc::clone(shared_status));
     let observe = move || {
         let listener = listener.unwrap_or_else(|| wait_for(&address));
-        if let Err(e) = http::run(listener, config, board) {
+        if let Err(e) = http::run(listener, config, shared_status) {
             tracing::error!(error = %e, "could not start the HTTP server; metrics and health checks are unavailable");
         }
     };
@@ -368,49 +368,49 @@ fn wait_for(address: &str) -> TcpListener {
 mod tests {
     use super::*;
 
-    fn publish(board: &SharedStatus, id: &str) {
+    fn publish(shared_status: &SharedStatus, id: &str) {
         let (table, key) = ("t".to_owned(), "k".to_owned());
-        board.record_published(RecentEvent { at: SystemTime::now(), table, id: id.to_owned(), key });
+        shared_status.record_published(RecentEvent { at: SystemTime::now(), table, id: id.to_owned(), key });
     }
 
-    fn flow(board: &SharedStatus, published: u64, acknowledged: u64, in_flight_events: usize) {
+    fn flow(shared_status: &SharedStatus, published: u64, acknowledged: u64, in_flight_events: usize) {
         let (published, acknowledged) = (Lsn::from(published), Lsn::from(acknowledged));
-        board.set_progress(StreamProgress { published, acknowledged, in_flight_events, ..StreamProgress::default() });
+        shared_status.set_progress(StreamProgress { published, acknowledged, in_flight_events, ..StreamProgress::default() });
     }
 
-    fn acknowledged(board: &SharedStatus) -> Vec<(String, bool)> {
-        board.snapshot().last_events.into_iter().map(|shown| (shown.event.id, shown.acknowledged)).collect()
+    fn acknowledged(shared_status: &SharedStatus) -> Vec<(String, bool)> {
+        shared_status.snapshot().last_events.into_iter().map(|shown| (shown.event.id, shown.acknowledged)).collect()
     }
 
     #[test]
     fn a_ready_state_expires_unless_it_is_renewed() {
-        let board = SharedStatus::new();
-        board.set_state(WorkerState::Streaming, "");
-        board.lock().renewed -= READY_LEASE;
-        assert_eq!(board.snapshot().state, WorkerState::Blocked);
-        board.set_state(WorkerState::Streaming, "");
-        assert_eq!(board.snapshot().state, WorkerState::Streaming);
+        let shared_status = SharedStatus::new();
+        shared_status.set_state(WorkerState::Streaming, "");
+        shared_status.lock().renewed -= READY_LEASE;
+        assert_eq!(shared_status.snapshot().state, WorkerState::Blocked);
+        shared_status.set_state(WorkerState::Streaming, "");
+        assert_eq!(shared_status.snapshot().state, WorkerState::Streaming);
     }
 
     #[test]
     fn a_recent_event_is_shown_as_acknowledged_only_after_its_acknowledgement() {
-        let board = SharedStatus::new();
-        board.start_session(BTreeMap::new());
-        publish(&board, "1");
-        flow(&board, 100, 50, 1);
-        assert_eq!(acknowledged(&board), [("1".to_owned(), false)]);
-        publish(&board, "2");
-        flow(&board, 200, 150, 1);
-        assert_eq!(acknowledged(&board), [("2".to_owned(), false), ("1".to_owned(), true)]);
+        let shared_status = SharedStatus::new();
+        shared_status.start_session(BTreeMap::new());
+        publish(&shared_status, "1");
+        flow(&shared_status, 100, 50, 1);
+        assert_eq!(acknowledged(&shared_status), [("1".to_owned(), false)]);
+        publish(&shared_status, "2");
+        flow(&shared_status, 200, 150, 1);
+        assert_eq!(acknowledged(&shared_status), [("2".to_owned(), false), ("1".to_owned(), true)]);
         // The session ends. The new session's empty window must not mark the old in-flight event as
         // acknowledged.
-        board.start_session(BTreeMap::new());
-        flow(&board, 150, 150, 0);
-        assert!(!acknowledged(&board)[0].1);
-        publish(&board, "2");
-        flow(&board, 200, 200, 0);
-        assert_eq!(acknowledged(&board).iter().filter(|(_, acknowledged)| *acknowledged).count(), 2);
-        flow(&board, 300, 300, 0);
-        assert!(acknowledged(&board).iter().all(|(_, acknowledged)| *acknowledged));
+        shared_status.start_session(BTreeMap::new());
+        flow(&shared_status, 150, 150, 0);
+        assert!(!acknowledged(&shared_status)[0].1);
+        publish(&shared_status, "2");
+        flow(&shared_status, 200, 200, 0);
+        assert_eq!(acknowledged(&shared_status).iter().filter(|(_, acknowledged)| *acknowledged).count(), 2);
+        flow(&shared_status, 300, 300, 0);
+        assert!(acknowledged(&shared_status).iter().all(|(_, acknowledged)| *acknowledged));
     }
 }

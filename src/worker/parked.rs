@@ -38,12 +38,12 @@ pub(crate) async fn deliver(
     config: &Config,
     sources: Sources,
     stream: &mut ReplicationStream,
-    board: &SharedStatus,
+    shared_status: &SharedStatus,
 ) -> Result<()> {
     let progress = watch::Sender::new(Instant::now());
     let on_batch = || {
         progress.send_replace(Instant::now());
-        board.set_state(WorkerState::CatchingUp, "");
+        shared_status.set_state(WorkerState::CatchingUp, "");
     };
     let mut retry = ParkedRetry { store, config, sources, budget: FAILURE_BUDGET, output: None };
     let mut work = pin!(retry.run(on_batch));
@@ -57,7 +57,7 @@ pub(crate) async fn deliver(
         stream.status(Lsn::from(0), Lsn::from(0), false).await?;
         stream.read_while_paused().await?;
         if progress.borrow().elapsed() >= STUCK_AFTER {
-            board.set_state(WorkerState::Blocked, STUCK);
+            shared_status.set_state(WorkerState::Blocked, STUCK);
         }
     }
 }

@@ -147,16 +147,16 @@ impl PositionWriter {
 
     /// Returns whether the quarantined events that exist only in memory fill the in-flight window.
     /// If so, the caller must stop reading the stream.
-    pub(crate) fn is_full(&self, asides: &Quarantine) -> bool {
-        let (events, bytes) = asides.unstaged();
+    pub(crate) fn is_full(&self, quarantine: &Quarantine) -> bool {
+        let (events, bytes) = quarantine.unstaged();
         events >= self.window.0 || bytes >= self.window.1
     }
 
     /// Starts staging the unstored quarantined events, unless that is in progress. There must be at
     /// least one.
-    pub(crate) fn stage(&mut self, asides: &Quarantine) {
+    pub(crate) fn stage(&mut self, quarantine: &Quarantine) {
         if !std::mem::replace(&mut self.is_staging, true) {
-            let _ = self.staging.try_send(asides.to_stage()); // if the task has ended, its result says why
+            let _ = self.staging.try_send(quarantine.to_stage()); // if the task has ended, its result says why
         }
     }
 }
@@ -221,7 +221,7 @@ impl PositionStore {
         let now = format!("WITH now AS MATERIALIZED (SELECT {DESCRIPTOR_SQL} AS descriptor)");
         let found = "now.descriptor, p.epoch, p.confirmed_lsn, p.descriptor,
                      current_setting('synchronous_standby_names'), pg_current_wal_flush_lsn()";
-        let look = format!("{now} SELECT {found} {FROM_SQL}");
+        let query = format!("{now} SELECT {found} {FROM_SQL}");
         // One statement compares the publication definition and moves the position, so both use one
         // snapshot. That rules out visible changes, and the preceding `in_flight` query rules out
         // changes that are not visible yet.
@@ -241,7 +241,7 @@ impl PositionStore {
         let wal_end = sql.client.query_one("SELECT pg_current_wal_flush_lsn()", &[]).await;
         Ok(PositionStore {
             in_flight: sql.client.prepare(DDL_IN_PROGRESS_SQL).await.map_err(prepared)?,
-            check: sql.client.prepare(&look).await.map_err(prepared)?,
+            check: sql.client.prepare(&query).await.map_err(prepared)?,
             advance: sql.client.prepare(&advance("")).await.map_err(prepared)?,
             advance_with_quarantine: keep.transpose().map_err(prepared)?,
             staging_name: quarantine::staging_name(&config.postgres.slot, epoch),

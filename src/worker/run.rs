@@ -28,9 +28,9 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()> {
     announce(config);
     postgres::login::limit_retries();
-    let board = SharedStatus::new();
-    observe::start(config, &board)?;
-    let _heartbeat = AbortOnDrop(tokio::spawn(heartbeat(Arc::clone(&board))));
+    let shared_status = SharedStatus::new();
+    observe::start(config, &shared_status)?;
+    let _heartbeat = AbortOnDrop(tokio::spawn(heartbeat(Arc::clone(&shared_status))));
     let pruning = |retention| AbortOnDrop(tokio::spawn(prune::keep_pruning(config.clone(), retention)));
     let _pruning = config.prune.retention.map(pruning);
     let mut memory = CrossSessionState::new(config);
@@ -40,7 +40,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
     let mut backoff = BACKOFF_MIN;
     let mut wait_log = Throttle::default();
     while !*stop.borrow() {
-        let error = match attempt(config, &board, &mut memory, &mut stop).await {
+        let error = match attempt(config, &shared_status, &mut memory, &mut stop).await {
             Ok(SessionAttempt::Stopped) => return Ok(()),
             Ok(SessionAttempt::Ended(outcome)) => {
                 has_started = true;
@@ -66,9 +66,9 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
             }
             Err(error) => error,
         };
-        board.record_failure(&error);
+        shared_status.record_failure(&error);
         if memory.blocked_reason.as_ref().is_some_and(|why| why.to_string() == error.line()) {
-            board.set_state(WorkerState::Blocked, error.diagnostic());
+            shared_status.set_state(WorkerState::Blocked, error.diagnostic());
         }
         // A standby worker has passed the startup checks too.
         has_started |= error.kind == ErrorKind::Standby;
@@ -127,9 +127,9 @@ fn announce(config: &Config) {
 }
 
 /// Updates the liveness heartbeat every second, to show that the worker's thread is not stuck.
-async fn heartbeat(board: Arc<SharedStatus>) -> Result<()> {
+async fn heartbeat(shared_status: Arc<SharedStatus>) -> Result<()> {
     loop {
-        board.heartbeat();
+        shared_status.heartbeat();
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
@@ -142,19 +142,19 @@ enum SessionAttempt {
 
 async fn attempt(
     config: &Config,
-    board: &Arc<SharedStatus>,
+    shared_status: &Arc<SharedStatus>,
     memory: &mut CrossSessionState,
     stop: &mut watch::Receiver<bool>,
 ) -> Result<SessionAttempt> {
     let session = tokio::select! {
         _ = stop.changed() => return Ok(SessionAttempt::Stopped),
-        prepared = start(config, board, memory) => prepared?,
+        prepared = start(config, shared_status, memory) => prepared?,
     };
     let outcome = session.run(stop).await;
     memory.record_outcome(&outcome);
-    if let Some(poison) = &outcome.rejected_event {
+    if let Some(unpublishable) = &outcome.rejected_event {
         let sql = postgres::connect(&config.postgres).await?;
-        quarantine::record_rejection(&sql.client, &config.postgres.slot, poison).await?;
+        quarantine::record_rejection(&sql.client, &config.postgres.slot, unpublishable).await?;
     }
     if let Some(event) = &outcome.blocked {
         let stored = async {

@@ -287,8 +287,8 @@ impl Session {
             }
             // A lagging session is awake anyway, and polling for reports costs less than a wakeup
             // for each.
-            let looks = behind && !stats.stuck && !self.state.is_committing();
-            self.producer.set_caller_polls(looks);
+            let polls_reports = behind && !stats.stuck && !self.state.is_committing();
+            self.producer.set_caller_polls(polls_reports);
             self.update_status(stats, behind);
             tokio::select! {
                 biased;
@@ -300,8 +300,8 @@ impl Session {
                     self.state.witnessed(written?);
                 }
                 done = transactions::done(&mut self.transactions) => self.committed(stats, done)?,
-                () = self.producer.reported(), if !looks => {}
-                () = sleep(REPORT_POLL_INTERVAL), if looks && !reads => {}
+                () = self.producer.reported(), if !polls_reports => {}
+                () = sleep(REPORT_POLL_INTERVAL), if polls_reports && !reads => {}
                 Ok(()) = self.kafka.changed() => self.on_kafka_health(stats),
                 _ = ticks.tick() => self.tick(stats).await?,
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
@@ -325,12 +325,12 @@ impl Session {
                 // The writer is idle, so sending does not block. If it has ended, its result
                 // reports why.
                 SessionAction::Persist(advance) => {
-                    let asides = self.state.relay.quarantine().events_before(advance.position.lsn);
-                    let _ = self.position_writer.requests.send(AdvanceRequest { advance, quarantined: asides }).await;
+                    let quarantine = self.state.relay.quarantine().events_before(advance.position.lsn);
+                    let _ = self.position_writer.requests.send(AdvanceRequest { advance, quarantined: quarantine }).await;
                 }
                 SessionAction::Witness(record) => {
-                    if let Some(notary) = &self.witness_writer {
-                        let _ = notary.requests.send(record).await;
+                    if let Some(witness_writer) = &self.witness_writer {
+                        let _ = witness_writer.requests.send(record).await;
                     }
                 }
                 SessionAction::Commit(record) => self.commit(*record)?,

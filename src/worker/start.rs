@@ -53,7 +53,7 @@ const NO_COORDINATOR: &str = "Kafka's transaction coordinator is not answering; 
 const SILENCE_UNKNOWN: Duration = Duration::from_secs(600);
 
 /// Runs all startup steps and returns a session that is ready to stream.
-pub(crate) async fn start(config: &Config, board: &Arc<SharedStatus>, memory: &mut CrossSessionState) -> Result<Session> {
+pub(crate) async fn start(config: &Config, shared_status: &Arc<SharedStatus>, memory: &mut CrossSessionState) -> Result<Session> {
     // Creating the producer takes longest, so it overlaps with the queries. Exceptions: a standby
     // worker will probably not need a producer, and a transactional.id needs the server's system
     // identifier first.
@@ -61,13 +61,13 @@ pub(crate) async fn start(config: &Config, board: &Arc<SharedStatus>, memory: &m
     let connecting = early.then(|| connect(config, None));
     let sql = postgres::connect(&config.postgres).await?;
     memory.startup.begin();
-    let mut start = StartupDriver { config, board, memory, sql, connecting, results: StartupResults::default() };
+    let mut start = StartupDriver { config, shared_status, memory, sql, connecting, results: StartupResults::default() };
     loop {
         match start.memory.startup.next_step() {
-            Ok(Step::Begin) => return with_step_timeout(start.into_session(board)).await?,
+            Ok(Step::Begin) => return with_step_timeout(start.into_session(shared_status)).await?,
             Ok(step) => {
                 if step == Step::Take {
-                    start.verify_consistency(board).await?;
+                    start.verify_consistency(shared_status).await?;
                 }
                 with_step_timeout(start.run_step(step)).await??;
             }
@@ -94,7 +94,7 @@ async fn with_step_timeout<T>(step: impl Future<Output = T>) -> Result<T> {
 
 struct StartupDriver<'a> {
     config: &'a Config,
-    board: &'a SharedStatus,
+    shared_status: &'a SharedStatus,
     memory: &'a mut CrossSessionState,
     sql: SqlSession,
     connecting: Option<PendingProducer>,
@@ -168,8 +168,8 @@ impl StartupDriver<'_> {
             Step::Take => self.acquire_position().await?,
             Step::Parked => self.retry_parked().await?,
             Step::SetAside => {
-                let asides = quarantine::read(client, slot, self.config.worker.quarantine_limit).await?;
-                required(self.results.relay.as_mut())?.set_quarantine(asides);
+                let quarantine = quarantine::read(client, slot, self.config.worker.quarantine_limit).await?;
+                required(self.results.relay.as_mut())?.set_quarantine(quarantine);
             }
             Step::Begin => {} // handled by `start`
         }
@@ -215,8 +215,8 @@ impl StartupDriver<'_> {
         let StartupDriver { config, memory, sql, connecting, results: found, .. } = self;
         let mut replication = required(found.replication)?;
         let kafka = async { Ok(connecting.unwrap_or_else(|| connect(config, None)).result().await?.1) };
-        let look = standby::check(config, &sql, &mut replication, kafka);
-        Ok(memory.standby.evaluate(StartProblem::from(in_use).error(), look).await)
+        let readiness = standby::check(config, &sql, &mut replication, kafka);
+        Ok(memory.standby.evaluate(StartProblem::from(in_use).error(), readiness).await)
     }
 
     async fn check_publication(&mut self) -> Result<()> {
@@ -305,20 +305,20 @@ impl StartupDriver<'_> {
             producer.check()?;
             if waiting_since.take_if(|since| since.elapsed() >= FENCE_SLOW).is_some() {
                 tracing::warn!(ready = false, "{NO_COORDINATOR}");
-                self.board.set_state(WorkerState::Blocked, NO_COORDINATOR);
+                self.shared_status.set_state(WorkerState::Blocked, NO_COORDINATOR);
             }
         }
     }
 
     /// Checks the slot's consistent point. This must run once no other worker can move the
     /// position, and before the row records the server's timeline.
-    async fn verify_consistency(&mut self, board: &SharedStatus) -> Result<()> {
+    async fn verify_consistency(&mut self, shared_status: &SharedStatus) -> Result<()> {
         let (opening, found) = (&self.memory.startup, &mut self.results);
         let (from, row) = (opening.start().from, required(found.row.as_ref())?);
         let check = ConsistencyCheck::new(from, row.timeline, opening.observed_server().system.timeline);
         let stream = required(found.stream.take())?;
         found.stream =
-            Some(consistency::verify(stream, &self.sql.client, self.config, board, check, from).await?);
+            Some(consistency::verify(stream, &self.sql.client, self.config, shared_status, check, from).await?);
         Ok(())
     }
 
@@ -347,10 +347,10 @@ impl StartupDriver<'_> {
         let sources = destination.sources(client, config, accepted).await?;
         let epoch = required(found.taken.as_ref())?.record.epoch;
         let store = crate::state::parked::ParkedStore { client, slot: &config.postgres.slot, epoch };
-        parked::deliver(store, config, sources, required(found.stream.as_mut())?, self.board).await
+        parked::deliver(store, config, sources, required(found.stream.as_mut())?, self.shared_status).await
     }
 
-    async fn into_session(self, board: &Arc<SharedStatus>) -> Result<Session> {
+    async fn into_session(self, shared_status: &Arc<SharedStatus>) -> Result<Session> {
         let StartupDriver { config, memory, sql, results: found, .. } = self;
         let (opening, slot) = (&mut memory.startup, &config.postgres.slot);
         let (position, system) = (opening.start().from, opening.observed_server().system.clone());
@@ -379,13 +379,13 @@ impl StartupDriver<'_> {
             witness::write_once(config, &WitnessRecord::new(slot, taken.record.clone(), false)).await?;
         }
         let writer = if transactions.is_none() { WitnessSink::new(config)? } else { None };
-        let notary = writer.map(|writer| WitnessWriter::start(writer, slot.clone()));
+        let witness_writer = writer.map(|writer| WitnessWriter::start(writer, slot.clone()));
         let host = sql.endpoint.to_string();
         let TopicNotes { marks, lost } = TopicNotes::read(&sql.client, config, slot).await?;
         let (writer, notes) =
             NoteWriter::new(&config.tables, destination.producer.watch_offsets(&marks), lost);
         let shared = found.ownership.is_some();
-        let keeper = PositionWriter::start(sql, config, epoch, position, accepted, shared, writer).await?;
+        let position_writer = PositionWriter::start(sql, config, epoch, position, accepted, shared, writer).await?;
         match &memory.blocked_reason {
             None => {
                 tracing::info!(ready = true, host, %position, epoch, timeline = system.timeline, "streaming");
@@ -393,11 +393,11 @@ impl StartupDriver<'_> {
             Some(why) => tracing::info!(ready = false, host, %position, epoch, "trying again: {why}"),
         }
 
-        board.start_session(destination.partitions());
+        shared_status.start_session(destination.partitions());
         let watched = destination.watched(config);
         let mut producer = destination.producer;
         let ask = ResolverContext { config: config.clone(), epoch, client_limit_bytes: producer.max_message_bytes };
-        let meeting = TopicResolver::new(ask, row.discovered_topics(config).len(), watched.clone());
+        let resolver = TopicResolver::new(ask, row.discovered_topics(config).len(), watched.clone());
         let bounds = bounds(config, &producer, found.sender_timeout, memory.silences);
         let mut line = opening.session_state(relay, taken, bounds);
         let limits = destination
@@ -414,7 +414,7 @@ impl StartupDriver<'_> {
         }
         Ok(Session {
             kafka: producer.watch(&watched),
-            shared_status: Arc::clone(board),
+            shared_status: Arc::clone(shared_status),
             published_before: memory.published,
             rejection: memory.blocked_reason.clone(),
             suspects_until: memory.suspects_until,
@@ -422,10 +422,10 @@ impl StartupDriver<'_> {
             tables: config.tables.clone(),
             state: line,
             producer,
-            position_writer: keeper,
+            position_writer,
             notes,
-            topic_resolver: meeting,
-            witness_writer: notary,
+            topic_resolver: resolver,
+            witness_writer,
             transactions,
             stream,
             encoding: found.encoding,

@@ -221,7 +221,7 @@ fn unsupported_settings_that_change_records_are_marked() {
 
 #[apply(test)]
 fn an_unsupported_connector_is_a_configuration_error() {
-    for (name, value, says) in [
+    for (name, value, expected) in [
         ("slot.drop.on.stop", "true", "set it to false"),
         ("transforms", "", "has no io.debezium.transforms.outbox.EventRouter"),
         // No database is reachable to resolve the pattern.
@@ -230,7 +230,7 @@ fn an_unsupported_connector_is_a_configuration_error() {
     ] {
         let refused = translate_with(name, value);
         assert_eq!(refused.code, Some(2), "{name} = {value}: {}", refused.stdout);
-        assert!(refused.line().contains(says), "{}", refused.line());
+        assert!(refused.line().contains(expected), "{}", refused.line());
     }
 }
 
@@ -252,11 +252,11 @@ fn a_connector_becomes_a_configuration_file() {
     let connector = with_connector(&mut env);
     let file = env.config.with_file_name("made.toml");
     let write = ["--brokers", &env.brokers, "adopt", &connector, "--write", file.to_str().unwrap()];
-    let made = worker::run_in(&[], &write);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
-    assert!(made.stdout.contains(&format!("slot.name = {}: becomes postgres.slot", env.slot)), "{}", made.stdout);
+    let created = worker::run_in(&[], &write);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    assert!(created.stdout.contains(&format!("slot.name = {}: becomes postgres.slot", env.slot)), "{}", created.stdout);
     let text = std::fs::read_to_string(&file).unwrap();
-    assert!(!made.stdout.contains("S3cr3t") && !text.contains("S3cr3t"));
+    assert!(!created.stdout.contains("S3cr3t") && !text.contains("S3cr3t"));
     let again = worker::run_in(&[], &write);
     assert_eq!(again.code, Some(2), "{}", again.stderr);
     assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
@@ -284,8 +284,8 @@ fn a_slot_with_another_plugin_requires_a_second_slot() {
     env.assert_usage_error(&["adopt", &connector], &["output plugin decoderbufs", "init --from-now"]);
     let file = env.config.with_file_name("made.toml");
     let write = ["--brokers", &env.brokers, "adopt", &connector, "--write", file.to_str().unwrap()];
-    let made = worker::run_in(&[], &write);
-    assert!(made.stdout.contains("stop the connector permanently and start the worker"), "{made:#?}");
+    let created = worker::run_in(&[], &write);
+    assert!(created.stdout.contains("stop the connector permanently and start the worker"), "{created:#?}");
     let text = std::fs::read_to_string(&file).unwrap();
     assert!(text.contains("[[outbox]]") && !text.contains("slot = "), "{text}");
 }
@@ -295,7 +295,7 @@ fn differences_visible_to_consumers_must_be_accepted() {
     let mut env = calm();
     let connector = with_connector(&mut env);
     let text = std::fs::read_to_string(&connector).unwrap();
-    for (from, to, says) in [
+    for (from, to, expected) in [
         ("\"order_id\"", "\"revision\"", "because of outbox.key;"),
         (":header:eventType", ":header:type", "because of outbox.headers;"),
         (
@@ -311,7 +311,7 @@ fn differences_visible_to_consumers_must_be_accepted() {
     ] {
         assert!(text.contains(from));
         std::fs::write(&connector, text.replace(from, to)).unwrap();
-        env.assert_usage_error(&["adopt", &connector], &[says]);
+        env.assert_usage_error(&["adopt", &connector], &[expected]);
     }
     std::fs::write(&connector, text).unwrap();
     env.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL, ALTER revision TYPE numeric");
@@ -435,7 +435,7 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
         .as_object_mut()
         .unwrap()
         .retain(|name, _| name != "key.converter" && name != "value.converter");
-    let last = |ended: &CommandOutput| ended.stdout.lines().last().unwrap().to_owned();
+    let last = |output: &CommandOutput| output.stdout.lines().last().unwrap().to_owned();
 
     let none = env.run(&["adopt", &connector, "--dry-run"]);
     assert_eq!(none.code, Some(0), "{}", none.stderr);
@@ -492,9 +492,9 @@ fn a_table_pattern_is_resolved_against_the_database() {
     );
     let text = std::fs::read_to_string(&connector).unwrap();
     std::fs::write(&connector, text.replace("\"public.outbox_event\"", "\"public.OUTBOX.*\"")).unwrap();
-    let made = worker::run_in(&[], &["--brokers", "kafka:9092", "adopt", &connector]);
-    let tables: Vec<&str> = made.stdout.lines().filter(|line| line.starts_with("table = ")).collect();
-    assert_eq!(tables, ["table = \"public.outbox_event\"", "table = \"public.outbox_log\""], "{made:#?}");
+    let created = worker::run_in(&[], &["--brokers", "kafka:9092", "adopt", &connector]);
+    let tables: Vec<&str> = created.stdout.lines().filter(|line| line.starts_with("table = ")).collect();
+    assert_eq!(tables, ["table = \"public.outbox_event\"", "table = \"public.outbox_log\""], "{created:#?}");
     std::fs::write(&connector, text.replace("\"public.outbox_event\"", "\"sales.*\"")).unwrap();
     let refused = worker::run_in(&[], &["adopt", &connector]);
     assert!(
@@ -575,14 +575,14 @@ fn a_slot_that_is_still_being_created_is_not_adopted() {
             .execute("SELECT pg_create_logical_replication_slot($1::text::name, 'pgoutput')", &[&name])
             .unwrap();
     });
-    let made = format!(
+    let created = format!(
         "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND active AND confirmed_flush_lsn IS NULL)"
     );
-    eventually("the slot is being created", || env.value::<bool>(&made).then_some(()));
-    let ended = env.run(&["adopt", &connector]);
+    eventually("the slot is being created", || env.value::<bool>(&created).then_some(()));
+    let output = env.run(&["adopt", &connector]);
     open.commit().unwrap();
     making.join().unwrap();
-    assert!(ended.code == Some(4) && ended.line().contains("is still being created"), "{ended:#?}");
+    assert!(output.code == Some(4) && output.line().contains("is still being created"), "{output:#?}");
 }
 
 #[apply(test)]
@@ -637,9 +637,9 @@ fn a_slot_that_debezium_takes_back_is_detected() {
     let connector = with_connector(&mut env);
     take_over(&mut env, &connector);
     let says = |env: &TestEnv, text: &str| {
-        let ended = env.run(&["adopt", &connector]);
-        assert!(ended.code != Some(0) && ended.line().contains(text), "{ended:#?}");
-        assert!(ended.line().contains("drop --keep-slot") && ended.line().contains("run this command again"), "{ended:#?}");
+        let output = env.run(&["adopt", &connector]);
+        assert!(output.code != Some(0) && output.line().contains(text), "{output:#?}");
+        assert!(output.line().contains("drop --keep-slot") && output.line().contains("run this command again"), "{output:#?}");
     };
     let stand_in = StandIn::start(&mut env);
     env.insert(1, 5);
@@ -873,13 +873,13 @@ fn debezium_with_decoderbufs_is_replaced_under_load_using_a_second_slot() {
     let load = Load::start(&env, 3, Duration::from_millis(10));
     eventually("Debezium publishes", || (env.topic.count() > 200).then_some(()));
 
-    let made = env.config.with_file_name("made.toml");
-    let write = ["--brokers", &env.brokers, "adopt", file, "--write", made.to_str().unwrap()];
+    let created = env.config.with_file_name("made.toml");
+    let write = ["--brokers", &env.brokers, "adopt", file, "--write", created.to_str().unwrap()];
     let written = worker::run_in(&[], &write);
     assert!(written.stdout.contains("slot debezium uses output plugin decoderbufs"), "{written:#?}");
-    let text = std::fs::read_to_string(&made).unwrap();
-    std::fs::write(&made, text + "\n[observe]\nlisten = '127.0.0.1:0'\n").unwrap();
-    (env.config, env.slot) = (made, "outbox_tailer".to_owned());
+    let text = std::fs::read_to_string(&created).unwrap();
+    std::fs::write(&created, text + "\n[observe]\nlisten = '127.0.0.1:0'\n").unwrap();
+    (env.config, env.slot) = (created, "outbox_tailer".to_owned());
     let init = env.run_ok(&["init", "--from-now", "--wait", "100"]);
     let position = init.stdout.split_once("created replication slot outbox_tailer, position ").unwrap().1;
     let position = position.lines().next().unwrap();

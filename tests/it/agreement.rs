@@ -44,8 +44,8 @@ fn with_reachable_worker() -> TestEnv {
 /// Returns the exit code and the first line of `status`.
 fn status(env: &TestEnv) -> (Option<i32>, String) {
     eventually("both servers answer in time", || {
-        let ended = env.run(&["status", "--lag-seconds", "600"]);
-        (ended.code != Some(4)).then(|| (ended.code, ended.stdout.lines().next().unwrap().to_owned()))
+        let output = env.run(&["status", "--lag-seconds", "600"]);
+        (output.code != Some(4)).then(|| (output.code, output.stdout.lines().next().unwrap().to_owned()))
     })
 }
 

@@ -214,8 +214,8 @@ fn the_alert_rules_pass_their_promtool_tests() {
     for arguments in [&["check", "config", "prometheus.yml"][..], &["test", "rules", "alerts.test.yml"]] {
         let promtool = program(PROMETHEUS, "promtool");
         let output = Command::new(promtool).args(arguments).current_dir(&folder).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "promtool {arguments:?}: {said}");
+        let message = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "promtool {arguments:?}: {message}");
     }
 }
 
@@ -404,8 +404,8 @@ fn the_runbook_recovers_the_unstreamed_events_of_a_lost_slot() {
     let manual = rules::text("docs/operations.md");
     let section = manual.split("\n### ").find(|section| section.starts_with("OutboxTailerSlotLost")).unwrap();
     let command = section.split("`outbox-tailer ").nth(1).unwrap().split('`').next().unwrap();
-    let ended = env.run(&command.split(' ').collect::<Vec<_>>());
-    assert_eq!(ended.code, Some(0), "{command}: {}", ended.stderr);
+    let output = env.run(&command.split(' ').collect::<Vec<_>>());
+    assert_eq!(output.code, Some(0), "{command}: {}", output.stderr);
 
     let rows = env
         .client

@@ -75,8 +75,8 @@ fn backfilled_records_are_identical_to_streamed_ones() {
         );
         let streamed = env.topic.wait_for_count(3);
         assert_eq!(streamed[0].headers.len(), columns.len() + 1);
-        let ended = backfill_ok(&env, &[]);
-        assert!(ended.stdout.contains("published 3 events"), "{}", ended.stdout);
+        let output = backfill_ok(&env, &[]);
+        assert!(output.stdout.contains("published 3 events"), "{}", output.stdout);
         let (again, mut stored) = split_backfilled(env.topic.read());
         assert_eq!(again.len(), 3);
         assert_eq!(stored.len(), 3);
@@ -164,8 +164,8 @@ fn backfill_waits_until_the_worker_has_published_the_selected_events() {
     });
     assert_eq!(env.topic.count(), 1);
     worker.signal("CONT");
-    let ended = backfill.wait_with_output().unwrap();
-    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+    let output = backfill.wait_with_output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (15, 5));
     worker.stop();
@@ -222,11 +222,11 @@ fn a_time_interval_needs_commit_times_or_a_column() {
     env.insert(1, 4);
     env.wait_delivered();
     for arguments in [&["--since", &between][..], &["--since", &between, "--time-column", "written"]] {
-        let ended = backfill_ok(&env, arguments);
-        assert!(ended.stdout.contains("published 4 events"), "{arguments:?}: {}", ended.stdout);
+        let output = backfill_ok(&env, arguments);
+        assert!(output.stdout.contains("published 4 events"), "{arguments:?}: {}", output.stdout);
     }
-    let ended = backfill_ok(&env, &["--until", &between]);
-    assert!(ended.stdout.contains("published 3 events"), "{}", ended.stdout);
+    let output = backfill_ok(&env, &["--until", &between]);
+    assert!(output.stdout.contains("published 3 events"), "{}", output.stdout);
     worker.stop();
 
     let mut env = self::new_env();
@@ -243,13 +243,13 @@ fn not_streamed_rows_are_published_and_removed_from_not_streamed() {
     let mut worker = env.start_streaming();
     env.insert(4, 5);
     env.topic.wait_for_count(5);
-    let ended = backfill_ok(&env, &["--not-streamed"]);
-    assert!(ended.stdout.contains("published 15 events"), "{}", ended.stdout);
+    let output = backfill_ok(&env, &["--not-streamed"]);
+    assert!(output.stdout.contains("published 15 events"), "{}", output.stdout);
     let all = stored(&mut env, "true");
     assert_eq!(oracle::check(&all, &env.topic.read()).duplicates, 0);
     assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_tailer.not_streamed"), 0);
-    let ended = backfill_ok(&env, &["--not-streamed"]);
-    assert!(ended.stdout.contains("published 0 events"), "{}", ended.stdout);
+    let output = backfill_ok(&env, &["--not-streamed"]);
+    assert!(output.stdout.contains("published 0 events"), "{}", output.stdout);
     worker.stop();
 }
 
@@ -268,16 +268,16 @@ fn a_killed_backfill_resumes_where_it_stopped() {
     killed.wait().unwrap();
     let published = usize::try_from(other.count()).unwrap();
     let arguments = ["--topic", &other.name];
-    let ended = backfill_ok(&env, &arguments);
-    assert!(ended.stderr.contains("resuming from key "), "{}", ended.stderr);
+    let output = backfill_ok(&env, &arguments);
+    assert!(output.stderr.contains("resuming from key "), "{}", output.stderr);
     let messages = other.read();
     let verdict = oracle::check(&stored(&mut env, "true"), &messages);
     assert!(verdict.duplicates < published, "{} duplicates of {published}", verdict.duplicates);
     let runs: HashSet<_> = messages.iter().map(|message| message.header("backfill")).collect();
     assert_eq!(runs.len(), 1);
     // After a finished backfill, the same command starts from the beginning.
-    let ended = backfill_ok(&env, &arguments);
-    assert!(ended.stdout.contains("published 1000 events"), "{}", ended.stdout);
+    let output = backfill_ok(&env, &arguments);
+    assert!(output.stdout.contains("published 1000 events"), "{}", output.stdout);
     worker.stop();
 }
 
@@ -301,8 +301,8 @@ fn a_killed_backfill_resumes_among_events_without_a_key() {
     killed.kill().unwrap();
     killed.wait().unwrap();
     let published = other.count();
-    let ended = backfill_ok(&env, &["--topic", &other.name]);
-    assert!(ended.stderr.contains("resuming from event "), "{}", ended.stderr);
+    let output = backfill_ok(&env, &["--topic", &other.name]);
+    assert!(output.stderr.contains("resuming from event "), "{}", output.stderr);
     let messages = other.read();
     let ids: HashSet<String> = messages.iter().map(Message::id).collect();
     assert_eq!(ids.len(), 510);
@@ -353,9 +353,9 @@ fn backfill_waits_for_an_idle_worker_and_times_out_without_one() {
     worker.stop();
     env.insert(1, 5);
     let before = env.topic.count();
-    let ended = env.run(&["backfill", "--wait", "2"]);
-    assert_eq!(ended.code, Some(4), "{}", ended.stderr);
-    assert!(ended.stderr.contains("has not published all events"), "{}", ended.stderr);
+    let output = env.run(&["backfill", "--wait", "2"]);
+    assert_eq!(output.code, Some(4), "{}", output.stderr);
+    assert!(output.stderr.contains("has not published all events"), "{}", output.stderr);
     assert_eq!(env.topic.count(), before);
     let mut worker = env.start_streaming();
     backfill_ok(&env, &["--wait", "60"]);

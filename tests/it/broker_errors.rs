@@ -30,9 +30,9 @@ fn an_event_larger_than_a_log_segment_halts_the_worker_and_is_named() {
     env.insert_many(1, 20_000); // spans several segments, but each batch fits into one
     eventually("they are in the topic", || (env.topic.count() >= 20_000).then_some(()));
     insert_large(&mut env, 2_000_000);
-    let said = worker.wait_for_refusal("poison");
+    let message = worker.wait_for_refusal("poison");
     for text in ["key 2", "segment.bytes is 1048576", "max.message.bytes is 5000000", "outbox-tailer skip"] {
-        assert!(said.contains(text), "{text:?} is not in {said}");
+        assert!(message.contains(text), "{text:?} is not in {message}");
     }
     worker.stop();
 }
@@ -47,11 +47,11 @@ fn an_oversized_compressed_event_is_reported_with_both_limits() {
     env.init();
     let mut worker = env.start_streaming();
     insert_large(&mut env, 200_000);
-    let said = worker.wait_for_refusal("poison");
+    let message = worker.wait_for_refusal("poison");
     for text in
         ["key 2", "the topic's max.message.bytes is 100000", "the client's message.max.bytes is 1004096"]
     {
-        assert!(said.contains(text), "{text:?} is not in {said}");
+        assert!(message.contains(text), "{text:?} is not in {message}");
     }
     worker.stop();
 }
@@ -72,9 +72,9 @@ fn an_event_with_a_future_timestamp_column_halts_the_worker_and_can_be_skipped()
     let id: String = env.value(ahead);
     env.insert(1, 3);
     let mut worker = env.start();
-    let said = worker.wait_for_refusal("poison");
+    let message = worker.wait_for_refusal("poison");
     for text in ["too far in the future", "message.timestamp.after.max.ms", &format!("skip {id}")] {
-        assert!(said.contains(text), "{said}");
+        assert!(message.contains(text), "{message}");
     }
     env.skipped_ids.insert(id.clone());
     env.wait_refusal_recorded();
@@ -99,9 +99,9 @@ fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
     let (committed, age) = (Instant::now(), Duration::from_secs(6));
     eventually("they are old", || (committed.elapsed() > age).then_some(()));
     let mut worker = env.start();
-    let said = worker.wait_for_refusal("poison");
-    let at = |text: &str| said.find(text).unwrap_or_else(|| panic!("{text:?} is not in {said}"));
-    assert!(at("raise message.timestamp.before.max.ms") < at("outbox-tailer skip"), "{said}");
+    let message = worker.wait_for_refusal("poison");
+    let at = |text: &str| message.find(text).unwrap_or_else(|| panic!("{text:?} is not in {message}"));
+    assert!(at("raise message.timestamp.before.max.ms") < at("outbox-tailer skip"), "{message}");
     at("currently 4000");
     worker.stop();
     env.topic.set("message.timestamp.before.max.ms", "9223372036854775807");
@@ -163,13 +163,13 @@ fn the_worker_init_and_check_report_the_same_connection_failure() {
             env.write_config();
             let mut worker = env.start();
             let waits = worker.wait_for_log("waiting: no answer from Kafka");
-            let ended = env.run(&["init", "--accept-kafka"]);
+            let output = env.run(&["init", "--accept-kafka"]);
             let checked = env.run(&["check"]);
-            assert_eq!(ended.code, Some(4), "{ended:#?}");
-            for said in [waits["message"].as_str().unwrap(), ended.line(), &checked.stdout] {
-                let words = said.split_whitespace().collect::<Vec<_>>().join(" ");
-                assert!(words.contains(&cause) && words.contains(remedy), "{cause:?}, {remedy:?}: {said}");
-                assert!(!words.contains("kafka-acls.sh"), "{said}");
+            assert_eq!(output.code, Some(4), "{output:#?}");
+            for message in [waits["message"].as_str().unwrap(), output.line(), &checked.stdout] {
+                let words = message.split_whitespace().collect::<Vec<_>>().join(" ");
+                assert!(words.contains(&cause) && words.contains(remedy), "{cause:?}, {remedy:?}: {message}");
+                assert!(!words.contains("kafka-acls.sh"), "{message}");
             }
             assert_eq!(worker.get("/readyz").0, 503);
             worker.stop();

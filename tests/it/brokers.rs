@@ -97,8 +97,8 @@ fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
         (late.parse::<f64>().unwrap() > 10.0).then_some(())
     });
     rest.iter().for_each(|broker| broker.signal("CONT"));
-    let said = worker.wait_for_log("has not acknowledged the oldest event");
-    assert_eq!(said["ready"], false);
+    let message = worker.wait_for_log("has not acknowledged the oldest event");
+    assert_eq!(message["ready"], false);
     let end = env.committed().events.last().unwrap().end_lsn;
     assert!(env.positions().1 < end);
     brokers[2].start_again();

@@ -22,9 +22,9 @@ use crate::support::users::SecuredKafka;
 /// Runs `check --json` and returns the findings, after asserting that the exit code matches them
 /// and that stderr is empty.
 pub fn findings(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
-    let ended = env.run(&[&["check", "--json"], arguments].concat());
-    assert_eq!(ended.stderr, "");
-    let found: Value = serde_json::from_str(&ended.stdout).unwrap_or_else(|e| panic!("{e}: {ended:#?}"));
+    let output = env.run(&[&["check", "--json"], arguments].concat());
+    assert_eq!(output.stderr, "");
+    let found: Value = serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{e}: {output:#?}"));
     let found = found["findings"].as_array().unwrap().clone();
     for finding in &found {
         for part in ["found", "needed", "fix"] {
@@ -39,7 +39,7 @@ pub fn findings(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
         _ if faults.iter().all(silent) => 4,
         _ => 3,
     };
-    assert_eq!(ended.code, Some(code), "{found:#?}");
+    assert_eq!(output.code, Some(code), "{found:#?}");
     found
 }
 
@@ -89,8 +89,8 @@ pub fn apply_fixes(url: &str, findings: &[Value], names: &[&str]) {
         .spawn()
         .unwrap();
     psql.stdin.take().unwrap().write_all(fixes.join("\n").as_bytes()).unwrap();
-    let ended = psql.wait_with_output().unwrap();
-    assert!(ended.status.success(), "{}: {fixes:#?}", String::from_utf8_lossy(&ended.stderr));
+    let output = psql.wait_with_output().unwrap();
+    assert!(output.status.success(), "{}: {fixes:#?}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// The setup is PostgreSQL 18 with `max_slot_wal_keep_size` above `max_wal_size`, and three brokers
@@ -231,8 +231,8 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
 
     // The remaining findings need a configuration change and `init --from-now`.
     configure(&mut env, &tables[..7]);
-    let made = env.run(&["init", "--from-now", "--wait", "100"]);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let created = env.run(&["init", "--from-now", "--wait", "100"]);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
     assert_findings(&env, &arguments, &["replication_factor"]);
 }
 
@@ -522,21 +522,21 @@ fn missing_kafka_acls_are_reported() {
 
 /// Listens on a free port and answers every PostgreSQL startup message with `says`. If that is
 /// empty, it never responds.
-fn listener(says: Vec<u8>) -> u16 {
+fn listener(expected: Vec<u8>) -> u16 {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         let mut kept = Vec::new();
         for connection in listener.incoming() {
             let mut connection = connection.unwrap();
-            if !says.is_empty() {
+            if !expected.is_empty() {
                 let mut request = [0; 8192];
                 let asked = connection.read(&mut request).unwrap();
                 if asked == 8 {
                     connection.write_all(b"N").unwrap(); // no TLS
                     let _ = connection.read(&mut request);
                 }
-                let _ = connection.write_all(&says);
+                let _ = connection.write_all(&expected);
                 continue;
             }
             kept.push(connection);
@@ -600,21 +600,21 @@ fn standbys_poolers_and_multiple_primaries_are_reported() {
 #[apply(test)]
 fn the_text_output_shows_found_needed_and_fix() {
     let env = TestEnv::new();
-    let ended = eventually("Kafka answers in time", || {
-        Some(env.run(&["check"])).filter(|ended| !ended.stdout.contains("FAULT  kafka_"))
+    let output = eventually("Kafka answers in time", || {
+        Some(env.run(&["check"])).filter(|output| !output.stdout.contains("FAULT  kafka_"))
     });
-    assert_eq!((ended.code, ended.stderr.as_str()), (Some(3), ""));
+    assert_eq!((output.code, output.stderr.as_str()), (Some(3), ""));
     let fault = format!(
         "FAULT  not_set_up\n  found   neither replication slot {} nor its position row exists in database {}",
         env.slot, env.database
     );
-    assert!(ended.stdout.starts_with(&fault), "{}", ended.stdout);
+    assert!(output.stdout.starts_with(&fault), "{}", output.stdout);
     for text in [
         "\n  needed  ",
         "\n  fix     run `outbox-tailer init`;",
         "warning  wal_unlimited\n",
         "\n1 fault, ",
     ] {
-        assert!(ended.stdout.contains(text), "{text:?} is not in {}", ended.stdout);
+        assert!(output.stdout.contains(text), "{text:?} is not in {}", output.stdout);
     }
 }

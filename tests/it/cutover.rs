@@ -120,12 +120,12 @@ fn killed_after_each_step(env: &TestEnv, arguments: &[&str], mut between: impl F
     let mut steps = HashSet::new();
     loop {
         let mut command = worker::spawn(&env.config, arguments);
-        let mut said = BufReader::new(command.stdout.take().unwrap()).lines().map_while(Result::ok);
+        let mut message = BufReader::new(command.stdout.take().unwrap()).lines().map_while(Result::ok);
         // Names and numbers differ from run to run.
         let step = |line: &String| line.chars().filter(|c| c.is_alphabetic()).take(9).collect::<String>();
-        let Some(last) = said.find(|line| !line.starts_with("kept") && steps.insert(step(line))) else {
-            let ended = command.wait_with_output().unwrap();
-            assert!(ended.status.success(), "{steps:?} {}", String::from_utf8_lossy(&ended.stderr));
+        let Some(last) = message.find(|line| !line.starts_with("kept") && steps.insert(step(line))) else {
+            let output = command.wait_with_output().unwrap();
+            assert!(output.status.success(), "{steps:?} {}", String::from_utf8_lossy(&output.stderr));
             assert!(steps.len() > 4, "{steps:?}");
             return;
         };
@@ -279,23 +279,23 @@ fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
 
     // A third value is accepted if the rows leave it while the command waits.
     let mut waits = worker::spawn(&env.config, &with(&["--dry-run", "--wait", "600"]));
-    let mut told = BufReader::new(waits.stderr.take().unwrap()).lines().map_while(Result::ok);
-    assert!(told.any(|line| line.starts_with("waiting for the pollers to finish")));
+    let mut reported = BufReader::new(waits.stderr.take().unwrap()).lines().map_while(Result::ok);
+    assert!(reported.any(|line| line.starts_with("waiting for the pollers to finish")));
     env.sql("UPDATE outbox_event SET sent = CASE order_id WHEN 2 THEN 'TAKEN' ELSE 'SENT' END");
-    assert!(told.any(|line| line.starts_with("warning: no row has \"sent\" = 'NEW'")));
+    assert!(reported.any(|line| line.starts_with("warning: no row has \"sent\" = 'NEW'")));
     waits.wait().unwrap();
 
     env.sql("UPDATE outbox_event SET published_at = now() WHERE sent = 'TAKEN'");
     env.sql("ALTER TABLE outbox_event ALTER sent SET DEFAULT 'NEW'");
     misplace_keys(&env);
-    let ended = env.run_ok(&with(&["--wait", "60"]));
-    assert!(!ended.stderr.contains("warning: no row"), "{ended:#?}");
+    let output = env.run_ok(&with(&["--wait", "60"]));
+    assert!(!output.stderr.contains("warning: no row"), "{output:#?}");
     env.log_in_as_tailer();
     let mut worker = Worker::start(&env.config, &[]);
     worker.wait_until_streaming();
     let owner = env.postgres.url(&env.database);
     let back = env.run_ok(&["--database-url", &owner, "handback", "--wait", "60"]);
-    assert_eq!(back.stderr.contains("keys will move back"), ended.stderr.contains("keys will move to"));
+    assert_eq!(back.stderr.contains("keys will move back"), output.stderr.contains("keys will move to"));
     worker.stop();
     let found = findings(&env, &[]);
     assert!(found.iter().all(|found| found["name"] != "ownership"), "`init` is not next: {found:#?}");
@@ -331,8 +331,8 @@ fn a_constraint_that_ties_the_flag_to_the_timestamp_holds_through_cutover_and_ha
 fn a_likely_flag_column_causes_a_warning_and_cannot_be_added_after_the_cutover() {
     let mut env = with_a_flag(servers::short_transaction_postgres());
     env.sql("UPDATE outbox_event SET sent = true, published_at = now()");
-    let told = env.run_ok(&["cutover", "--dry-run"]).stderr;
-    assert!(told.contains("by column sent, name it with --flag"), "{told}");
+    let reported = env.run_ok(&["cutover", "--dry-run"]).stderr;
+    assert!(reported.contains("by column sent, name it with --flag"), "{reported}");
     env.run_ok(&["cutover", "--wait", "60"]);
     env.assert_usage_error(&["cutover", "--flag", "sent"], &["was started without", "`outbox-tailer handback`"]);
 }
@@ -342,11 +342,11 @@ fn a_likely_flag_column_causes_a_warning_and_cannot_be_added_after_the_cutover()
 fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
     let mut env = with_a_flag(servers::short_transaction_postgres());
     let mut cutover = worker::spawn(&env.config, &["cutover", "--flag", "sent", "--wait", "60"]);
-    let mut said = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
-    assert!(said.any(|line| line.starts_with("6 events are still to be delivered")));
+    let mut message = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
+    assert!(message.any(|line| line.starts_with("6 events are still to be delivered")));
     env.sql("UPDATE outbox_event SET sent = nullif(order_id < 10, false)");
-    let told = BufReader::new(cutover.stderr.take().unwrap()).lines().map_while(Result::ok);
-    let line = told.take(6).find(|line| line.starts_with("events are stuck with NULL")).unwrap();
+    let reported = BufReader::new(cutover.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let line = reported.take(6).find(|line| line.starts_with("events are stuck with NULL")).unwrap();
     let rows = line.split_once("list them with: ").unwrap().1;
     env.sql(&format!(
         "UPDATE outbox_event SET published_at = now() WHERE order_id = (SELECT order_id FROM ({rows}) r)"
@@ -362,8 +362,8 @@ fn a_delivered_event_without_a_timestamp_is_not_published_again() {
          CREATE TRIGGER missed BEFORE UPDATE ON outbox_event FOR EACH ROW WHEN (OLD.order_id = 1) EXECUTE FUNCTION nothing()",
     );
     let cutover = ["cutover", "--flag", "sent", "--drain", "--wait", "60"];
-    let ended = env.run_retrying_timeouts(&cutover);
-    assert!(ended.code == Some(4) && ended.stderr.contains("1 delivered event in"), "{ended:#?}");
+    let output = env.run_retrying_timeouts(&cutover);
+    assert!(output.code == Some(4) && output.stderr.contains("1 delivered event in"), "{output:#?}");
     env.sql("DROP TRIGGER missed ON outbox_event");
     env.run_ok(&cutover);
     assert_eq!(env.topic.count(), 6);
@@ -374,8 +374,8 @@ fn no_timestamp_is_set_while_an_open_transaction_blocks_slot_creation() {
     let mut env = with_a_flag(Arc::new(Postgres::start(&[])));
     let (mut other, before) = (env.connect(), env.inventory());
     other.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
-    let ended = env.run_retrying_timeouts(&["cutover", "--flag", "sent", "--wait", "1"]);
-    assert!(ended.code == Some(4) && ended.stderr.contains("waiting for PID"), "{ended:#?}");
+    let output = env.run_retrying_timeouts(&["cutover", "--flag", "sent", "--wait", "1"]);
+    assert!(output.code == Some(4) && output.stderr.contains("waiting for PID"), "{output:#?}");
     assert_eq!((count(&mut env, "published_at IS NOT NULL"), env.inventory()), (0, before));
 }
 
@@ -410,8 +410,8 @@ fn new_rows_are_stream_owned_whatever_the_application_writes() {
     assert_eq!((env.inventory(), env.topic.count(), env.value::<i64>(triggers)), (before, 0, 0));
 
     // No poller is running, so the command delivers the pending rows.
-    let ended = env.run_ok(&["cutover", "--drain"]);
-    assert!(ended.stdout.contains("delivered 30 events on behalf"), "{}", ended.stdout);
+    let output = env.run_ok(&["cutover", "--drain"]);
+    assert!(output.stdout.contains("delivered 30 events on behalf"), "{}", output.stdout);
     assert_eq!((env.topic.count(), count(&mut env, "published_at <= now()")), (30, 30));
     assert!(env.run_ok(&["cutover"]).stdout.starts_with("nothing to do except start the worker"));
     let mut worker = env.start_streaming();
@@ -468,14 +468,14 @@ fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
     env.wait_delivered();
     bypassing_trigger(&mut env, |env| pay_all(env, 1..4));
     pay_all(&mut env, 1..4);
-    let said = worker.wait_for_refusal("fence");
-    assert!(said.contains("run `outbox-tailer cutover` again"), "{said}");
+    let message = worker.wait_for_refusal("fence");
+    assert!(message.contains("run `outbox-tailer cutover` again"), "{message}");
     assert_eq!(env.topic.count(), 20);
     eventually("check reports the refusal", || {
         env.run(&["check", "--json"]).stdout.contains("\"fence\"").then_some(())
     });
-    let ended = env.run_ok(&["cutover", "--drain"]);
-    assert!(ended.stdout.contains("delivered 3 events on behalf"), "{}", ended.stdout);
+    let output = env.run_ok(&["cutover", "--drain"]);
+    assert!(output.stdout.contains("delivered 3 events on behalf"), "{}", output.stdout);
     worker.wait_for_session(2);
     let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (26, 0));
@@ -528,16 +528,16 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_streaming_has_started() 
     pay_all(&mut env, 1..31);
     // No poller delivers the pending rows, and the operator cancels the cutover.
     let mut cutover = worker::spawn(&env.config, &["cutover"]);
-    let mut said = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
-    assert!(said.any(|line| line.starts_with("30 events are still to be delivered")));
+    let mut message = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
+    assert!(message.any(|line| line.starts_with("30 events are still to be delivered")));
     let mut worker = env.start();
     worker.wait_for_log("the pollers have delivered 30 pending events");
     pay_all(&mut env, 1..31);
     cutover.kill().unwrap();
     cutover.wait().unwrap();
     env.assert_usage_error(&["handover", "--seal"], &["during a cutover or handback", "`outbox-tailer cutover`"]);
-    let ended = env.run_ok(&["handback"]);
-    assert!(ended.stdout.contains("cancelled the unfinished cutover"), "{}", ended.stdout);
+    let output = env.run_ok(&["handback"]);
+    assert!(output.stdout.contains("cancelled the unfinished cutover"), "{}", output.stdout);
     assert_eq!((count(&mut env, "published_at IS NULL"), env.topic.count()), (60, 0));
 
     let pollers = pollers(&env);
@@ -675,17 +675,17 @@ fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
     worker = env.start_streaming();
     worker.signal("STOP");
     let mut handback = worker::spawn(&env.config, &["handback"]);
-    let mut said = lines(handback.stdout.take());
-    assert!(said.any(|line| line.starts_with("new events are now held")));
+    let mut message = lines(handback.stdout.take());
+    assert!(message.any(|line| line.starts_with("new events are now held")));
     pay_all(&mut env, 1..11);
     let (locker, named) = in_transaction(&env, "SELECT FROM outbox_event WHERE order_id = 5 FOR UPDATE");
     worker.signal("CONT");
-    let mut said = lines(handback.stderr.take());
-    assert!(said.any(|line| line.contains(&named)));
+    let mut message = lines(handback.stderr.take());
+    assert!(message.any(|line| line.contains(&named)));
     let interrupted = Command::new("kill").args(["-s", "TERM", &handback.id().to_string()]).status();
     assert!(interrupted.unwrap().success());
     assert_eq!(handback.wait().unwrap().code(), Some(4));
-    let last = said.last().unwrap();
+    let last = message.last().unwrap();
     assert!(last.contains("new events are held back") && last.contains("`outbox-tailer handback`"), "{last}");
     env.wait_slot_released();
     env.assert_usage_error(&["drop"], &["has not finished", "outbox-tailer handback"]);
@@ -695,11 +695,11 @@ fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
     // a blocking reader.
     let (reader, reads) = in_transaction(&env, "SELECT count(*) FROM outbox_event");
     handback = worker::spawn(&env.config, &["handback", "--wait", "2"]);
-    let mut said = lines(handback.stderr.take());
-    assert!(said.any(|line| line.contains(&named)));
+    let mut message = lines(handback.stderr.take());
+    assert!(message.any(|line| line.contains(&named)));
     assert_eq!(count(&mut env, "published_at IS NULL"), 0);
     drop(locker);
-    let last = said.last().unwrap();
+    let last = message.last().unwrap();
     assert!(last.contains("position row could not be removed") && last.contains(&reads), "{last}");
     assert_eq!(handback.wait().unwrap().code(), Some(4));
     for command in ["init", "recover"] {
@@ -733,8 +733,8 @@ fn after_a_handback_no_slot_is_reported_missing_and_only_cutover_creates_one() {
     env.run_ok(&["handback"]);
     wait_for_readyz(&mut worker, 503, "standby: the outbox was returned to the pollers");
     let all = wait_for_metric(&mut worker, "slot_retained_bytes", f64::is_nan);
-    let told = all.iter().filter(|(name, value)| name.starts_with("slot_wal_status") && **value != 0.0);
-    assert_eq!(told.count(), 0, "{all:#?}");
+    let reported = all.iter().filter(|(name, value)| name.starts_with("slot_wal_status") && **value != 0.0);
+    assert_eq!(reported.count(), 0, "{all:#?}");
     assert!(all["slot_sampled_timestamp_seconds"] > 0.0, "{all:#?}");
     for never in ["slot_headroom_bytes", "slot_seconds_until_lost", "slot_seconds_until_idle_timeout"] {
         assert_eq!(all[never], f64::INFINITY, "{never}");
@@ -780,8 +780,8 @@ fn rerunning_a_cutover_does_not_move_the_cutover_lsn() {
     assert!(env.run_ok(&["cutover"]).stdout.starts_with("nothing to do: "));
     // A row that was reset to pending is not drained while a worker might have events in flight.
     bypassing_trigger(&mut env, |env| env.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 1"));
-    let ended = env.run(&["cutover", "--drain"]);
-    assert!(ended.code == Some(2) && ended.line().contains("stop the worker"), "{ended:?}");
+    let output = env.run(&["cutover", "--drain"]);
+    assert!(output.code == Some(2) && output.line().contains("stop the worker"), "{output:?}");
     assert_eq!(env.value::<String>(FENCE), fence);
     bypassing_trigger(&mut env, |env| env.sql(&format!("UPDATE outbox_event SET {STREAM_OWNED} WHERE order_id = 1")));
 
@@ -837,9 +837,9 @@ fn a_drain_that_is_killed_is_finished_by_the_next() {
     let mut drain = worker::spawn(&env.config, &["cutover", "--drain"]);
     assert!(lines(drain.stderr.take()).any(|line| line.contains(&named)));
     drop(holder);
-    let ended = drain.wait_with_output().unwrap();
-    let said = String::from_utf8(ended.stdout).unwrap();
-    assert!(ended.status.success() && said.contains("delivered 2500 events"), "{said}");
+    let output = drain.wait_with_output().unwrap();
+    let message = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success() && message.contains("delivered 2500 events"), "{message}");
     let mut worker = env.start_streaming();
     env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 26, 'x', '{}')");
     let (_, verdict) = env.wait_delivered();
@@ -902,8 +902,8 @@ fn parked_events_are_not_handed_back() {
     let id = insert_large(&mut env);
     let parked = "SELECT count(*) FROM outbox_tailer.set_aside";
     eventually("it is parked", || (env.value::<i64>(parked) == 1).then_some(()));
-    let told = env.run(&["handback"]);
-    assert!(told.code == Some(2) && told.stderr.contains("1 event is parked"), "{told:#?}");
+    let reported = env.run(&["handback"]);
+    assert!(reported.code == Some(2) && reported.stderr.contains("1 event is parked"), "{reported:#?}");
     env.skipped_ids.insert(id.clone());
     env.run_ok(&["parked", "--give-up", &id]);
     worker.stop();
@@ -955,8 +955,8 @@ fn the_ownership_column_cannot_be_dropped_before_the_trigger() {
     assert!(format!("{refused:?}").contains("~outbox_tailer"), "{refused:?}");
     env.sql(&format!("{DROP} CASCADE"));
     env.insert(4, 2);
-    let said = worker.wait_for_refusal("columns");
-    assert!(said.contains("run `outbox-tailer cutover --for-good`"), "{said}");
+    let message = worker.wait_for_refusal("columns");
+    assert!(message.contains("run `outbox-tailer cutover --for-good`"), "{message}");
     // The server may still be ending the worker's session.
     eventually("the cutover is made permanent", || {
         (env.run(&["cutover", "--for-good"]).code == Some(0)).then_some(())
@@ -1020,7 +1020,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
         env.settings.outbox = format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", env.topic.name);
         env.write_config();
     };
-    for (table, says) in [
+    for (table, expected) in [
         ("without", "no column \"published_at\""),
         ("flags", "has type boolean"),
         ("strict", "NOT NULL"),
@@ -1033,7 +1033,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
         ("overwritten", "\"~~last\" fires after the cutover trigger"),
     ] {
         configure(&mut env, table);
-        env.assert_usage_error(&["cutover"], &[says, "cannot use the cutover trigger"]);
+        env.assert_usage_error(&["cutover"], &[expected, "cannot use the cutover trigger"]);
         if table != "without" {
             let found = env.run(&["check", "--json"]).stdout;
             assert!(found.contains("\"unfenceable\""), "{table}: {found}");
@@ -1104,12 +1104,12 @@ fn a_restored_outbox_keeps_its_cutover_state_and_can_be_handed_back() {
 
     worker.signal("STOP");
     let mut handback = worker::spawn(&env.config, &["handback"]);
-    let mut said = BufReader::new(handback.stdout.take().unwrap()).lines().map_while(Result::ok);
-    assert!(said.any(|line| line.starts_with("new events are now held")));
+    let mut message = BufReader::new(handback.stdout.take().unwrap()).lines().map_while(Result::ok);
+    assert!(message.any(|line| line.starts_with("new events are now held")));
     pay_all(&mut env, 1..11);
     assert_eq!(count(&mut env, "published_at = '9000-01-02 00:00:00+00'"), 10);
     worker.signal("CONT");
-    assert!(said.any(|line| line.starts_with("removed the cutover trigger")));
+    assert!(message.any(|line| line.starts_with("removed the cutover trigger")));
     assert!(handback.wait().unwrap().success());
     worker.stop();
     assert_eq!((count(&mut env, "published_at IS NULL"), env.topic.count()), (10, 31));
@@ -1135,8 +1135,8 @@ fn init_brings_an_older_schema_up_to_date() {
          DELETE FROM outbox_tailer.migration WHERE version > 1",
     );
     env.assert_usage_error(&["run"], &["has version 1", "run `outbox-tailer init`"]);
-    let ended = env.run_ok(&["init"]);
-    assert!(ended.stdout.contains("created schema outbox_tailer, version 2"), "{}", ended.stdout);
+    let output = env.run_ok(&["init"]);
+    assert!(output.stdout.contains("created schema outbox_tailer, version 2"), "{}", output.stdout);
     let mut worker = env.start_streaming();
     env.insert(1, 3);
     env.wait_delivered();
@@ -1209,8 +1209,8 @@ fn a_drain_marks_rows_with_fixed_length_ids() {
     );
     let mut env = shop(&tables);
     pay_all(&mut env, 1..4);
-    let ended = env.run_ok(&["cutover", "--drain"]);
-    assert!(ended.stdout.contains("delivered 3 events on behalf"), "{}", ended.stdout);
+    let output = env.run_ok(&["cutover", "--drain"]);
+    assert!(output.stdout.contains("delivered 3 events on behalf"), "{}", output.stdout);
     let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (3, 0));
 }
@@ -1234,9 +1234,9 @@ fn cutover_works_with_a_custom_schema_and_ownership_column() {
 
     let mut cutover = worker::spawn(&env.config, &["cutover", "--column", "processed_at"]);
     let mut output = BufReader::new(cutover.stdout.take().unwrap());
-    let mut said = String::new();
-    while !said.contains("1 event is still to be delivered") {
-        assert!(output.read_line(&mut said).unwrap() > 0, "{said}");
+    let mut message = String::new();
+    while !message.contains("1 event is still to be delivered") {
+        assert!(output.read_line(&mut message).unwrap() > 0, "{message}");
     }
     // The worker's role has no access to the schema, so the worker waits for the command to finish.
     let owner = env.settings.url.clone();
@@ -1244,8 +1244,8 @@ fn cutover_works_with_a_custom_schema_and_ownership_column() {
     let mut worker = env.start();
     worker.wait_for_log("lacks the privilege to read the ownership column");
     env.sql("UPDATE sales.events SET processed_at = now()");
-    output.read_to_string(&mut said).unwrap();
-    assert!(cutover.wait().unwrap().success(), "{said}");
+    output.read_to_string(&mut message).unwrap();
+    assert!(cutover.wait().unwrap().success(), "{message}");
     env.sql("INSERT INTO sales.events (order_id) VALUES (2)");
     assert_eq!(env.topic.wait_for_count(1)[0].key(), "2");
     worker.stop();

@@ -117,8 +117,8 @@ fn a_full_witness_disk_delays_only_the_confirmation() {
     env.insert(1, 10);
     env.wait_delivered();
     let end = env.committed().events.last().unwrap().end_lsn;
-    let said = worker.wait_for_log("could not write witness file");
-    assert_eq!(said["ready"], false);
+    let message = worker.wait_for_log("could not write witness file");
+    assert_eq!(message["ready"], false);
     assert!(env.positions().0 < end, "the slot was confirmed before the witness was written");
     disk.free();
     wait_until_confirmed(&mut env);

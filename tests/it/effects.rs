@@ -33,8 +33,8 @@ const WITH_OFFSET: &str = "offset_with_effect";
 /// process so that a test can kill it.
 pub fn consume_if_asked() {
     if let Ok(example) = std::env::var(IS_CONSUMER) {
-        let ended = if example == ONCE { effect_once::main() } else { offset_with_effect::main() };
-        eprintln!("the consumer ended: {ended:?}");
+        let output = if example == ONCE { effect_once::main() } else { offset_with_effect::main() };
+        eprintln!("the consumer ended: {output:?}");
         std::process::exit(1);
     }
 }

@@ -25,8 +25,8 @@ fn env_with_encoding(encoding: &str) -> TestEnv {
     env.sql(TABLE);
     env.write_config();
     env.exempt(EVENTS, "the observer slot cannot decode the invalid text either");
-    let ended = env.run(&["init", "--wait", "100"]);
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    let output = env.run(&["init", "--wait", "100"]);
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
     env
 }
 

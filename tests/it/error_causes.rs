@@ -191,8 +191,8 @@ fn events_whose_topics_collide_or_are_missing_can_be_skipped() {
     let mut worker = env.start_streaming();
     let [colliding, missing, _] =
         ["a.b", "typo", "a_b"].map(|event_type| insert_typed(&mut env, 1, event_type));
-    let said = worker.wait_for_refusal("poison");
-    assert!(said.contains(&format!("collides with topic {}", topic.name)), "{said}");
+    let message = worker.wait_for_refusal("poison");
+    assert!(message.contains(&format!("collides with topic {}", topic.name)), "{message}");
     let found = findings(&env, &[]);
     assert!(found.iter().any(|finding| finding["found"].to_string().contains("collides")), "{found:#?}");
     env.wait_refusal_recorded();

@@ -75,8 +75,8 @@ fn a_promoted_standby_without_the_slot_halts_the_worker() {
     });
     proxy.repoint(standby.port);
     promote(&mut env, standby);
-    let said = worker.wait_for_refusal("gap");
-    assert!(said.contains("does not exist"), "{said}");
+    let message = worker.wait_for_refusal("gap");
+    assert!(message.contains("does not exist"), "{message}");
     env.insert(1, 10);
     assert_eq!(env.topic.count(), 10);
 }

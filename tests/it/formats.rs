@@ -300,8 +300,8 @@ fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
     let plan = site.env.run_ok(&["cutover", "--dry-run"]).stderr;
     assert!(plan.contains("keys will move") && plan.contains(&topic), "{plan}");
     assert!(plan.contains(&format!("topic {}.router.Late1 does not exist", site.prefix)), "{plan}");
-    let ended = site.env.run_ok(&["cutover", "--drain", "--wait", "100"]);
-    assert!(ended.stdout.contains(&format!("delivered {} events", site.round())), "{}", ended.stdout);
+    let output = site.env.run_ok(&["cutover", "--drain", "--wait", "100"]);
+    assert!(output.stdout.contains(&format!("delivered {} events", site.round())), "{}", output.stdout);
 
     let mut worker = site.env.start_streaming();
     site.insert();
@@ -313,8 +313,8 @@ fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
     worker.stop();
     site.insert();
     site.lose_slot(); // a new server has no slot
-    let ended = site.env.run_ok(&["handover", "--accept", "--wait", "100"]);
-    assert!(ended.stdout.contains(&format!("published {} events", site.round())), "{}", ended.stdout);
+    let output = site.env.run_ok(&["handover", "--accept", "--wait", "100"]);
+    assert!(output.stdout.contains(&format!("published {} events", site.round())), "{}", output.stdout);
     let mut worker = site.env.start_streaming();
     site.insert();
     site.delivered();
@@ -365,8 +365,8 @@ fn events_without_a_usable_id_in_kafka_are_republished_only_on_request() {
     // This event is routed to a topic that will never exist.
     env.sql(&insert(3, ".typo"));
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
-    let ended = env.run(&["recover", "--repeat-unproven"]);
-    assert!(ended.code == Some(4) && ended.line().contains(".typo does not exist"), "{ended:?}");
+    let output = env.run(&["recover", "--repeat-unproven"]);
+    assert!(output.code == Some(4) && output.line().contains(".typo does not exist"), "{output:?}");
     assert_eq!(env.topic.count(), before, "the missing topic is detected before anything is published");
     env.run_ok(&["recover", "--wait", "100", "--repeat-unproven", "--skip", "\\x0003"]);
     assert_eq!(env.topic.count(), before + 2);

@@ -34,9 +34,9 @@ fn not_streamed(env: &mut TestEnv) -> BTreeSet<String> {
 
 fn accept(env: &mut TestEnv, arguments: &[&str]) -> CommandOutput {
     env.wait_slot_released();
-    let ended = env.run(&[&["accept-gap"], arguments].concat());
-    assert_eq!(ended.code, Some(0), "{}{}", ended.stdout, ended.stderr);
-    ended
+    let output = env.run(&[&["accept-gap"], arguments].concat());
+    assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
+    output
 }
 
 /// Asserts that exactly the events in `left_out` are recorded as not streamed, and that all others
@@ -294,8 +294,8 @@ fn drop_removes_everything_and_init_can_begin_again() {
     assert_eq!(dropped.code, Some(0), "{dropped:#?}");
     nothing_is_left(&mut env);
     env.assert_usage_error(&["drop"], &["nothing to drop"]);
-    let made = env.run(&["init", "--from-now"]);
-    assert_eq!(made.code, Some(0), "{made:#?}");
+    let created = env.run(&["init", "--from-now"]);
+    assert_eq!(created.code, Some(0), "{created:#?}");
     let mut worker = env.start_streaming();
     env.insert(2, 3);
     env.wait_delivered();
@@ -325,8 +325,8 @@ fn drop_keeps_a_publication_that_another_slot_uses() {
     let mut worker = delivered(&mut env);
     worker.stop();
     let other = format!("{}_other", env.slot);
-    let made = env.run(&["init", "--from-now", "--slot", &other]);
-    assert_eq!(made.code, Some(0), "{made:#?}");
+    let created = env.run(&["init", "--from-now", "--slot", &other]);
+    assert_eq!(created.code, Some(0), "{created:#?}");
     let dropped = env.run(&["drop", "--slot", &other]);
     assert_eq!(dropped.code, Some(0), "{dropped:#?}");
     assert!(dropped.stdout.contains("another replication slot uses it"), "{}", dropped.stdout);

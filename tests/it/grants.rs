@@ -55,10 +55,10 @@ fn role_granted_for(env: &mut TestEnv, name: &str, command: &str) -> String {
     role
 }
 
-fn does(env: &TestEnv, arguments: &[&str], says: &str) -> CommandOutput {
-    let ended = env.run_ok(arguments);
-    assert!(ended.stdout.contains(says), "{arguments:?} does not say {says:?}: {ended:#?}");
-    ended
+fn does(env: &TestEnv, arguments: &[&str], expected: &str) -> CommandOutput {
+    let output = env.run_ok(arguments);
+    assert!(output.stdout.contains(expected), "{arguments:?} does not say {expected:?}: {output:#?}");
+    output
 }
 
 fn drop_slot(env: &mut TestEnv) {
@@ -170,8 +170,8 @@ fn a_missing_privilege_on_the_ownership_column_is_reported() {
     env.exempt(EVENTS, "the pollers have not delivered them");
     env.insert(1, 5);
     let mut cutover = worker::spawn(&env.config, &["cutover"]);
-    let mut said = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
-    assert!(said.any(|line| line.starts_with("5 events are still to be delivered")));
+    let mut message = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
+    assert!(message.any(|line| line.starts_with("5 events are still to be delivered")));
     cutover.kill().unwrap();
     cutover.wait().unwrap();
     role_granted_for(&mut env, "works", "run");

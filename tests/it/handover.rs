@@ -26,8 +26,8 @@ fn streaming(version: &str, tables: &str) -> (TestEnv, Worker) {
     env.exempt(POSITIONS, "the two servers have unrelated LSNs");
     env.settings.worker = "idle_interval_ms = 100".to_owned();
     env.write_config();
-    let made = env.run(&["init"]);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let created = env.run(&["init"]);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
     let worker = env.start_streaming();
     let load = Load::start(&env, 3, Duration::from_millis(2));
     eventually("events flow", || (env.topic.count() > 500).then_some(()));
@@ -48,13 +48,13 @@ fn seals(env: &TestEnv, worker: &mut Worker) {
 
 /// Accepts the handover while the application is already writing to the new server, and checks that
 /// the worker resumes by itself.
-fn accept_and_resume(env: &mut TestEnv, worker: &mut Worker, says: &str) {
+fn accept_and_resume(env: &mut TestEnv, worker: &mut Worker, expected: &str) {
     let (before, streams) = (env.topic.count(), sessions_started(worker) + 1);
     let load = Load::start_writers(env, 3..6, Duration::from_millis(2));
     let rows = "SELECT count(*) FROM outbox_event WHERE order_id >= 300";
     eventually("events are written", || (env.value::<i64>(rows) > 100).then_some(()));
     let accepted = hands_over(env, &["--accept"]);
-    assert!(accepted.stdout.contains(says), "{}", accepted.stdout);
+    assert!(accepted.stdout.contains(expected), "{}", accepted.stdout);
     worker.wait_for_session(streams);
     let rows = env.value::<i64>(rows);
     eventually("events flow", || (env.topic.count() > before + rows + 100).then_some(()));

@@ -33,14 +33,14 @@ fn format_log_dir(folder: &Path) -> String {
     std::fs::write(folder.join("format.properties"), settings).unwrap();
     let fetched = Command::new(format!("{ROOT}/scripts/kafka.sh")).arg("fetch").output().unwrap();
     let libraries = String::from_utf8(fetched.stdout).unwrap().trim().lines().last().unwrap().to_owned();
-    let made = Command::new("java")
+    let created = Command::new("java")
         .args(["-cp", &format!("{libraries}/*"), "kafka.tools.StorageTool", "format", "-t"])
         .args(["AAAAAAAAAAAAAAAAAAAAAA", "-c", "format.properties"])
         .args(["--add-scram", "SCRAM-SHA-512=[name=tailer,password=S3cr3t]"])
         .current_dir(folder)
         .output()
         .unwrap();
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
     format!("log.dirs={}", data.display())
 }
 
@@ -131,8 +131,8 @@ fn assert_all_clients_authenticate(env: &mut TestEnv) {
         wait_until_confirmed(env);
         worker.stop();
     }
-    let ended = env.run(&["check", "--json"]);
-    assert!(!ended.stdout.contains("\"kafka_"), "{}", ended.stdout);
+    let output = env.run(&["check", "--json"]);
+    assert!(!output.stdout.contains("\"kafka_"), "{}", output.stdout);
 }
 
 #[apply(test)]
@@ -159,8 +159,8 @@ fn client_certificate_authentication_works() {
         format!("{trusted}\n'ssl.certificate.location' = '{certificate}'\n'ssl.key.location' = '{key}'");
     let mut env = broker.env(broker.certificate, "SSL", &trusted);
     env.write_config();
-    let ended = env.run(&["init"]);
-    assert!(ended.code == Some(4) && ended.line().contains("correct ssl.*"), "{ended:#?}");
+    let output = env.run(&["init"]);
+    assert!(output.code == Some(4) && output.line().contains("correct ssl.*"), "{output:#?}");
     env.settings.properties = format!("'security.protocol' = 'SSL'\n{shown}");
     assert_all_clients_authenticate(&mut env);
 }
@@ -220,8 +220,8 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
     let (script, runs) = (broker.folder.join("token.sh"), broker.folder.join(&env.database));
     env.settings.kafka = format!("oauth_token_command = ['sh', {script:?}, '14', {runs:?}]");
     env.write_config();
-    let ended = env.run(&["init"]);
-    assert!(ended.code == Some(2) && ended.line().contains("create it manually"), "{ended:#?}");
+    let output = env.run(&["init"]);
+    assert!(output.code == Some(2) && output.line().contains("create it manually"), "{output:#?}");
     let _witness = create_witness_topic(&env);
     assert_all_clients_authenticate(&mut env);
     // The broker closes the connection when a token expires, so the next token must be there before
@@ -249,8 +249,8 @@ fn a_token_from_a_file_is_reread() {
     env.settings.kafka = format!("oauth_token_file = {file:?}");
     env.write_config();
     let _witness = create_witness_topic(&env);
-    let ended = env.run(&["init"]);
-    assert!(ended.code == Some(4) && ended.line().contains("an expired token"), "{ended:#?}");
+    let output = env.run(&["init"]);
+    assert!(output.code == Some(4) && output.line().contains("an expired token"), "{output:#?}");
     std::fs::write(&file, broker.token() + "\n").unwrap();
     assert_all_clients_authenticate(&mut env);
 }

@@ -110,9 +110,9 @@ fn a_loss_that_is_accepted_before_the_worker_notices_it_stays_accepted() {
     recreate(&mut env, 6);
     assert_eq!(status(&env)["lost_topics"], json!([name]));
     eventually("init gives up on the worker", || {
-        let ended = env.run(&["init", "--accept-lost-topic", &name, "--wait", "1"]);
-        assert_eq!(ended.code, Some(4), "{ended:#?}");
-        ended.stderr.contains("nothing was accepted").then_some(())
+        let output = env.run(&["init", "--accept-lost-topic", &name, "--wait", "1"]);
+        assert_eq!(output.code, Some(4), "{output:#?}");
+        output.stderr.contains("nothing was accepted").then_some(())
     });
     worker.signal("CONT");
     env.run_ok(&["init", "--accept-lost-topic", &name, "--wait", "120"]);
@@ -154,8 +154,8 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
 
     let advice = "their outbox rows are the last copy";
     worker.wait_for_log(advice);
-    for said in [prune(&env, &[]).stdout, env.run(&["status"]).stdout, env.run(&["check"]).stdout] {
-        assert!(said.contains("last copy") && !said.contains("republish the events"), "{said}");
+    for message in [prune(&env, &[]).stdout, env.run(&["status"]).stdout, env.run(&["check"]).stdout] {
+        assert!(message.contains("last copy") && !message.contains("republish the events"), "{message}");
     }
     assert_eq!(stored(&mut env).len(), 7);
 
@@ -179,8 +179,8 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     );
     assert_eq!(found, 2);
     for dry_run in [&["--dry-run"][..], &[]] {
-        let said = env.run_ok(&[&["init", "--accept-lost-topic", &name], dry_run].concat()).stdout;
-        assert!(said.contains("rows of its dead letters, which are the last copy"), "{said}");
+        let message = env.run_ok(&[&["init", "--accept-lost-topic", &name], dry_run].concat()).stdout;
+        assert!(message.contains("rows of its dead letters, which are the last copy"), "{message}");
     }
     prune(&env, &[]);
     assert!(stored(&mut env).is_empty());
@@ -259,9 +259,9 @@ fn a_witness_topic_that_expires_or_is_deleted_is_reported() {
     let warning = found.iter().find(|finding| finding["name"] == "witness_topic");
     assert!(warning.is_some_and(|warning| warning["found"].to_string().contains("can expire")), "{found:#?}");
     delete(&witness);
-    let ended = env.run(&["status"]);
-    let first = ended.stdout.lines().next().unwrap();
-    assert!(ended.code == Some(4) && first.contains(&format!("{} does not exist", witness.name)), "{ended:#?}");
+    let output = env.run(&["status"]);
+    let first = output.stdout.lines().next().unwrap();
+    assert!(output.code == Some(4) && first.contains(&format!("{} does not exist", witness.name)), "{output:#?}");
     env.run_ok(&["init"]);
     eventually("status is fine again", || (env.run(&["status"]).code == Some(0)).then_some(()));
     witness.delete();

@@ -205,9 +205,9 @@ fn trial(test: &'static Test, is_parallel: bool) -> Trial {
     Trial::ignorable_test(name, move || {
         let began = Instant::now();
         support::timeouts::take_timed_out(); // clears the flag of the previous test
-        let ended = catch_unwind(test.run);
+        let output = catch_unwind(test.run);
         DURATIONS.lock().unwrap().push((began.elapsed(), of));
-        if let Err(why) = ended {
+        if let Err(why) = output {
             if !(is_parallel && support::timeouts::take_timed_out() && try_again(test)) {
                 resume_unwind(why);
             }

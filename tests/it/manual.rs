@@ -289,9 +289,9 @@ fn psql(stage: &ManualEnv, sql: &str) {
     // With a script file, psql runs each statement separately, as it does interactively.
     let script = std::env::temp_dir().join(format!("outbox-tailer-manual-{}.sql", std::process::id()));
     std::fs::write(&script, sql).unwrap();
-    let ended = psql.arg("-f").arg(&script).stdin(Stdio::null()).output().unwrap();
+    let output = psql.arg("-f").arg(&script).stdin(Stdio::null()).output().unwrap();
     std::fs::remove_file(&script).unwrap();
-    assert!(ended.status.success(), "{sql}\n{}", String::from_utf8_lossy(&ended.stderr));
+    assert!(output.status.success(), "{sql}\n{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Asserts that the packages ship the configuration that the page shows.

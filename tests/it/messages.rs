@@ -88,11 +88,11 @@ fn stop_and_assert_no_warnings(mut worker: Worker) {
     // starts. The worker also logs a broker that is silent for three seconds, which can happen on a
     // busy machine.
     let is_late = |line: &serde_json::Value| {
-        let said = line["message"].as_str().unwrap_or_default();
+        let message = line["message"].as_str().unwrap_or_default();
         let silent = ["no answer", "no response", "not answer", "did not respond", "witness topic"];
-                ["Kafka does not answer", "Kafka has not acknowledged", "Kafka is not acknowledging"].iter().any(|text| said.starts_with(text))
-                    || said.starts_with("the position has not been written to the witness")
-            || said.starts_with("waiting: ") && silent.iter().any(|text| said.contains(text))
+                ["Kafka does not answer", "Kafka has not acknowledged", "Kafka is not acknowledging"].iter().any(|text| message.starts_with(text))
+                    || message.starts_with("the position has not been written to the witness")
+            || message.starts_with("waiting: ") && silent.iter().any(|text| message.contains(text))
     };
     let troubled = |line: &serde_json::Value| {
         let is_bad = ["WARN", "ERROR"].contains(&line["level"].as_str().unwrap_or("ERROR"));
@@ -387,8 +387,8 @@ fn an_empty_key_is_a_key_and_a_null_key_halts_the_worker() {
     env.wait_confirmed();
     let id: String = env.value("INSERT INTO outbox_event (order_id) VALUES (NULL) RETURNING id::text");
     env.sql("INSERT INTO outbox_event (order_id) VALUES ('after')");
-    let said = worker.wait_for_refusal("poison");
-    assert!(said.contains("key is NULL") && said.contains(&format!("skip {id}")), "{said}");
+    let message = worker.wait_for_refusal("poison");
+    assert!(message.contains("key is NULL") && message.contains(&format!("skip {id}")), "{message}");
     assert_eq!(env.topic.read().len(), 100);
     let refused = env.committed().events.into_iter().find(|event| event.id == id).unwrap();
     let (confirmed, persisted) = env.positions();

@@ -39,10 +39,10 @@ pub fn wait_for_metric(worker: &mut Worker, name: &str, right: impl Fn(f64) -> b
 }
 
 /// Waits until `/readyz` returns this status and a body that starts with `says`.
-pub fn wait_for_readyz(worker: &mut Worker, status: u16, says: &str) {
-    eventually(says, || {
+pub fn wait_for_readyz(worker: &mut Worker, status: u16, expected: &str) {
+    eventually(expected, || {
         let (found, text) = worker.get("/readyz");
-        (found == status && text.starts_with(says)).then_some(())
+        (found == status && text.starts_with(expected)).then_some(())
     });
 }
 

@@ -59,9 +59,9 @@ fn recover_waits_for_the_transaction_of_another_producer() {
     let mut env = environment("exactly_once");
     let other = open_transaction(&env, &env.database, "other");
     publish_and_drop_slot(&mut env);
-    let (inventory, ended) = (env.inventory(), env.run(&["recover", "--wait", "1"]));
-    assert_eq!(ended.code, Some(4), "{ended:#?}");
-    assert!(ended.stderr.contains("an open Kafka transaction hides the records from offset 0"), "{ended:#?}");
+    let (inventory, output) = (env.inventory(), env.run(&["recover", "--wait", "1"]));
+    assert_eq!(output.code, Some(4), "{output:#?}");
+    assert!(output.stderr.contains("an open Kafka transaction hides the records from offset 0"), "{output:#?}");
     assert_eq!(env.inventory(), inventory);
     assert!(env.run_ok(&["recover", "--dry-run"]).stderr.contains("hidden events are counted as missing"));
 
@@ -69,8 +69,8 @@ fn recover_waits_for_the_transaction_of_another_producer() {
     let mut notes = std::io::BufRead::lines(std::io::BufReader::new(waiting.stderr.take().unwrap()));
     assert!(notes.any(|line| line.unwrap().contains("waiting: an open Kafka transaction")));
     other.abort_transaction(TIMEOUT).unwrap();
-    let ended = waiting.wait_with_output().unwrap();
-    assert!(String::from_utf8_lossy(&ended.stdout).contains("published 5 events"), "{ended:?}");
+    let output = waiting.wait_with_output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("published 5 events"), "{output:?}");
     assert_eq!(env.topic.wait_for_count(15).len(), 15);
 }
 
@@ -81,8 +81,8 @@ fn recover_aborts_the_transaction_of_a_killed_worker() {
     let system: String = env.value("SELECT system_identifier::text FROM pg_control_system()");
     let next: String = env.value("SELECT event_id::text FROM outbox_event WHERE revision = 11");
     let killed = open_transaction(&env, &transactional_id(&system, &env.slot), &next);
-    let ended = env.run_ok(&["recover", "--wait", "100"]);
-    assert!(ended.stdout.contains("published 5 events"), "{ended:#?}");
+    let output = env.run_ok(&["recover", "--wait", "100"]);
+    assert!(output.stdout.contains("published 5 events"), "{output:#?}");
     assert!(killed.commit_transaction(TIMEOUT).is_err());
     assert_eq!(env.topic.wait_for_count(15).len(), 15);
 }
@@ -93,8 +93,8 @@ fn with_at_least_once_recover_reports_the_transaction_and_continues() {
     let mut env = environment("at_least_once");
     let other = open_transaction(&env, &env.database, "other");
     publish_and_drop_slot(&mut env);
-    let ended = env.run_ok(&["recover", "--wait", "5"]);
-    assert!(ended.stderr.contains("hidden events are published again"), "{ended:#?}");
+    let output = env.run_ok(&["recover", "--wait", "5"]);
+    assert!(output.stderr.contains("hidden events are published again"), "{output:#?}");
     other.abort_transaction(TIMEOUT).unwrap();
 }
 

@@ -110,16 +110,16 @@ fn delivering() -> (TestEnv, Worker) {
 }
 
 /// Runs every SQL statement and command that the message has in backticks, in order.
-fn follow(env: &mut TestEnv, said: &str) {
-    let steps: Vec<&str> = said.split('`').skip(1).step_by(2).collect();
-    assert!(steps.last().is_some_and(|step| *step == "outbox-tailer recover"), "{said}");
+fn follow(env: &mut TestEnv, message: &str) {
+    let steps: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
+    assert!(steps.last().is_some_and(|step| *step == "outbox-tailer recover"), "{message}");
     for step in steps {
         let Some(command) = step.strip_prefix("outbox-tailer ") else {
             env.sql(step);
             continue;
         };
-        let ended = env.run(&command.split(' ').chain(["--wait", "100"]).collect::<Vec<_>>());
-        assert_eq!(ended.code, Some(0), "{step}: {}{}", ended.stdout, ended.stderr);
+        let output = env.run(&command.split(' ').chain(["--wait", "100"]).collect::<Vec<_>>());
+        assert_eq!(output.code, Some(0), "{step}: {}{}", output.stdout, output.stderr);
     }
 }
 
@@ -140,8 +140,8 @@ fn following_the_hint_resumes_after_the_outbox_is_replaced_by_a_copy() {
     );
     env.insert(1, 5);
     noise(&mut env);
-    let said = worker.wait_for_refusal("publication");
-    follow(&mut env, &said);
+    let message = worker.wait_for_refusal("publication");
+    follow(&mut env, &message);
     worker.wait_for_session(2);
     env.insert(1, 5);
     assert_eq!(wait_until_confirmed(&mut env), 0);
@@ -157,14 +157,14 @@ fn following_the_hint_resumes_after_the_outbox_is_renamed() {
     };
     insert(&mut env, 6);
     noise(&mut env);
-    let said = worker.wait_for_refusal("publication");
-    assert!(said.contains("its new name in"), "{said}");
+    let message = worker.wait_for_refusal("publication");
+    assert!(message.contains("its new name in"), "{message}");
     worker.stop();
     env.settings.outbox = format!("[[outbox]]\ntable = 'public.events'\ntopic = {:?}", env.topic.name);
     env.write_config();
     let mut worker = env.start();
     worker.wait_for_refusal("publication");
-    follow(&mut env, &said);
+    follow(&mut env, &message);
     worker.wait_until_streaming();
     insert(&mut env, 7);
     assert_eq!(wait_until_confirmed(&mut env), 0);
@@ -182,10 +182,10 @@ fn an_outbox_renamed_while_no_worker_runs_is_recognized_as_the_same_table() {
     let checked = env.run(&["check"]);
     assert!(checked.stdout.contains("public.outbox_event was renamed to public.events"), "{}", checked.stdout);
     let before = env.inventory();
-    let ended = env.run(&["init", "--from-now"]);
-    assert!(ended.stderr.contains("run `outbox-tailer recover`"), "{}", ended.stderr);
+    let output = env.run(&["init", "--from-now"]);
+    assert!(output.stderr.contains("run `outbox-tailer recover`"), "{}", output.stderr);
     assert_eq!(env.inventory(), before);
-    follow(&mut env, &ended.stderr);
+    follow(&mut env, &output.stderr);
     let mut worker = env.start_streaming();
     assert_eq!(wait_until_confirmed(&mut env), 0);
     worker.stop();
@@ -206,8 +206,8 @@ fn following_the_hint_resumes_after_a_publication_change() {
         noise(&mut env);
         let refusals = || worker.logged("refused: ");
         eventually("it refuses", || (refusals().len() == session - 1).then_some(()));
-        let said = refusals().pop().unwrap()["message"].as_str().unwrap().to_owned();
-        follow(&mut env, &said);
+        let message = refusals().pop().unwrap()["message"].as_str().unwrap().to_owned();
+        follow(&mut env, &message);
         worker.wait_for_session(session);
         env.insert(1, 5);
         assert_eq!(wait_until_confirmed(&mut env), 0);
@@ -226,8 +226,8 @@ fn following_the_hint_resumes_after_the_key_column_is_dropped() {
         env.sql(&format!("INSERT INTO outbox_event (aggregateid, revision, event_type, {payload}) VALUES (1, {revision}, 'OrderPaid', '{{}}')"));
     };
     insert(&mut env, "payload", 6);
-    let said = worker.wait_for_refusal("columns");
-    assert!(said.contains("no column \"order_id\"") && said.contains("in [[outbox]]"), "{said}");
+    let message = worker.wait_for_refusal("columns");
+    assert!(message.contains("no column \"order_id\"") && message.contains("in [[outbox]]"), "{message}");
     worker.stop();
     env.settings.outbox = format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}\nkey = ['order_id', 'aggregateid']",
@@ -242,11 +242,11 @@ fn following_the_hint_resumes_after_the_key_column_is_dropped() {
     // permanently, so they need `recover`.
     env.sql("ALTER TABLE outbox_event RENAME payload TO body");
     insert(&mut env, "body", 8);
-    let said = worker.wait_for_refusal("columns");
+    let message = worker.wait_for_refusal("columns");
     env.sql("ALTER TABLE outbox_event RENAME body TO payload");
     insert(&mut env, "payload", 9);
     env.wait_refusal_recorded();
-    follow(&mut env, &said);
+    follow(&mut env, &message);
     worker.wait_for_session(2);
     insert(&mut env, "payload", 10);
     assert_eq!(wait_until_confirmed(&mut env), 0);

@@ -16,16 +16,16 @@ use crate::support::worker::{self, CommandOutput};
 const COPIES: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '^outbox_tailer_peek_' AND database = current_database()";
 
 fn peek(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
-    let ended = eventually("Kafka answers in time", || {
-        let ended = env.run(&[&["peek", "--json"], arguments].concat());
-        (!ended.stderr.contains("no answer from Kafka")).then_some(ended)
+    let output = eventually("Kafka answers in time", || {
+        let output = env.run(&[&["peek", "--json"], arguments].concat());
+        (!output.stderr.contains("no answer from Kafka")).then_some(output)
     });
-    assert_eq!((ended.code, ended.stderr.as_str()), (Some(0), ""), "{ended:#?}");
-    messages(&ended)
+    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""), "{output:#?}");
+    messages(&output)
 }
 
-fn messages(ended: &CommandOutput) -> Vec<Value> {
-    ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+fn messages(output: &CommandOutput) -> Vec<Value> {
+    output.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 /// Asserts that the shown records equal the published ones, except for offset and timestamp.
@@ -119,9 +119,9 @@ fn peek_reports_that_no_records_are_pending() {
     assert_eq!(peek(&env, &[]), [] as [Value; 0]);
     // The WAL of other tables produces no records.
     env.sql("CREATE TABLE other AS SELECT n FROM generate_series(1, 1000) n");
-    let ended = env.run(&["peek"]);
-    assert_eq!(ended.code, Some(0), "{ended:#?}");
-    assert!(ended.stdout.starts_with("no pending records"), "{ended:#?}");
+    let output = env.run(&["peek"]);
+    assert_eq!(output.code, Some(0), "{output:#?}");
+    assert!(output.stdout.starts_with("no pending records"), "{output:#?}");
 }
 
 #[apply(test)]
@@ -152,9 +152,9 @@ fn peek_stops_at_an_unpublishable_event() {
          VALUES (7, 1, 'x', to_jsonb(repeat('x', 20000)))",
     );
     env.insert(1, 2);
-    let ended = env.run(&["peek", "--json"]);
-    assert_eq!((ended.code, messages(&ended).len()), (Some(3), 2), "{ended:#?}");
-    assert!(ended.line().contains("key 7") && ended.line().contains("outbox-tailer skip"), "{ended:#?}");
+    let output = env.run(&["peek", "--json"]);
+    assert_eq!((output.code, messages(&output).len()), (Some(3), 2), "{output:#?}");
+    assert!(output.line().contains("key 7") && output.line().contains("outbox-tailer skip"), "{output:#?}");
 }
 
 #[apply(test)]
@@ -166,9 +166,9 @@ fn peek_shows_pending_events_despite_a_refusal() {
     env.sql(&format!(
         "ALTER PUBLICATION {publication} DROP TABLE outbox_event; ALTER PUBLICATION {publication} ADD TABLE outbox_event"
     ));
-    let ended = env.run(&["peek", "--json"]);
-    assert_eq!((ended.code, messages(&ended).len()), (Some(0), 2), "{ended:#?}");
-    assert!(ended.line().starts_with("note: the worker cannot publish"), "{ended:#?}");
+    let output = env.run(&["peek", "--json"]);
+    assert_eq!((output.code, messages(&output).len()), (Some(0), 2), "{output:#?}");
+    assert!(output.line().starts_with("note: the worker cannot publish"), "{output:#?}");
 }
 
 #[apply(test)]
@@ -180,9 +180,9 @@ fn peek_works_without_kafka_once_the_partition_counts_are_recorded() {
     let shown = peek(&env, &[]);
     env.brokers = format!("127.0.0.1:{}", free_port());
     env.write_config();
-    let ended = env.run(&["peek", "--json"]);
-    assert_eq!((ended.code, messages(&ended)), (Some(0), shown), "{ended:#?}");
-    assert!(ended.line().starts_with("note: ") && ended.line().contains("no answer from Kafka"), "{ended:#?}");
+    let output = env.run(&["peek", "--json"]);
+    assert_eq!((output.code, messages(&output)), (Some(0), shown), "{output:#?}");
+    assert!(output.line().starts_with("note: ") && output.line().contains("no answer from Kafka"), "{output:#?}");
 }
 
 #[apply(test)]
@@ -222,7 +222,7 @@ fn peek_reports_that_no_slot_is_free() {
     let server = Postgres::start(&["max_replication_slots=2"]);
     let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
     env.init();
-    let ended = env.run(&["peek"]);
-    assert_eq!((ended.code, ended.stdout.as_str()), (Some(4), ""), "{ended:#?}");
-    assert!(ended.line().contains("max_replication_slots"), "{ended:#?}");
+    let output = env.run(&["peek"]);
+    assert_eq!((output.code, output.stdout.as_str()), (Some(4), ""), "{output:#?}");
+    assert!(output.line().contains("max_replication_slots"), "{output:#?}");
 }

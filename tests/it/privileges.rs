@@ -56,9 +56,9 @@ fn the_documented_acls_suffice_for_every_command() {
         let mut worker = env.start_and_deliver(10);
         worker.stop();
     }
-    let ended = env.run(&["check", "--json"]);
-    assert!(!ended.stdout.contains("kafka_") && !ended.stdout.contains("topic_denied"), "{}", ended.stdout);
-    assert!(!ended.stdout.contains("is not compacted"), "{}", ended.stdout);
+    let output = env.run(&["check", "--json"]);
+    assert!(!output.stdout.contains("kafka_") && !output.stdout.contains("topic_denied"), "{}", output.stdout);
+    assert!(!output.stdout.contains("is not compacted"), "{}", output.stdout);
     wait_until_confirmed(&mut env);
 }
 
@@ -105,9 +105,9 @@ fn a_limit_that_the_user_may_not_read_is_left_to_the_broker() {
     worker.wait_for_log("DescribeConfigs ACL is required");
     // The refusal for an event that is too large for the topic identifies that event.
     env.sql(&large.replace("(1, 1,", "(2, 1,").replace("2000000", "4000000"));
-    let said = worker.wait_for_refusal("poison");
+    let message = worker.wait_for_refusal("poison");
     for text in ["key 2", "max.message.bytes is unknown", "outbox-tailer skip"] {
-        assert!(said.contains(text), "{said}");
+        assert!(message.contains(text), "{message}");
     }
     worker.kill();
     env.exempt(EVENTS, "the last event is refused");
@@ -119,11 +119,11 @@ fn init_needs_no_create_acl_for_an_existing_witness_topic() {
     let mut env = env(&broker, "plain", &[]);
     broker.allow("plain", &env.topic.name, &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
     broker.allow("plain", &witness(&env), &[READ, WRITE, DESCRIBE]);
-    let ended = eventually("the broker knows the rules", || {
-        Some(env.run(&["init"])).filter(|ended| !ended.stderr.contains("Describe and Write ACLs"))
+    let output = eventually("the broker knows the rules", || {
+        Some(env.run(&["init"])).filter(|output| !output.stderr.contains("Describe and Write ACLs"))
     });
-    assert_eq!(ended.code, Some(2), "{ended:#?}");
-    assert!(ended.line().contains("create it manually"), "{ended:#?}");
+    assert_eq!(output.code, Some(2), "{output:#?}");
+    assert!(output.line().contains("create it manually"), "{output:#?}");
     env.assert_usage_error(&["init", "--dry-run"], &["create it manually"]);
     let _witness = Topic::create(&env.kafka.brokers(), &witness(&env), 1, &[("cleanup.policy", "compact")]);
     let (outbox, letters) = (env.settings.outbox.clone(), format!("{}.dead", env.topic.name));
@@ -224,8 +224,8 @@ fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
         assert_eq!(worker.get("/readyz").0, 503);
         (attempts(&worker) >= before + 3).then_some(())
     });
-    let said = worker.logged("trying again: this Kafka user is not authorized to write to topic");
-    assert!(said.last().is_some_and(|said| said["ready"] == false), "{said:?}");
+    let message = worker.logged("trying again: this Kafka user is not authorized to write to topic");
+    assert!(message.last().is_some_and(|message| message["ready"] == false), "{message:?}");
     eventually("it is blocked", || {
         let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
         (status["state"] == "blocked").then_some(())

@@ -47,15 +47,15 @@ fn watermark_after(env: &mut TestEnv, condition: &str) {
 }
 
 pub fn prune(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
-    let ended = env.run(&[&["prune", "--retention", "0s", "--pause-ms", "0"], arguments].concat());
-    assert_eq!(ended.code, Some(0), "{arguments:?}: {}{}", ended.stdout, ended.stderr);
-    ended
+    let output = env.run(&[&["prune", "--retention", "0s", "--pause-ms", "0"], arguments].concat());
+    assert_eq!(output.code, Some(0), "{arguments:?}: {}{}", output.stdout, output.stderr);
+    output
 }
 
-pub fn refused(env: &TestEnv, says: &str) {
-    let ended = env.run(&["prune", "--retention", "0s"]);
-    assert_eq!(ended.code, Some(3), "{ended:#?}");
-    assert!(ended.stderr.contains(says), "{says:?} is not in {}", ended.stderr);
+pub fn refused(env: &TestEnv, expected: &str) {
+    let output = env.run(&["prune", "--retention", "0s"]);
+    assert_eq!(output.code, Some(3), "{output:#?}");
+    assert!(output.stderr.contains(expected), "{expected:?} is not in {}", output.stderr);
 }
 
 pub fn stored(env: &mut TestEnv) -> BTreeSet<String> {
@@ -122,10 +122,10 @@ fn the_retention_counts_from_the_watermark_and_a_wrong_clock_deletes_nothing() {
     let mut worker = delivered(&mut env, 5);
     worker.stop();
     let keeps = |env: &mut TestEnv, retention: &str| {
-        let ended = env.run(&["prune", "--retention", retention]);
-        assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+        let output = env.run(&["prune", "--retention", retention]);
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
         for text in ["nothing to delete", "counts from the first watermark"] {
-            assert!(ended.stdout.contains(text), "{}", ended.stdout);
+            assert!(output.stdout.contains(text), "{}", output.stdout);
         }
         assert_eq!(stored(env).len(), 5);
     };
@@ -142,8 +142,8 @@ fn the_retention_counts_from_the_watermark_and_a_wrong_clock_deletes_nothing() {
     keeps(&mut env, "0s");
     env.sql("UPDATE outbox_tailer.watermark SET taken_at = now() - interval '2 hours'");
     keeps(&mut env, "3h");
-    let ended = env.run(&["prune", "--retention", "1h"]);
-    assert!(ended.stdout.starts_with("deleted 5 delivered events"), "{ended:#?}");
+    let output = env.run(&["prune", "--retention", "1h"]);
+    assert!(output.stdout.starts_with("deleted 5 delivered events"), "{output:#?}");
     let mistake = env.run(&["prune", "--retention", "1 hour"]);
     assert_eq!(mistake.code, Some(2), "{}", mistake.stderr);
 }
@@ -215,11 +215,11 @@ fn a_subtransaction_that_was_open_at_the_watermark_is_not_treated_as_finished() 
     open.batch_execute(insert).unwrap();
     let row = open.query_one("SELECT xmin::text::bigint FROM outbox_event WHERE order_id = 5", &[]).unwrap();
     let xid: i64 = row.get(0);
-    let ended = format!("pg_visible_in_snapshot('{xid}'::xid8, w.snapshot)");
+    let output = format!("pg_visible_in_snapshot('{xid}'::xid8, w.snapshot)");
     watermark_after(&mut env, &format!("pg_snapshot_xmax(w.snapshot)::text::bigint > {xid} + 1"));
     worker.stop();
     open.batch_execute("COMMIT").unwrap(); // not published
-    let naive = format!("SELECT bool_or({ended}) FROM outbox_tailer.watermark w");
+    let naive = format!("SELECT bool_or({output}) FROM outbox_tailer.watermark w");
     assert!(env.value::<bool>(&naive), "the test did not reproduce the misleading snapshot");
     prune(&env, &[]);
     assert_eq!(stored(&mut env), of_key(&mut env, 5));
@@ -256,8 +256,8 @@ fn rows_that_another_slot_has_not_delivered_are_kept() {
     let mut arguments = vec!["init", "--from-now", "--slot"];
     let other = format!("{}_other", env.slot);
     arguments.push(&other);
-    let made = env.run(&arguments);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let created = env.run(&arguments);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
     env.insert(2, 5);
     env.wait_delivered();
     watermark_passed(&mut env);
@@ -334,11 +334,11 @@ fn a_partition_that_was_attached_with_rows_is_left_alone() {
     insert_past(&mut env, 5, "2018-07-01");
     env.wait_delivered();
     watermark_passed(&mut env);
-    let ended = prune(&env, &[]);
+    let output = prune(&env, &[]);
     assert!(
-        ended.stdout.contains("public.old: cannot determine which rows were delivered"),
+        output.stdout.contains("public.old: cannot determine which rows were delivered"),
         "{}",
-        ended.stdout
+        output.stdout
     );
     assert_eq!(env.value::<i64>("SELECT count(*) FROM old"), 6);
     assert_eq!(stored(&mut env).len(), 6);
@@ -356,8 +356,8 @@ fn an_expired_partition_is_dropped() {
     // The partition is kept while any of its rows is undelivered.
     insert_past(&mut env, 5, "2020-06-01");
     let there = "SELECT to_regclass('past') IS NOT NULL";
-    let ended = prune(&env, &[]);
-    assert!(ended.stdout.starts_with("deleted 10 delivered events") && env.value::<bool>(there), "{}", ended.stdout);
+    let output = prune(&env, &[]);
+    assert!(output.stdout.starts_with("deleted 10 delivered events") && env.value::<bool>(there), "{}", output.stdout);
     assert_eq!(env.value::<i64>("SELECT count(*) FROM past"), 5);
     let mut worker = env.start_streaming();
     env.wait_delivered();
@@ -371,8 +371,8 @@ fn an_expired_partition_is_dropped() {
     assert!(busy.stdout.contains("public.past: the partition is locked"), "{}", busy.stdout);
     assert!(env.value::<bool>(there));
     reader.batch_execute("ROLLBACK").unwrap();
-    let ended = prune(&env, &[]);
-    assert!(ended.stdout.contains("dropped 1 partition: public.past\n"), "{}", ended.stdout);
+    let output = prune(&env, &[]);
+    assert!(output.stdout.contains("dropped 1 partition: public.past\n"), "{}", output.stdout);
     assert!(!env.value::<bool>(there));
     assert!(env.value::<bool>("SELECT to_regclass('present') IS NOT NULL"), "writers need it");
     env.insert(1, 5);
@@ -418,8 +418,8 @@ fn locked_rows_are_left_for_the_next_pass() {
     let mut reader = env.connect();
     reader.batch_execute("BEGIN; SELECT FROM outbox_event WHERE revision = 3 FOR UPDATE").unwrap();
     let began = Instant::now();
-    let ended = prune(&env, &[]);
-    assert!(ended.stdout.contains("some rows were locked by other sessions"), "{}", ended.stdout);
+    let output = prune(&env, &[]);
+    assert!(output.stdout.contains("some rows were locked by other sessions"), "{}", output.stdout);
     assert_within(began.elapsed(), Duration::from_secs(100));
     worker.stop(); // no newer watermark
     // A row that is updated while prune waits for it is checked again.
@@ -435,9 +435,9 @@ fn locked_rows_are_left_for_the_next_pass() {
         (env.value::<i64>(waits) == 1 || pruning.is_finished()).then_some(())
     });
     writer.batch_execute("COMMIT").unwrap();
-    let ended = pruning.join().unwrap();
-    assert_eq!(ended.code, Some(0));
-    if ended.stdout.contains("some rows were locked by other sessions") {
+    let output = pruning.join().unwrap();
+    assert_eq!(output.code, Some(0));
+    if output.stdout.contains("some rows were locked by other sessions") {
         prune(&env, &[]); // the lock timeout is only two seconds
     }
     assert_eq!(env.value::<String>("SELECT string_agg(event_type, ' ') FROM outbox_event"), "x");

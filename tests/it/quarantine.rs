@@ -195,9 +195,9 @@ fn exceeding_the_quarantine_limit_halts_the_worker() {
     let mut worker = env.start_streaming();
     insert_large(&mut env);
     env.insert(2, 1);
-    let said = worker.wait_for_refusal("poison");
+    let message = worker.wait_for_refusal("poison");
     let limit = "worker.set_aside_max_events is 1,";
-    assert!(said.contains("with the same key is parked") && said.contains(limit), "{said}");
+    assert!(message.contains("with the same key is parked") && message.contains(limit), "{message}");
     env.topic.set("max.message.bytes", "1000000");
     eventually("the quarantine has space again", || (env.run(&["parked", "--retry"]).code == Some(0)).then_some(()));
     env.wait_delivered();
@@ -253,10 +253,10 @@ fn recover_parks_a_new_event_that_cannot_be_published() {
     let id = insert_large(&mut env);
     env.insert(1, 2);
     env.insert(2, 2);
-    let said = env.run(&["recover"]);
-    assert!(said.code == Some(0) && said.stdout.contains("published 2 events"), "{said:#?}");
-    assert!(said.stdout.contains("parked 1 event that cannot be published"), "{said:#?}");
-    assert!(said.stdout.contains("parked 2 events behind"), "{said:#?}");
+    let message = env.run(&["recover"]);
+    assert!(message.code == Some(0) && message.stdout.contains("published 2 events"), "{message:#?}");
+    assert!(message.stdout.contains("parked 1 event that cannot be published"), "{message:#?}");
+    assert!(message.stdout.contains("parked 2 events behind"), "{message:#?}");
     let waiting = listed(&env);
     assert!(waiting.len() == 3 && waiting[0]["event_id"] == id, "{waiting:?}");
     assert!(waiting[0]["why"].as_str().unwrap().contains("100000"), "{waiting:?}");
@@ -272,8 +272,8 @@ fn recover_parks_a_new_event_that_cannot_be_published() {
 #[apply(test)]
 fn drop_check_and_status_report_parked_events() {
     let mut env = with_parked();
-    let told = env.run(&["drop"]);
-    assert!(told.code == Some(3) && told.stderr.contains("2 events are parked"), "{told:#?}");
+    let reported = env.run(&["drop"]);
+    assert!(reported.code == Some(3) && reported.stderr.contains("2 events are parked"), "{reported:#?}");
     let checked = env.run(&["check"]);
     assert!(checked.stdout.contains("2 events are parked"), "{checked:#?}");
     assert!(env.run(&["status"]).stdout.contains("2 events are parked"));

@@ -54,19 +54,19 @@ fn a_changed_publication_is_refused_although_nothing_is_written() {
         ),
         ("DROP PUBLICATION $P", "no longer exists"),
     ];
-    let started = changes.map(|(change, says)| {
+    let started = changes.map(|(change, expected)| {
         let (mut env, worker) = quiet(&server, &format!("CREATE SCHEMA old; {OUTBOX}"), "");
         env.exempt(EVENTS, "the publication that the test's own slot is read with is changed");
         env.sql("ALTER TABLE outbox_event REPLICA IDENTITY FULL");
-        (env, worker, change, says)
+        (env, worker, change, expected)
     });
-    let refused = started.map(|(mut env, worker, change, says)| {
+    let refused = started.map(|(mut env, worker, change, expected)| {
         env.sql(&change.replace("$P", &env.publication));
-        (env, worker, says, Instant::now())
+        (env, worker, expected, Instant::now())
     });
-    for (_bed, mut worker, says, changed) in refused {
-        let said = worker.wait_for_refusal("publication");
-        assert!(said.contains(says), "{said} does not say {says:?}");
+    for (_bed, mut worker, expected, changed) in refused {
+        let message = worker.wait_for_refusal("publication");
+        assert!(message.contains(expected), "{message} does not say {expected:?}");
         assert_within(changed.elapsed(), Duration::from_secs(30));
         assert_eq!(worker.get("/readyz").0, 503);
     }

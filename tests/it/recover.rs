@@ -76,15 +76,15 @@ fn a_dropped_slot_is_recovered_without_loss_or_duplicates() {
     drop_slot(&mut env);
     env.insert(1, 5); // no slot of the worker ever has these
     let mut worker = env.start();
-    let said = worker.wait_for_refusal("gap");
-    assert!(said.contains("run `outbox-tailer recover`"), "{said}");
+    let message = worker.wait_for_refusal("gap");
+    assert!(message.contains("run `outbox-tailer recover`"), "{message}");
     // Keys keep their partitions although the topic has grown.
     env.topic.grow(9);
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains("published 75 events"), "{}", ended.stdout);
-    assert!(ended.stdout.contains(&format!("slot {} at position ", env.slot)), "{}", ended.stdout);
-    assert!(!ended.stdout.contains("missing:"), "{}", ended.stdout);
-    let cause = ended.stderr.lines().find(|line| line.contains("recovering: ")).expect("the cause is printed");
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("published 75 events"), "{}", output.stdout);
+    assert!(output.stdout.contains(&format!("slot {} at position ", env.slot)), "{}", output.stdout);
+    assert!(!output.stdout.contains("missing:"), "{}", output.stdout);
+    let cause = output.stderr.lines().find(|line| line.contains("recovering: ")).expect("the cause is printed");
     assert!(cause.contains("does not exist") && !cause.contains("outbox-tailer recover"), "{cause}");
     // The halted worker resumes without a restart.
     assert_eq!(assert_resumes(&mut env, &mut worker), 0);
@@ -103,8 +103,8 @@ fn a_dry_run_reports_missing_events_and_changes_nothing() {
     env.sql("DELETE FROM outbox_event WHERE order_id = 2 AND revision = 13");
     let (before, messages) = (env.inventory(), env.topic.count());
     env.assert_usage_error(&["--publication", "other", "recover"], &["was set up with", &env.publication.clone()]);
-    let ended = recovers(&env, &["--dry-run"]);
-    assert!(ended.stdout.contains("would publish 69 events"), "{}", ended.stdout);
+    let output = recovers(&env, &["--dry-run"]);
+    assert!(output.stdout.contains("would publish 69 events"), "{}", output.stdout);
     let report = recovers(&env, &["--dry-run", "--json"]).stdout;
     let report: Value = serde_json::from_str(&report).unwrap();
     assert_eq!((&report["published"], &report["dry_run"]), (&69.into(), &true.into()), "{report}");
@@ -177,9 +177,9 @@ fn events_committed_while_the_new_slot_waits_are_published() {
     waits_for(&mut env, old);
     began(&mut third);
     second.batch_execute("COMMIT").unwrap();
-    let ended = recover.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&ended.stdout);
-    assert!(said.contains("published 71 events"), "{ended:?}");
+    let output = recover.wait_with_output().unwrap();
+    let message = String::from_utf8_lossy(&output.stdout);
+    assert!(message.contains("published 71 events"), "{output:?}");
     third.batch_execute("COMMIT").unwrap();
     let mut worker = env.start();
     assert_eq!(assert_resumes(&mut env, &mut worker), 0);
@@ -218,9 +218,9 @@ fn a_publication_change_is_recovered_and_out_of_order_keys_are_reported() {
     eventually("the events after the change are published", || (env.topic.count() >= 10).then_some(()));
     env.terminate("walsender");
     worker.wait_for_refusal("publication");
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains("published 10 events"), "{}", ended.stdout);
-    assert!(ended.stdout.contains("1 key is now out of order"), "{}", ended.stdout);
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("published 10 events"), "{}", output.stdout);
+    assert!(output.stdout.contains("1 key is now out of order"), "{}", output.stdout);
     worker.wait_for_session(2);
     let committed = stored(&mut env);
     let messages = env.topic.wait_for(committed.ids());
@@ -269,11 +269,11 @@ fn deleted_events_are_reported_by_key_and_sequence_number() {
         "DELETE FROM outbox_event WHERE order_id = 1 AND revision IN (11, 12, 15) OR order_id = 6 AND revision < 3
            OR order_id = 2 AND revision < 8", // delivered
     );
-    let ended = recovers(&env, &[]);
+    let output = recovers(&env, &[]);
     for gap in ["1, sequence numbers 11 to 12:", "1, sequence number 15:", "6, sequence numbers 1 to 2:"] {
-        assert!(ended.stdout.contains(&format!("key {gap}")), "{gap}: {}", ended.stdout);
+        assert!(output.stdout.contains(&format!("key {gap}")), "{gap}: {}", output.stdout);
     }
-    assert_eq!(ended.stdout.matches("missing: ").count(), 3, "{}", ended.stdout);
+    assert_eq!(output.stdout.matches("missing: ").count(), 3, "{}", output.stdout);
     let committed = stored(&mut env);
     env.topic.wait_for(committed.ids());
 }
@@ -292,15 +292,15 @@ fn an_unpublishable_event_is_reported_and_skipped_on_request() {
     drop_slot(&mut env);
     let refused = env.run(&["recover"]);
     assert_eq!(refused.code, Some(3), "{}", refused.stderr);
-    let says = [&*id, "key 2", "max.message.bytes is 100000", &format!("add --skip {id}")];
-    for text in says {
+    let expected = [&*id, "key 2", "max.message.bytes is 100000", &format!("add --skip {id}")];
+    for text in expected {
         assert!(refused.stderr.contains(text), "{text}: {}", refused.stderr);
     }
-    let ended = recovers(&env, &["--skip", &id]);
+    let output = recovers(&env, &["--skip", &id]);
     assert!(
-        ended.stdout.contains(&format!("skipped permanently: event {id} of public.outbox_event")),
+        output.stdout.contains(&format!("skipped permanently: event {id} of public.outbox_event")),
         "{}",
-        ended.stdout
+        output.stdout
     );
     let mut worker = env.start_streaming();
     env.insert(2, 5);
@@ -312,8 +312,8 @@ fn an_unpublishable_event_is_reported_and_skipped_on_request() {
     worker.stop();
     // The next recovery skips the event too.
     drop_slot(&mut env);
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains("published 0 events"), "{}", ended.stdout);
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("published 0 events"), "{}", output.stdout);
 }
 
 /// Deletes the topic's records as retention would, except for the last `left` of each partition.
@@ -375,8 +375,8 @@ fn unproven_events_are_republished_only_on_request() {
     let before = env.topic.count();
     env.assert_usage_error(&["recover"], &["120 events are not in the topic", "--repeat-unproven"]);
     assert_eq!(env.topic.count(), before);
-    let ended = recovers(&env, &["--repeat-unproven"]);
-    assert!(ended.stdout.contains("published 120 events"), "{}", ended.stdout);
+    let output = recovers(&env, &["--repeat-unproven"]);
+    assert!(output.stdout.contains("published 120 events"), "{}", output.stdout);
 }
 
 #[apply(test)]
@@ -387,8 +387,8 @@ fn rows_recorded_as_not_streamed_are_not_published() {
     env.init_with(&["--from-now"]);
     env.insert(1, 5);
     drop_slot(&mut env);
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains("published 5 events"), "{}", ended.stdout);
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("published 5 events"), "{}", output.stdout);
     let mut worker = env.start();
     assert_eq!(assert_resumes(&mut env, &mut worker), 0);
 }
@@ -437,8 +437,8 @@ fn a_kill_between_the_new_slot_and_the_new_position_is_recovered() {
     let waits = "SELECT count(*) FROM pg_stat_activity
                  WHERE wait_event_type = 'Lock' AND wait_event = 'relation' AND datname = current_database()";
     eventually("the new position waits for the lock", || (env.value::<i64>(waits) == 1).then_some(()));
-    let made = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
-    assert_eq!(env.value::<i64>(&made), 1);
+    let created = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
+    assert_eq!(env.value::<i64>(&created), 1);
     recover.kill().unwrap();
     recover.wait().unwrap();
     env.terminate("client backend");
@@ -447,8 +447,8 @@ fn a_kill_between_the_new_slot_and_the_new_position_is_recovered() {
     env.insert(1, 5); // these are in the new slot, which the worker must not use
     let mut worker = env.start();
     worker.wait_for_refusal("gap");
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains("published 5 events"), "{}", ended.stdout);
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("published 5 events"), "{}", output.stdout);
     assert_eq!(assert_resumes(&mut env, &mut worker), 0);
 }
 
@@ -511,8 +511,8 @@ fn a_partitioned_outbox_is_recovered() {
     env.write_config();
     half_delivered(&mut env);
     drop_slot(&mut env);
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains("published 70 events"), "{}", ended.stdout);
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("published 70 events"), "{}", output.stdout);
     let mut worker = env.start();
     assert_eq!(assert_resumes(&mut env, &mut worker), 0);
 }
@@ -534,10 +534,10 @@ fn events_written_to_a_detached_partition_are_recovered() {
         "ALTER TABLE outbox_event ATTACH PARTITION past FOR VALUES FROM ('2020-01-01') TO ('2021-01-01')",
     );
     env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))"); // makes the worker check the publication
-    let said = worker.wait_for_refusal("publication");
-    assert!(said.contains("detached and attached again"), "{said}");
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains("published 1 event missing"), "{}", ended.stdout);
+    let message = worker.wait_for_refusal("publication");
+    assert!(message.contains("detached and attached again"), "{message}");
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("published 1 event missing"), "{}", output.stdout);
     worker.wait_for_session(2);
     env.insert(1, 5);
     let committed = stored(&mut env);
@@ -574,8 +574,8 @@ fn events_delivered_during_a_long_transaction_are_not_republished() {
     eventually("the topic is gone", || (!env.topic.exists()).then_some(()));
     env.topic = Topic::create(&env.brokers, &env.topic.name, 6, &[]);
     publish_as_of(&env.topic, &messages, Duration::from_secs(10 * 3600));
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains("published 0 events"), "{}", ended.stdout);
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("published 0 events"), "{}", output.stdout);
 }
 
 /// Publishes the records again, with their timestamps moved back by `ago`.
@@ -621,8 +621,8 @@ fn events_of_two_tables_with_the_same_ids_are_distinguished() {
     worker.stop();
     env.sql(&insert("invoices", 5));
     drop_slot(&mut env);
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains("published 5 events"), "{}", ended.stdout);
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("published 5 events"), "{}", output.stdout);
     let messages = env.topic.wait_for_count(20);
     let events: HashSet<_> = messages.iter().map(|message| (message.key(), message.id())).collect();
     assert_eq!((messages.len(), events.len()), (20, 20));
@@ -638,8 +638,8 @@ fn events_of_two_tables_with_the_same_ids_are_distinguished() {
         env.value::<i64>("SELECT max(id) FROM invoices")
     );
     drop_slot(&mut env);
-    let ended = recovers(&env, &[]);
-    assert!(ended.stderr.contains("might already be in Kafka"), "{}", ended.stderr);
+    let output = recovers(&env, &[]);
+    assert!(output.stderr.contains("might already be in Kafka"), "{}", output.stderr);
     let of_42 = |message: &Message| message.key() == "42";
     assert!(env.topic.read().into_iter().filter(of_42).count() > 1, "the invoice is not there");
 }
@@ -663,8 +663,8 @@ fn a_table_that_the_slot_never_streamed_does_not_count_as_delivered() {
     env.write_config();
     env.sql(&format!("ALTER PUBLICATION {} ADD TABLE extra", env.publication));
     env.wait_slot_released();
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains("published 1 event missing"), "{}", ended.stdout);
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("published 1 event missing"), "{}", output.stdout);
     let mut worker = env.start_streaming();
     assert!(env.topic.read().iter().any(|message| message.key() == "100"));
     worker.stop();
@@ -699,8 +699,8 @@ fn events_that_only_the_slot_has_are_not_discarded() {
         env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
     });
     env.assert_usage_error(&["recover"], &["3 events are in replication slot", "outbox-tailer accept-gap"]);
-    let ended = env.run(&["accept-gap"]);
-    assert_eq!(ended.code, Some(0), "{}{}", ended.stdout, ended.stderr);
+    let output = env.run(&["accept-gap"]);
+    assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
     worker.wait_for_session(1);
     let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (8, 0));
@@ -730,8 +730,8 @@ fn while_the_stream_runs_there_is_nothing_to_recover() {
     env.wait_slot_released();
     env.insert(1, 5);
     let (before, messages) = (env.inventory(), env.topic.count());
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains("nothing to recover"), "{}", ended.stdout);
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("nothing to recover"), "{}", output.stdout);
     assert_eq!((env.inventory(), env.topic.count()), (before, messages));
 }
 

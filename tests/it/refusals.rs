@@ -37,11 +37,11 @@ fn slot_row(env: &mut TestEnv) -> String {
 /// Waits until the worker halts, and checks that it then publishes and confirms nothing, and that a
 /// new process halts too. Returns the running worker and its message.
 fn assert_stays_halted(env: &mut TestEnv, mut worker: Worker, reason: &str) -> (Worker, String) {
-    let said = worker.wait_for_refusal(reason);
+    let message = worker.wait_for_refusal(reason);
     let line = worker.logged("refused: ").remove(0);
     assert_eq!(line["ready"], false, "{line}");
     let (ready, says) = worker.get("/readyz");
-    assert!(ready == 503 && says.starts_with("refused: ") && says.contains(&said[9..]), "{says}: {said}");
+    assert!(ready == 503 && says.starts_with("refused: ") && says.contains(&message[9..]), "{says}: {message}");
     assert_eq!(worker.get("/healthz").0, 200, "a restart would not help");
     assert_eq!(scrape(&mut worker)[&format!("refusal{{refusal=\"{reason}\"}}")], 1.0);
     // The worker's last status update might still be in transit.
@@ -64,7 +64,7 @@ fn assert_stays_halted(env: &mut TestEnv, mut worker: Worker, reason: &str) -> (
     assert_eq!(worker.get("/readyz").0, 503);
     assert!(worker.logged("whether the worker can resume").is_empty(), "nothing but an operator's command clears it");
     assert_eq!((env.topic.count(), slot_row(env)), before);
-    (worker, said)
+    (worker, message)
 }
 
 /// Asserts that the topic has only committed events, in order, including all events before the
@@ -299,8 +299,8 @@ fn a_lost_slot_halts_the_worker() {
     assert!(all["slot_retained_bytes"].is_nan() && all["slot_headroom_bytes"] == 0.0, "{all:#?}");
     // The test's own slot must be recreated together with the worker's.
     env.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active");
-    let ended = env.run(&["init", "--start-over", "--from-now"]);
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    let output = env.run(&["init", "--start-over", "--from-now"]);
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
     env.create_observer();
     streams_on(&mut worker);
     env.insert(3, 5);
@@ -327,8 +327,8 @@ fn a_slot_that_was_idle_for_too_long_halts_the_worker() {
         env.sql("CHECKPOINT");
         (env.value::<String>(&status) == "lost").then_some(())
     });
-    let said = env.start().wait_for_refusal("gap");
-    assert!(said.contains("is lost (idle_timeout)"), "{said}");
+    let message = env.start().wait_for_refusal("gap");
+    assert!(message.contains("is lost (idle_timeout)"), "{message}");
 }
 
 #[apply(test)]
@@ -341,10 +341,10 @@ fn status_warns_before_an_idle_slot_is_invalidated() {
     env.wait_confirmed();
     worker.stop();
     eventually("status reports the idle slot", || {
-        let ended = env.run(&["status"]);
-        let first = ended.stdout.lines().next().unwrap_or_default();
-        let told = first.starts_with("LAGGING") && first.contains("the slot at its next checkpoint");
-        (told && ended.code == Some(6)).then_some(())
+        let output = env.run(&["status"]);
+        let first = output.stdout.lines().next().unwrap_or_default();
+        let reported = first.starts_with("LAGGING") && first.contains("the slot at its next checkpoint");
+        (reported && output.code == Some(6)).then_some(())
     });
 }
 
@@ -424,9 +424,9 @@ fn a_row_filter_halts_the_worker_and_start_over_does_not_accept_it() {
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "publication");
     assert!(said.contains("outbox_event"), "{said}");
     let before = slot_row(&mut env);
-    let ended = env.run(&["init", "--start-over", "--from-now"]);
-    assert_eq!(ended.code, Some(2), "{}", ended.stderr);
-    assert!(ended.line().contains("row filter"), "{}", ended.stderr);
+    let output = env.run(&["init", "--start-over", "--from-now"]);
+    assert_eq!(output.code, Some(2), "{}", output.stderr);
+    assert!(output.line().contains("row filter"), "{}", output.stderr);
     assert_eq!(slot_row(&mut env), before, "a usage error changes nothing");
     env.sql(&format!("ALTER PUBLICATION {name} SET TABLE outbox_event"));
     starts_over(&mut env, &mut worker);
@@ -479,8 +479,8 @@ fn a_renamed_key_column_halts_the_worker_and_loses_nothing() {
     env.sql("ALTER TABLE outbox_event RENAME order_id TO aggregateid");
     let row = "INSERT INTO outbox_event (aggregateid, revision, event_type, payload) VALUES (1, 100, 'OrderPaid', '{}')";
     env.sql(row);
-    let said = worker.wait_for_refusal("columns");
-    assert!(said.contains("outbox_event") && said.contains("order_id"), "{said}");
+    let message = worker.wait_for_refusal("columns");
+    assert!(message.contains("outbox_event") && message.contains("order_id"), "{message}");
     env.sql("ALTER TABLE outbox_event RENAME aggregateid TO order_id");
     env.insert(1, 1);
     // The WAL has the row with the other column name, so the configuration must list both.
@@ -529,15 +529,15 @@ fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
         }
         env.sql("SELECT pg_logical_emit_message(false, 'noise', 'noise', true)");
         raise_position(&mut env, "pg_current_wal_insert_lsn()");
-        let says = if ends_the_session {
+        let expected = if ends_the_session {
             env.terminate("walsender");
             "beyond the last position that this worker wrote"
         } else {
             env.insert(1, 1);
             "modified externally"
         };
-        let said = worker.wait_for_refusal("gap");
-        assert!(said.contains(says), "{said}");
+        let message = worker.wait_for_refusal("gap");
+        assert!(message.contains(expected), "{message}");
         // A new process cannot detect the change, so it relies on the stored refusal.
         eventually("the refusal is in the row", || {
             env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
@@ -547,7 +547,7 @@ fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
         env.write_config();
         worker = env.start();
         let again = worker.wait_for_refusal("gap");
-        assert_eq!(again, said);
+        assert_eq!(again, message);
         starts_over(&mut env, &mut worker);
     }
 }
@@ -619,9 +619,9 @@ fn another_server_behind_the_url_halts_the_worker() {
 
 /// Checks that the worker halts at event `id`, and that all other events arrive after an operator
 /// skips it.
-fn assert_halts_then_skip(env: &mut TestEnv, worker: Worker, id: &str, says: &[&str]) {
+fn assert_halts_then_skip(env: &mut TestEnv, worker: Worker, id: &str, expected: &[&str]) {
     let (worker, said) = assert_stays_halted(env, worker, "poison");
-    for text in ["public.outbox_event", id, &format!("skip {id}")].iter().chain(says) {
+    for text in ["public.outbox_event", id, &format!("skip {id}")].iter().chain(expected) {
         assert!(said.contains(text), "{text:?} is not in {said}");
     }
     let committed = env.committed();
@@ -685,8 +685,8 @@ fn an_oversized_payload_halts_the_worker_until_it_is_skipped() {
     let id = insert_large(&mut env);
     env.insert(1, 5);
     env.insert(2, 5);
-    let says = ["key 2", "max.message.bytes is 100000", "message.max.bytes is 1004096", "too large (200"];
-    assert_halts_then_skip(&mut env, worker, &id, &says);
+    let expected = ["key 2", "max.message.bytes is 100000", "message.max.bytes is 1004096", "too large (200"];
+    assert_halts_then_skip(&mut env, worker, &id, &expected);
 }
 
 /// With compression, only the broker can determine whether the record fits. The position covers the
@@ -701,9 +701,9 @@ fn a_payload_that_only_the_broker_rejects_halts_the_worker_until_it_is_skipped()
     let id = insert_large(&mut env);
     env.insert(1, 5);
     env.insert(2, 5);
-    let said = worker.wait_for_refusal("poison");
+    let message = worker.wait_for_refusal("poison");
     for text in ["public.outbox_event", "key 2", "rejected the record (200", &format!("skip {id}")] {
-        assert!(said.contains(text), "{text:?} is not in {said}");
+        assert!(message.contains(text), "{text:?} is not in {message}");
     }
     let published = env.topic.read().len();
     let mut restarted = env.start();
@@ -791,9 +791,9 @@ fn the_invalid_event_in_a_rejected_batch_is_identified() {
     env.insert(1, 5);
     eventually("the commit is too old", || (committed.elapsed() > Duration::from_secs(9)).then_some(()));
     worker.signal("CONT");
-    let said = worker.wait_for_refusal("poison");
+    let message = worker.wait_for_refusal("poison");
     for text in ["public.late", "key 1", "too old for the topic", &format!("skip {id}")] {
-        assert!(said.contains(text), "{text:?} is not in {said}");
+        assert!(message.contains(text), "{text:?} is not in {message}");
     }
     assert_eq!(env.topic.count(), 6, "only the events before it are published");
     let first = env.committed().events[0].id.clone();
@@ -853,8 +853,8 @@ fn another_kafka_cluster_halts_the_worker_until_it_is_accepted() {
     let mut worker = streaming(&mut env);
     env.wait_confirmed();
     let known = known(&mut env);
-    let ended = env.run(&["init", "--accept-kafka"]);
-    assert_eq!(ended.code, Some(2), "a running worker must be stopped first: {}", ended.stderr);
+    let output = env.run(&["init", "--accept-kafka"]);
+    assert_eq!(output.code, Some(2), "a running worker must be stopped first: {}", output.stderr);
     worker.stop();
     env.kafka = Arc::new(Kafka::start(&[]));
     env.brokers = env.kafka.brokers();
@@ -864,8 +864,8 @@ fn another_kafka_cluster_halts_the_worker_until_it_is_accepted() {
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "kafka");
     assert!(said.contains("init --accept-kafka"), "{said}");
     worker.stop();
-    let ended = env.run(&["init", "--accept-kafka"]);
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    let output = env.run(&["init", "--accept-kafka"]);
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
     let mut worker = env.start_streaming();
     assert_only_new_events_arrive(&mut env, &mut worker, &known);
 }
@@ -885,8 +885,8 @@ fn a_topic_recreated_with_fewer_partitions_halts_the_worker() {
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "kafka");
     assert!(said.contains("3 partitions") && said.contains("recorded 6"), "{said}");
     worker.stop();
-    let ended = env.run(&["init", "--accept-kafka"]);
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    let output = env.run(&["init", "--accept-kafka"]);
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
     let mut worker = env.start_streaming();
     assert_only_new_events_arrive(&mut env, &mut worker, &known);
 }
@@ -903,9 +903,9 @@ fn keys_keep_their_partitions_when_partitions_are_added() {
     env.wait_delivered();
     worker.stop();
     worker = env.start_streaming();
-    let said = worker.wait_for_log("partitions were added");
+    let message = worker.wait_for_log("partitions were added");
     assert_eq!(
-        (&said["level"], &said["partitions"], &said["recorded"]),
+        (&message["level"], &message["partitions"], &message["recorded"]),
         (&"WARN".into(), &12.into(), &6.into())
     );
     insert(&mut env);
@@ -939,8 +939,8 @@ fn rows_written_under_another_table_name_halt_the_worker() {
             "INSERT INTO {name} (order_id, revision, event_type, payload)
              SELECT 2, n, 'Old', '{{}}' FROM generate_series(1, 50) n"
         ));
-        let said = worker.wait_for_refusal("publication");
-        assert!(said.contains("recover"), "{said}");
+        let message = worker.wait_for_refusal("publication");
+        assert!(message.contains("recover"), "{message}");
         assert_eq!(env.topic.count(), 1);
         let recorded = "SELECT refusal IS NOT NULL FROM outbox_tailer.position";
         eventually("the refusal is recorded", || env.value::<bool>(recorded).then_some(()));

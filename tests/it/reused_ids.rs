@@ -122,9 +122,9 @@ fn reissue(env: &mut TestEnv, events: usize) -> i64 {
 }
 
 fn recover(env: &TestEnv, arguments: &[&str]) -> (CommandOutput, Value) {
-    let ended = env.run_ok(&[&["recover", "--json", "--wait", "100"], arguments].concat());
-    let report = serde_json::from_str(ended.stdout.lines().last().unwrap()).unwrap();
-    (ended, report)
+    let output = env.run_ok(&[&["recover", "--json", "--wait", "100"], arguments].concat());
+    let report = serde_json::from_str(output.stdout.lines().last().unwrap()).unwrap();
+    (output, report)
 }
 
 fn drop_slot(env: &mut TestEnv) {

@@ -129,9 +129,9 @@ fn sigterm_while_kafka_is_down_ends_in_time_and_reports_undelivered_events() {
     worker.signal("TERM");
     let status = worker.wait_for(HANG);
     assert_eq!(status.code(), Some(0), "{:#?}", worker.log());
-    let said = worker.logged("stopped before Kafka acknowledged");
-    assert_eq!(said.len(), 1, "{:#?}", worker.log());
-    assert_eq!(said[0]["undelivered"], 100);
+    let message = worker.logged("stopped before Kafka acknowledged");
+    assert_eq!(message.len(), 1, "{:#?}", worker.log());
+    assert_eq!(message[0]["undelivered"], 100);
     let end = env.committed().events.last().unwrap().end_lsn;
     assert!(env.positions().1 < end, "the position does not pass undelivered events");
     env.kafka.start_again();
@@ -371,8 +371,8 @@ fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
     env.kafka.stop("TERM");
     start_fenced(&env.kafka);
     eventually("the client loses its brokers", || {
-        let said = ["lost all its brokers", "still cannot be delivered: Kafka does not answer"];
-        said.iter().any(|text| !worker.logged(text).is_empty()).then_some(())
+        let message = ["lost all its brokers", "still cannot be delivered: Kafka does not answer"];
+        message.iter().any(|text| !worker.logged(text).is_empty()).then_some(())
     });
     env.kafka.stop("TERM");
     env.kafka.start_again();
@@ -418,8 +418,8 @@ fn the_worker_waits_until_a_deleted_topic_is_recreated() {
     env.topic.delete();
     eventually("the topic is gone", || (!env.topic.exists()).then_some(()));
     env.insert(1, 50);
-    let said = worker.wait_for_log(" exist"); // "no longer exists" or "does not exist", depending on which check runs first
-    assert_eq!(said["ready"], false);
+    let message = worker.wait_for_log(" exist"); // "no longer exists" or "does not exist", depending on which check runs first
+    assert_eq!(message["ready"], false);
     let after =
         Committed { events: env.committed().events.into_iter().filter(|e| e.end_lsn > confirmed).collect() };
     assert_eq!(after.events.len(), 50);
@@ -439,11 +439,11 @@ fn a_second_worker_waits_and_takes_over() {
     let mut active = env.start_streaming();
     for round in 0..4 {
         let mut waiting = env.start();
-        let said = waiting.wait_for_log("in use by another worker");
-        assert_eq!(said["ready"], false);
+        let message = waiting.wait_for_log("in use by another worker");
+        assert_eq!(message["ready"], false);
         let sql = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
         let pid: i32 = env.value(&sql);
-        assert!(said["message"].as_str().unwrap().contains(&format!("PID {pid}")), "{said}");
+        assert!(message["message"].as_str().unwrap().contains(&format!("PID {pid}")), "{message}");
         wait_for_more_events(&env, 100);
         assert!(waiting.stream_starts().is_empty());
         if round % 2 == 0 {
@@ -502,7 +502,7 @@ fn a_frozen_worker_that_resumes_after_a_takeover_changes_neither_epoch_nor_order
         wait_for_more_events(&env, 200);
         assert_eq!(env.value::<i64>("SELECT epoch FROM outbox_tailer.position"), epoch);
         assert_eq!(first.stream_starts().len(), 1);
-        let is_fine = |said: &str| said.contains("in use") || said.contains("no answer from Kafka");
+        let is_fine = |message: &str| message.contains("in use") || message.contains("no answer from Kafka");
         assert!(second.logged("waiting").iter().all(|line| is_fine(line["message"].as_str().unwrap())));
         first.kill();
         first = second;
@@ -604,8 +604,8 @@ fn a_deadlock_between_a_publication_change_and_the_worker_is_reported() {
     });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     eventually("the change waits", || (env.value::<i64>(waits) == 1).then_some(()));
-    let said = worker.wait_for_refusal("publication");
-    assert!(said.contains("waiting for synchronous replication"), "{said}");
+    let message = worker.wait_for_refusal("publication");
+    assert!(message.contains("waiting for synchronous replication"), "{message}");
     assert_eq!(worker.logged("treats it as a synchronous standby").len(), 1);
     env.reload("RESET synchronous_standby_names");
     change.join().unwrap();
@@ -643,8 +643,8 @@ fn the_worker_waits_while_a_privilege_on_the_position_table_is_revoked() {
     env.sql(&format!("REVOKE UPDATE ON outbox_tailer.position FROM {role}"));
     env.insert(1, 100);
     env.wait_delivered();
-    let said = worker.wait_for_log("permission denied");
-    assert_eq!(said["ready"], false);
+    let message = worker.wait_for_log("permission denied");
+    assert_eq!(message["ready"], false);
     assert_eq!(env.positions(), before);
     env.sql(&format!("GRANT UPDATE ON outbox_tailer.position TO {role}"));
     env.insert(1, 10);

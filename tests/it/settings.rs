@@ -37,9 +37,9 @@ fn the_file_in_the_working_directory_is_used_and_reported() {
     let mut env = TestEnv::new();
     env.init();
     let folder = directory_with_config(&env);
-    let ended = run_at(&folder, &[], &["status"]);
-    assert!(ended.stdout.contains(&env.slot), "{ended:#?}");
-    assert!(ended.stderr.contains("using configuration file outbox-tailer.toml"));
+    let output = run_at(&folder, &[], &["status"]);
+    assert!(output.stdout.contains(&env.slot), "{output:#?}");
+    assert!(output.stderr.contains("using configuration file outbox-tailer.toml"));
     let named = run_at(&folder, &[], &["--config", "other.toml", "status"]);
     assert_eq!(named.code, Some(2));
     assert!(named.stderr.contains("could not read configuration file other.toml"), "{}", named.stderr);
@@ -66,8 +66,8 @@ fn the_default_file_is_ignored_if_the_environment_is_complete() {
         ("OUTBOX_TAILER_KAFKA_PORT", "tcp://127.0.0.9:9092"),
         ("OUTBOX_TAILER_KAFKA_PORT_9092_TCP", "tcp://127.0.0.9:9092"),
     ];
-    let ended = run_at(&folder, &environment, &["status"]);
-    assert!(ended.stdout.contains(&env.slot), "{ended:#?}");
+    let output = run_at(&folder, &environment, &["status"]);
+    assert!(output.stdout.contains(&env.slot), "{output:#?}");
     let without = run_at(&folder, &environment[1..], &["status"]);
     assert_eq!(without.code, Some(2));
     assert!(without.stderr.contains("outbox-tailer.toml: unknown field `of`"), "{}", without.stderr);
@@ -89,8 +89,8 @@ fn an_applications_url_connects_to_its_server() {
     ] {
         env.settings.url.clone_from(&url);
         env.write_config();
-        let ended = env.run(&["init"]);
-        assert_eq!(ended.code, Some(0), "{url}: {}", ended.stderr);
+        let output = env.run(&["init"]);
+        assert_eq!(output.code, Some(0), "{url}: {}", output.stderr);
     }
     env.settings.url = format!("postgres://postgres@127.0.0.1:{port}/{database}?sslrotcert=/x");
     env.write_config();
@@ -103,12 +103,12 @@ fn a_passfile_logs_in() {
     let file = env.config.with_file_name("passfile");
     std::fs::write(&file, format!("127.0.0.1:{}:*:postgres:S3cr3t\n", env.postgres.port + 1)).unwrap();
     let url = format!("{}?passfile={}", env.postgres.url(&env.database), file.display());
-    let ended = env.run(&["--database-url", &url, "init"]);
-    assert_eq!(ended.code, Some(2));
-    assert!(ended.stderr.contains("no entry for this host, port, database and user"), "{}", ended.stderr);
+    let output = env.run(&["--database-url", &url, "init"]);
+    assert_eq!(output.code, Some(2));
+    assert!(output.stderr.contains("no entry for this host, port, database and user"), "{}", output.stderr);
     std::fs::write(&file, format!("127.0.0.1:{}:*:postgres:S3cr3t\n", env.postgres.port)).unwrap();
-    let ended = env.run(&["--database-url", &url, "init"]);
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    let output = env.run(&["--database-url", &url, "init"]);
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
 }
 
 #[apply(test)]
@@ -116,10 +116,10 @@ fn ignored_url_parameters_are_logged() {
     let mut env = TestEnv::new();
     env.settings.url = format!("{}?pool=5&schema=public", env.postgres.url(&env.database));
     env.write_config();
-    let ended = env.run(&["--log", "Information", "init"]);
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    assert!(ended.stderr.contains("ignoring pool: only an application's"), "{}", ended.stderr);
-    assert!(ended.stderr.contains("ignoring schema: the schema is part of outbox.table"));
+    let output = env.run(&["--log", "Information", "init"]);
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    assert!(output.stderr.contains("ignoring pool: only an application's"), "{}", output.stderr);
+    assert!(output.stderr.contains("ignoring schema: the schema is part of outbox.table"));
     let quiet = env.run(&["--log", "warning", "init"]);
     assert!(!quiet.stderr.contains("ignoring"), "{}", quiet.stderr);
     let refused = env.run(&["--log", "inof", "init"]);
@@ -135,11 +135,11 @@ fn a_demo_that_fails_leaves_nothing_behind() {
     let url = server.url("postgres");
     let arguments =
         ["--database-url", &url, "--brokers", &brokers.bootstrap_servers(), "demo", "--events", "1"];
-    let ended = run_at(Path::new("."), &[], &arguments);
-    assert_ne!(ended.code, Some(0), "{ended:#?}");
-    assert!(ended.stderr.contains("could not create the demo's topic"), "{ended:#?}");
+    let output = run_at(Path::new("."), &[], &arguments);
+    assert_ne!(output.code, Some(0), "{output:#?}");
+    assert!(output.stderr.contains("could not create the demo's topic"), "{output:#?}");
     let left = "SELECT count(*) FROM pg_database WHERE datname = 'outbox_tailer_demo'";
-    assert_eq!(server.connect("postgres").query_one(left, &[]).unwrap().get::<_, i64>(0), 0, "{ended:#?}");
+    assert_eq!(server.connect("postgres").query_one(left, &[]).unwrap().get::<_, i64>(0), 0, "{output:#?}");
 }
 
 #[apply(test)]
@@ -148,11 +148,11 @@ fn a_demo_ignores_the_configured_tables_and_reports_why_kafka_is_unreachable() {
     std::fs::write(folder.join("ours.toml"), "[[outbox]]\ntable = 'billing.events'\ntopic = 'bills'\n")
         .unwrap();
     let demo = ["--config", "ours.toml", "--database-url", &server.url("postgres"), "demo", "--events", "5"];
-    let ended = run_at(&folder, &[], &demo);
-    assert!(ended.stdout.contains("published=5 lost=0"), "{ended:#?}");
+    let output = run_at(&folder, &[], &demo);
+    assert!(output.stdout.contains("published=5 lost=0"), "{output:#?}");
     let nowhere = format!("127.0.0.1:{}", servers::free_port());
-    let ended = run_at(&folder, &[], &[&demo[..], &["--brokers", &nowhere]].concat());
-    assert!(ended.stderr.contains(&format!("could not connect to {nowhere}")), "{ended:#?}");
+    let output = run_at(&folder, &[], &[&demo[..], &["--brokers", &nowhere]].concat());
+    assert!(output.stderr.contains(&format!("could not connect to {nowhere}")), "{output:#?}");
 }
 
 #[apply(test)]

@@ -19,15 +19,15 @@ use crate::support::worker::{self, Worker};
 fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
     let mut env = TestEnv::new();
     let (slot, publication) = (env.slot.clone(), env.publication.clone());
-    let made = env.run(&["init"]);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let created = env.run(&["init"]);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
     let lines = [
         "created schema outbox_tailer, version 2".to_owned(),
         format!("created publication {publication} for \"public\".\"outbox_event\""),
         format!("created replication slot {slot}, position "),
     ];
     for line in &lines {
-        assert!(made.stdout.contains(line.as_str()), "{line}: {}", made.stdout);
+        assert!(created.stdout.contains(line.as_str()), "{line}: {}", created.stdout);
     }
     let failover: bool =
         env.value(&format!("SELECT failover FROM pg_replication_slots WHERE slot_name = '{slot}'"));
@@ -53,12 +53,12 @@ fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
     let (slot, publication) = (env.slot.clone(), env.publication.clone());
     env.sql(&format!("DROP PUBLICATION {publication}"));
     let before = env.inventory();
-    let ended = env.run(&["init"]);
-    assert_eq!(ended.code, Some(3), "{ended:#?}");
+    let output = env.run(&["init"]);
+    assert_eq!(output.code, Some(3), "{output:#?}");
     assert!(
-        ended.line().contains(&format!("publication {publication} no longer exists")),
+        output.line().contains(&format!("publication {publication} no longer exists")),
         "{}",
-        ended.line()
+        output.line()
     );
     assert_eq!(env.inventory(), before);
 
@@ -79,12 +79,12 @@ fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
 fn a_dry_run_prints_each_statement_and_changes_nothing() {
     let mut env = TestEnv::new();
     let (slot, publication) = (env.slot.clone(), env.publication.clone());
-    let dry = |env: &mut TestEnv, arguments: &[&str], says: &[&str]| {
+    let dry = |env: &mut TestEnv, arguments: &[&str], expected: &[&str]| {
         let before = env.inventory();
-        let ended = env.run(&[&["init", "--dry-run"], arguments].concat());
-        assert_eq!(ended.code, Some(0), "{arguments:?}: {}", ended.stderr);
-        for text in says {
-            assert!(ended.stdout.contains(text), "{arguments:?} does not print {text:?}: {}", ended.stdout);
+        let output = env.run(&[&["init", "--dry-run"], arguments].concat());
+        assert_eq!(output.code, Some(0), "{arguments:?}: {}", output.stderr);
+        for text in expected {
+            assert!(output.stdout.contains(text), "{arguments:?} does not print {text:?}: {}", output.stdout);
         }
         assert_eq!(env.inventory(), before);
     };
@@ -138,10 +138,10 @@ fn an_equivalent_existing_publication_is_kept() {
     env.sql(&format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert', publish_via_partition_root = true)"));
     let identity = format!("SELECT oid || ' ' || xmin FROM pg_publication WHERE pubname = '{publication}'");
     let before: String = env.value(&identity);
-    let made = env.run(&["init"]);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
-    assert!(made.stdout.contains(&format!("kept publication {publication}")), "{}", made.stdout);
-    assert!(!made.stdout.contains("note:"), "{}", made.stdout);
+    let created = env.run(&["init"]);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    assert!(created.stdout.contains(&format!("kept publication {publication}")), "{}", created.stdout);
+    assert!(!created.stdout.contains("note:"), "{}", created.stdout);
     assert_eq!(env.value::<String>(&identity), before);
     env.create_observer();
     let _worker = env.start_streaming();
@@ -161,9 +161,9 @@ fn a_publication_that_would_leave_rows_out_is_refused() {
         ("FOR TABLE outbox_event WHERE (event_type = 'A')", "row filter"),
         ("FOR TABLE outbox_event (event_id, order_id)", "column list"),
     ];
-    for (definition, says) in cases {
+    for (definition, expected) in cases {
         env.sql(&format!("CREATE PUBLICATION {publication} {definition}"));
-        env.assert_usage_error(&["init"], &[&publication, says, "does not alter"]);
+        env.assert_usage_error(&["init"], &[&publication, expected, "does not alter"]);
         env.sql(&format!("DROP PUBLICATION {publication}"));
     }
 }
@@ -176,9 +176,9 @@ fn a_publication_for_all_tables_is_accepted_with_a_note() {
     env.sql(&format!(
         "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish_via_partition_root = true)"
     ));
-    let made = env.run(&["init"]);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
-    assert!(made.stdout.contains("note: "), "{}", made.stdout);
+    let created = env.run(&["init"]);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    assert!(created.stdout.contains("note: "), "{}", created.stdout);
     let mut worker = env.start_streaming();
     let warned = worker
         .log()
@@ -201,11 +201,11 @@ fn a_publication_for_all_tables_is_accepted_with_a_note() {
     worker.stop();
     let lines = worker.log();
     assert!(lines.len() < 20, "{lines:#?}");
-    let ended = &worker.logged("session ended")[0];
-    assert!(ended["ignored_other_tables"].as_i64().unwrap() >= 10_000, "{ended}");
+    let output = &worker.logged("session ended")[0];
+    assert!(output["ignored_other_tables"].as_i64().unwrap() >= 10_000, "{output}");
     // The publication includes the worker's own tables.
     for counter in ["ignored_updates", "ignored_deletes"] {
-        assert!(ended[counter].as_i64().unwrap() >= 10_000, "{ended}");
+        assert!(output[counter].as_i64().unwrap() >= 10_000, "{output}");
     }
 }
 
@@ -214,12 +214,12 @@ fn rows_that_exist_are_refused_or_recorded_and_never_published() {
     let mut env = TestEnv::new();
     env.insert(1, 3);
     env.assert_usage_error(&["init"], &["table public.outbox_event already contains rows", "--from-now", "delete them"]);
-    let made = env.run(&["init", "--from-now"]);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let created = env.run(&["init", "--from-now"]);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
     assert!(
-        made.stdout.contains("3 rows that are already in the outbox table will not be published"),
+        created.stdout.contains("3 rows that are already in the outbox table will not be published"),
         "{}",
-        made.stdout
+        created.stdout
     );
     let recorded = format!("SELECT count(*) FROM outbox_tailer.not_streamed n JOIN outbox_event e ON n.event_id = e.event_id::text
                             WHERE n.slot = '{}' AND n.table_oid = 'outbox_event'::regclass", env.slot);
@@ -335,13 +335,13 @@ fn nothing_is_left(env: &mut TestEnv, before: &[String]) {
 /// Asserts that `init --wait 3` times out promptly with exit code 4, and reports the PID.
 fn gives_up(env: &mut TestEnv, pid: i32) {
     let (before, began) = (env.inventory(), Instant::now());
-    let ended = env.run(&["init", "--wait", "3"]);
-    assert_eq!(ended.code, Some(4), "{ended:#?}");
+    let output = env.run(&["init", "--wait", "3"]);
+    assert_eq!(output.code, Some(4), "{output:#?}");
     assert_within(began.elapsed(), Duration::from_secs(100));
-    let last = ended.stderr.lines().last().unwrap();
-    assert!(last.contains(&format!("PID {pid} (postgres")), "{}", ended.stderr);
+    let last = output.stderr.lines().last().unwrap();
+    assert!(last.contains(&format!("PID {pid} (postgres")), "{}", output.stderr);
     // The command also reports the blocker while it waits.
-    assert!(ended.stderr.lines().next().unwrap().starts_with("waiting for "), "{}", ended.stderr);
+    assert!(output.stderr.lines().next().unwrap().starts_with("waiting for "), "{}", output.stderr);
     nothing_is_left(env, &before);
 }
 
@@ -496,13 +496,13 @@ fn a_command_interrupted_while_waiting_for_writers_says_that_it_can_be_rerun() {
     for (command, signal, code) in [("drop", "INT", 130), ("accept-gap", "TERM", 143)] {
         let before = env.inventory();
         let mut child = worker::spawn(&env.config, &[command, "--wait", "600"]);
-        let mut told = BufReader::new(child.stderr.take().unwrap()).lines();
-        let waits = told.next().unwrap().unwrap();
+        let mut reported = BufReader::new(child.stderr.take().unwrap()).lines();
+        let waits = reported.next().unwrap().unwrap();
         assert!(waits.starts_with("waiting for a lock on the outbox table"), "{command}: {waits}");
         let pid = child.id().to_string();
         assert!(std::process::Command::new("kill").args(["-s", signal, &pid]).status().unwrap().success());
         assert_eq!(child.wait().unwrap().code(), Some(code), "{command}");
-        assert_eq!(told.last().unwrap().unwrap(), "outbox-tailer: interrupted; run the command again to resume");
+        assert_eq!(reported.last().unwrap().unwrap(), "outbox-tailer: interrupted; run the command again to resume");
         assert_eq!(env.inventory(), before, "{command}");
     }
     writer.batch_execute("ROLLBACK").unwrap();
@@ -513,12 +513,12 @@ fn a_command_interrupted_while_waiting_for_writers_says_that_it_can_be_rerun() {
 fn an_existing_slot_is_adopted_only_on_request() {
     let mut env = TestEnv::new();
     let (slot, publication) = (env.slot.clone(), env.publication.clone());
-    let made = format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");
-    env.sql(&made);
+    let created = format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");
+    env.sql(&created);
     // Without the publication, the slot's WAL could never be decoded.
     env.assert_usage_error(&["init", "--adopt-slot", &slot], &[&format!("publication {publication} does not")]);
     env.sql(&format!("SELECT pg_drop_replication_slot('{slot}'); CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert')"));
-    env.sql(&made);
+    env.sql(&created);
     env.assert_usage_error(&["init"], &[&format!("slot {slot} already exists"), &format!("--adopt-slot {slot}")]);
     env.assert_usage_error(&["init", "--adopt-slot", "another"], &["does not match the configured", &slot]);
     env.insert(1, 3); // committed after the slot was created, so it must arrive
@@ -580,8 +580,8 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
         insert_extra(&mut env.client, key);
     }
     env.insert(1, 1);
-    let said = old.wait_for_refusal("publication");
-    assert!(said.contains("table public.extra is set up for this"), "{said}");
+    let message = old.wait_for_refusal("publication");
+    assert!(message.contains("table public.extra is set up for this"), "{message}");
     // The old configuration's refusal is stored in the position row, but does not halt a worker
     // with the new one.
     crate::support::eventually("the refusal is in the row", || {
@@ -794,13 +794,13 @@ fn a_newer_schema_version_is_refused() {
     env.sql("INSERT INTO outbox_tailer.schema_version (version) VALUES (99)");
     let before = env.inventory();
     let mut worker = env.start();
-    let said = worker.wait_for_refusal("schema");
-    assert!(said.contains("version 99") && said.contains("upgrade outbox-tailer"), "{said}");
+    let message = worker.wait_for_refusal("schema");
+    assert!(message.contains("version 99") && message.contains("upgrade outbox-tailer"), "{message}");
     worker.stop();
     for arguments in [&["init"][..], &["run", "--exit-on-refusal"]] {
-        let ended = env.run(arguments);
-        assert_eq!(ended.code, Some(3), "{ended:#?}");
-        assert!(ended.stderr.contains("version 99"), "{}", ended.stderr);
+        let output = env.run(arguments);
+        assert_eq!(output.code, Some(3), "{output:#?}");
+        assert!(output.stderr.contains("version 99"), "{}", output.stderr);
     }
     assert_eq!(env.inventory(), before);
 }

@@ -145,9 +145,9 @@ fn a_row_filter_is_accepted_only_if_configured_and_every_event_has_a_key() {
     env.sql(&make(""));
     env.assert_usage_error(&["init"], &["has no row filter on table public.outbox_event"]);
     env.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL");
-    let said = env.assert_usage_error(&["init"], &["column order_id of table public.outbox_event allows NULL"]);
-    env.sql(said.line().split('`').nth(1).expect("a statement"));
+    let message = env.assert_usage_error(&["init"], &["column order_id of table public.outbox_event allows NULL"]);
+    env.sql(message.line().split('`').nth(1).expect("a statement"));
     env.sql(&format!("DROP PUBLICATION {publication}; {}", make("WHERE (hashint8(order_id) & 1 = 0)")));
-    let made = env.run(&["init"]);
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let created = env.run(&["init"]);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
 }

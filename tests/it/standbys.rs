@@ -79,8 +79,8 @@ fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
 
     let mut worker = env.start_streaming();
     let found = standby_findings(&env);
-    let says = format!("standby 127.0.0.1:{}: replication slot {} on this standby is left over", old.port, env.slot);
-    assert!(found.len() == 1 && found[0]["found"].as_str().unwrap().starts_with(&says), "{found:#?}");
+    let expected = format!("standby 127.0.0.1:{}: replication slot {} on this standby is left over", old.port, env.slot);
+    assert!(found.len() == 1 && found[0]["found"].as_str().unwrap().starts_with(&expected), "{found:#?}");
     let json = eventually("it streams", || Some(status(&env)).filter(|json| json["status"] == "fine"));
     assert!(json["summary"].as_str().unwrap().contains("a failover to 127.0.0.1"), "{json:#}");
     assert_eq!(json["standbys"][0]["fix"], found[0]["fix"]);
@@ -96,9 +96,9 @@ fn a_standby_that_is_not_in_the_url_causes_a_note_and_no_standby_causes_none() {
         TestEnv::on(Arc::new(Postgres::start(&["max_slot_wal_keep_size=10GB"])), servers::shared_kafka());
     env.init();
     let notes = |env: &TestEnv| -> Value {
-        let ended = env.run(&["check", "--json"]);
-        let found: Value = serde_json::from_str(&ended.stdout).unwrap();
-        assert_eq!(ended.code, Some(6), "{found:#}"); // the test broker always causes the replication_factor warning
+        let output = env.run(&["check", "--json"]);
+        let found: Value = serde_json::from_str(&output.stdout).unwrap();
+        assert_eq!(output.code, Some(6), "{found:#}"); // the test broker always causes the replication_factor warning
         found["notes"].clone()
     };
     assert_eq!(notes(&env), serde_json::json!([]));

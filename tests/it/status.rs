@@ -20,16 +20,16 @@ fn status(env: &TestEnv, arguments: &[&str], code: i32) -> (String, Value) {
     // retry.
     let ask = |how: &[&str]| {
         eventually("both servers respond", || {
-            let ended = env.run(&[how, arguments].concat());
-            (code == 4 || ended.code != Some(4)).then_some(ended)
+            let output = env.run(&[how, arguments].concat());
+            (code == 4 || output.code != Some(4)).then_some(output)
         })
     };
     // The probe for pending events times out if the WAL of other tests takes over a second to
     // decode, so retry.
     let (first, json) = eventually("both runs agree on whether events are pending", || {
-        let ended = ask(&["status"]);
-        assert_eq!((ended.code, ended.stderr.as_str()), (Some(code), ""), "{}", ended.stdout);
-        let first = ended.stdout.lines().next().unwrap().to_owned();
+        let output = ask(&["status"]);
+        assert_eq!((output.code, output.stderr.as_str()), (Some(code), ""), "{}", output.stdout);
+        let first = output.stdout.lines().next().unwrap().to_owned();
         let json = document(&ask(&["status", "--json"]));
         (first.starts_with("WAITING") == (json["status"] == "waiting")).then_some((first, json))
     });
@@ -37,9 +37,9 @@ fn status(env: &TestEnv, arguments: &[&str], code: i32) -> (String, Value) {
     (first, json)
 }
 
-fn document(ended: &CommandOutput) -> Value {
-    assert_eq!(ended.stdout.lines().count(), 1, "{ended:#?}");
-    serde_json::from_str(&ended.stdout).unwrap()
+fn document(output: &CommandOutput) -> Value {
+    assert_eq!(output.stdout.lines().count(), 1, "{output:#?}");
+    serde_json::from_str(&output.stdout).unwrap()
 }
 
 /// Returns an initialized environment whose worker listens on a known port.
@@ -59,10 +59,10 @@ fn status_is_fine_with_a_running_worker_and_does_not_disturb_it() {
     let json = eventually("the worker reports that it is streaming", || {
         let (first, json) = status(&env, &[], 0);
         let worker = &json["worker"];
-        let told = first.starts_with("FINE: streaming, ")
+        let reported = first.starts_with("FINE: streaming, ")
             && worker["state"] == "streaming"
             && worker["slot_sample"].is_object();
-        (told && json["position"]["committed_at"].is_f64()).then_some(json)
+        (reported && json["position"]["committed_at"].is_f64()).then_some(json)
     });
     load.stop();
     let walsender = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
@@ -97,8 +97,8 @@ fn without_a_worker_the_status_goes_from_waiting_to_lagging() {
     });
     assert!(first.starts_with("WAITING: events are pending, no worker has been connected"), "{first}");
     let json = eventually("a second has passed", || {
-        let ended = env.run(&["status", "--json", "--lag-seconds", "1"]);
-        (ended.code == Some(6)).then(|| document(&ended))
+        let output = env.run(&["status", "--json", "--lag-seconds", "1"]);
+        (output.code == Some(6)).then(|| document(&output))
     });
     assert_eq!(json["status"], "lagging");
     assert!(json["slot"]["lag_seconds"].as_f64().unwrap() >= 1.0, "{json:#}");
@@ -106,8 +106,8 @@ fn without_a_worker_the_status_goes_from_waiting_to_lagging() {
     let mut worker = env.start_streaming();
     env.wait_confirmed();
     eventually("the lag is gone", || {
-        let ended = env.run(&["status", "--lag-seconds", "1"]);
-        (ended.code == Some(0)).then_some(())
+        let output = env.run(&["status", "--lag-seconds", "1"]);
+        (output.code == Some(0)).then_some(())
     });
     worker.stop();
 }
@@ -173,13 +173,13 @@ fn the_lag_of_a_remote_worker_is_detected() {
     env.sql("CHECKPOINT");
     let mut worker = env.start_streaming();
     let json = eventually("it has the slot for a second and is behind", || {
-        let ended = env.run(&["status", "--json", "--lag-seconds", "1"]);
-        let json = document(&ended);
+        let output = env.run(&["status", "--json", "--lag-seconds", "1"]);
+        let json = document(&output);
         assert!(
             json["slot"]["unconfirmed_bytes"].as_u64().is_none_or(|bytes| bytes > 64 << 10),
             "too fast: {json:#}"
         );
-        (ended.code == Some(6) && json["slot"]["active_pid"].is_number()).then_some(json)
+        (output.code == Some(6) && json["slot"]["active_pid"].is_number()).then_some(json)
     });
     assert_eq!(json["status"], "lagging");
     worker.kill();
@@ -247,9 +247,9 @@ fn unreserved_comes_before_lost() {
     let (first, json) = status(&env, &[], 3);
     assert!(first.contains("is lost") && first.contains("run `outbox-tailer recover`"), "{first}");
     assert!(json["slot"]["retained_bytes"].is_null(), "{json:#}");
-    let ended = env.run(&["peek"]);
-    assert_eq!((ended.code, ended.stdout.as_str()), (Some(3), ""), "{ended:#?}");
-    assert!(ended.line().contains("is lost"), "{ended:#?}");
+    let output = env.run(&["peek"]);
+    assert_eq!((output.code, output.stdout.as_str()), (Some(3), ""), "{output:#?}");
+    assert!(output.line().contains("is lost"), "{output:#?}");
 }
 
 #[apply(test)]
@@ -313,8 +313,8 @@ fn the_workers_role_is_enough() {
     env.log_in_as_tailer();
     let (_, json) = status(&env, &[], 0);
     assert!(json["position"].is_object(), "{json:#}");
-    let ended = env.run(&["peek", "--json"]);
-    assert_eq!((ended.code, ended.stdout.lines().count()), (Some(0), 2), "{ended:#?}");
+    let output = env.run(&["peek", "--json"]);
+    assert_eq!((output.code, output.stdout.lines().count()), (Some(0), 2), "{output:#?}");
 }
 
 #[apply(test)]
@@ -326,8 +326,8 @@ fn status_and_peek_work_on_older_servers() {
         env.insert(1, 2);
         let (_, json) = status(&env, &[], 0);
         assert!(json["slot"]["lag_seconds"].is_number(), "{version}: {json:#}");
-        let ended = env.run(&["peek", "--json"]);
-        assert_eq!((ended.code, ended.stdout.lines().count()), (Some(0), 2), "{version}: {ended:#?}");
+        let output = env.run(&["peek", "--json"]);
+        assert_eq!((output.code, output.stdout.lines().count()), (Some(0), 2), "{version}: {output:#?}");
     }
 }
 

@@ -101,8 +101,8 @@ fn kafka_is_reached_over_tls_with_a_password() {
         printf 'subjectAltName=DNS:localhost,IP:127.0.0.1' > san &&
         openssl x509 -req -in broker.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 30 -extfile san -out broker.pem &&
         openssl pkcs12 -export -in broker.pem -inkey broker.key -certfile ca.pem -passout pass:changeit -out broker.p12";
-    let made = Command::new("sh").args(["-c", script]).current_dir(&folder).output().unwrap();
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let created = Command::new("sh").args(["-c", script]).current_dir(&folder).output().unwrap();
+    assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
     let port = servers::free_port();
     let jaas = "org.apache.kafka.common.security.plain.PlainLoginModule required user_tailer=\"S3cr3t\";";
     let kafka = Kafka::start(&[
@@ -274,10 +274,10 @@ fn a_demo_that_waits_for_an_open_transaction_stops_at_ctrl_c_and_leaves_no_datab
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut told = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
-    assert!(told.any(|line| line.starts_with("waiting for older transactions")));
+    let mut reported = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+    assert!(reported.any(|line| line.starts_with("waiting for older transactions")));
     assert!(Command::new("kill").args(["-s", "INT", &child.id().to_string()]).status().unwrap().success());
-    let last = told.last().unwrap();
+    let last = reported.last().unwrap();
     child.wait().unwrap();
     assert!(last.contains("interrupted"), "{last}");
     assert!(other.query("SELECT FROM pg_database WHERE datname LIKE '%demo'", &[]).unwrap().is_empty());

@@ -74,12 +74,12 @@ fn events_that_other_tables_reference_are_kept_and_the_others_are_pruned() {
         "{}",
         dry.stdout
     );
-    let ended = prune(&env, &["--max-rows", "2500"]);
-    assert!(ended.stdout.starts_with("deleted 2500 delivered events"), "{}", ended.stdout);
+    let output = prune(&env, &["--max-rows", "2500"]);
+    assert!(output.stdout.starts_with("deleted 2500 delivered events"), "{}", output.stdout);
     assert_eq!(env.value::<i64>(REFERRING_ROWS), 10, "a row of another table was changed");
-    let ended = prune(&env, &[]);
+    let output = prune(&env, &[]);
     let stay = "1 2 3 4 5 2001 2002 2003 2004 2005 2006 2007";
-    assert_eq!(env.value::<String>(REFERRED), stay, "{}", ended.stdout);
+    assert_eq!(env.value::<String>(REFERRED), stay, "{}", output.stdout);
     let reasons = [
         "2 delivered events: referenced by table sagas.saga\n",
         "2 delivered events: referenced by table public.late\n",
@@ -91,7 +91,7 @@ fn events_that_other_tables_reference_are_kept_and_the_others_are_pruned() {
     ];
     for reason in reasons {
         let line = format!("not pruned in public.outbox_event: {reason}");
-        assert!(ended.stdout.contains(&line), "{line} is not in {}", ended.stdout);
+        assert!(output.stdout.contains(&line), "{line} is not in {}", output.stdout);
     }
     assert_eq!(env.value::<i64>(REFERRING_ROWS), 10, "a row of another table was changed");
 
@@ -131,8 +131,8 @@ fn events_that_refer_to_each_other_are_pruned() {
     env.sql(
         "INSERT INTO outbox_event SELECT gen_random_uuid(), 1, 3001, 'x', '{}', lpad('3000', 32, '0')::uuid",
     );
-    let ended = prune(&env, &["--batch-rows", "700"]);
-    assert!(ended.stdout.starts_with("deleted 2990 delivered events"), "{}", ended.stdout);
+    let output = prune(&env, &["--batch-rows", "700"]);
+    assert!(output.stdout.starts_with("deleted 2990 delivered events"), "{}", output.stdout);
     assert_eq!(stored(&mut env).len(), 11, "one event is undelivered, and keeps the chain of events that it references");
 }
 
@@ -148,16 +148,16 @@ fn a_partition_that_other_tables_refer_to_is_pruned() {
     worker.stop();
     env.sql("CREATE TABLE saga (started_by uuid, at timestamptz, FOREIGN KEY (started_by, at) REFERENCES outbox_event (event_id, at))");
     env.sql("INSERT INTO saga SELECT event_id, at FROM outbox_event WHERE revision = 3");
-    let ended = prune(&env, &[]);
-    assert!(ended.stdout.starts_with("deleted 9 delivered events"), "{}", ended.stdout);
+    let output = prune(&env, &[]);
+    assert!(output.stdout.starts_with("deleted 9 delivered events"), "{}", output.stdout);
     assert!(
-        ended.stdout.contains("public.past: 1 delivered event: referenced by table public.saga"),
+        output.stdout.contains("public.past: 1 delivered event: referenced by table public.saga"),
         "{}",
-        ended.stdout
+        output.stdout
     );
     env.sql("TRUNCATE saga");
-    let ended = prune(&env, &[]);
-    assert!(ended.stdout.contains("dropped 1 partition: public.past\n"), "{}", ended.stdout);
+    let output = prune(&env, &[]);
+    assert!(output.stdout.contains("dropped 1 partition: public.past\n"), "{}", output.stdout);
 }
 
 /// Creates Debezium's outbox table with an extra column. Its random id gives no order.
@@ -186,8 +186,8 @@ fn an_unreliable_order_column_causes_a_warning() {
         let checked = env.run(&["check", "--for", "recover"]);
         assert!(checked.stdout.contains(why), "{}", checked.stdout);
         lose_slot(&mut env);
-        let ended = env.run_ok(&["recover", "--wait", "100"]);
-        assert!(ended.stderr.contains(why), "{}", ended.stderr);
+        let output = env.run_ok(&["recover", "--wait", "100"]);
+        assert!(output.stderr.contains(why), "{}", output.stderr);
         assert_eq!(env.topic.count(), 2);
     }
 }
@@ -223,8 +223,8 @@ fn one_missing_event_of_each_key_is_recovered_without_an_order() {
     let mut env = with_uuids(servers::shared_postgres(), "");
     write(&mut env, 0..30, 1..2);
     lose_slot(&mut env);
-    let ended = env.run_ok(&["recover", "--wait", "100"]);
-    assert!(ended.stdout.contains("published 30 events"), "{}", ended.stdout);
+    let output = env.run_ok(&["recover", "--wait", "100"]);
+    assert!(output.stdout.contains("published 30 events"), "{}", output.stdout);
     write(&mut env, 0..30, 2..3);
     write(&mut env, 7..9, 3..4);
     lose_slot(&mut env);
@@ -319,8 +319,8 @@ fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
     // A busy machine slows down some runs, but one wait per table would slow down all of them.
     eventually("a backfill takes less than half of the tables' intervals", || {
         let began = std::time::Instant::now();
-        let ended = env.run_ok(&["backfill"]);
-        assert!(ended.stdout.contains(&format!("published {TABLES} events")), "{}", ended.stdout);
+        let output = env.run_ok(&["backfill"]);
+        assert!(output.stdout.contains(&format!("published {TABLES} events")), "{}", output.stdout);
         (began.elapsed() < Duration::from_secs(3 * TABLES as u64 / 2)).then_some(())
     });
     for name in ["\"Sales App\".\"Outbox.3\"", "Sales App.\"Outbox.3\""] {
@@ -342,9 +342,9 @@ fn a_drain_stops_if_a_poller_is_running_and_loses_nothing() {
     );
     let poller = Poller::start(&env.settings.url, &env.brokers, &env.topic.name, 1);
     eventually("the poller works", || (env.topic.count() > 10).then_some(()));
-    let ended = env.run(&["cutover", "--drain", "--wait", "100"]);
-    assert_eq!(ended.code, Some(2), "{ended:?}");
-    assert!(ended.line().contains("a poller is still running"), "{}", ended.line());
+    let output = env.run(&["cutover", "--drain", "--wait", "100"]);
+    assert_eq!(output.code, Some(2), "{output:?}");
+    assert!(output.line().contains("a poller is still running"), "{}", output.line());
     poller.stop();
     env.run_ok(&["cutover", "--drain", "--wait", "100"]);
     let (messages, verdict) = env.wait_delivered();

@@ -31,18 +31,18 @@ fn certify(name: &str, authority: Option<&Certified>) -> Certified {
     let mut subject = X509Name::builder().unwrap();
     subject.append_entry_by_nid(Nid::COMMONNAME, name).unwrap();
     let subject = subject.build();
-    let mut made = X509::builder().unwrap();
-    made.set_subject_name(&subject).unwrap();
-    made.set_issuer_name(authority.map_or(&*subject, |a| a.certificate.subject_name())).unwrap();
-    made.set_not_before(&Asn1Time::days_from_now(0).unwrap()).unwrap();
-    made.set_not_after(&Asn1Time::days_from_now(2).unwrap()).unwrap();
-    made.set_pubkey(&key).unwrap();
+    let mut created = X509::builder().unwrap();
+    created.set_subject_name(&subject).unwrap();
+    created.set_issuer_name(authority.map_or(&*subject, |a| a.certificate.subject_name())).unwrap();
+    created.set_not_before(&Asn1Time::days_from_now(0).unwrap()).unwrap();
+    created.set_not_after(&Asn1Time::days_from_now(2).unwrap()).unwrap();
+    created.set_pubkey(&key).unwrap();
     if authority.is_none() {
-        made.set_version(2).unwrap(); // 3, counted from 0
-        made.append_extension(BasicConstraints::new().critical().ca().build().unwrap()).unwrap();
+        created.set_version(2).unwrap(); // 3, counted from 0
+        created.append_extension(BasicConstraints::new().critical().ca().build().unwrap()).unwrap();
     }
-    made.sign(authority.map_or(&key, |a| &a.key), MessageDigest::sha256()).unwrap();
-    Certified { certificate: made.build(), key }
+    created.sign(authority.map_or(&key, |a| &a.key), MessageDigest::sha256()).unwrap();
+    Certified { certificate: created.build(), key }
 }
 
 impl Certified {
@@ -91,13 +91,13 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     let connects = |env: &mut TestEnv, host: &str, user: &str, parameters: &str| {
         env.settings.url = format!("postgres://{user}@{host}:{port}/{database}?{parameters}");
         env.write_config();
-        let ended = env.run(&["init", "--dry-run"]);
-        assert!(ended.code == Some(0) || ended.stderr.lines().count() == 1, "{ended:#?}");
-        ended
+        let output = env.run(&["init", "--dry-run"]);
+        assert!(output.code == Some(0) || output.stderr.lines().count() == 1, "{output:#?}");
+        output
             .code
             .ok_or(())
             .and_then(|code| if code == 0 { Ok(()) } else { Err(()) })
-            .map_err(|()| ended.stderr)
+            .map_err(|()| output.stderr)
     };
     let root = format!("sslrootcert={}/root.crt", folder.display());
     // The certificate is version 1 and has the name only in its CN. With a password, its digest is
@@ -153,9 +153,9 @@ fn a_server_without_tls_is_fatal_at_startup_and_transient_later() {
     env.sql("ALTER SYSTEM SET ssl = off");
     reload(&mut env);
     for arguments in [&["run"][..], &["init"], &["status"]] {
-        let ended = env.run(arguments);
-        assert_eq!(ended.code, Some(2), "{arguments:?}: {ended:#?}");
-        assert!((ended.stdout + &ended.stderr).contains("has no TLS"), "does not support TLS");
+        let output = env.run(arguments);
+        assert_eq!(output.code, Some(2), "{arguments:?}: {output:#?}");
+        assert!((output.stdout + &output.stderr).contains("has no TLS"), "does not support TLS");
     }
     env.terminate("walsender");
     assert_eq!(worker.wait_for_log("does not support TLS")["ready"], false);
@@ -216,8 +216,8 @@ fn error_response(code: &str, message: &str) -> Vec<u8> {
 #[apply(test)]
 fn permanent_connection_failures_are_distinguished_from_transient_ones() {
     let mut env = TestEnv::new();
-    let mut answered = |says: Vec<u8>, mode: &str| {
-        env.settings.url = format!("postgres://app@127.0.0.1:{}/shop?sslmode={mode}", listener(says));
+    let mut answered = |expected: Vec<u8>, mode: &str| {
+        env.settings.url = format!("postgres://app@127.0.0.1:{}/shop?sslmode={mode}", listener(expected));
         env.write_config();
         worker::run(&env.config, &["init"])
     };
@@ -246,10 +246,10 @@ fn permanent_connection_failures_are_distinguished_from_transient_ones() {
         (error_response("28000", "no pg_hba.conf entry for host"), "disable", 2, "pg_hba.conf"),
         (error_response("57P03", "the database system is starting up"), "disable", 4, "starting up"),
     ];
-    for (says, mode, code, text) in cases {
-        let ended = answered(says, mode);
-        assert_eq!(ended.code, Some(code), "{text}: {ended:#?}");
-        assert!(ended.line().contains(text) && ended.stderr.lines().count() == 1, "{text}: {ended:#?}");
+    for (expected, mode, code, text) in cases {
+        let output = answered(expected, mode);
+        assert_eq!(output.code, Some(code), "{text}: {output:#?}");
+        assert!(output.line().contains(text) && output.stderr.lines().count() == 1, "{text}: {output:#?}");
     }
 }
 
@@ -336,16 +336,16 @@ fn the_replication_connection_enforces_channel_binding() {
         (Route::Mock(request(10, b"SCRAM-SHA-256-PLUS\0\0")), "does not offer channel binding"),
         (Route::Mock(b"Z\0\0\0\x05I".to_vec()), "before authentication had finished"),
     ];
-    for (route, says) in cases {
+    for (route, expected) in cases {
         let (port, received) = route_replication(env.postgres.port, route);
         env.settings.url = format!(
             "postgres://app:right@127.0.0.1:{port}/{}?sslmode=prefer&channel_binding=require",
             env.database
         );
         env.write_config();
-        let ended = env.run(&["accept-gap"]);
-        assert!(ended.code != Some(0) && ended.stderr.contains(says), "{says}: {ended:#?}");
-        assert_eq!(received.recv().unwrap(), b"", "{says}");
+        let output = env.run(&["accept-gap"]);
+        assert!(output.code != Some(0) && output.stderr.contains(expected), "{expected}: {output:#?}");
+        assert_eq!(received.recv().unwrap(), b"", "{expected}");
     }
 
     let port = env.postgres.port;

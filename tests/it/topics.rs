@@ -173,12 +173,12 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
     for new_topics in wrong {
         env.settings.kafka = format!("new_topics = {{ {new_topics} }}");
         env.write_config();
-        let says = [&format!("rejects the creation of topic {name}.events: "), "correct kafka.new_topics"];
-        env.assert_usage_error(&["init", "--dry-run"], &says);
-        env.assert_usage_error(&["init"], &says);
+        let expected = [&format!("rejects the creation of topic {name}.events: "), "correct kafka.new_topics"];
+        env.assert_usage_error(&["init", "--dry-run"], &expected);
+        env.assert_usage_error(&["init"], &expected);
         let found = findings(&env, &[]);
         let missing: Vec<&Value> = found.iter().filter(|found| found["name"] == "topic_missing").collect();
-        assert!(missing.len() == 1 && missing[0]["found"].to_string().contains(says[0]), "{found:#?}");
+        assert!(missing.len() == 1 && missing[0]["found"].to_string().contains(expected[0]), "{found:#?}");
         let fix = missing[0]["fix"].as_str().unwrap();
         assert!(fix.contains("--replication-factor 1"), "there is one broker: {fix}");
         let last = found.iter().rfind(|found| found["severity"] == "fault").unwrap();
@@ -215,13 +215,13 @@ fn a_worker_that_cannot_create_a_topic_waits_for_it_and_is_not_ready() {
     env.settings.kafka = "new_topics = { replication_factor = 9 }".to_owned();
     env.write_config();
     assert!(names(&findings(&env, &[])).contains(&"new_topics"));
-    let says = ["rejects the creation of any topic", "correct kafka.new_topics"];
-    env.assert_usage_error(&["init", "--start-over"], &says);
+    let expected = ["rejects the creation of any topic", "correct kafka.new_topics"];
+    env.assert_usage_error(&["init", "--start-over"], &expected);
     let mut worker = env.start();
     worker.wait_until_streaming();
     insert(&mut env, "a", 0..10);
-    let said = worker.wait_for_log("an event has been waiting").to_string();
-    assert!(said.contains(&format!("rejects the creation of topic {prefix}.a")), "{said}");
+    let message = worker.wait_for_log("an event has been waiting").to_string();
+    assert!(message.contains(&format!("rejects the creation of topic {prefix}.a")), "{message}");
     eventually("the worker has retried", || {
         let (code, body) = worker.get("/readyz");
         let waited = body.split_once("waiting for this topic for ")?.1;
@@ -262,9 +262,9 @@ fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
     for kind in ["a", "b", "c"] {
         insert(&mut env, kind, 0..1);
     }
-    let said = env.run_ok(&["init"]).stdout;
-    assert!(said.contains(&format!("routed to topic {prefix}.c, which does not exist")), "{said}");
-    assert!(!said.contains(&name("a")), "{said}");
+    let message = env.run_ok(&["init"]).stdout;
+    assert!(message.contains(&format!("routed to topic {prefix}.c, which does not exist")), "{message}");
+    assert!(!message.contains(&name("a")), "{message}");
     let found = env.run(&["check"]);
     assert_eq!(found.code, Some(3), "{}", found.stdout);
     assert!(found.stdout.contains(&format!("topic {prefix}.c does not exist, but rows in the outbox")));

@@ -200,8 +200,8 @@ fn a_reattached_partition_halts_the_worker() {
     insert_day(&mut env, "outbox_2", 2, 10); // never streamed
     env.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_2 FOR VALUES FROM (2) TO (3)");
     insert_day(&mut env, "outbox_event", 1, 1);
-    let said = worker.wait_for_refusal("publication");
-    assert!(said.contains("detached and attached again"), "{said}");
+    let message = worker.wait_for_refusal("publication");
+    assert!(message.contains("detached and attached again"), "{message}");
     let (confirmed, _) = env.positions();
     let last = env.committed().events.last().unwrap().end_lsn;
     assert!(confirmed < last, "nothing after the change is confirmed");
@@ -251,8 +251,8 @@ fn an_unlogged_partition_halts_the_worker() {
     insert_day(&mut env, "outbox_event", 3, 5); // not in the WAL
     insert_day(&mut env, "outbox_event", 1, 1);
     env.sql("COMMIT");
-    let said = worker.wait_for_refusal("publication");
-    assert!(said.contains("not WAL-logged"), "{said}");
+    let message = worker.wait_for_refusal("publication");
+    assert!(message.contains("not WAL-logged"), "{message}");
     worker.stop();
     let mut worker = env.start();
     worker.wait_for_refusal("publication");
@@ -283,8 +283,8 @@ fn a_foreign_table_partition_halts_the_worker() {
     env.wait_confirmed();
     env.sql(foreign);
     insert_day(&mut env, "outbox_event", 1, 1);
-    let said = worker.wait_for_refusal("publication");
-    assert!(said.contains("is not WAL-logged"), "{said}");
+    let message = worker.wait_for_refusal("publication");
+    assert!(message.contains("is not WAL-logged"), "{message}");
     worker.stop();
     let mut worker = env.start();
     worker.wait_for_refusal("publication");
@@ -320,8 +320,8 @@ fn an_outbox_attached_to_a_published_table_halts_the_worker() {
     env.sql(attach);
     env.insert(1, 1);
     env.sql("CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 2000)");
-    let said = worker.wait_for_refusal("publication");
-    assert!(said.contains("public.outbox_event is a partition or child of another table"), "{said}");
+    let message = worker.wait_for_refusal("publication");
+    assert!(message.contains("public.outbox_event is a partition or child of another table"), "{message}");
     worker.stop();
     let mut worker = env.start();
     worker.wait_for_refusal("publication");

@@ -35,11 +35,11 @@ fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wron
         env.client = env.connect();
     };
     fix(&mut env, "max_replication_slots = 5");
-    let ended = env.assert_usage_error(&["init"], &["wal_level is replica", "max_wal_senders is 0"]);
-    assert!(!ended.line().contains("max_replication_slots"), "{}", ended.line());
+    let output = env.assert_usage_error(&["init"], &["wal_level is replica", "max_wal_senders is 0"]);
+    assert!(!output.line().contains("max_replication_slots"), "{}", output.line());
     fix(&mut env, "max_wal_senders = 5");
-    let ended = env.assert_usage_error(&["init"], &["wal_level is replica"]);
-    assert!(!ended.line().contains("max_"), "{}", ended.line());
+    let output = env.assert_usage_error(&["init"], &["wal_level is replica"]);
+    assert!(!output.line().contains("max_"), "{}", output.line());
     fix(&mut env, "wal_level = logical");
     fix(&mut env, "max_replication_slots = 1");
     env.assert_usage_error(&["init"], &["max_replication_slots is 1, and 0 slots"]);
@@ -102,12 +102,12 @@ fn a_dropped_publication_is_a_refusal_even_at_the_first_start() {
     env.init();
     let publication = env.publication.clone();
     env.sql(&format!("DROP PUBLICATION {publication}"));
-    let ended = env.run(&["run", "--exit-on-refusal"]);
-    assert_eq!(ended.code, Some(3), "{ended:#?}");
+    let output = env.run(&["run", "--exit-on-refusal"]);
+    assert_eq!(output.code, Some(3), "{output:#?}");
     assert!(
-        ended.stderr.contains(&format!("publication {publication} no longer exists")),
+        output.stderr.contains(&format!("publication {publication} no longer exists")),
         "{}",
-        ended.stderr
+        output.stderr
     );
 }
 
@@ -156,12 +156,12 @@ fn bad_outbox_tables_are_named() {
 #[apply(test)]
 fn an_error_about_a_preset_column_names_the_preset_and_the_overriding_key() {
     let mut env = TestEnv::new();
-    let assert_reported = |env: &mut TestEnv, commands: &[&str], says: &[&str]| {
+    let assert_reported = |env: &mut TestEnv, commands: &[&str], expected: &[&str]| {
         for command in commands {
-            env.assert_usage_error(&[command], says);
+            env.assert_usage_error(&[command], expected);
         }
         let check = env.run(&["check"]);
-        assert!(check.code == Some(3) && says.iter().all(|text| check.stdout.contains(text)), "{check:#?}");
+        assert!(check.code == Some(3) && expected.iter().all(|text| check.stdout.contains(text)), "{check:#?}");
     };
     env.sql("ALTER TABLE outbox_event RENAME order_id TO customer_id");
     assert_reported(&mut env, &["init"], &["\"order_id\"", "default preset \"order\"", "key = "]);
@@ -238,7 +238,7 @@ fn bad_configuration_is_rejected_before_any_connection() {
         "postgres://u@localhost/d?sslmode=verify_full",
         &["sslmode=verify_full", "verify-full"],
     ));
-    for (place, line, says) in cases {
+    for (place, line, expected) in cases {
         let mut settings = good.clone();
         match place {
             "postgres" => settings.postgres = line.to_owned(),
@@ -250,7 +250,7 @@ fn bad_configuration_is_rejected_before_any_connection() {
         }
         env.settings = settings;
         env.write_config();
-        env.assert_usage_error(&["init"], says);
+        env.assert_usage_error(&["init"], expected);
     }
     env.settings = good;
     env.write_config();
@@ -362,7 +362,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
         ("OUTBOX_TAILER_OUTBOX", &outbox),
         ("OUTBOX_TAILER_WORKER_WINDOW_EVENTS", "100"),
     ];
-    let works = |ended: CommandOutput| assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    let works = |output: CommandOutput| assert_eq!(output.code, Some(0), "{}", output.stderr);
     // (a) The environment alone is enough.
     works(run_in(&all, &["init", "--wait", "100"]));
     // (b) The environment overrides the file, and a flag overrides both.
@@ -386,9 +386,9 @@ fn flags_override_the_environment_which_overrides_the_file() {
     ];
     works(run_in(&[&all[..], &foreign].concat(), &["init"]));
     // (d) An unknown variable is a configuration error.
-    let ended = run_in(&[&all[..], &[("OUTBOX_TAILER_POSTGRES_PUBLICATON", "x")]].concat(), &["init"]);
-    assert_eq!(ended.code, Some(2), "{ended:?}");
-    assert!(ended.line().contains("did you mean `OUTBOX_TAILER_POSTGRES_PUBLICATION`"), "{}", ended.line());
+    let output = run_in(&[&all[..], &[("OUTBOX_TAILER_POSTGRES_PUBLICATON", "x")]].concat(), &["init"]);
+    assert_eq!(output.code, Some(2), "{output:?}");
+    assert!(output.line().contains("did you mean `OUTBOX_TAILER_POSTGRES_PUBLICATION`"), "{}", output.line());
 }
 
 /// Returns a stopped server on which every role except `postgres` needs a SCRAM password.
@@ -442,8 +442,8 @@ fn passwords_of_any_characters_log_in() {
         env.settings.url.clone_from(url);
         env.settings.postgres.clone_from(settings);
         env.write_config();
-        let ended = env.run(&["init"]);
-        assert_eq!(ended.code, Some(0), "{settings}: {}", ended.stderr);
+        let output = env.run(&["init"]);
+        assert_eq!(output.code, Some(0), "{settings}: {}", output.stderr);
         // This tests both connections: replication for streaming, and SQL for the position row.
         let mut worker = env.start_streaming();
         env.insert(1, 1);
@@ -457,21 +457,21 @@ fn passwords_of_any_characters_log_in() {
     env.settings.postgres.clear();
     env.write_config();
     let config = env.config.to_str().unwrap().to_owned();
-    let ended = run_in(
+    let output = run_in(
         &[("HOME", "/root"), ("OUTBOX_TAILER_CONFIG", &config), ("OUTBOX_TAILER_POSTGRES_PASSWORD", literal)],
         &["init"],
     );
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
 
     // A missing or wrong password is rejected.
     env.assert_usage_error(&["init"], &["password", "127.0.0.1"]);
-    for (settings, says) in
+    for (settings, expected) in
         [("password = 'wrong'", "password authentication failed"), ("password_file = '/no/file'", "/no/file")]
     {
         env.settings.postgres = settings.to_owned();
         env.write_config();
-        env.assert_usage_error(&["init"], &[says]);
-        env.assert_usage_error(&["run"], &[says]);
+        env.assert_usage_error(&["init"], &[expected]);
+        env.assert_usage_error(&["run"], &[expected]);
     }
 }
 
@@ -491,10 +491,10 @@ fn no_secret_is_printed() {
     let runs = |env: &mut TestEnv, what: &str, code: i32, arguments: &[&str]| {
         env.write_config();
         for log in ["info", "trace"] {
-            let ended = env.run(&[&["--log", log], arguments].concat());
-            assert_eq!(ended.code, Some(code), "{what}: {ended:#?}");
-            hides(what, &ended.stderr);
-            hides(what, &ended.stdout);
+            let output = env.run(&[&["--log", log], arguments].concat());
+            assert_eq!(output.code, Some(code), "{what}: {output:#?}");
+            hides(what, &output.stderr);
+            hides(what, &output.stdout);
         }
     };
     env.settings.url = url(1, "nowhere");
@@ -546,9 +546,9 @@ fn no_secret_is_printed() {
 fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
     let mut env = TestEnv::new();
     let (slot, database) = (env.slot.clone(), env.database.clone());
-    let refuses = |env: &mut TestEnv, says: &str| {
+    let refuses = |env: &mut TestEnv, expected: &str| {
         for arguments in [&["init"][..], &["init", "--adopt-slot", &slot], &["init", "--start-over"]] {
-            env.assert_usage_error(arguments, &[&format!("slot {slot}"), says]);
+            env.assert_usage_error(arguments, &[&format!("slot {slot}"), expected]);
         }
         env.assert_usage_error(&["run"], &["init"]);
     };
@@ -591,9 +591,9 @@ fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
     env.init();
     drop_slot(&mut env);
     env.sql(&format!("SELECT pg_create_physical_replication_slot('{slot}')"));
-    let ended = env.run(&["run", "--exit-on-refusal"]);
-    assert_eq!(ended.code, Some(3), "{ended:#?}");
-    assert!(ended.stderr.contains(&format!("slot {slot} is a physical slot")), "{}", ended.stderr);
+    let output = env.run(&["run", "--exit-on-refusal"]);
+    assert_eq!(output.code, Some(3), "{output:#?}");
+    assert!(output.stderr.contains(&format!("slot {slot} is a physical slot")), "{}", output.stderr);
     drop_slot(&mut env);
 }
 
@@ -674,8 +674,8 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
     for (mode, ca, host, connects) in cases {
         set(&mut env, mode, ca, host);
         if connects {
-            let ended = env.run(&["init"]);
-            assert_eq!(ended.code, Some(0), "{mode} {host}: {ended:#?}");
+            let output = env.run(&["init"]);
+            assert_eq!(output.code, Some(0), "{mode} {host}: {output:#?}");
         } else {
             env.assert_usage_error(&["init"], &[host, "certificate"]);
         }
@@ -714,8 +714,8 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
     env.sql("SELECT pg_reload_conf()");
     crate::support::eventually("plain connections are rejected", || {
         set(&mut env, "disable", None, "localhost");
-        let ended = env.run(&["init"]);
-        (ended.code == Some(2) && ended.line().contains("pg_hba.conf")).then_some(())
+        let output = env.run(&["init"]);
+        (output.code == Some(2) && output.line().contains("pg_hba.conf")).then_some(())
     });
     set(&mut env, "require", None, "localhost");
     assert_eq!(env.run(&["init"]).code, Some(0));
@@ -752,9 +752,9 @@ fn scram_is_bound_to_the_tls_channel() {
     assert_eq!(trusted.code, Some(0), "{}", trusted.stderr);
     // The SQL session comes first, the replication session second.
     for connection in [0, 1] {
-        let ended = intercepted(&user, Some(connection));
-        assert_eq!(ended.code, Some(2), "connection {connection}: {ended:#?}");
-        assert!(ended.line().contains("channel binding"), "{}", ended.line());
+        let output = intercepted(&user, Some(connection));
+        assert_eq!(output.code, Some(2), "connection {connection}: {output:#?}");
+        assert!(output.line().contains("channel binding"), "{}", output.line());
     }
     let untouched = intercepted(&user, Some(usize::MAX));
     assert_eq!(untouched.code, Some(0), "{}", untouched.stderr);
@@ -794,9 +794,9 @@ fn an_unreachable_server_is_waited_for() {
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), shared_kafka());
     env.init();
     env.postgres.stop("fast");
-    let ended = env.run(&["init"]);
-    assert_eq!(ended.code, Some(4), "{ended:#?}");
-    assert!(ended.line().contains(&format!("127.0.0.1:{}", env.postgres.port)), "{}", ended.line());
+    let output = env.run(&["init"]);
+    assert_eq!(output.code, Some(4), "{output:#?}");
+    assert!(output.line().contains(&format!("127.0.0.1:{}", env.postgres.port)), "{}", output.line());
     let mut worker = env.start();
     let line = worker.wait_for_log("waiting: ");
     assert_eq!(line["ready"], false);

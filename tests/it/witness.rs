@@ -68,10 +68,10 @@ fn promote_a_lagging_standby(witness: &str) -> TestEnv {
 fn a_promoted_standby_without_the_last_events_is_detected_by_the_witness() {
     let mut env = promote_a_lagging_standby("");
     let mut worker = env.start();
-    let said = worker.wait_for_log("no longer in the database");
-    assert_eq!(said["level"], "ERROR");
-    let lsn = |name: &str| said[name].as_str().unwrap().parse::<postgres::types::PgLsn>().unwrap();
-    assert!(lsn("phantom_from") < lsn("phantom_to"), "{said}");
+    let message = worker.wait_for_log("no longer in the database");
+    assert_eq!(message["level"], "ERROR");
+    let lsn = |name: &str| message[name].as_str().unwrap().parse::<postgres::types::PgLsn>().unwrap();
+    assert!(lsn("phantom_from") < lsn("phantom_to"), "{message}");
     worker.wait_until_streaming();
     new_events_arrive(&mut env);
     worker.stop();
@@ -126,8 +126,8 @@ pub fn restore_a_copy(witness: &str) -> TestEnv {
 fn assert_halts_until_start_over(env: &mut TestEnv, expected: &str) {
     let before = env.topic.count();
     let mut worker = env.start();
-    let said = worker.wait_for_refusal("identity");
-    assert!(said.contains(expected), "{said}");
+    let message = worker.wait_for_refusal("identity");
+    assert!(message.contains(expected), "{message}");
     worker.kill();
     assert_eq!(env.topic.count(), before);
     env.run_ok(&["init", "--start-over", "--from-now", "--wait", "100"]);
@@ -200,8 +200,8 @@ fn an_unparsable_witness_halts_the_worker_and_start_over_rewrites_it() {
     deliver(&mut env, 10);
     std::fs::write(&file, "").unwrap();
     let mut worker = env.start();
-    let said = worker.wait_for_refusal("identity");
-    assert!(said.contains("could not parse the witness record"), "{said}");
+    let message = worker.wait_for_refusal("identity");
+    assert!(message.contains("could not parse the witness record"), "{message}");
     eventually("the refusal is recorded", || {
         env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
     });
@@ -378,10 +378,10 @@ fn the_worker_waits_for_a_missing_witness_topic_and_init_creates_it() {
     env.settings.witness = format!("topic = '{}.late'", env.database);
     env.write_config();
     let mut worker = env.start();
-    let said = worker.wait_for_log(&format!("witness topic {}.late does not exist", env.database));
-    assert!(said["message"].as_str().unwrap().contains("run `outbox-tailer init`"), "{said}");
-    let ended = env.run_ok(&["init"]);
-    assert!(ended.stdout.contains("created witness topic"), "{}", ended.stdout);
+    let message = worker.wait_for_log(&format!("witness topic {}.late does not exist", env.database));
+    assert!(message["message"].as_str().unwrap().contains("run `outbox-tailer init`"), "{message}");
+    let output = env.run_ok(&["init"]);
+    assert!(output.stdout.contains("created witness topic"), "{}", output.stdout);
     worker.wait_until_streaming();
     env.insert(1, 5);
     env.wait_delivered();

@@ -148,10 +148,10 @@ mod tests {
         descriptor().difference(&now, "p")
     }
 
-    fn check(edit: impl FnOnce(&mut Descriptor), says: &str) {
+    fn check(edit: impl FnOnce(&mut Descriptor), expected: &str) {
         match changed(edit) {
-            DescriptorDiff::Changed(what) => assert!(what.to_string().contains(says), "{what}"),
-            other => panic!("{other:?} instead of {says:?}"),
+            DescriptorDiff::Changed(what) => assert!(what.to_string().contains(expected), "{what}"),
+            other => panic!("{other:?} instead of {expected:?}"),
         }
     }
 

@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_row_filter_must_match_the_row_filter_setting() {
-        let says = |filter: Option<&str>, filtered, expected: Option<&str>| {
+        let check = |filter: Option<&str>, filtered, expected: Option<&str>| {
             let mut now = Descriptor { filtered, ..descriptor() };
             let member = now.tables.get_mut("public.o").unwrap().as_mut().unwrap().member.as_mut().unwrap();
             member.filter = filter.map(str::to_owned);
@@ -152,9 +152,9 @@ mod tests {
             assert_eq!(problem.is_some(), expected.is_some(), "{problem:?}");
             assert!(problem.is_none_or(|p| p.contains(expected.unwrap_or_default())));
         };
-        says(None, false, None);
-        says(Some("x"), true, None);
-        says(Some("x"), false, Some("has a row filter"));
-        says(None, true, Some("has no row filter"));
+        check(None, false, None);
+        check(Some("x"), true, None);
+        check(Some("x"), false, Some("has a row filter"));
+        check(None, true, Some("has no row filter"));
     }
 }

@@ -47,9 +47,9 @@ pub(crate) async fn check(
     Ok(())
 }
 
-fn unpublishable(poison: &UnpublishableEvent) -> Error {
-    let (id, table) = (quote::value(&poison.event_id), quote::text(&poison.table));
-    let why = &poison.why;
+fn unpublishable(unpublishable: &UnpublishableEvent) -> Error {
+    let (id, table) = (quote::value(&unpublishable.event_id), quote::text(&unpublishable.table));
+    let why = &unpublishable.why;
     Error::refusal(
         Refusal::Poison,
         Diagnostic::new(format!("event {id} of {table} cannot be published"))

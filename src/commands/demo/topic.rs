@@ -73,8 +73,8 @@ pub(crate) async fn create_topic(config: &Config) -> Result<()> {
     let admin = kafka::admin(&config.kafka)?;
     let topic = NewTopic::new(TOPIC, PARTITIONS, TopicReplication::Fixed(-1));
     for again in [false, true] {
-        let made = admin.create_topics([&topic], &options()).await;
-        match made.map_err(|e| Error::transient("could not create the demo's topic").with_source(e))?.into_iter().next() {
+        let created = admin.create_topics([&topic], &options()).await;
+        match created.map_err(|e| Error::transient("could not create the demo's topic").with_source(e))?.into_iter().next() {
             // An interrupted demo left the topic behind.
             Some(Err((_, RDKafkaErrorCode::TopicAlreadyExists))) if !again => delete_topic(config).await,
             Some(Err((name, code))) => return Err(Error::transient(format!("could not create topic {name}: {code}"))),

@@ -21,10 +21,10 @@ fn unescaped(text: &str) -> Option<String> {
 }
 
 /// Writes a value and returns the output as text, or `None` if the output is null.
-fn written(form: Format, column: &Column, value: Option<&str>) -> Result<Option<String>, ConvertError> {
+fn written(format: Format, column: &Column, value: Option<&str>) -> Result<Option<String>, ConvertError> {
     let mut out = b"before".to_vec();
     let value = value.map(str::as_bytes);
-    let result = write(form, column, value, &mut out);
+    let result = write(format, column, value, &mut out);
     assert_eq!(&out[..6], b"before");
     let added = String::from_utf8(out.split_off(6)).unwrap();
     match result {
@@ -59,7 +59,7 @@ fn every_type_is_written_as_debezium_published_it() {
             "nanoseconds" => Precision::Nanoseconds,
             _ => panic!("{line}"),
         };
-        let form = match converter {
+        let format = match converter {
             "connect" => Format::Connect(precision),
             "java" => Format::Java(precision),
             "json" => Format::Json { schema: false, precision },
@@ -76,7 +76,7 @@ fn every_type_is_written_as_debezium_published_it() {
                 .map_or(Vec::new(), |labels| labels.split('|').map(str::to_owned).collect()),
             ..Column::default()
         };
-        let ours = written(form, &column, unescaped(value).as_deref());
+        let ours = written(format, &column, unescaped(value).as_deref());
         if ours != Ok(unescaped(published)) {
             differ.push(format!("{line}\n  ours: {ours:?}"));
         }
@@ -183,7 +183,7 @@ fn a_numeric_follows_the_decimal_handling_mode() {
     let (java, json) =
         (Format::Java(Precision::Adaptive), Format::Json { schema: false, precision: Precision::Adaptive });
     let schema = Format::Json { schema: true, precision: Precision::Adaptive };
-    for (decimals, scale, form, value, expected) in [
+    for (decimals, scale, format, value, expected) in [
         (Decimals::String, -1, java, Some("0.00000012"), "0.00000012"),
         (Decimals::String, -1, java, Some("NaN"), "NAN"),
         (Decimals::String, 2, json, Some("1.50"), "\"1.50\""),
@@ -199,7 +199,7 @@ fn a_numeric_follows_the_decimal_handling_mode() {
             r#"{"schema":{"type":"double","optional":true,"default":7.0},"payload":1.5}"#,
         ),
     ] {
-        assert_eq!(of(decimals, scale, form, value).as_deref(), Some(expected), "{decimals:?} {value:?}");
+        assert_eq!(of(decimals, scale, format, value).as_deref(), Some(expected), "{decimals:?} {value:?}");
     }
 }
 
@@ -212,8 +212,8 @@ fn a_multi_line_default_yields_the_text_between_later_quotes() {
         ("'a\nb''c'::text", Some("")),
     ] {
         let column = Column { type_oid: 25, default: Some(default.to_owned()), ..Column::default() };
-        let form = Format::Java(Precision::Adaptive);
-        assert_eq!(written(form, &column, None).unwrap().as_deref(), expected, "{default}");
+        let format = Format::Java(Precision::Adaptive);
+        assert_eq!(written(format, &column, None).unwrap().as_deref(), expected, "{default}");
     }
 }
 
@@ -222,9 +222,9 @@ fn only_a_string_column_can_be_blank() {
     let of = |type_oid, form, value: &str| {
         is_blank(form, &Column { type_oid, ..Column::default() }, Some(value.as_bytes()))
     };
-    for form in [Format::Text, Format::Java(Precision::Adaptive)] {
-        assert!(of(25, form, "") && of(25, form, " \t\u{1}\u{1f}\n") && !of(25, form, "\u{a0}"));
-        assert!(!of(17, form, "") && !of(114, form, "{}") && !of(23, form, "0"));
+    for format in [Format::Text, Format::Java(Precision::Adaptive)] {
+        assert!(of(25, format, "") && of(25, format, " \t\u{1}\u{1f}\n") && !of(25, format, "\u{a0}"));
+        assert!(!of(17, format, "") && !of(114, format, "{}") && !of(23, format, "0"));
     }
     let column = Column { default: Some("'{}'::jsonb".to_owned()), ..payload_column() };
     assert!(is_blank(Format::Text, &column, None));

@@ -69,10 +69,10 @@ pub(in crate::core) fn write_payload(
 
 /// Returns whether a payload is null, or a string that Java's `trim()` would make empty, as in
 /// Debezium's `EventRouterDelegate`. Binary and numeric values are never blank.
-pub fn is_blank(form: Format, column: &Column, value: Option<&[u8]>) -> bool {
-    let value = match form {
+pub fn is_blank(format: Format, column: &Column, value: Option<&[u8]>) -> bool {
+    let value = match format {
         Format::Text => value.map(Cow::Borrowed),
-        _ => value_or_default(column, column.column_type(), precision(form), value),
+        _ => value_or_default(column, column.column_type(), precision(format), value),
     };
     value.is_none_or(|value| column.is_string() && value.iter().all(|byte| *byte <= b' '))
 }
@@ -153,8 +153,8 @@ fn json(
     Ok(Written::Appended)
 }
 
-fn precision(form: Format) -> Precision {
-    match form {
+fn precision(format: Format) -> Precision {
+    match format {
         Format::Text | Format::Integer => Precision::default(),
         Format::Connect(precision) | Format::Java(precision) => precision,
         Format::Json { precision, .. }
@@ -163,8 +163,8 @@ fn precision(form: Format) -> Precision {
     }
 }
 
-fn has_schema(form: Format) -> bool {
-    matches!(form, Format::Json { schema: true, .. } | Format::Expanded { schema: true, .. })
+fn has_schema(format: Format) -> bool {
+    matches!(format, Format::Json { schema: true, .. } | Format::Expanded { schema: true, .. })
 }
 
 /// The input of a converter: a column value, or an expanded JSON payload.
@@ -183,11 +183,11 @@ enum ConverterInput<'a> {
 }
 
 impl<'a> ConverterInput<'a> {
-    fn new(form: Format, column: &'a Column, value: Option<&'a [u8]>, unexpanded: &mut Option<UnexpandedReason>) -> Self {
+    fn new(format: Format, column: &'a Column, value: Option<&'a [u8]>, unexpanded: &mut Option<UnexpandedReason>) -> Self {
         let shape = column.column_type();
-        let value = value_or_default(column, shape, precision(form), value);
+        let value = value_or_default(column, shape, precision(format), value);
         let (Format::Expanded { nulls, empty_arrays, .. } | Format::ExpandedJava { nulls, empty_arrays, .. }) =
-            form
+            format
         else {
             return ConverterInput::Column { column, shape, value };
         };
@@ -319,8 +319,8 @@ fn envelope(
 }
 
 /// Returns the format for the envelope's other fields, because only the payload is expanded.
-fn without_expansion(form: Format) -> Format {
-    match form {
+fn without_expansion(format: Format) -> Format {
+    match format {
         Format::Expanded { schema, precision, .. } => Format::Json { schema, precision },
         Format::ExpandedJava { precision, .. } => Format::Java(precision),
         form => form,
@@ -377,9 +377,9 @@ fn struct_envelope<'a>(
 ) -> Result<Written, ConvertError> {
     out.extend_from_slice(b"Struct");
     let mut separator = b'{';
-    for (name, column, value, form) in fields {
+    for (name, column, value, format) in fields {
         let shape = column.column_type();
-        let content = ConverterInput::new(form, column, value, unexpanded);
+        let content = ConverterInput::new(format, column, value, unexpanded);
         if let ConverterInput::Column { value: None, .. } = content {
             continue;
         }

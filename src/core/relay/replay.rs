@@ -50,10 +50,10 @@ impl ReplayState {
 
     /// Returns the last event for the witness record of a Kafka transaction that ends now.
     /// `position` is the position that its commit reaches.
-    pub(super) fn last_published(&self, asides: &Quarantine, position: Lsn) -> Option<LastPublished> {
+    pub(super) fn last_published(&self, quarantine: &Quarantine, position: Lsn) -> Option<LastPublished> {
         let last = self.last.as_ref()?;
-        let kept = last.kept.max(asides.last_persisted_lsn());
-        let mut set_aside = asides.unpersisted();
+        let kept = last.kept.max(quarantine.last_persisted_lsn());
+        let mut set_aside = quarantine.unpersisted();
         if let Some(ReplayFilter { published, .. }) = self.filter.as_deref() {
             set_aside.extend_from_slice(&published.set_aside);
             return Some(LastPublished { set_aside, kept: kept.max(published.kept), ..published.clone() });

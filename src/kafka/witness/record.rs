@@ -156,9 +156,9 @@ mod last {
         };
         let kept = written.kept.map(|lsn| lsn.parse());
         let mut set_aside = Vec::new();
-        for (places, way) in [(written.parked, Disposition::Parked), (written.dead_letters, Disposition::DeadLetter)] {
+        for (places, disposition) in [(written.parked, Disposition::Parked), (written.dead_letters, Disposition::DeadLetter)] {
             for place in places {
-                set_aside.push((at(place)?, way));
+                set_aside.push((at(place)?, disposition));
             }
         }
         Ok(Some(LastPublished {

@@ -110,12 +110,12 @@ impl Publisher {
                 self.driver.window.resume_batching();
             }
             match self.submit(&row.format, &row.insert, SystemTime::now(), Goal::Room).await {
-                Ok(aside) => {
+                Ok(quarantined) => {
                     // The quarantined copy is kept in memory here, so it does not count against the
                     // in-flight window.
-                    aside.iter().for_each(|aside| self.driver.quarantine.mark_staged(aside.place));
+                    quarantined.iter().for_each(|aside| self.driver.quarantine.mark_staged(aside.place));
                     self.resend.sent_bytes += row.insert.len();
-                    self.resend.sent.push_back((row, aside));
+                    self.resend.sent.push_back((row, quarantined));
                 }
                 Err(e) => {
                     // After a failed delivery, the fault lies with an earlier row.
@@ -131,9 +131,9 @@ impl Publisher {
     fn forget_acknowledged(&mut self) {
         let unacknowledged = self.rows - self.acknowledged();
         let Resend { sent, sent_bytes, quarantined: set_aside, .. } = &mut self.resend;
-        for (row, aside) in sent.drain(..sent.len() - unacknowledged as usize) {
+        for (row, quarantined) in sent.drain(..sent.len() - unacknowledged as usize) {
             *sent_bytes -= row.insert.len();
-            if let (Some(aside), Some(set_aside)) = (aside, &mut *set_aside) {
+            if let (Some(aside), Some(set_aside)) = (quarantined, &mut *set_aside) {
                 // A row number is not an LSN, so store an event position that no streamed event can
                 // have.
                 let place = EventPosition { commit_lsn: Lsn::from(0), ordinal: 0 };
@@ -181,18 +181,18 @@ impl Publisher {
         }
         let Some(set_aside) = &resend.quarantined else { return Ok(()) };
         let sql = postgres::connect(&self.config.postgres).await?;
-        let mut asides =
+        let mut quarantine =
             quarantine::read(&sql.client, &self.config.postgres.slot, self.config.worker.quarantine_limit).await?;
-        for aside in set_aside {
-            match aside.way {
-                Disposition::Parked => asides.record_parked(aside.table, aside.key.clone(), aside.bytes),
-                Disposition::DeadLetter => asides.record_dead_letter(aside.commit_time_micros, aside.bytes),
+        for quarantined in set_aside {
+            match quarantined.way {
+                Disposition::Parked => quarantine.record_parked(quarantined.table, quarantined.key.clone(), quarantined.bytes),
+                Disposition::DeadLetter => quarantine.record_dead_letter(quarantined.commit_time_micros, quarantined.bytes),
             }
         }
-        for poison in &resend.rejected {
-            asides.record_rejection(poison.place, poison.event_id.clone(), poison.why.to_string());
+        for unpublishable in &resend.rejected {
+            quarantine.record_rejection(unpublishable.place, unpublishable.event_id.clone(), unpublishable.why.to_string());
         }
-        self.driver.quarantine = asides;
+        self.driver.quarantine = quarantine;
         Ok(())
     }
 }

@@ -42,18 +42,18 @@ struct Observer {
 }
 
 /// Serves HTTP and samples the slot until the process exits. Returns only if it cannot start.
-pub(crate) fn run(listener: TcpListener, config: Config, board: Arc<SharedStatus>) -> std::io::Result<()> {
+pub(crate) fn run(listener: TcpListener, config: Config, shared_status: Arc<SharedStatus>) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
     let address = format!("http://{}/", listener.local_addr()?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     tracing::info!(address, "metrics, health and status page");
-    runtime.block_on(serve(listener, config, board))
+    runtime.block_on(serve(listener, config, shared_status))
 }
 
-async fn serve(listener: TcpListener, config: Config, board: Arc<SharedStatus>) -> std::io::Result<()> {
+async fn serve(listener: TcpListener, config: Config, shared_status: Arc<SharedStatus>) -> std::io::Result<()> {
     let sampler = Arc::new(Sampler::default());
     let observer = Arc::new(Observer {
-        board: Arc::clone(&board),
+        board: Arc::clone(&shared_status),
         sampler: Arc::clone(&sampler),
         config: config.clone(),
     });
@@ -65,7 +65,7 @@ async fn serve(listener: TcpListener, config: Config, board: Arc<SharedStatus>) 
         .route("/status.json", get(status))
         .with_state(observer);
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let sampling = Arc::clone(&sampler).run(config.clone(), board);
+    let sampling = Arc::clone(&sampler).run(config.clone(), shared_status);
     tokio::join!(accept(listener, router), sampling, sampler.refresh_findings(config));
     Ok(())
 }

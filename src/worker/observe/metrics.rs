@@ -226,8 +226,8 @@ impl Scrape {
         counters(to, ("ignored", "kind"), "Changes received from the slot that produced no Kafka record, by kind.", ignored)?;
         let parked = flow.parked_events as f64;
         gauge(to, "parked_events", "Events held back in PostgreSQL until an operator retries them.", parked)?;
-        let aside = [("parked", counts.quarantined.parked), ("dead_letter", counts.quarantined.dead_letters)];
-        counters(to, ("set_aside", "way"), "Events that were parked or dead-lettered instead of being published to their topic.", aside)?;
+        let quarantined = [("parked", counts.quarantined.parked), ("dead_letter", counts.quarantined.dead_letters)];
+        counters(to, ("set_aside", "way"), "Events that were parked or dead-lettered instead of being published to their topic.", quarantined)?;
         let help = "Events in outbox_tailer.not_streamed, which this slot has not published.";
         gauge(to, "not_streamed_events", help, known(self.not_streamed_events))?;
         let unexpanded = UnexpandedReason::ALL.map(|reason| (reason.name(), counts.unexpanded.get(reason)));

@@ -190,7 +190,7 @@ impl Sampler {
     }
 
     /// Samples the slot until the thread ends.
-    pub(crate) async fn run(self: Arc<Self>, config: Config, board: Arc<SharedStatus>) {
+    pub(crate) async fn run(self: Arc<Self>, config: Config, shared_status: Arc<SharedStatus>) {
         let (mut session, mut was_silent) = (None, false);
         let mut next_count = Instant::now();
         loop {
@@ -200,7 +200,7 @@ impl Sampler {
                     let mut seen = self.state();
                     seen.failure.clear();
                     seen.answered = Some(Instant::now());
-                    seen.record(sample, &board.snapshot());
+                    seen.record(sample, &shared_status.snapshot());
                 }
                 Err(error) => {
                     session = None;
@@ -212,7 +212,7 @@ impl Sampler {
                     }
                 }
             }
-            let snapshot = board.snapshot();
+            let snapshot = shared_status.snapshot();
             let silence = self.state().unresponsive_reason(&snapshot);
             match &silence {
                 Some(silence) if !was_silent => tracing::warn!(ready = false, "{silence}"),
@@ -276,13 +276,13 @@ mod tests {
 
     #[test]
     fn recent_latency_excludes_older_events() {
-        let (board, mut latency) = (SharedStatus::new(), LatencyHistogram::default());
+        let (shared_status, mut latency) = (SharedStatus::new(), LatencyHistogram::default());
         (0..1000).for_each(|_| latency.record(20_000_000)); // a backlog, hours ago
         let mut seen = SamplerState::default();
         seen.latencies.push_back((SystemTime::now() - Duration::from_secs(300), latency));
         (0..10).for_each(|_| latency.record(1_500));
-        board.set_progress(StreamProgress { counts: EventCounts { latency, ..EventCounts::default() }, ..StreamProgress::default() });
-        let (recent, within) = seen.recent_latency(&board.snapshot());
+        shared_status.set_progress(StreamProgress { counts: EventCounts { latency, ..EventCounts::default() }, ..StreamProgress::default() });
+        let (recent, within) = seen.recent_latency(&shared_status.snapshot());
         assert_eq!((recent.count(), within.as_secs()), (10, 300));
         assert!(recent.quantile_ms(0.99).unwrap() <= 2.0);
     }

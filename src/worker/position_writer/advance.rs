@@ -42,8 +42,8 @@ impl PositionStore {
     }
 
     /// Stages the quarantined events that are not staged yet.
-    pub(super) async fn stage(&mut self, asides: &[Arc<QuarantinedEvent>]) -> Result<(), AdvanceError> {
-        let mut rest = &asides[asides.partition_point(|aside| Some(aside.place) <= self.last_staged)..];
+    pub(super) async fn stage(&mut self, quarantine: &[Arc<QuarantinedEvent>]) -> Result<(), AdvanceError> {
+        let mut rest = &quarantine[quarantine.partition_point(|quarantined| Some(quarantined.place) <= self.last_staged)..];
         while !rest.is_empty() {
             let count =
                 self.query_in_time(quarantine::insert_batch(&self.sql.client, &self.staging_name, rest)).await?;
@@ -92,8 +92,8 @@ impl PositionStore {
                 request
                     .quarantined
                     .iter()
-                    .filter(|aside| aside.place.commit_lsn < lsn)
-                    .for_each(|aside| log_quarantined(aside));
+                    .filter(|quarantined| quarantined.place.commit_lsn < lsn)
+                    .for_each(|quarantined| log_quarantined(quarantined));
                 self.confirmed = lsn;
                 self.written = Instant::now();
                 return Ok(WriterEvent::Committed { lsn, wal_end: self.wal_end });
@@ -210,17 +210,17 @@ impl PositionStore {
 }
 
 /// Logs a quarantined event, unless it is only parked behind an earlier event with the same key.
-fn log_quarantined(aside: &QuarantinedEvent) {
-    let Some(why) = &aside.why else { return };
-    let then = match aside.way {
-        Disposition::Parked if aside.key.is_none() => "it was parked; see `outbox-tailer parked`",
+fn log_quarantined(quarantined: &QuarantinedEvent) {
+    let Some(why) = &quarantined.why else { return };
+    let then = match quarantined.way {
+        Disposition::Parked if quarantined.key.is_none() => "it was parked; see `outbox-tailer parked`",
         Disposition::Parked => "it was parked, and later events with the same key are parked behind it; see `outbox-tailer parked`",
         Disposition::DeadLetter => "it was sent to the dead-letter topic",
     };
-    let key = aside.key.as_deref().map(texts::display);
+    let key = quarantined.key.as_deref().map(texts::display);
     tracing::warn!(
-        table = aside.table_name,
-        event_id = aside.event_id,
+        table = quarantined.table_name,
+        event_id = quarantined.event_id,
         key = key.as_deref(),
         "an event cannot be published: {why}; {then}"
     );

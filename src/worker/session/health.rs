@@ -112,16 +112,16 @@ impl Session {
     /// Logs when witness writes stall or resume. A stalled position row is logged elsewhere.
     fn watch_position(&self, stats: &mut SessionStats) {
         let (flush, acknowledged) = (&self.state.flush, self.state.progress().confirmable());
-        let (told, persisted) = (flush.confirmed_flush_lsn(), flush.position());
-        let waits = told < persisted || acknowledged.is_some_and(|p| p.events_end > persisted);
-        let moved = stats.stalled.is_none_or(|(was, _)| was != told);
+        let (confirmed, persisted) = (flush.confirmed_flush_lsn(), flush.position());
+        let waits = confirmed < persisted || acknowledged.is_some_and(|p| p.events_end > persisted);
+        let moved = stats.stalled.is_none_or(|(was, _)| was != confirmed);
         stats.stalled = match stats.stalled {
             _ if !waits => None,
             Some(since) if !moved => Some(since),
-            _ => Some((told, Instant::now())),
+            _ => Some((confirmed, Instant::now())),
         };
         let is_held_up = stats.busy.is_none()
-            && told < persisted
+            && confirmed < persisted
             && stats.stalled.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER);
         if is_held_up && !stats.stall_logged {
             tracing::warn!(

@@ -61,8 +61,8 @@ impl Session {
     }
 
     /// Passes the topic resolver's result to the router, so that the waiting event can continue.
-    pub(super) fn on_topics_resolved(&mut self, stats: &mut SessionStats, met: Result<TopicResolution>) -> Result<()> {
-        match met {
+    pub(super) fn on_topics_resolved(&mut self, stats: &mut SessionStats, resolution: Result<TopicResolution>) -> Result<()> {
+        match resolution {
             Ok(TopicResolution::Rejected { topic, why }) => self.state.relay.driver.router.reject_topic(topic, why),
             Ok(TopicResolution::Topics(topics)) => {
                 for (topic, there) in topics {

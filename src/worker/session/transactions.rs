@@ -16,10 +16,10 @@ pub(crate) struct TransactionState {
 }
 
 impl Session {
-    pub(super) fn commit(&mut self, held: Checkpoint) -> Result<()> {
+    pub(super) fn commit(&mut self, checkpoint: Checkpoint) -> Result<()> {
         let transactions =
             self.transactions.as_mut().ok_or_else(|| Error::bug("a commit was requested, but Kafka transactions are not in use"))?;
-        let record = WitnessRecord::new(&transactions.slot, held, true);
+        let record = WitnessRecord::new(&transactions.slot, checkpoint, true);
         let value = serde_json::to_vec(&record).map_err(|e| Error::bug("could not serialize the witness record").with_source(e))?;
         let key = WitnessRecord::key(&record.slot, &record.system_identifier);
         let topic = transactions.topic.clone();

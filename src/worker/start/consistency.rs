@@ -22,7 +22,7 @@ pub(crate) async fn verify(
     mut stream: ReplicationStream,
     client: &Client,
     config: &Config,
-    board: &SharedStatus,
+    shared_status: &SharedStatus,
     check: ConsistencyCheck,
     from: Lsn,
 ) -> Result<ReplicationStream> {
@@ -32,7 +32,7 @@ pub(crate) async fn verify(
         if log.allows("") {
             let text = format!("PostgreSQL sent a notice: {text}");
             tracing::warn!(ready = false, "{text}");
-            board.set_state(WorkerState::Blocked, &text);
+            shared_status.set_state(WorkerState::Blocked, &text);
         }
     };
     match (ConsistentPointSearch { stream: &mut stream, client, config }).verify(check, warn).await? {

@@ -21,11 +21,11 @@ fn recreate(env: &mut TestEnv, rest: &str) {
 }
 
 /// Asserts that the dry run and the real run both refuse, and that neither changes anything.
-fn both_refuse(env: &mut TestEnv, arguments: &[&str], says: &str) {
+fn both_refuse(env: &mut TestEnv, arguments: &[&str], expected: &str) {
     let rows = "SELECT coalesce(string_agg(r::text, ',' ORDER BY event_id), '') FROM outbox_event r";
     let before: String = env.value(rows);
-    env.assert_usage_error(&[arguments, &["--dry-run"]].concat(), &[says]);
-    env.assert_usage_error(arguments, &[says]);
+    env.assert_usage_error(&[arguments, &["--dry-run"]].concat(), &[expected]);
+    env.assert_usage_error(arguments, &[expected]);
     assert_eq!(env.value::<String>(rows), before);
     assert!(!env.value::<bool>("SELECT EXISTS (SELECT FROM pg_trigger WHERE tgname = '~outbox_tailer')"));
 }
@@ -45,7 +45,7 @@ fn a_flag_that_would_make_inserts_fail_is_refused() {
     let after = "; CREATE TABLE queue (sent boolean CHECK (NOT sent)); ALTER TABLE outbox_event ADD PRIMARY KEY (event_id);
                  CREATE FUNCTION enqueue() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO queue VALUES (NEW.sent); RETURN NULL; END';
                  CREATE TRIGGER enqueue AFTER INSERT ON outbox_event FOR EACH ROW EXECUTE FUNCTION enqueue()";
-    for (rest, says) in [
+    for (rest, expected) in [
         (&*format!("{below} {}", by("sent", "part")), "partition key of public.part"),
         (&by("(sent IS TRUE)", "outbox_event"), "partition key of public.outbox_event"),
         ("; CREATE UNIQUE INDEX once ON outbox_event (order_id) WHERE sent", "unique index public.once"),
@@ -67,7 +67,7 @@ fn a_flag_that_would_make_inserts_fail_is_refused() {
     ] {
         recreate(&mut env, rest);
         env.sql(INSERT);
-        both_refuse(&mut env, FLAG, says);
+        both_refuse(&mut env, FLAG, expected);
         env.sql(INSERT);
     }
     recreate(&mut env, statuses);
@@ -127,12 +127,12 @@ fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
     let before = env.inventory();
     for arguments in [FLAG, &after_id] {
         for dry_run in [&["--dry-run"][..], &[]] {
-            let ended = env.run_retrying_timeouts(&[arguments, dry_run].concat());
-            assert_eq!(ended.code, Some(3), "{arguments:?} {dry_run:?}: {ended:#?}");
+            let output = env.run_retrying_timeouts(&[arguments, dry_run].concat());
+            assert_eq!(output.code, Some(3), "{arguments:?} {dry_run:?}: {output:#?}");
             assert!(
-                ended.line().contains("event 3 of public.outbox_event cannot be published"),
+                output.line().contains("event 3 of public.outbox_event cannot be published"),
                 "{}",
-                ended.line()
+                output.line()
             );
         }
     }

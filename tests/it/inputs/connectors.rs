@@ -32,12 +32,12 @@ fn adopt(connector: impl AsRef<[u8]>, connect_worker: Option<&str>) -> CommandOu
 
 /// Returns the output for the connector with more settings, and the settings that it marks as differences.
 fn with(more: &str, connect_worker: Option<&str>) -> (String, Vec<String>) {
-    let ended = adopt(format!("{PROPERTIES}{more}\n"), connect_worker);
-    assert_eq!(ended.code, Some(0), "{more}: {ended:#?}");
+    let output = adopt(format!("{PROPERTIES}{more}\n"), connect_worker);
+    assert_eq!(output.code, Some(0), "{more}: {output:#?}");
     let marked =
-        ended.stdout.lines().filter_map(|line| Some(line.strip_prefix("! ")?.split_once(':')?.0.to_owned()));
+        output.stdout.lines().filter_map(|line| Some(line.strip_prefix("! ")?.split_once(':')?.0.to_owned()));
     let marked = marked.collect();
-    (ended.stdout, marked)
+    (output.stdout, marked)
 }
 
 #[apply(test)]
@@ -67,8 +67,8 @@ fn properties_are_read_in_latin_1_and_with_any_line_ends() {
         let text = text.replace('\n', line_end);
         let latin1: Vec<u8> = text.chars().map(|c| u8::try_from(c).unwrap()).collect();
         for bytes in [latin1, text.into_bytes()] {
-            let ended = adopt(bytes, None);
-            assert_eq!(ended.stdout, expected, "{line_end:?}: {}", ended.stderr);
+            let output = adopt(bytes, None);
+            assert_eq!(output.stdout, expected, "{line_end:?}: {}", output.stderr);
         }
     }
 }
@@ -76,7 +76,7 @@ fn properties_are_read_in_latin_1_and_with_any_line_ends() {
 #[apply(test)]
 fn a_file_that_only_registers_a_connector_is_named() {
     let class = "io.debezium.connector.postgresql.PostgresConnector";
-    for (text, says) in [
+    for (text, expected) in [
         (
             format!("CREATE SOURCE CONNECTOR shop WITH (\n  'connector.class' = '{class}'\n);"),
             "a ksqlDB statement",
@@ -95,9 +95,9 @@ fn a_file_that_only_registers_a_connector_is_named() {
             "Terraform",
         ),
     ] {
-        let ended = adopt(&text, None);
-        assert_eq!(ended.code, Some(2), "{text}");
-        assert!(ended.line().contains(says) && ended.line().contains("GET /connectors/"), "{}", ended.line());
+        let output = adopt(&text, None);
+        assert_eq!(output.code, Some(2), "{text}");
+        assert!(output.line().contains(expected) && output.line().contains("GET /connectors/"), "{}", output.line());
     }
     assert!(with("# curl -d @this $URL\nsnapshot.note=curl it", None).0.contains("[[outbox]]"));
 }

@@ -11,9 +11,9 @@ fn config_error(postgres: &str, rest: &str, arguments: &[&str]) -> String {
         "[postgres]\nurl = 'postgres://u@127.0.0.1:1/d'\n{postgres}\n[kafka]\nbrokers = '127.0.0.1:1'\n{rest}\n"
     );
     std::fs::write(&file, text).unwrap();
-    let ended = worker::run(&file, arguments);
-    assert_eq!(ended.code, Some(2), "{postgres} {rest}: {ended:#?}");
-    ended.stderr
+    let output = worker::run(&file, arguments);
+    assert_eq!(output.code, Some(2), "{postgres} {rest}: {output:#?}");
+    output.stderr
 }
 
 #[apply(test)]
@@ -29,9 +29,9 @@ fn every_file_has_a_size_limit() {
         for arguments in
             [&["--config", file, "init"][..], &["adopt", file], &["adopt", connector, "--worker", file]]
         {
-            let ended = worker::run_in(&[], arguments);
-            assert_eq!(ended.code, Some(2), "{arguments:?}: {ended:#?}");
-            errors.push(ended.stderr);
+            let output = worker::run_in(&[], arguments);
+            assert_eq!(output.code, Some(2), "{arguments:?}: {output:#?}");
+            errors.push(output.stderr);
         }
         for keys in
             ["password_file = 'F'", "tls_ca_file = 'F'", "tls_certificate_file = 'F'\ntls_key_file = 'F'"]
@@ -52,7 +52,7 @@ fn every_file_has_a_size_limit() {
 #[apply(test)]
 fn a_topic_template_that_no_event_can_complete_is_rejected_at_start() {
     let long = format!("topic = '{}{{kind}}'", "x".repeat(250));
-    for (topic, says) in [
+    for (topic, expected) in [
         ("topic = 'events.{kind} '", "U+0020"),
         ("topic = '{kind}\u{a0}v1'", "U+00A0"),
         ("topic = 'events.${kind}'", "'$'"),
@@ -60,7 +60,7 @@ fn a_topic_template_that_no_event_can_complete_is_rejected_at_start() {
         (&long, "longer than the 249"),
     ] {
         let error = config_error("", &format!("[[outbox]]\ntable = 'o'\n{topic}"), &["init"]);
-        assert!(error.contains(says), "{topic}: {error}");
+        assert!(error.contains(expected), "{topic}: {error}");
     }
 }
 

@@ -53,8 +53,8 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
     let published = format!("published {} events", tables * topics);
     env.sql(&insert);
     drop_slot(&mut env);
-    let ended = recovers(&env, &[]);
-    assert!(ended.stdout.contains(&published), "{ended:#?}");
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains(&published), "{output:#?}");
     env.sql(&insert);
     drop_slot(&mut env);
     env.postgres.stop("fast");
@@ -73,9 +73,9 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
     let statements = |env: &TestEnv| env.postgres.log().matches("LOG:  ").count();
     let before = statements(&env);
     let began = Instant::now();
-    let ended = recovers(&env, &[]);
+    let output = recovers(&env, &[]);
     let time = began.elapsed();
-    assert!(ended.stdout.contains(&published), "{ended:#?}");
+    assert!(output.stdout.contains(&published), "{output:#?}");
     let work = Work { statements: statements(&env) - before, reads: reads.load(Ordering::Relaxed), time };
     eprintln!("tables={tables} topics={topics} {work:?}");
     work

@@ -40,8 +40,8 @@ fn environment(on_poison: &str, properties: &str, kafka: &str) -> (TestEnv, Vec<
 }
 
 fn report(env: &TestEnv) -> [u64; 4] {
-    let ended = recovers(env, &["--json"]);
-    let report: Value = serde_json::from_str(ended.stdout.lines().last().unwrap()).unwrap();
+    let output = recovers(env, &["--json"]);
+    let report: Value = serde_json::from_str(output.stdout.lines().last().unwrap()).unwrap();
     ["published", "unpublishable", "parked", "dead_letters"].map(|key| report[key].as_u64().unwrap_or(0))
 }
 
@@ -96,13 +96,13 @@ fn backfill_does_not_apply_on_poison_and_names_the_event_that_the_broker_rejects
     report(&env);
     env.sql("DELETE FROM outbox_tailer.set_aside");
     let mut worker = env.start_streaming();
-    let ended = env.run_retrying_timeouts(&["backfill", "--key", "4"]);
+    let output = env.run_retrying_timeouts(&["backfill", "--key", "4"]);
     worker.stop();
-    assert!(ended.code == Some(3) && ended.stderr.contains(&large[2]), "{ended:#?}");
+    assert!(output.code == Some(3) && output.stderr.contains(&large[2]), "{output:#?}");
     // A Kafka transaction that `backfill` has left open would outlast this wait.
     drop_slot(&mut env);
-    let ended = env.run_retrying_timeouts(&["recover", "--wait", "15"]);
-    assert_eq!(ended.code, Some(0), "{ended:#?}");
+    let output = env.run_retrying_timeouts(&["recover", "--wait", "15"]);
+    assert_eq!(output.code, Some(0), "{output:#?}");
 }
 
 #[apply(test)]
@@ -111,18 +111,18 @@ fn the_limit_on_parked_events_holds() {
     let (mut env, _) = environment("park_key", "", "");
     env.settings.worker = "set_aside_max_events = 5".to_owned();
     env.write_config();
-    let ended = env.run_retrying_timeouts(&["recover", "--wait", "100"]);
-    assert!(ended.code == Some(3) && ended.stderr.contains("worker.set_aside_max_events is 5"), "{ended:#?}");
+    let output = env.run_retrying_timeouts(&["recover", "--wait", "100"]);
+    assert!(output.code == Some(3) && output.stderr.contains("worker.set_aside_max_events is 5"), "{output:#?}");
     assert!(quarantined_ids(&mut env).is_empty());
 }
 
 #[apply(test)]
 fn one_run_reports_all_unpublishable_events() {
     let (mut env, large) = environment("stop", "", "");
-    let ended = env.run_retrying_timeouts(&["recover", "--wait", "100"]);
-    assert!(ended.code == Some(3) && ended.stderr.contains("3 events cannot be published"), "{ended:#?}");
+    let output = env.run_retrying_timeouts(&["recover", "--wait", "100"]);
+    assert!(output.code == Some(3) && output.stderr.contains("3 events cannot be published"), "{output:#?}");
     assert_eq!(env.topic.count(), 6, "nothing follows the first of them");
-    let skips: Vec<&str> = ended.stderr.rsplit_once(", add ").unwrap().1.split_whitespace().collect();
+    let skips: Vec<&str> = output.stderr.rsplit_once(", add ").unwrap().1.split_whitespace().collect();
     assert_eq!(
         skips.iter().skip(1).step_by(2).map(|id| (*id).to_owned()).collect::<HashSet<_>>(),
         large.iter().cloned().collect()
@@ -147,8 +147,8 @@ fn check_rejected_batches(code: i16, records: i32, events: i64) {
         _ => Action::Forward,
     });
     proxy.set_round_trip(Duration::from_millis(10)); // lets batches grow
-    let ended = recovers(&env, &["--log", "info"]);
-    assert!(ended.stderr.contains("resending with a new producer"), "{ended:#?}");
+    let output = recovers(&env, &["--log", "info"]);
+    assert!(output.stderr.contains("resending with a new producer"), "{output:#?}");
     check_topic(&mut env, &[]);
 }
 

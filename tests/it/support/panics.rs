@@ -12,8 +12,8 @@ pub fn install_hook() {
     let usual = take_hook();
     set_hook(Box::new(move |panic: &PanicHookInfo<'_>| {
         let at = panic.location().map(ToString::to_string).unwrap_or_default();
-        let said = panic.payload_as_str().unwrap_or("?");
-        MESSAGES.lock().unwrap().push((current().id(), format!("{at}: {}", shortened(said))));
+        let message = panic.payload_as_str().unwrap_or("?");
+        MESSAGES.lock().unwrap().push((current().id(), format!("{at}: {}", shortened(message))));
         usual(panic);
     }));
 }
@@ -22,9 +22,9 @@ pub fn install_hook() {
 pub fn expect_panic(job: impl FnOnce() + UnwindSafe) -> bool {
     let before = MESSAGES.lock().unwrap().len();
     let panics = catch_unwind(job).is_err();
-    let mut said = MESSAGES.lock().unwrap();
-    let since = said.split_off(before);
-    said.extend(since.into_iter().filter(|(thread, _)| *thread != current().id()));
+    let mut message = MESSAGES.lock().unwrap();
+    let since = message.split_off(before);
+    message.extend(since.into_iter().filter(|(thread, _)| *thread != current().id()));
     panics
 }
 
@@ -35,12 +35,12 @@ pub fn print_summary() {
 }
 
 /// Shortens a long message to its beginning and end.
-fn shortened(said: &str) -> String {
+fn shortened(message: &str) -> String {
     const PART: usize = 600;
-    let said: Vec<char> = said.split_whitespace().collect::<Vec<_>>().join(" ").chars().collect();
+    let message: Vec<char> = message.split_whitespace().collect::<Vec<_>>().join(" ").chars().collect();
     let text = |part: &[char]| part.iter().collect::<String>();
-    match said.len() {
-        0..=1200 => text(&said),
-        length => format!("{} […] {}", text(&said[..PART]), text(&said[length - PART..])),
+    match message.len() {
+        0..=1200 => text(&message),
+        length => format!("{} […] {}", text(&message[..PART]), text(&message[length - PART..])),
     }
 }

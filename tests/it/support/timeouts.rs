@@ -12,7 +12,7 @@ thread_local! {
 /// Runs each job in its own thread. Propagates the first failure, including whether it was a
 /// timeout.
 pub fn run_parallel<T: Send>(jobs: impl IntoIterator<Item = impl FnOnce() -> T + Send>) -> Vec<T> {
-    let ended = std::thread::scope(|scope| {
+    let output = std::thread::scope(|scope| {
         let begin = |job| scope.spawn(|| (catch_unwind(AssertUnwindSafe(job)), take_timed_out()));
         let threads: Vec<_> = jobs.into_iter().map(begin).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
@@ -23,7 +23,7 @@ pub fn run_parallel<T: Send>(jobs: impl IntoIterator<Item = impl FnOnce() -> T +
             resume_unwind(why)
         })
     };
-    ended.into_iter().map(give).collect()
+    output.into_iter().map(give).collect()
 }
 
 /// Fails the test with a timeout. Do not use it for events that never arrive, because they might be
