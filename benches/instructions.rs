@@ -29,7 +29,8 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let recorded = std::fs::read_to_string(RECORD).unwrap_or_default();
-    let (mut counted, mut failed) = (String::new(), false);
+    let mut counted = String::new();
+    let mut failed = false;
     for (name, _) in STAGES {
         let per_event = (instructions(name, 11) - instructions(name, 1)) as f64 / (10 * EVENTS) as f64;
         let before = recorded.lines().find_map(|l| l.strip_prefix(name)?.trim().parse::<f64>().ok());

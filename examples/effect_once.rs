@@ -76,7 +76,8 @@ async fn apply(database: &mut Client, message: &BorrowedMessage<'_>) -> Result<(
         std::str::from_utf8(value.ok_or_else(|| format!("the message has no {name} header"))?)
             .map_err(|e| e.to_string())
     };
-    let (id, revision) = (header("id")?, header("revision")?.parse::<i64>()?);
+    let id = header("id")?;
+    let revision = header("revision")?.parse::<i64>()?;
     let order: i64 = std::str::from_utf8(message.key().unwrap_or_default())?.parse()?;
     let payload = std::str::from_utf8(message.payload().unwrap_or(b"{}"))?;
 

@@ -131,7 +131,8 @@ pub(crate) struct ProgressMeter {
 
 impl ProgressMeter {
     pub(crate) fn new(what: impl Into<String>, total: Option<u64>) -> Self {
-        let (now, on_terminal) = (Instant::now(), sink().is_interactive());
+        let now = Instant::now();
+        let on_terminal = sink().is_interactive();
         ProgressMeter { label: what.into(), total, began: now, last_printed: now, on_terminal }
     }
 

@@ -264,7 +264,9 @@ impl<'a> Recovery<'a> {
         let columns = self.tables.iter().zip(&self.config.tables).filter(|_| self.includes_bypassed);
         for (stored, table) in columns {
             let Some(column) = &stored.owner_column else { continue };
-            let (table, name, pending) = (qualified(table), column.quoted(), column.is_pending());
+            let table = qualified(table);
+            let name = column.quoted();
+            let pending = column.is_pending();
             // The subquery selects the rows that were published, which excludes those of other
             // slots.
             let StoredTable { id, from, not_streamed: on_record, .. } = stored;

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 /// Returns each file of `src/` outside `folder`, with runs of whitespace collapsed to one space.
 fn files_outside(folder: &str) -> Vec<(PathBuf, String)> {
-    let (mut folders, mut files) = (vec![PathBuf::from("src")], Vec::new());
+    let mut folders = vec![PathBuf::from("src")];
+    let mut files = Vec::new();
     while let Some(at) = folders.pop() {
         for entry in fs::read_dir(at).unwrap() {
             let path = entry.unwrap().path();
@@ -24,7 +25,8 @@ fn files_outside(folder: &str) -> Vec<(PathBuf, String)> {
 /// have binaries.
 #[test]
 fn cargo_install_from_git_finds_one_package() {
-    let (mut folders, mut packages) = (vec![PathBuf::from(".")], Vec::new());
+    let mut folders = vec![PathBuf::from(".")];
+    let mut packages = Vec::new();
     while let Some(at) = folders.pop() {
         for entry in fs::read_dir(at).unwrap().map(|entry| entry.unwrap()) {
             let name = entry.file_name().into_string().unwrap();
@@ -259,7 +261,8 @@ fn no_two_files_depend_on_each_other() {
     };
     let needs: Vec<Vec<usize>> = (0..files.len()).map(needs).collect();
     for start in 0..files.len() {
-        let (mut open, mut seen) = (needs[start].clone(), vec![false; files.len()]);
+        let mut open = needs[start].clone();
+        let mut seen = vec![false; files.len()];
         while let Some(at) = open.pop() {
             assert!(at != start, "{} is part of a dependency cycle", files[start].display());
             if !std::mem::replace(&mut seen[at], true) {

@@ -52,8 +52,10 @@ fn decode(measure: Measure<'_>) {
 
 /// Extracts events from messages.
 fn map(measure: Measure<'_>) {
-    let (table, inserts) = (table(), inserts());
-    let (binding, tuples) = (binding(&table), tuples(&inserts));
+    let table = table();
+    let inserts = inserts();
+    let binding = binding(&table);
+    let tuples = tuples(&inserts);
     measure(&mut || {
         for tuple in &tuples {
             black_box(binding.event(&table.mapping, black_box(tuple)).unwrap());
@@ -64,8 +66,10 @@ fn map(measure: Measure<'_>) {
 /// Extracts events and builds their records. The two are measured together because a record
 /// consumes its event's headers.
 fn route(measure: Measure<'_>) {
-    let (table, inserts) = (table(), inserts());
-    let (binding, tuples) = (binding(&table), tuples(&inserts));
+    let table = table();
+    let inserts = inserts();
+    let binding = binding(&table);
+    let tuples = tuples(&inserts);
     measure(&mut || {
         for tuple in &tuples {
             let event = binding.event(&table.mapping, black_box(tuple)).unwrap();
@@ -112,7 +116,9 @@ fn relay_with_policy(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&
 }
 
 fn measure_relay(measure: Measure<'_>, mut relay: Relay) {
-    let (begin, commit, inserts) = (wire::begin(1), wire::commit(1, 2), inserts());
+    let begin = wire::begin(1);
+    let commit = wire::commit(1, 2);
+    let inserts = inserts();
     assert!(relay.read(&relation(), Duration::ZERO).unwrap().is_none());
     let mut published = Vec::new();
     measure(&mut || {
@@ -161,7 +167,9 @@ fn relation() -> Vec<u8> {
 
 fn inserts() -> Vec<Vec<u8>> {
     let insert = |n: u64| {
-        let (id, key, revision) = (format!("00000000-0000-0000-0000-{n:012x}"), n % 100, n / 100 + 1);
+        let id = format!("00000000-0000-0000-0000-{n:012x}");
+        let key = n % 100;
+        let revision = n / 100 + 1;
         let payload = format!(r#"{{"note": "{}", "orderId": {key}}}"#, "x".repeat(180));
         let values: [&str; 5] = [&id, &key.to_string(), &revision.to_string(), "OrderPaid", &payload];
         wire::insert(wire::OUTBOX_OID, &values.map(Some))

@@ -148,7 +148,9 @@ mod tests {
     fn writes_back_off_while_a_transaction_stays_open() {
         let mut waits = SyncCommitTracker::default();
         let open = |end| waiting(end, &["1 7"]);
-        let (mut now, mut wrote, mut writes) = (Duration::ZERO, Duration::ZERO, 0);
+        let mut now = Duration::ZERO;
+        let mut wrote = Duration::ZERO;
+        let mut writes = 0;
         let mut end = 100;
         while now < Duration::from_secs(60) {
             if waits.should_write(&open(end), now - wrote) {

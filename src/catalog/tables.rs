@@ -44,7 +44,8 @@ pub(crate) fn topic(
     max_message_bytes: Option<usize>,
     client_limit_bytes: usize,
 ) -> TopicMetadata {
-    let (client, compressed) = (client_limit_bytes, config.kafka.compresses());
+    let client = client_limit_bytes;
+    let compressed = config.kafka.compresses();
     TopicMetadata {
         name: name.to_owned(),
         partitions,

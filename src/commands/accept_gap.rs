@@ -196,7 +196,8 @@ impl GapEvidence {
 
     /// Determines the gap, given the current publication definition `now`.
     fn gap(&self, config: &Config, now: &Descriptor) -> Result<AcceptedGap> {
-        let (name, publication) = (&config.postgres.slot, &config.postgres.publication);
+        let name = &config.postgres.slot;
+        let publication = &config.postgres.publication;
         let position = self.row.confirmed;
         let torn = self.mismatch.clone();
         let accepted = &self.row.descriptor;
@@ -215,7 +216,8 @@ impl GapEvidence {
             return Err(Error::usage(Diagnostic::new(problem.to_string()).with_hint("fix that before accepting the gap")));
         }
         let delivered = torn.as_ref().map_or(position, |(_, delivered)| *delivered);
-        let (from, timeline) = (delivered.max(self.confirmed), self.row.timeline);
+        let from = delivered.max(self.confirmed);
+        let timeline = self.row.timeline;
         // Logical decoding uses historical catalogs, in which a recreated publication or table does
         // not exist yet.
         let resume = (!is_recreated(accepted, now)).then_some(from);

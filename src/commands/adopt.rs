@@ -186,7 +186,8 @@ fn check_configuration(config: &Config, plan: &AdoptionPlan) -> Result<()> {
     if let Some(advice) = second_slot_advice(plan) {
         return Err(Error::usage(advice));
     }
-    let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
+    let slot = &config.postgres.slot;
+    let publication = &config.postgres.publication;
     if *slot != plan.slot {
         let fact = format!("postgres.slot is {slot}, but the connector uses replication slot {}", plan.slot);
         return Err(Error::usage(Diagnostic::new(fact).with_hint("set postgres.slot to the connector's slot")));
@@ -250,7 +251,8 @@ struct Adoption<'a> {
 impl Adoption<'_> {
     /// Reads Debezium's replication slot, and fails if it cannot be taken over.
     async fn slot(&self) -> Result<Slot> {
-        let (client, name) = (&self.init.sql.client, &self.plan.slot);
+        let client = &self.init.sql.client;
+        let name = &self.plan.slot;
         let Some(slot) = read_slot(client, name).await? else {
             return Err(Error::usage(
                 Diagnostic::new(format!("replication slot {name} does not exist on {}", self.init.sql.endpoint))
@@ -264,7 +266,8 @@ impl Adoption<'_> {
     }
 
     async fn preconditions(&self) -> Result<()> {
-        let (client, tables) = (&self.init.sql.client, &self.init.config.tables);
+        let client = &self.init.sql.client;
+        let tables = &self.init.config.tables;
         require_replication(self.init.config).await?;
         let database = database(client).await?;
         if let Some(theirs) = self.plan.database.as_ref().filter(|theirs| **theirs != database) {
@@ -289,7 +292,8 @@ impl Adoption<'_> {
     }
 
     async fn differences(&self) -> Result<Vec<RecordDifference>> {
-        let (now, client) = (self.init.describe().await?, &self.init.sql.client);
+        let now = self.init.describe().await?;
+        let client = &self.init.sql.client;
         let mut noticed = Vec::new();
         for table in &self.init.config.tables {
             let oid = now.table(&table.name()).map_or(0, |table| table.oid);
@@ -316,7 +320,8 @@ impl Adoption<'_> {
     /// The barrier of an earlier run is reused if neither publication has changed, because Debezium
     /// might be stopped by now.
     async fn barrier_lsn(&self) -> Result<Lsn> {
-        let (client, init) = (&self.init.sql.client, &self.init);
+        let client = &self.init.sql.client;
+        let init = &self.init;
         let last = audit::newest(client, &self.plan.slot, AuditAction::Adopt).await?;
         let now = init.describe().await?;
         let theirs = publication::record(client, &self.plan.publication).await?;
@@ -341,7 +346,8 @@ impl Adoption<'_> {
         let failed = |e| sql_error("could not check for open transactions", e);
         let next = client.query_one("SELECT pg_snapshot_xmax(pg_current_snapshot())::text", &[]).await;
         let next: String = next.map_err(failed)?.get(0);
-        let (began, mut waiting) = (Instant::now(), PollTimer::new(self.init.args));
+        let began = Instant::now();
+        let mut waiting = PollTimer::new(self.init.args);
         loop {
             let sql = "SELECT pg_snapshot_xmin(pg_current_snapshot()) >= $1::text::xid8, pg_current_wal_insert_lsn()";
             let row = client.query_one(sql, &[&next]).await.map_err(failed)?;

@@ -59,7 +59,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()> {
     let config = apply_table_and_topic(config, args)?;
     let sql = postgres::connect(&config.postgres).await?;
-    let (client, slot) = (&sql.client, &config.postgres.slot);
+    let client = &sql.client;
+    let slot = &config.postgres.slot;
     let Some(row) = position::read(client, slot).await? else {
         return Err(no_position_row(slot));
     };
@@ -256,7 +257,8 @@ fn selection(config: &Config, args: &BackfillArgs) -> Value {
 /// Returns the SQL condition for the selected rows of one table. Values are compared in the
 /// column's own type.
 async fn condition(client: &Client, args: &BackfillArgs, table: &StoredTable) -> Result<String> {
-    let (key, id) = (&table.key, &table.id);
+    let key = &table.key;
+    let id = &table.id;
     let mut all = vec!["true".to_owned()];
     let one_of = |column: &str, values: &[String]| {
         let values: Vec<String> = values.iter().map(|value| escape_literal(value)).collect();
@@ -414,8 +416,11 @@ impl Backfill<'_> {
         portal: &Portal,
         part: &TableSelection,
     ) -> Result<Option<String>> {
-        let (table, began) = (&part.stored, Instant::now());
-        let (mut key, mut next, mut until) = (None::<Vec<u8>>, None, None);
+        let table = &part.stored;
+        let began = Instant::now();
+        let mut key = None::<Vec<u8>>;
+        let mut next = None;
+        let mut until = None;
         loop {
             let mut rows = pin!(transaction.query_portal_raw(portal, FETCH).await.map_err(unreadable)?);
             let mut is_over = true;
@@ -494,7 +499,8 @@ impl Backfill<'_> {
     }
 
     fn report(&self, counts: &BackfillCounts) -> Result<()> {
-        let (published, run) = (self.published(), &self.run);
+        let published = self.published();
+        let run = &self.run;
         let boundary = run.boundary.as_deref().unwrap_or("the beginning");
         let text = if self.args.json {
             let omitted = counts.omitted_json();

@@ -19,7 +19,8 @@ use crate::state::problem::NOT_SET_UP;
 
 /// Runs all checks, prints the findings, and returns the exit code for the most severe one.
 pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
-    let (mut findings, mut kafka_findings) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut kafka_findings = Vec::new();
     let routed = topics::routed_topics(config, &mut kafka_findings).await;
     let brokers = timeout(postgres::TIME_LIMIT, kafka::check(config, &routed, args.purpose, &mut kafka_findings))
         .await

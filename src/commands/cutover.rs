@@ -192,7 +192,8 @@ async fn recorded_column(client: &Client, slot: &str) -> Result<String> {
 /// Returns the state that an earlier run of this cutover recorded, or an error if the current state
 /// rules out a cutover.
 async fn earlier_cutover(init: &Init<'_>, tables: &[CutoverTable]) -> Result<Option<Ownership>> {
-    let (client, name) = (&init.sql.client, &init.config.postgres.slot);
+    let client = &init.sql.client;
+    let name = &init.config.postgres.slot;
     let row = init.row().await?;
     let slot = read_slot(client, name).await?;
     let there = ownership::table_exists(client).await?;
@@ -286,7 +287,8 @@ async fn is_done(init: &Init<'_>, ownership: &Ownership) -> Result<bool> {
 /// Fails while the slot holds stream-owned events that precede the rows that bypassed the trigger.
 /// The worker must publish those first; it halts at the first row that bypassed the trigger.
 async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
-    let (client, config) = (&init.sql.client, init.config);
+    let client = &init.sql.client;
+    let config = init.config;
     let slot_state = SlotState::find(client, &config.postgres.slot).await?;
     if slot_state.row.refusal.is_some_and(|refusal| refusal.is(Refusal::Fence)) {
         return Ok(());
@@ -314,11 +316,12 @@ async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
 /// key. This happens if the trigger was disabled twice, and then neither group can be published
 /// first.
 async fn check_order(init: &Init<'_>, tables: &[CutoverTable]) -> Result<()> {
-    let (client, config) = (&init.sql.client, init.config);
+    let client = &init.sql.client;
+    let config = init.config;
     let Some(row) = position::read(client, &config.postgres.slot).await? else { return Ok(()) };
     let now = init.describe().await?;
-    let (mut checker, mut reader) =
-        (postgres::connect(&config.postgres).await?, postgres::connect(&config.postgres).await?);
+    let mut checker = postgres::connect(&config.postgres).await?;
+    let mut reader = postgres::connect(&config.postgres).await?;
     let transaction = checker.client.transaction().await.map_err(unreadable)?;
     slot_changes::store_pending_ids(&transaction, &mut reader.client, config, &now, row.confirmed).await?;
     for target in tables {
@@ -353,7 +356,8 @@ async fn check_order(init: &Init<'_>, tables: &[CutoverTable]) -> Result<()> {
 
 /// Creates or recreates the cutover trigger, and records the cutover LSN in the same transaction.
 async fn install_trigger(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable], keys_move: bool) -> Result<()> {
-    let (client, slot) = (&init.sql.client, &init.config.postgres.slot);
+    let client = &init.sql.client;
+    let slot = &init.config.postgres.slot;
     let failed = |e| sql_error("could not create the cutover trigger", e);
     lock_out_writers(client, &init.config.tables, Duration::from_secs(args.wait)).await?;
     // The table may have changed since the rehearsal.
@@ -389,7 +393,8 @@ async fn finish_pollers(
         outln!("delivered {} on behalf of the pollers", counted(delivered, "event"));
     }
     let mut progress = ProgressMeter::new("events delivered by the pollers", Some(all));
-    let (mut before, mut idle) = (all, Waiter::without_timeout());
+    let mut before = all;
+    let mut idle = Waiter::without_timeout();
     loop {
         let began = Instant::now();
         let left = ownership.pending(&init.sql.client).await?;
@@ -449,7 +454,8 @@ async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]
 /// Makes the cutover permanent by removing the trigger. From then on every row is streamed
 /// regardless of its ownership column, which may already have been dropped.
 async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
-    let (client, name) = (&init.sql.client, &init.config.postgres.slot);
+    let client = &init.sql.client;
+    let name = &init.config.postgres.slot;
     let row = position::read(client, name).await?;
     let ownership = Ownership::read(client, name).await?.filter(|ownership| ownership.phase == OwnershipPhase::Streaming);
     let Some((ownership, row)) = ownership.zip(row) else {

@@ -113,7 +113,8 @@ async fn run_pipeline(config: &Config, args: &DemoArgs, stop: &mut watch::Receiv
     let worker = tokio::spawn(async move { run::run(&worker_config, worker_stopped).await });
     let (committed, events) = mpsc::unbounded_channel();
     let (stop_producer, producer_stopped) = watch::channel(false);
-    let (limit, rate) = (args.events, args.rate);
+    let limit = args.events;
+    let rate = args.rate;
     let producer =
         tokio::spawn(async move { produce(&sql.client, limit, rate, &committed, &producer_stopped).await });
 
@@ -126,7 +127,8 @@ async fn run_pipeline(config: &Config, args: &DemoArgs, stop: &mut watch::Receiv
     let _ = stop_producer.send(true);
     let _ = stop_worker.send(true);
     // Both tasks must end before the database is dropped.
-    let (produced, worked) = (producer.await, worker.await);
+    let produced = producer.await;
+    let worked = worker.await;
     let produced = produced.map_err(|e| Error::bug("the demo's producer task failed").with_source(e))?;
     let worked = worked.map_err(|e| Error::bug("the demo's worker task failed").with_source(e))?;
     watched.and(produced).and(worked)?;

@@ -184,7 +184,8 @@ impl Handback<'_> {
     /// Cancels a cutover after which streaming has not started yet, and returns the resulting
     /// ownership.
     async fn cancel_cutover(&self) -> Result<Ownership> {
-        let (client, slot) = (&self.init.sql.client, self.slot());
+        let client = &self.init.sql.client;
+        let slot = self.slot();
         // A worker might be starting to stream right now. It updates the same row, so only one of
         // the two succeeds.
         if ownership::cancel_cutover(client, slot).await? {
@@ -210,7 +211,8 @@ impl Handback<'_> {
     /// Fails if stream-owned rows are listed in `outbox_tailer.not_streamed`, as after
     /// `accept-gap`. The handback would mark them as delivered although they were never published.
     async fn check_not_streamed(&self) -> Result<()> {
-        let (client, slot) = (&self.init.sql.client, self.slot());
+        let client = &self.init.sql.client;
+        let slot = self.slot();
         let now = self.init.describe().await?;
         for (table, target) in self.init.config.tables.iter().zip(&self.tables) {
             for Heap { name, id, .. } in Heap::of(client, table, &now).await? {
@@ -240,7 +242,9 @@ impl Handback<'_> {
     /// Waits until a worker is streaming. Without one the handback could not finish, and new events
     /// would stay held.
     async fn wait_for_worker(&self) -> Result<()> {
-        let (client, slot, began) = (&self.init.sql.client, self.slot(), Instant::now());
+        let client = &self.init.sql.client;
+        let slot = self.slot();
+        let began = Instant::now();
         let mut waiting = Waiter::without_timeout();
         while !has_worker(client, slot).await? {
             let row = position::read(client, slot).await?;
@@ -270,7 +274,8 @@ impl Handback<'_> {
 
     /// Waits until everything that was committed before the first held row is delivered.
     async fn wait_for_stream(&self) -> Result<()> {
-        let (client, slot) = (&self.init.sql.client, self.slot());
+        let client = &self.init.sql.client;
+        let slot = self.slot();
         let failed = |e| sql_error("could not read the current WAL position", e);
         let end: Lsn =
             client.query_one("SELECT pg_current_wal_insert_lsn()", &[]).await.map_err(failed)?.get(0);
@@ -313,7 +318,8 @@ impl Handback<'_> {
     /// Waits until the worker has released the slot, because it must not stream the poller-owned
     /// rows that follow.
     async fn wait_for_slot_release(&self) -> Result<()> {
-        let (mut waiting, slot) = (Waiter::without_timeout(), self.slot());
+        let mut waiting = Waiter::without_timeout();
+        let slot = self.slot();
         loop {
             let found = read_slot(&self.init.sql.client, slot).await?;
             let Some(pid) = found.and_then(|slot| slot.active_pid) else { return Ok(()) };
@@ -353,7 +359,8 @@ impl Handback<'_> {
     /// Replaces the stream-owned marker with the current time, for jobs that delete rows by age and
     /// for a later cutover.
     async fn mark_delivered(&self) -> Result<()> {
-        let (client, config) = (&self.init.sql.client, self.init.config);
+        let client = &self.init.sql.client;
+        let config = self.init.config;
         let now = self.init.describe().await?;
         let mut marked = 0;
         for (table, target) in config.tables.iter().zip(&self.tables) {
@@ -383,7 +390,8 @@ impl Handback<'_> {
     }
 
     async fn remove_setup(&self) -> Result<()> {
-        let (client, config) = (&self.init.sql.client, self.init.config);
+        let client = &self.init.sql.client;
+        let config = self.init.config;
         let removal = self.each(|table| drop_trigger_sql(&table.table, &table.function)).join(";\n");
         execute_with_retry(client, &config.tables, self.wait(), COMPATIBLE_WITH_ALTER, &removal).await?;
         let now = self.init.describe().await?;

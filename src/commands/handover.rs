@@ -64,7 +64,8 @@ pub(crate) async fn handover(config: &Config, args: &HandoverArgs) -> Result<()>
 }
 
 async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
-    let (slot, wait) = (&config.postgres.slot, Duration::from_secs(args.wait));
+    let slot = &config.postgres.slot;
+    let wait = Duration::from_secs(args.wait);
     let settings = InitOptions { wait: args.wait, ..InitOptions::default() };
     let sql = postgres::connect(&config.postgres).await?;
     let mut init = Init { config, args: &settings, sql, epoch: 0, ownership_column: None };

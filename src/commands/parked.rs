@@ -32,7 +32,8 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
         return Err(no_position_row(slot));
     }
     let has_table = quarantine::table_exists(&sql.client).await?;
-    let (mut retry, mut to_give_up) = (args.retry.clone(), args.give_up.clone());
+    let mut retry = args.retry.clone();
+    let mut to_give_up = args.give_up.clone();
     for argument in retry.iter_mut().flatten().chain(&mut to_give_up).filter(|_| has_table) {
         unescape(&sql.client, slot, argument).await?;
     }

@@ -168,7 +168,8 @@ fn parse_pairs(text: &str) -> Result<ParsedConnectionString, Diagnostic> {
         if chars.peek().is_none() {
             return Ok(given);
         }
-        let (mut name, mut value) = (String::new(), String::new());
+        let mut name = String::new();
+        let mut value = String::new();
         while let Some(c) = chars.next_if(|c| *c != '=' && !c.is_whitespace()) {
             name.push(c);
         }

@@ -154,7 +154,8 @@ pub(super) fn apply_flags(table: &mut Table, flags: &Overrides) {
 /// Returns whether the environment and the flags specify both PostgreSQL and Kafka, so that no file
 /// is needed.
 pub(super) fn specifies_both_servers(env: impl Iterator<Item = (String, String)>, flags: &Overrides) -> bool {
-    let (mut url, mut brokers) = (flags.url.is_some(), flags.brokers.is_some());
+    let mut url = flags.url.is_some();
+    let mut brokers = flags.brokers.is_some();
     for (name, value) in env.filter(|(_, value)| !value.is_empty()) {
         match name.strip_prefix(ENV_PREFIX) {
             Some("POSTGRES_URL" | "DATABASE_URL") => url = true,

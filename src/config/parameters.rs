@@ -280,7 +280,9 @@ impl ConnectionParameters {
             let value = value.map_err(|_| invalid(format!("{name} is not valid UTF-8")))?;
             Ok(if value.is_empty() { Vec::new() } else { value.split(',').map(str::to_owned).collect() })
         };
-        let (names, addresses, ports) = (list("host")?, list("hostaddr")?, list("port")?);
+        let names = list("host")?;
+        let addresses = list("hostaddr")?;
+        let ports = list("port")?;
         if addresses.iter().any(|address| address.parse::<std::net::IpAddr>().is_err()) {
             return Err(invalid_with_hint("hostaddr must be a list of IP addresses, such as 10.1.2.3", "use host for a host name"));
         }

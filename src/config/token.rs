@@ -168,7 +168,9 @@ fn claims(token: &str) -> Option<Claims> {
 /// Decodes base64url (RFC 4648, section 5), with or without padding.
 fn base64url(text: &str) -> Option<Vec<u8>> {
     const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let (mut bytes, mut bits, mut bit_count) = (Vec::with_capacity(text.len()), 0u32, 0);
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut bits = 0u32;
+    let mut bit_count = 0;
     for character in text.trim_end_matches('=').bytes() {
         let value = ALPHABET.iter().position(|known| *known == character)?;
         bits = bits << 6 | u32::try_from(value).ok()?;
@@ -194,7 +196,8 @@ fn run(command: &[String]) -> Result<BearerToken> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(failed)?;
-    let (token, stderr) = (child.stdout.take().map(read), child.stderr.take().map(read));
+    let token = child.stdout.take().map(read);
+    let stderr = child.stderr.take().map(read);
     let until = Instant::now() + COMMAND_TIMEOUT;
     let status = loop {
         if let Some(status) = child.try_wait().map_err(failed)? {

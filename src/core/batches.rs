@@ -323,7 +323,8 @@ mod tests {
 
     #[test]
     fn a_batch_lingers_unless_it_is_full() {
-        let (mut batches, linger) = (warmed_up(10), Duration::from_millis(50));
+        let mut batches = warmed_up(10);
+        let linger = Duration::from_millis(50);
         batches.limits.linger = linger;
         push(&mut batches, 0, 1..=4, 1);
         push(&mut batches, 1, 5..=6, 50);

@@ -119,7 +119,8 @@ impl<'a> RecordComposer<'_, 'a> {
         buffer: &mut Vec<u8>,
         unexpanded: &mut Option<UnexpandedReason>,
     ) -> Result<RecordPart<'a>, ConvertError> {
-        let (format, payload) = (self.outbox.payload_form, self.event.payload);
+        let format = self.outbox.payload_form;
+        let payload = self.event.payload;
         if self.outbox.tombstones && convert::is_blank(format, column, payload) {
             return Ok(RecordPart::Borrowed(None));
         }

@@ -51,7 +51,8 @@ pub(super) fn build_dead_letter<'a>(
         buffer.extend_from_slice(bytes);
         from..buffer.len()
     };
-    let (key, payload) = (event.key.map(unmarked), event.payload.map(unmarked));
+    let key = event.key.map(unmarked);
+    let payload = event.payload.map(unmarked);
     let id = append(event.id.map_or(aside.event_id.as_bytes(), unmarked));
     let details = [
         (REASON, aside.why.as_ref().map(|why| append(why.as_bytes()))),

@@ -184,7 +184,8 @@ mod tests {
 
     #[test]
     fn a_record_proves_a_row_unless_the_fork_is_between_them() {
-        let (forks, lost) = ([fork()], record(49, Some(2000)));
+        let forks = [fork()];
+        let lost = record(49, Some(2000));
         assert!(proves(&[], row(300), lost));
         assert!(!proves(&forks, row(300), lost));
         assert!(proves(&forks, row(99), lost));

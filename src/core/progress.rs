@@ -245,7 +245,8 @@ mod tests {
     #[test]
     fn a_position_waits_for_every_event_before_it() {
         let mut p = Progress::new();
-        let (a, b) = (p.publish(event(1)), p.publish(event(2)));
+        let a = p.publish(event(1));
+        let b = p.publish(event(2));
         p.position(at(10));
         p.acked(b);
         assert_eq!(p.confirmable(), None);
@@ -279,7 +280,8 @@ mod tests {
     #[should_panic(expected = "not in flight")]
     fn a_duplicate_acknowledgement_panics() {
         let mut p = Progress::new();
-        let (a, _b) = (p.publish(event(1)), p.publish(event(1)));
+        let a = p.publish(event(1));
+        let _b = p.publish(event(1));
         p.acked(a);
         p.acked(a);
     }

@@ -299,7 +299,8 @@ impl SessionState {
     /// Builds the witness record for a Kafka commit. It becomes visible before the position row is
     /// updated, so it also names the last published event.
     fn record_of_commit(&mut self) -> Box<Checkpoint> {
-        let (relay, record) = (&self.relay, &mut self.record);
+        let relay = &self.relay;
+        let record = &mut self.record;
         record.lsn = self.flush.position();
         record.set_aside = record.set_aside.max(relay.quarantine().last_lsn_to_persist(relay.published()));
         record.published = relay.last_published().or(record.published.take());

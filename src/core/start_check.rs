@@ -310,7 +310,8 @@ impl<'a> Facts<'a> {
 
     fn check_slot_is_free(&self, slot: &Slot, row: &Persisted<'_>) -> Result<(), StartError> {
         let Some(pid) = slot.active_pid else { return Ok(()) };
-        let (name, last) = (self.slot_name, row.instance);
+        let name = self.slot_name;
+        let last = row.instance;
         let is_own =
             |checkpoint: &Checkpoint| checkpoint.requested.is_some() && (checkpoint.epoch, &*checkpoint.instance) == (row.epoch, last);
         Err(match slot.holder.as_deref() {
@@ -370,7 +371,8 @@ impl<'a> Facts<'a> {
     /// WAL is part of that history, and the published range that was lost with the old primary, if
     /// any.
     fn surviving_history(&self, row: &Persisted<'_>, checkpoint: &Checkpoint) -> Result<(Lsn, Option<(Lsn, Lsn)>), StartError> {
-        let (system, history) = (self.system, self.history);
+        let system = self.system;
+        let history = self.history;
         if checkpoint.system_identifier != system.identifier {
             return identity(format!(
                 "this server has system identifier {}, but events were published from a server with system identifier {}",

@@ -443,7 +443,8 @@ mod tests {
         let mut startup = Startup::new("s", true);
         startup.decided(1, false);
         startup.claimed(5, "a".to_owned(), None);
-        let (persisted, requested) = (Lsn::from(100), Lsn::from(110));
+        let persisted = Lsn::from(100);
+        let requested = Lsn::from(110);
         startup.ended(SessionSummary { persisted, requested, set_aside: None, batch_refused: false });
         startup.changed = Some("altered");
         startup.begin();

@@ -106,7 +106,8 @@ enum ReplacementPart {
 impl TopicPattern {
     /// Creates a pattern that always gives `topic`, without interpreting braces in it.
     pub fn constant(topic: &str) -> Self {
-        let (text, fixed) = (topic.to_owned(), Some(topic.to_owned()));
+        let text = topic.to_owned();
+        let fixed = Some(topic.to_owned());
         TopicPattern { parts: vec![TemplatePart::Text(text)], rewrite: None, allowed: None, fixed }
     }
 
@@ -196,7 +197,8 @@ impl TopicPattern {
             Some(TemplatePart::Text(text)) => text.clone(),
             _ => String::new(),
         };
-        let (first, last) = (text(self.parts.first()), text(self.parts.last()));
+        let first = text(self.parts.first());
+        let last = text(self.parts.last());
         topic.len() >= first.len() + last.len() && topic.starts_with(&first) && topic.ends_with(&last)
     }
 

@@ -370,7 +370,8 @@ fn difference(theirs: &ComparedRecord, ours: std::result::Result<&ComparedRecord
     if theirs.headers != ours.headers {
         let names =
             |message: &ComparedRecord| message.headers.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>();
-        let (there, here) = (names(theirs), names(ours));
+        let there = names(theirs);
+        let here = names(ours);
         if there != here {
             return Some(format!("Debezium wrote the headers {}, but outbox-tailer would write {}", there.join(", "), here.join(", ")));
         }
@@ -386,13 +387,15 @@ fn difference(theirs: &ComparedRecord, ours: std::result::Result<&ComparedRecord
 fn side_by_side(part: &str, theirs: Option<&[u8]>, ours: Option<&[u8]>) -> String {
     const BEFORE: usize = 20;
     const LENGTH: usize = 60;
-    let (there, here) = (theirs.unwrap_or_default(), ours.unwrap_or_default());
+    let there = theirs.unwrap_or_default();
+    let here = ours.unwrap_or_default();
     let same = there.iter().zip(here).take_while(|(there, here)| there == here).count();
     let from = same.saturating_sub(BEFORE);
     let shown = |bytes: Option<&[u8]>| {
         let Some(bytes) = bytes else { return "null".to_owned() };
         let end = bytes.len().min(from + LENGTH);
-        let (before, after) = (if from > 0 { "..." } else { "" }, if end < bytes.len() { "..." } else { "" });
+        let before = if from > 0 { "..." } else { "" };
+        let after = if end < bytes.len() { "..." } else { "" };
         format!("{before}{}{after}", String::from_utf8_lossy(&bytes[from.min(end)..end]))
     };
     format!("Debezium wrote the {part} {}, but outbox-tailer would write {}", shown(theirs), shown(ours))
@@ -417,7 +420,8 @@ mod tests {
 
     #[test]
     fn the_first_difference_is_shown_in_context() {
-        let (there, here) = (message("k", "{\"a\":1}"), message("k", "{\"a\": 1}"));
+        let there = message("k", "{\"a\":1}");
+        let here = message("k", "{\"a\": 1}");
         assert_eq!(difference(&there, Ok(&there)), None);
         let what = difference(&there, Ok(&here)).unwrap();
         assert_eq!(what, "Debezium wrote the value {\"a\":1}, but outbox-tailer would write {\"a\": 1}");

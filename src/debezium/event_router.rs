@@ -112,7 +112,8 @@ fn as_topic_pattern(column: &str, regex: &str, replacement: &str) -> Option<Stri
         (".*", _) => &["$0"],
         _ => return None,
     };
-    let (mut topic, mut rest) = (String::new(), replacement);
+    let mut topic = String::new();
+    let mut rest = replacement;
     while let Some(c) = rest.chars().next() {
         if let Some(group) = groups.iter().find(|group| rest.starts_with(**group)) {
             topic.push_str(&format!("{{{column}}}"));
@@ -151,7 +152,8 @@ fn placements(tracker: &mut SettingTracker, router: &str, disposition: Connector
     tracker.becomes(&name, &ours);
     for placement in split_list(&placements) {
         let mut parts = placement.split(':').map(str::trim);
-        let (column, place) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let column = parts.next().unwrap_or_default();
+        let place = parts.next().unwrap_or_default();
         let alias = parts.next().unwrap_or(column).to_owned();
         match place.to_ascii_lowercase().as_str() {
             "header" => {

@@ -378,7 +378,8 @@ fn format(theirs: &mut ConnectSettings, part: &str, settings: &mut ConnectSettin
 /// Replaces each Quarkus placeholder `${NAME:default}` with its default. Escaped placeholders
 /// belong to Debezium and are only unescaped.
 fn expand_placeholders(value: &str) -> String {
-    let (mut out, mut rest) = (String::new(), value);
+    let mut out = String::new();
+    let mut rest = value;
     while let Some((before, after)) = rest.split_once("${") {
         if let Some(before) = ["\\$", "$", "\\"].iter().find_map(|escape| before.strip_suffix(escape)) {
             out.extend([before, "${"]);
@@ -412,7 +413,8 @@ fn properties(text: &str) -> ConnectSettings {
             part = lines.next().unwrap_or_default();
             line.push_str(part);
         }
-        let (mut name, mut value) = (String::new(), String::new());
+        let mut name = String::new();
+        let mut value = String::new();
         let mut chars = line.chars().peekable();
         while let Some(c) = chars.next_if(|c| !matches!(c, '=' | ':') && !c.is_whitespace()) {
             name.push(if c == '\\' { escaped(&mut chars) } else { c });

@@ -121,7 +121,8 @@ fn literal_prefix(pattern: &str) -> String {
     if pattern.contains('|') {
         return String::new();
     }
-    let (mut literal, mut chars) = (String::new(), pattern.chars());
+    let mut literal = String::new();
+    let mut chars = pattern.chars();
     while let Some(c) = chars.next() {
         match c {
             '\\' => match chars.next() {

@@ -35,7 +35,8 @@ pub(crate) fn assign_tables(
         return Ok((vec![(settings, ConnectorTables { captured: kept.clone(), names: kept })], left));
     }
     let are_named = tables::named(&settings).is_some();
-    let (mut shares, mut left) = (vec![Vec::new(); routers.len()], Vec::new());
+    let mut shares = vec![Vec::new(); routers.len()];
+    let mut left = Vec::new();
     for table in tables.names {
         let topic = source(&settings, &table);
         // The first matching router wins, because later routers ignore a record that is already an

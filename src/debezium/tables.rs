@@ -47,14 +47,15 @@ pub(crate) fn named(settings: &ConnectSettings) -> Option<ConnectorTables> {
 pub(crate) fn take_auxiliary(settings: &ConnectSettings, tables: &mut ConnectorTables) -> Vec<String> {
     let of =
         |name: &str| settings.get(name).map(|text| text.replace('"', "").to_lowercase()).unwrap_or_default();
-    let (statement, signals) = (of("heartbeat.action.query"), of("signal.data.collection"));
+    let statement = of("heartbeat.action.query");
+    let signals = of("signal.data.collection");
     let written: Vec<&str> = statement
         .split(|c: char| !c.is_alphanumeric() && !matches!(c, '.' | '_' | '$'))
         .chain(signals.split(',').map(str::trim))
         .collect();
     let is_own = |table: &String| {
-        let (name, alone) =
-            (table.to_lowercase(), table.rsplit('.').next().unwrap_or_default().to_lowercase());
+        let name = table.to_lowercase();
+        let alone = table.rsplit('.').next().unwrap_or_default().to_lowercase();
         written.iter().any(|word| *word == name || *word == alone)
     };
     // Keep the tables if none would remain: some connectors write their heartbeats to the outbox.
@@ -161,7 +162,8 @@ impl TableFilter {
             }
             all
         };
-        let (schemas, tables) = (read("schema"), read("table"));
+        let schemas = read("schema");
+        let tables = read("table");
         let only = [&schemas, &tables].map(|all| all.iter().any(|(_, includes)| *includes));
         TableFilter { schemas, tables, has_include_list: only }
     }

@@ -128,7 +128,8 @@ fn transform(tracker: &mut SettingTracker, prefix: &str, gets: PredicateMatch, b
         (_, PredicateMatch::None) => tracker.note(setting, "not needed: its predicate selects no outbox events"),
         ("InsertHeader", PredicateMatch::All) => {
             // Connect trims every setting (`ConfigDef.parseType`).
-            let (name, literal) = (of("header").trim().to_owned(), of("value.literal").trim());
+            let name = of("header").trim().to_owned();
+            let literal = of("value.literal").trim();
             tracker.note(setting, "becomes outbox.headers");
             let value = constant(literal, forms.header).unwrap_or_else(|| {
                 tracker.differs(setting, &format!("Kafka Connect might format the literal {} differently from outbox-tailer", visible(literal)));
@@ -151,8 +152,8 @@ fn transform(tracker: &mut SettingTracker, prefix: &str, gets: PredicateMatch, b
         }
         ("RegexRouter", PredicateMatch::All) if !before && outbox.rewrite.is_none() => {
             tracker.note(setting, "becomes outbox.topic_regex");
-            let (regex, replacement) =
-                (trimmed(of("regex")).to_owned(), trimmed(of("replacement")).to_owned());
+            let regex = trimmed(of("regex")).to_owned();
+            let replacement = trimmed(of("replacement")).to_owned();
             event_router::rewrite(tracker, setting, regex, replacement, outbox);
         }
         ("RegexRouter" | "TimestampRouter" | "ByLogicalTableRouter", _) if before => {

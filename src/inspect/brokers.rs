@@ -94,9 +94,11 @@ pub(crate) fn producer_with(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> R
 
 /// Fetches the metadata of the topics and waits for a producer id. Blocks the calling thread.
 pub(crate) fn fetch_metadata(producer: &ThreadedProducer<ProbeContext>, names: &[String]) -> Result<ProbeResult, ConnectionFailure> {
-    let (client, broker_errors) = (producer.client(), &producer.context().errors.broker_errors);
+    let client = producer.client();
+    let broker_errors = &producer.context().errors.broker_errors;
     let mut leaders = BTreeSet::new();
-    let (mut topics, mut brokers) = (BTreeMap::new(), 0);
+    let mut topics = BTreeMap::new();
+    let mut brokers = 0;
     for name in names {
         let metadata = client.fetch_metadata(Some(name), REQUEST_TIMEOUT).map_err(|_| broker_errors.cause(false))?;
         brokers = metadata.brokers().len();

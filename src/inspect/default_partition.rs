@@ -21,7 +21,8 @@ pub async fn default_partition(client: &impl GenericClient, table: u32) -> Resul
         // Without the SELECT privilege, rely on the partition's size, although it may consist of
         // dead rows only.
         if !row.get::<_, bool>(2) || client.query_one(&holds, &[]).await.map_err(failed)?.get(0) {
-            let (name, parent) = (quote::sql(&name), quote::sql(&parent));
+            let name = quote::sql(&name);
+            let parent = quote::sql(&parent);
             return Ok(Some(Finding {
                 severity: Severity::Warning,
                 name: "events_in_default_partition",

@@ -330,7 +330,8 @@ async fn missing_ownership(server: &InspectedServer<'_>, needs: &RequiredPrivile
     let finding = |row: &tokio_postgres::Row| {
         let (object, alter, owner, is_super): (String, String, String, bool) =
             (quote::sql(row.get(0)), quote::sql(row.get(1)), row.get(2), row.get(3));
-        let (quoted, owner) = (quote::quoted_identifier(&owner), quote::comment(&owner));
+        let quoted = quote::quoted_identifier(&owner);
+        let owner = quote::comment(&owner);
         let fix = if is_super {
             format!("/* log in as {owner}, or */ ALTER {alter} {};", server.role)
         } else {

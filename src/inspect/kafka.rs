@@ -72,7 +72,8 @@ pub(crate) async fn check(
         }
     };
     let mut topics = BTreeMap::new();
-    let (mut readable, mut missing) = (Vec::new(), Vec::new());
+    let mut readable = Vec::new();
+    let mut missing = Vec::new();
     for (name, topic) in &metadata.topics {
         match topic {
             Ok(topic) => {

@@ -25,12 +25,14 @@ pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Findin
         ));
     }
     let ask = |endpoint: Endpoint| {
-        let (settings, asked) = (settings.clone(), endpoint.clone());
+        let settings = settings.clone();
+        let asked = endpoint.clone();
         (endpoint, tokio::spawn(async move { postgres::connect_to(&settings, &asked).await }))
     };
     let asked: Vec<_> = postgres::endpoints(settings).into_iter().map(ask).collect();
     let mut primaries: Vec<SqlSession> = Vec::new();
-    let (mut others, mut standbys) = (Vec::new(), Vec::new());
+    let mut others = Vec::new();
+    let mut standbys = Vec::new();
     for (endpoint, answer) in asked {
         let answer =
             answer.await.unwrap_or_else(|e| Err(Error::bug("the connection task ended unexpectedly").with_source(e)));

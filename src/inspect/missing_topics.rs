@@ -74,7 +74,8 @@ fn creation_failure(why: &Error) -> String {
 /// those that column values select.
 async fn event_topic_finding(config: &Config, routed: &RoutedTopics, brokers: usize, topic: &str, set_up: bool) -> Option<Finding> {
     let by_hand = create(config, brokers, topic, 6, &[]);
-    let (stored, before) = (routed.stored.contains(topic), routed.published.contains(topic));
+    let stored = routed.stored.contains(topic);
+    let before = routed.published.contains(topic);
     let is_configured = !stored && !before;
     if let Some(why) = kafka::collision(&config.kafka, topic).await {
         let stops = |table: &TableConfig| table.topic.may_route_to(topic) && table.on_poison == OnPoison::Stop;

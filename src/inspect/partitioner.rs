@@ -29,7 +29,8 @@ pub(crate) async fn other_partitioner(
     if config.tables.iter().any(|table| table.partition.is_some() && table.topic.may_route_to(topic)) {
         return Ok(None); // a column chooses the partition
     }
-    let (kafka, name) = (config.kafka.clone(), topic.to_owned());
+    let kafka = config.kafka.clone();
+    let name = topic.to_owned();
     let looked = spawn_blocking(move || {
         let Ok(consumer) = kafka::consumer(&kafka, &[("auto.offset.reset", "earliest")]) else {
             return Ok(None);
@@ -54,9 +55,11 @@ fn misplaced(reader: &PartitionReader, topic: &str, partition_count: i32, used_c
     for partition in 0..partition_count {
         newest.add_partition_offset(topic, partition, Offset::OffsetTail(NEWEST))?;
     }
-    let (mut found, until) = (None, Instant::now() + READ_TIMEOUT);
+    let mut found = None;
+    let until = Instant::now() + READ_TIMEOUT;
     reader.read(&newest, READ_TIMEOUT, |message| {
-        let (at, offset) = (message.partition(), message.offset());
+        let at = message.partition();
+        let offset = message.offset();
         let belongs = message.key().map_or(at, |key| partition(key, used_count));
         if belongs == at {
             // Stop at the deadline, because reading a busy topic might never reach its end.

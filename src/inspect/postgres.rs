@@ -88,7 +88,8 @@ async fn check_primary(
     let denied = missing.iter().any(|finding| finding.severity == Severity::Fault);
     findings.extend(missing);
     if !denied {
-        let (column, flag) = (scope.column.as_deref(), scope.flag.as_ref());
+        let column = scope.column.as_deref();
+        let flag = scope.flag.as_ref();
         findings.extend(setup::cutover_trigger(&server, &now, slot.is_some(), purpose, column, flag).await?);
     }
 

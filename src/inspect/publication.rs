@@ -64,7 +64,8 @@ pub(crate) fn publication(
 }
 
 fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option<Finding> {
-    let (name, quoted) = (table.name(), quote::sql(&qualified(table)));
+    let name = table.name();
+    let quoted = quote::sql(&qualified(table));
     let Some(found) = now.table(&name) else {
         let found = format!("table {name} does not exist in this database");
         let fix = "correct `table` in [[outbox]], or create the table";

@@ -7,7 +7,8 @@ use crate::inspect::server::InspectedServer;
 use crate::state::quarantine;
 
 pub(crate) async fn check(server: &InspectedServer<'_>) -> Result<Vec<Finding>> {
-    let (client, config) = (&server.sql.client, server.config);
+    let client = &server.sql.client;
+    let config = server.config;
     let mut findings = Vec::new();
     if let Err(missing) = quarantine::check(client, config).await {
         let fix = "run `outbox-tailer init`";

@@ -141,8 +141,9 @@ async fn unseen_pollers(
     if may.map_err(|e| sql_error("could not read the role's privileges", e))?.get(0) {
         return Ok(None);
     }
-    let (name, role, quoted) =
-        (quote::sql(&qualified(table)), &server.role, quote::quoted_identifier(column));
+    let name = quote::sql(&qualified(table));
+    let role = &server.role;
+    let quoted = quote::quoted_identifier(column);
     let schema = quote::quoted_identifier(&table.schema);
     Ok(Some(Finding::warning(
         "unseen_pollers",
@@ -222,7 +223,8 @@ pub(crate) async fn before_init(
     slot: Option<&Slot>,
     purpose: Purpose,
 ) -> Result<Vec<Finding>> {
-    let (client, settings) = (&server.sql.client, &server.config.postgres);
+    let client = &server.sql.client;
+    let settings = &server.config.postgres;
     let mut findings = Vec::new();
     if slot.is_some() && publication_may_be_newer(client, &settings.publication, &settings.slot).await? {
         findings.push(Finding::warning(

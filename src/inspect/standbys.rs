@@ -125,7 +125,8 @@ pub(crate) async fn failover_risks(settings: &PostgresConfig, limit: Duration) -
 /// Returns the findings for the connected standby servers, and a note if the primary has further
 /// standbys.
 pub(crate) async fn check(server: &InspectedServer<'_>, standbys: &[SqlSession]) -> Result<Vec<Finding>> {
-    let (settings, client) = (&server.config.postgres, &server.sql.client);
+    let settings = &server.config.postgres;
+    let client = &server.sql.client;
     let slot = &settings.slot;
     let kept = "SELECT EXISTS (SELECT FROM pg_replication_slots s WHERE slot_name = $1 AND to_jsonb(s)->>'failover' = 'true')";
     let failed = |e| sql_error("could not read the replication slots and the connected standby servers", e);

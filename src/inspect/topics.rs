@@ -38,7 +38,8 @@ pub(crate) async fn routed_topics(config: &Config, findings: &mut Vec<Finding>) 
     }
     let mut routed =
         timeout(TIME_LIMIT, query(config, findings)).await.ok().and_then(Result::ok).unwrap_or_default();
-    let (found, most) = (routed.stored.union(&routed.published).count(), config.kafka.topics_max);
+    let found = routed.stored.union(&routed.published).count();
+    let most = config.kafka.topics_max;
     if found > most {
         let needed = format!("at most {}", counted(most, "topic"));
         let fix = "correct `topic` in [[outbox]], or raise kafka.topics_max";
@@ -76,7 +77,8 @@ async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Result<Op
         let columns = read_columns(client, table).await?;
         let id = table.id.0.iter().find(|id| columns.iter().any(|column| column.name == **id));
         let Some(id) = id.map(|id| escape_identifier(id)) else { return Ok(None) };
-        let (columns, name) = (topic_columns(table), qualified(table));
+        let columns = topic_columns(table);
+        let name = qualified(table);
         let from = format!("(SELECT {columns}, {id} AS outbox_tailer_id FROM {name} LIMIT {ROWS}) r");
         topics.extend(topics_of_matching_rows(client, config, &table.topic, &from, &unskipped).await?);
     }
@@ -88,8 +90,9 @@ async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Result<Op
 async fn unreadable_columns(client: &Client, config: &Config) -> Option<Finding> {
     let role: String = client.query_one("SELECT quote_ident(current_user)", &[]).await.ok()?.get(0);
     let grants = config.tables.iter().filter(|table| table.topic.fixed().is_none()).map(|table| {
-        let (schema, columns, name) =
-            (escape_identifier(&table.schema), topic_columns(table), qualified(table));
+        let schema = escape_identifier(&table.schema);
+        let columns = topic_columns(table);
+        let name = qualified(table);
         quote::sql(&format!(
             "GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT SELECT ({columns}) ON {name} TO {role};"
         ))

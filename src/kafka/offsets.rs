@@ -166,7 +166,8 @@ mod tests {
 
     #[test]
     fn a_busy_topic_is_stored_only_when_its_offset_has_doubled() {
-        let (offsets, mut writes) = (AcknowledgedOffsets::default(), 0);
+        let offsets = AcknowledgedOffsets::default();
+        let mut writes = 0;
         for offset in 0..1024 {
             offsets.acknowledged("a", 0, offset);
             let unstored = offsets.unstored();

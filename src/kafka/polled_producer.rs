@@ -80,7 +80,8 @@ pub(crate) struct PolledProducer {
 impl PolledProducer {
     pub(crate) fn start(config: &ClientConfig, kafka: &KafkaConfig, reports: &Arc<ReportQueue>) -> Result<Arc<Self>> {
         let producer = config.create_with_context(DeliveryContext(Arc::clone(reports))).map_err(property_error)?;
-        let (by_session, gets_tokens) = (AtomicBool::new(false), kafka.tokens.is_some());
+        let by_session = AtomicBool::new(false);
+        let gets_tokens = kafka.tokens.is_some();
         let has_sent = AtomicBool::new(false);
         let served =
             Arc::new(PolledProducer { inner: producer, caller_polls: by_session, fetches_tokens: gets_tokens, has_sent, poller: OnceLock::new() });
@@ -186,7 +187,8 @@ impl ProducerContext for DeliveryContext {
             && !is_acknowledgement(message.offset())
         {
             self.0.without_offset.get_or_init(|| {
-                let (topic, partition) = (message.topic(), message.partition());
+                let topic = message.topic();
+                let partition = message.partition();
                 format!(
                     "a record for topic {topic}, partition {partition}, was reported as delivered without an offset; it might not have been written and will be sent again"
                 )

@@ -306,7 +306,8 @@ impl Producer {
     /// Waits until there are delivery reports, or a lingering batch is due for
     /// [`Producer::dispatch`]. Cancel-safe.
     pub(crate) async fn reported(&self) {
-        let (reported, due) = (self.reports.ready.notified(), self.batcher().lingers_until());
+        let reported = self.reports.ready.notified();
+        let due = self.batcher().lingers_until();
         match due {
             Some(due) => drop(tokio::time::timeout_at(due.into(), reported).await),
             None => reported.await,
@@ -391,7 +392,8 @@ pub(crate) struct KafkaHealth {
 
 impl KafkaHealth {
     fn probe(producer: &PolledProducer, topics: &BTreeMap<String, bool>) -> Self {
-        let (client, errors) = (producer.client(), producer.broker_errors());
+        let client = producer.client();
+        let errors = producer.broker_errors();
         let mut answer = KafkaHealth { throttle_time: errors.throttle_time(), ..KafkaHealth::default() };
         let unreachable = |answer, has_metadata| KafkaHealth {
             fault: Some(format!("{NO_ANSWER}: {}", errors.cause(has_metadata))),

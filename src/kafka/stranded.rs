@@ -17,7 +17,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Watches the client for as long as it lives, and marks it as lost once only other clients reach Kafka.
 pub(super) fn watch(client: &Arc<PolledProducer>, kafka: &KafkaConfig) {
-    let (client, kafka) = (Arc::downgrade(client), kafka.clone());
+    let client = Arc::downgrade(client);
+    let kafka = kafka.clone();
     let watch = move || {
         loop {
             std::thread::sleep(INTERVAL);

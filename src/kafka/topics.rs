@@ -114,7 +114,8 @@ pub(super) async fn fetch_cluster_metadata(
     let (asked, settings) = tokio::join!(asked, settings);
     // A metadata error is reported first, because it is more informative than a failed
     // DescribeConfigs.
-    let ((client, (cluster, partitions)), mut settings) = (asked?, settings?);
+    let (client, (cluster, partitions)) = asked?;
+    let mut settings = settings?;
     settings.retain(|topic, _| partitions.contains_key(topic));
     let settings = readable_settings(settings);
     let facts = |(name, partitions): (String, i32)| {
@@ -237,7 +238,9 @@ fn partitions_of<C: ClientContext>(
 /// Returns whether a topic exists.
 pub(crate) async fn exists(kafka: &KafkaConfig, topic: &str) -> Result<bool> {
     let client = PolledProducer::start(&with_properties(kafka)?, kafka, &ReportQueue::new(kafka))?;
-    let (topic, remedies, mut leaders) = (topic.to_owned(), TopicHints::of(kafka), BTreeSet::new());
+    let topic = topic.to_owned();
+    let remedies = TopicHints::of(kafka);
+    let mut leaders = BTreeSet::new();
     let asked = tokio::task::spawn_blocking(move || {
         let found =
             partitions_of(client.client(), client.broker_errors(), &topic, &mut leaders, REQUEST_TIMEOUT, &remedies);

@@ -108,7 +108,8 @@ impl Producer {
                     return Err(Error::transient("the commit of the Kafka transaction was cancelled"));
                 }
             }
-            let (ended, counter) = (Instant::now(), &producer.queue().end_txn);
+            let ended = Instant::now();
+            let counter = &producer.queue().end_txn;
             if producer.has_sent.swap(false, Ordering::Relaxed) {
                 counter.committed();
             }
@@ -142,7 +143,8 @@ impl Producer {
     ) -> PendingCommit<T> {
         let (sender, done) = oneshot::channel();
         let wanted = Arc::new(AtomicBool::new(true));
-        let (served, still) = (self.shared(), Arc::clone(&wanted));
+        let served = self.shared();
+        let still = Arc::clone(&wanted);
         tokio::task::spawn_blocking(move || {
             let _ = sender.send(act(&served, &still));
             drop(served); // destroying a client blocks

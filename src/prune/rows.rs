@@ -100,7 +100,9 @@ struct RowPruner<'a> {
 
 impl<'a> RowPruner<'a> {
     fn new(proof: &'a DeliveryProof, heap: &'a Heap, references: &'a References, limits: &'a PruneLimits) -> Self {
-        let (size, kept, left) = (limits.batch_rows as usize, BTreeMap::new(), Vec::new());
+        let size = limits.batch_rows as usize;
+        let kept = BTreeMap::new();
+        let left = Vec::new();
         RowPruner { proof, heap, references, limits, size, kept, left, is_over: false }
     }
 
@@ -138,7 +140,9 @@ impl<'a> RowPruner<'a> {
 
     /// Deletes up to `limit` of the rows in batches, and returns how many were deleted.
     async fn delete_all(&mut self, client: &mut Client, rows: &[String], limit: usize) -> Result<u64> {
-        let (mut rest, mut all, mut refusals) = (rows, 0, 0);
+        let mut rest = rows;
+        let mut all = 0;
+        let mut refusals = 0;
         while !rest.is_empty() && all < limit as u64 {
             let size = self.size.min(rest.len()).min(limit - all as usize).max(1);
             let (batch, next) = rest.split_at(size);
@@ -207,7 +211,8 @@ impl<'a> RowPruner<'a> {
     /// Returns the condition for a batch of ctids. It rechecks each row, because `VACUUM FULL` can
     /// move other rows to these ctids, and a row might have been referenced since the scan.
     fn batch_condition(&self) -> String {
-        let (proven, keeping) = (self.proof.proven(self.heap), self.references.referencing_key_sql());
+        let proven = self.proof.proven(self.heap);
+        let keeping = self.references.referencing_key_sql();
         format!("r.ctid = ANY ($4::text[]::tid[]) AND {proven} AND {keeping} IS NULL")
     }
 

@@ -31,7 +31,8 @@ impl Recovery<'_> {
         if self.backlog.is_some() {
             return Ok(()); // this slot has published nothing yet
         }
-        let (config, client) = (self.config, &sql.client);
+        let config = self.config;
+        let client = &sql.client;
         let (_, server) = facts::connect(&config.postgres, sql, database(client).await?).await?;
         let mut witness = context.witness.clone();
         if let Some(record) = witness.take_if(|record| record.in_transaction) {
@@ -42,7 +43,8 @@ impl Recovery<'_> {
         }
         let is_older_copy =
             context.cause.as_ref().is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
-        let (slot, row) = (&config.postgres.slot, context.row.as_ref());
+        let slot = &config.postgres.slot;
+        let row = context.row.as_ref();
         self.forks = Forks::find(client, slot, &server, row, witness.as_ref(), is_older_copy).await?;
         self.events = DeliveryTracker::new(self.forks.all());
         Ok(())
@@ -50,7 +52,8 @@ impl Recovery<'_> {
 
     /// Waits until no open Kafka transaction hides a record that is in these topics now.
     pub(super) async fn wait_for_transactions(&self, topics: &BTreeSet<String>) -> Result<()> {
-        let (kafka, is_dry_run) = (&self.config.kafka, self.args.dry_run);
+        let kafka = &self.config.kafka;
+        let is_dry_run = self.args.dry_run;
         let ends = high_watermarks(kafka, topics.clone(), BTreeSet::new()).await?;
         let limit = Duration::from_secs(if is_dry_run { 0 } else { self.args.wait });
         match wait_until_stable(kafka, ends, limit).await? {

@@ -80,7 +80,8 @@ impl Recovery<'_> {
         table: usize,
         found: &mut UnprovenRows,
     ) -> Result<()> {
-        let (stored, condition) = (&self.tables[table], self.condition(&self.tables[table]));
+        let stored = &self.tables[table];
+        let condition = self.condition(&self.tables[table]);
         let held = self.seal.as_ref().and_then(|seal| seal.held.as_ref()?.get(&stored.name));
         let sealed = match held {
             Some(sum) => stored.checksum_condition(transaction, sum).await?,
@@ -98,7 +99,8 @@ impl Recovery<'_> {
         let columns = Vec::from_iter(labels.columns(stored).iter().map(|column| text(column))).join(", ");
         let xid = full_xid("r.xmin");
         let sql = format!("SELECT {is_sealed}, {xid}, {columns} FROM {} WHERE {condition}", stored.from);
-        let (mut rows, mut nameless) = (pin!(reading::rows(transaction, &sql).await?), 0);
+        let mut rows = pin!(reading::rows(transaction, &sql).await?);
+        let mut nameless = 0;
         while let Some(row) = reading::next(&mut rows).await? {
             let event = stored.identity_of(&row, 2).filter(|event| !stored.is_skipped(event.id));
             let Some(event) = event else { continue };
@@ -145,7 +147,9 @@ impl Recovery<'_> {
     /// Finds rows of other tables with the same key and id as an unproven row, whose records could
     /// be mistaken for that row's. One join covers all tables.
     async fn find_ambiguous(&mut self, transaction: &Transaction<'_>) -> Result<()> {
-        let (mut all, mut unproven, mut width) = (Vec::new(), Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut unproven = Vec::new();
+        let mut width = 0;
         for (at, (table, labels)) in self.tables.iter().zip(&self.labels).enumerate() {
             if !self.tables.iter().any(|other| other.oid != table.oid && table.may_share_topic(other)) {
                 continue;

@@ -35,7 +35,8 @@ impl Recovery<'_> {
                 let committed = self.publisher.commit_if_due().await;
                 self.note_failure(committed).await?;
                 let table = &self.tables[at];
-                let (id, key) = (table.id_of(&row).unwrap_or_default(), table.key_of(&row));
+                let id = table.id_of(&row).unwrap_or_default();
+                let key = table.key_of(&row);
                 // Set if the row is in the database's encoding, because a value cannot be converted.
                 let encoding =
                     self.encoding.as_ref().filter(|_| !table.unconvertible.is_empty() && row.get(row.len() - 1));

@@ -49,7 +49,8 @@ impl Recovery<'_> {
             .map(|topic| (topic.clone(), self.plan_scan(topic, known, &facts, &rows.gaps)))
             .collect();
         let kafka = self.config.kafka.clone();
-        let (mut events, mut gaps) = (std::mem::take(&mut self.events), std::mem::take(&mut rows.gaps));
+        let mut events = std::mem::take(&mut self.events);
+        let mut gaps = std::mem::take(&mut rows.gaps);
         let reading =
             move || read(&kafka, &wanted, &mut events, &mut gaps).map(|is_whole| (is_whole, events, gaps));
         let read = tokio::task::spawn_blocking(reading).await;

@@ -60,7 +60,8 @@ impl Init<'_> {
     }
 
     pub(crate) async fn warn_of_newer_publication(&self) -> Result<()> {
-        let (publication, slot) = (self.publication(), self.slot_name());
+        let publication = self.publication();
+        let slot = self.slot_name();
         if !self.args.dry_run && publication_may_be_newer(&self.sql.client, publication, slot).await? {
             outln!(
                 "note: publication {publication} might have been created or altered after the position of replication slot {slot}; rows committed in between will not be streamed"

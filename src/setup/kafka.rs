@@ -23,7 +23,8 @@ use crate::stored::topics::{too_many_topics, topics_of_rows};
 impl Init<'_> {
     /// Checks that Kafka would accept every missing topic, before any of them is created.
     pub(crate) async fn validate_new_topics(&self) -> Result<()> {
-        let (config, kafka) = (self.config, &self.config.kafka);
+        let config = self.config;
+        let kafka = &self.config.kafka;
         let witness = match &config.witness {
             config::WitnessConfig::Kafka { topic } => Some(topic.as_str()),
             config::WitnessConfig::File(_) | config::WitnessConfig::None => None,

@@ -30,7 +30,8 @@ impl Init<'_> {
     /// Accepts that a topic has lost events, which lets `prune` delete their rows again. The worker
     /// may keep running.
     pub(crate) async fn accept_lost_topic(&mut self, topic: &str) -> Result<()> {
-        let (config, slot) = (self.config, &self.config.postgres.slot);
+        let config = self.config;
+        let slot = &self.config.postgres.slot;
         if self.row().await?.is_none() {
             return Err(Error::usage(
                 Diagnostic::new(format!("replication slot {slot} has no position row in this database"))
@@ -47,7 +48,8 @@ impl Init<'_> {
             outln!("-- accept that topic {topic} has lost events; prune could then delete {given_up}");
             return Ok(());
         }
-        let (waiting, mut is_announced) = (Waiter::new(Duration::from_secs(self.args.wait)), false);
+        let waiting = Waiter::new(Duration::from_secs(self.args.wait));
+        let mut is_announced = false;
         while !self.try_accept(topic, loss).await? {
             if !std::mem::replace(&mut is_announced, true) {
                 note("waiting for the running worker to record that the topic has lost events");

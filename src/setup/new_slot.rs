@@ -88,9 +88,11 @@ impl Init<'_> {
     async fn report_open_transactions(&self, waiting: &mut Waiter) -> Result<()> {
         let open = open_transactions(&self.sql.client, Duration::ZERO).await?;
         let list = |of: fn(&OpenTransaction) -> &str| open.iter().map(of).collect::<Vec<_>>().join(", ");
-        let (ends, what) = (list(|open| &open.end), list(|open| &open.description));
+        let ends = list(|open| &open.end);
+        let what = list(|open| &open.description);
         if waiting.has_timed_out() {
-            let (slot, wait) = (self.slot_name(), self.args.wait);
+            let slot = self.slot_name();
+            let wait = self.args.wait;
             let what = if open.is_empty() { "a transaction" } else { &what };
             return Err(Error::transient(
                 Diagnostic::new(format!("could not create replication slot {slot}"))

@@ -19,7 +19,8 @@ impl Init<'_> {
     /// Fails if the outbox was handed back to pollers, because streaming as well would publish
     /// every event twice. If their column was dropped, the pollers are assumed to be gone.
     pub(crate) async fn refuse_after_handback(&self) -> Result<()> {
-        let (client, name) = (&self.sql.client, self.slot_name());
+        let client = &self.sql.client;
+        let name = self.slot_name();
         if !ownership::table_exists(client).await? {
             return Ok(());
         }
@@ -139,7 +140,8 @@ impl Init<'_> {
     }
 
     pub(crate) async fn refuse_existing_rows(&self, tables: &[TableConfig]) -> Result<()> {
-        let (client, now) = (&self.sql.client, self.describe().await?);
+        let client = &self.sql.client;
+        let now = self.describe().await?;
         let filters = RowFilters::read(client, &[self.publication()]).await?;
         let failed = |e| sql_error("could not query the outbox table", e);
         // With a row filter that matches nothing, this query scans the whole table.

@@ -57,7 +57,9 @@ pub(crate) async fn check_slot_return(client: &Client, slot: &str, now: &Descrip
     let publication = &adopted["publication"];
     let Some(name) = publication["name"].as_str() else { return Ok(true) };
     if let Some((table, statement)) = missing(client, name, now).await? {
-        let (table, name, statement) = (quote::sql(&table), quote::text(name), quote::sql(&statement));
+        let table = quote::sql(&table);
+        let name = quote::text(name);
+        let statement = quote::sql(&statement);
         return Err(Error::usage(
             Diagnostic::new("the Debezium connector would lose events")
                 .with_detail(format!("{table} is not in its publication {name}"))

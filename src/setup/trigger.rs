@@ -131,7 +131,8 @@ impl CutoverTable {
             })?;
             let function = function_name(client, oid).await?;
             let flag = FlagColumn::of(client, oid).await?.or_else(|| given.cloned());
-            let (table, column) = (qualified(table), OwnerColumn::new(column));
+            let table = qualified(table);
+            let column = OwnerColumn::new(column);
             all.push(CutoverTable { oid, table, column, type_name, function, flag });
         }
         Ok(all)
@@ -141,7 +142,8 @@ impl CutoverTable {
     /// timestamp yet, or `None` without a flag column.
     pub(crate) fn only_flagged(&self) -> Option<String> {
         let FlagColumn { column, delivered, .. } = self.flag.as_ref()?;
-        let (column, delivered) = (escape_identifier(column), escape_literal(delivered));
+        let column = escape_identifier(column);
+        let delivered = escape_literal(delivered);
         Some(format!("({} AND r.{column} = {delivered})", self.column.is_pending()))
     }
 
@@ -169,7 +171,8 @@ impl CutoverTable {
     pub(crate) fn create_trigger_sql(&self, mode: TriggerMode) -> String {
         let column = self.column.quoted();
         let day = |day| format!("{}::{}", escape_literal(&midnight(day)), self.type_name);
-        let (ours, held) = (day(STREAM_OWNED), day(HELD_FOR_POLLERS));
+        let ours = day(STREAM_OWNED);
+        let held = day(HELD_FOR_POLLERS);
         // The first fragment converts a delivered flag into a timestamp, even one set before the
         // trigger existed. The second runs last and makes the flag match the ownership column.
         let (marked, sync_flag) = self.flag.as_ref().map_or_else(Default::default, |flag| {
@@ -225,12 +228,16 @@ END",
                 owner = if mode == TriggerMode::StreamOwned { &ours } else { &held }
             ),
         };
-        let (function, body) = (&self.function, escape_literal(&body));
-        let (table, trigger, column) = (&self.table, escape_identifier(TRIGGER), self.column.quoted());
+        let function = &self.function;
+        let body = escape_literal(&body);
+        let table = &self.table;
+        let trigger = escape_identifier(TRIGGER);
+        let column = self.column.quoted();
         // The WHEN condition is always true. It creates a dependency on the columns, so that they
         // cannot be dropped without the trigger, which would make every INSERT fail.
         let (used, comment) = self.flag.as_ref().map_or_else(Default::default, |flag| {
-            let (name, text) = (escape_identifier(&flag.column), json!(flag).to_string());
+            let name = escape_identifier(&flag.column);
+            let text = json!(flag).to_string();
             (
                 format!(" OR NEW.{name} IS NULL"),
                 format!(";\nCOMMENT ON FUNCTION {function}() IS {}", escape_literal(&text)),

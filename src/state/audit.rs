@@ -106,7 +106,8 @@ impl AuditAction {
 
     /// Returns the statement that inserts an audit record for this action.
     pub(crate) fn insert_sql(self, slot: &str, detail: Option<&Value>) -> String {
-        let (slot, action) = (escape_literal(slot), escape_literal(self.name()));
+        let slot = escape_literal(slot);
+        let action = escape_literal(self.name());
         let (column, detail) = match detail {
             Some(detail) => (", detail", format!(", {}", escape_literal(&detail.to_string()))),
             None => ("", String::new()),

@@ -63,7 +63,8 @@ impl BackfillRun {
 
     fn read(id: i64, detail: &Value) -> Self {
         let text = |value: &Value| value.as_str().map(str::to_owned);
-        let (at, keyless) = (text(&detail["key"]), detail["keyless"] == true);
+        let at = text(&detail["key"]);
+        let keyless = detail["keyless"] == true;
         let is_known = at.is_some() || keyless;
         BackfillRun {
             id,
@@ -75,7 +76,8 @@ impl BackfillRun {
     }
 
     pub(crate) async fn save(&self, client: &Client, place: Option<&BackfillCursor>, published: u64) -> Result<()> {
-        let (table, at) = (place.map(|place| &place.table), place.and_then(|place| place.at.as_ref()));
+        let table = place.map(|place| &place.table);
+        let at = place.and_then(|place| place.at.as_ref());
         let keyless = place.is_some_and(|place| place.keyless);
         let detail = json!({
             "table": table, "key": at, "keyless": keyless, "published": published, "boundary": self.boundary

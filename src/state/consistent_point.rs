@@ -83,7 +83,8 @@ impl ConsistentPointSearch<'_> {
     }
 
     async fn is_blocked(&self) -> Result<bool> {
-        let (limit, walsender) = (self.config.postgres.connect_timeout, self.stream.walsender());
+        let limit = self.config.postgres.connect_timeout;
+        let walsender = self.stream.walsender();
         let row = timeout(limit, self.client.query_one(BLOCKED_SQL, &[&walsender])).await;
         let row = row.map_err(|_| Error::transient("could not read pg_locks: PostgreSQL did not answer in time"))?;
         Ok(row.map_err(|e| sql_error("could not read pg_locks", e))?.get(0))

@@ -171,7 +171,8 @@ impl Forks {
         is_older_copy: bool,
     ) -> Result<Self> {
         let traces = DatabaseEvidence::read(client, slot).await?;
-        let (system, stored) = (&server.system, stored(client, slot).await?);
+        let system = &server.system;
+        let stored = stored(client, slot).await?;
         let now = Discovery {
             system_identifier: system.identifier.clone(),
             timeline: system.timeline,

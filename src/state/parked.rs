@@ -99,7 +99,8 @@ impl ParkedStore<'_> {
             message
         };
         let parked = |row: Row| {
-            let (mut relation, mut message) = (with_oid(row.get(3)), with_oid(row.get(4)));
+            let mut relation = with_oid(row.get(3));
+            let mut message = with_oid(row.get(4));
             // A copy that `recover` parked has no LSN, and only the columns that were configured
             // then.
             let columns = if row.get::<_, Lsn>(5) == Lsn::from(0) { &[] } else { &columns[..] };

@@ -45,7 +45,8 @@ pub(crate) async fn insert(
     let sql = "INSERT INTO outbox_tailer.position
                  (slot, system_identifier, timeline, database, publication, descriptor, confirmed_lsn, epoch)
                VALUES ($1, $2, $3, current_database(), $4, $5, $6, $7)";
-    let (settings, timeline) = (&config.postgres, i64::from(system.timeline));
+    let settings = &config.postgres;
+    let timeline = i64::from(system.timeline);
     let identifier = &system.identifier;
     let forgotten = client.execute(&watermark::delete_sql(&settings.slot), &[]).await;
     forgotten.map_err(|e| sql_error("could not delete old watermarks", e))?;

@@ -42,7 +42,8 @@ pub(crate) async fn wait_until_stable(
     mut ends: EndOffsets,
     limit: Duration,
 ) -> Result<Option<String>> {
-    let (mut waiting, mut reader) = (Waiter::new(limit), TopicReader::new(kafka)?);
+    let mut waiting = Waiter::new(limit);
+    let mut reader = TopicReader::new(kafka)?;
     let open = loop {
         let polled = spawn_blocking(move || (first_unstable(&reader, &mut ends), reader, ends)).await;
         let open;

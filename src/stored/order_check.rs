@@ -101,7 +101,8 @@ impl StoredTable {
         let columns = format!("{}, {}, {sort_key}", text(&self.key), text(&self.id));
         let mut found = pin!(rows(transaction, &self.in_order(&columns, condition)).await?);
         let mut last: Option<(Vec<u8>, Option<String>)> = None;
-        let (mut named, mut keys) = (Vec::new(), 0);
+        let mut named = Vec::new();
+        let mut keys = 0;
         while let Some(row) = next(&mut found).await? {
             let (Some(key), Some(id)) = (row.get::<_, Option<&[u8]>>(0), row.get::<_, Option<&[u8]>>(1))
             else {

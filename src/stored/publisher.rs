@@ -277,7 +277,8 @@ impl Publisher {
     /// Resolves new topics in one batch, and records their partition counts as the worker does.
     /// Returns a transient error if a topic does not exist and cannot be created.
     pub(crate) async fn add_topics(&mut self, topics: BTreeSet<String>) -> Result<()> {
-        let (config, named) = (&self.config, self.config.topics());
+        let config = &self.config;
+        let named = self.config.topics();
         let is_new = |topic: &String| !named.contains(topic) && !self.partition_counts.contains_key(topic);
         let mut topics: Vec<String> = topics.into_iter().filter(is_new).collect();
         if topics.is_empty() {
@@ -294,7 +295,8 @@ impl Publisher {
         if found.topics.len() < topics.len() {
             found = fetch_or_create_topics(config, topics).await?;
         }
-        let (slot, mut sql) = (&config.postgres.slot, postgres::connect(&config.postgres).await?);
+        let slot = &config.postgres.slot;
+        let mut sql = postgres::connect(&config.postgres).await?;
         let row = position::read(&sql.client, slot).await?;
         let mut counts = BTreeMap::new();
         for (name, facts) in &found.topics {
@@ -429,7 +431,8 @@ fn failed(fault: DeliveryFault, producer: &Producer) -> Error {
 /// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
 fn unpublishable_error(unpublishable: &UnpublishableEvent) -> Error {
     let UnpublishableEvent { event_id, table, key, why, .. } = unpublishable;
-    let (id, key) = (quote::value(event_id), quote::value(key.as_deref().unwrap_or("NULL")));
+    let id = quote::value(event_id);
+    let key = quote::value(key.as_deref().unwrap_or("NULL"));
     let text = format!("event {id} of table {} (key {key}) cannot be published: {why}", quote::text(table));
     Error::refusal(Refusal::Poison, text)
         .with_detail(json!({ "event_id": event_id, "table": table, "why": why.to_string() }))

@@ -188,7 +188,9 @@ pub(crate) async fn find_reused_ids(
         all.push(ReusedIds { table: table.table.name(), is_certain, incomplete, ..ReusedIds::default() });
     }
     let tables = Arc::new(tables);
-    let (config, scanned, topics) = (config.clone(), Arc::clone(&tables), topics.clone());
+    let config = config.clone();
+    let scanned = Arc::clone(&tables);
+    let topics = topics.clone();
     let scans =
         tokio::task::spawn_blocking(move || scan(&config, &scanned, &topics, since, &forks, &rows)).await;
     let scans = scans.unwrap_or_else(|e| Err(Error::bug("the task that reads topics failed").with_source(e)));
@@ -222,7 +224,8 @@ impl NumberedTable {
         let columns = [&self.id_column].into_iter().chain(self.content_columns.iter().flatten());
         let columns: Vec<String> =
             columns.map(|name| reading::text(&format!("r.{}", escape_identifier(name)))).collect();
-        let (columns, xid) = (columns.join(", "), full_xid("r.xmin"));
+        let columns = columns.join(", ");
+        let xid = full_xid("r.xmin");
         let table = qualified(&self.table);
         let limit = ROWS_MAX - new.len();
         let query = format!("SELECT {xid}, {columns} FROM {table} r WHERE {xid} >= {first} LIMIT {limit}");

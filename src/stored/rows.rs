@@ -108,7 +108,8 @@ impl StoredTable {
             .filter(|(found, may_miss)| found.is_ok() || !may_miss)
             .map(|(found, _)| found)
             .collect::<Result<Vec<usize>>>()?;
-        let (id, key) = (wanted[0], wanted[1]);
+        let id = wanted[0];
+        let key = wanted[1];
         wanted.sort_unstable();
         wanted.dedup();
         let known_by = order_of(client, table, oid).await?;
@@ -128,7 +129,8 @@ impl StoredTable {
             header.map(|header| header.name().to_owned())
         });
         let at = |column| wanted.iter().position(|at| *at == column).unwrap_or_default();
-        let (id_at, key_at) = (at(id), at(key));
+        let id_at = at(id);
+        let key_at = at(key);
         let column = |at: &usize| Column { name: found[*at].get(0), type_oid: found[*at].get(1) };
         Ok(StoredTable {
             topic: table.topic.clone(),

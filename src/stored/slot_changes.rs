@@ -59,7 +59,8 @@ async fn decoded_events(
     from: Lsn,
     mut take: impl AsyncFnMut(Vec<PendingEventId>) -> Result<()>,
 ) -> Result<u64> {
-    let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
+    let slot = &config.postgres.slot;
+    let publication = &config.postgres.publication;
     let failed = |e| sql_error(&format!("could not peek at the changes in replication slot {slot}"), e);
     // An asynchronous commit is visible before it can be decoded. A synchronous commit flushes it
     // to the WAL on disk.

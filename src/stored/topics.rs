@@ -20,7 +20,8 @@ const SAMPLE_ROWS: u32 = 100_000;
 /// Returns the topics that a sample of the stored rows is routed to, except those that the
 /// configuration names. Rows without a valid topic are ignored.
 pub(crate) async fn topics_of_rows(client: &impl GenericClient, config: &Config) -> Result<BTreeSet<String>> {
-    let (named, mut topics) = (config.topics(), BTreeSet::new());
+    let named = config.topics();
+    let mut topics = BTreeSet::new();
     for table in config.tables.iter().filter(|table| table.topic.fixed().is_none()) {
         topics.extend(topics_of(client, table).await?);
     }

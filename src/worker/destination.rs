@@ -23,7 +23,8 @@ pub(crate) type PendingProducer = AbortOnDrop<(Producer, ClusterMetadata)>;
 /// Starts creating a producer. With a `transactional_id`, the producer publishes in Kafka
 /// transactions.
 pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> PendingProducer {
-    let (kafka, worker) = (config.kafka.clone(), config.worker.clone());
+    let kafka = config.kafka.clone();
+    let worker = config.worker.clone();
     let topics = config.topics();
     let connect = async move { Producer::with_transactions(&kafka, &worker, topics, transactional_id).await };
     AbortOnDrop(tokio::spawn(connect))
@@ -103,7 +104,8 @@ impl Destination {
 
     /// Returns the topics whose metadata is polled during the session.
     pub(crate) fn watched(&self, config: &Config) -> WatchedTopics {
-        let (watched, named) = (WatchedTopics::default(), config.topics());
+        let watched = WatchedTopics::default();
+        let named = config.topics();
         for topic in self.kafka.topics.keys() {
             watched.add(topic.clone(), named.contains(topic));
         }

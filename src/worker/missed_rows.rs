@@ -115,7 +115,8 @@ struct MissedRows {
 }
 
 async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &Descriptor) -> Result<MissedRows> {
-    let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
+    let slot = &config.postgres.slot;
+    let publication = &config.postgres.publication;
     let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();
     // A partition might have been detached since.
     let leaves = |of: &Descriptor| -> Vec<u32> {
@@ -154,7 +155,8 @@ async fn wait_for_writers(client: &Client, heaps: &[u32]) -> Result<Vec<String>>
         let found = client.query(WRITERS_SQL, &[&heaps]).await;
         Ok(found.map_err(|e| sql_error("could not read pg_locks", e))?.iter().map(|row| row.get(0)).collect())
     };
-    let (mut open, waiting) = (writers().await?, Waiter::new(WRITERS_TIMEOUT));
+    let mut open = writers().await?;
+    let waiting = Waiter::new(WRITERS_TIMEOUT);
     while !open.is_empty() && !waiting.has_timed_out() {
         sleep(Duration::from_millis(50)).await;
         open = open.intersection(&writers().await?).cloned().collect();

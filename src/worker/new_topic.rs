@@ -102,7 +102,8 @@ impl TopicResolver {
                     .with_hint("check that `topic` in [[outbox]] uses the right column; if it does, raise kafka.topics_max"),
             )
         })?;
-        let (ask, why) = (self.context.clone(), self.wait_reason.clone());
+        let ask = self.context.clone();
+        let why = self.wait_reason.clone();
         let others = if std::mem::replace(&mut self.has_prefetched, true) { 0 } else { self.remaining };
         why.send_replace(String::new());
         let mut open = self.idle_connections.take().map(|(open, _)| open).unwrap_or_default();
@@ -188,7 +189,8 @@ impl ResolverConnections {
 impl ResolverContext {
     /// Commits the partition count that the partitioner uses for the topic.
     async fn pin_partition_count(&self, sql: &mut SqlSession, name: &str, facts: &TopicDescription) -> Result<NewTopic> {
-        let (config, there) = (&self.config, facts.partitions);
+        let config = &self.config;
+        let there = facts.partitions;
         let slot = &config.postgres.slot;
         let partitions = position::pin_partition_count(&mut sql.client, slot, self.epoch, name, there).await?;
         if partitions > there {

@@ -343,7 +343,8 @@ pub(crate) fn start(config: &Config, shared_status: &Arc<SharedStatus>) -> Resul
                             .with_source(e)
         })?),
     };
-    let (config, shared_status) = (config.clone(), Arc::clone(shared_status));
+    let config = config.clone();
+    let shared_status = Arc::clone(shared_status);
     let observe = move || {
         let listener = listener.unwrap_or_else(|| wait_for(&address));
         if let Err(e) = http::run(listener, config, shared_status) {
@@ -369,12 +370,14 @@ mod tests {
     use super::*;
 
     fn publish(shared_status: &SharedStatus, id: &str) {
-        let (table, key) = ("t".to_owned(), "k".to_owned());
+        let table = "t".to_owned();
+        let key = "k".to_owned();
         shared_status.record_published(RecentEvent { at: SystemTime::now(), table, id: id.to_owned(), key });
     }
 
     fn flow(shared_status: &SharedStatus, published: u64, acknowledged: u64, in_flight_events: usize) {
-        let (published, acknowledged) = (Lsn::from(published), Lsn::from(acknowledged));
+        let published = Lsn::from(published);
+        let acknowledged = Lsn::from(acknowledged);
         shared_status.set_progress(StreamProgress { published, acknowledged, in_flight_events, ..StreamProgress::default() });
     }
 

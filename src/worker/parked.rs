@@ -110,7 +110,8 @@ impl ParkedRetry<'_> {
         let outbox = source.outbox.clone();
         // A batch is one Kafka transaction, so it must fit into the in-flight window.
         let (window_events, _) = crate::kafka::window(&self.config.kafka, &self.config.worker);
-        let (mut next, mut limit) = (0, 1);
+        let mut next = 0;
+        let mut limit = 1;
         while next < key.ids.len() {
             if self.budget.is_zero() {
                 return Ok(Some((

@@ -84,7 +84,8 @@ async fn search(
     }
     // Nothing else would show that a promoted standby was behind.
     let warns_if_unknown = config.witness == WitnessConfig::None && row.timeline < server.system.timeline;
-    let (config, forks) = (config.clone(), Vec::from_iter(forks.current().cloned()));
+    let config = config.clone();
+    let forks = Vec::from_iter(forks.current().cloned());
     Ok(Some(AbortOnDrop(tokio::spawn(async move {
         for found in find_reused_ids(&config, tables, forks, &topics, since).await {
             if found.is_certain || found.is_sequence_behind {

@@ -77,7 +77,8 @@ pub(crate) async fn start(config: &Config, shared_status: &Arc<SharedStatus>, me
                     with_step_timeout(start.check_reused_ids(matches!(why, StartError::Identity(_)))).await?;
                 }
                 let StartupDriver { memory, results: found, .. } = start;
-                let (name, server) = (&config.postgres.slot, memory.startup.observed_server());
+                let name = &config.postgres.slot;
+                let server = memory.startup.observed_server();
                 return Err(
                     diagnosis::classify(why, name, server, found.slot.as_ref(), found.row.is_some()).error()
                 );
@@ -125,7 +126,8 @@ fn required<T>(found: Option<T>) -> Result<T> {
 
 impl StartupDriver<'_> {
     async fn run_step(&mut self, step: Step) -> Result<()> {
-        let (client, slot) = (&self.sql.client, &self.config.postgres.slot);
+        let client = &self.sql.client;
+        let slot = &self.config.postgres.slot;
         let opening = &mut self.memory.startup;
         match step {
             Step::Decision => {
@@ -177,7 +179,8 @@ impl StartupDriver<'_> {
     }
 
     async fn check_allowed(&mut self) -> Result<()> {
-        let (client, slot) = (&self.sql.client, &self.config.postgres.slot);
+        let client = &self.sql.client;
+        let slot = &self.config.postgres.slot;
         let row = self.results.row.as_ref();
         if let Some(sealed) = row.and_then(|row| diagnosis::seal(slot, row)) {
             return Err(sealed.error());
@@ -220,7 +223,8 @@ impl StartupDriver<'_> {
     }
 
     async fn check_publication(&mut self) -> Result<()> {
-        let (config, client) = (self.config, &self.sql.client);
+        let config = self.config;
+        let client = &self.sql.client;
         let row = required(self.results.row.as_ref())?;
         let accepted = publication::check(&self.sql, config, row, &mut self.memory.startup.changed).await?;
         self.results.accepted = Some(accepted);
@@ -231,7 +235,8 @@ impl StartupDriver<'_> {
     }
 
     async fn connect_kafka(&mut self) -> Result<()> {
-        let (config, found) = (self.config, &mut self.results);
+        let config = self.config;
+        let found = &mut self.results;
         let system = &self.memory.startup.observed_server().system.identifier;
         let id = config.kafka.exactly_once.then(|| transactional_id(system, &config.postgres.slot));
         let connecting = self.connecting.take().unwrap_or_else(|| connect(config, id));
@@ -240,7 +245,8 @@ impl StartupDriver<'_> {
         if self.memory.uses_database_encoding {
             found.encoding = Utf8Converter::of(&config.postgres).await?;
         }
-        let (accepted, skips) = (required(found.accepted.as_ref())?, std::mem::take(&mut found.skips));
+        let accepted = required(found.accepted.as_ref())?;
+        let skips = std::mem::take(&mut found.skips);
         let texts = found.encoding.is_some();
         let ownership = found.ownership.as_ref();
         let relay = destination.relay(&self.sql.client, config, accepted, ownership, skips, texts).await?;
@@ -292,7 +298,8 @@ impl StartupDriver<'_> {
     /// Fences earlier transactional producers, and meanwhile sends status updates to keep the
     /// replication connection alive.
     async fn fence(&mut self) -> Result<()> {
-        let (found, nothing) = (&mut self.results, Lsn::from(0));
+        let found = &mut self.results;
+        let nothing = Lsn::from(0);
         let stream = required(found.stream.as_mut())?;
         let producer = &required(found.destination.as_ref())?.producer;
         let mut fence = std::pin::pin!(producer.fence());
@@ -313,8 +320,10 @@ impl StartupDriver<'_> {
     /// Checks the slot's consistent point. This must run once no other worker can move the
     /// position, and before the row records the server's timeline.
     async fn verify_consistency(&mut self, shared_status: &SharedStatus) -> Result<()> {
-        let (opening, found) = (&self.memory.startup, &mut self.results);
-        let (from, row) = (opening.start().from, required(found.row.as_ref())?);
+        let opening = &self.memory.startup;
+        let found = &mut self.results;
+        let from = opening.start().from;
+        let row = required(found.row.as_ref())?;
         let check = ConsistencyCheck::new(from, row.timeline, opening.observed_server().system.timeline);
         let stream = required(found.stream.take())?;
         found.stream =
@@ -323,12 +332,14 @@ impl StartupDriver<'_> {
     }
 
     async fn acquire_position(&mut self) -> Result<()> {
-        let (opening, slot) = (&mut self.memory.startup, &self.config.postgres.slot);
+        let opening = &mut self.memory.startup;
+        let slot = &self.config.postgres.slot;
         // The random suffix is needed because containers can share a host name and a process id.
         let instance = format!("{}/{:08x}", self.config.worker.instance, fastrand::u32(..));
         let row = required(self.results.row.as_ref())?;
-        let (position, known, timeline) =
-            (opening.start().from, opening.known_epoch(), opening.observed_server().system.timeline);
+        let position = opening.start().from;
+        let known = opening.known_epoch();
+        let timeline = opening.observed_server().system.timeline;
         // Reading this first is safe: more events are quarantined only with a new position, which
         // makes the takeover fail.
         let kept = quarantine::last_stored_lsn(&self.sql.client, slot, position).await?;
@@ -338,12 +349,14 @@ impl StartupDriver<'_> {
     }
 
     async fn retry_parked(&mut self) -> Result<()> {
-        let (config, client, found) = (self.config, &self.sql.client, &mut self.results);
+        let config = self.config;
+        let client = &self.sql.client;
+        let found = &mut self.results;
         if !parked::has_request(client, config).await? {
             return Ok(());
         }
-        let (destination, accepted) =
-            (required(found.destination.as_ref())?, required(found.accepted.as_ref())?);
+        let destination = required(found.destination.as_ref())?;
+        let accepted = required(found.accepted.as_ref())?;
         let sources = destination.sources(client, config, accepted).await?;
         let epoch = required(found.taken.as_ref())?.record.epoch;
         let store = crate::state::parked::ParkedStore { client, slot: &config.postgres.slot, epoch };
@@ -352,14 +365,17 @@ impl StartupDriver<'_> {
 
     async fn into_session(self, shared_status: &Arc<SharedStatus>) -> Result<Session> {
         let StartupDriver { config, memory, sql, results: found, .. } = self;
-        let (opening, slot) = (&mut memory.startup, &config.postgres.slot);
-        let (position, system) = (opening.start().from, opening.observed_server().system.clone());
+        let opening = &mut memory.startup;
+        let slot = &config.postgres.slot;
+        let position = opening.start().from;
+        let system = opening.observed_server().system.clone();
         let taken = required(found.taken)?;
         let epoch = taken.record.epoch;
         let row = required(found.row.as_ref())?;
 
         let destination = required(found.destination)?;
-        let (accepted, mut relay) = (required(found.accepted)?, required(found.relay)?);
+        let accepted = required(found.accepted)?;
+        let mut relay = required(found.relay)?;
         let stream = required(found.stream)?;
 
         if let Some(passing) = &opening.start().passing {

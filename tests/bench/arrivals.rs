@@ -86,7 +86,8 @@ pub struct Arrivals(BTreeMap<i64, u64>);
 impl Arrivals {
     /// Reads the topics completely, and adds their records to the tally.
     pub fn read(topics: &[Topic], tally: &mut Tally) -> Self {
-        let (consumer, counter) = (consumer(topics), Counter::new(topics));
+        let consumer = consumer(topics);
+        let counter = Counter::new(topics);
         let mut arrivals = Arrivals::default();
         let mut open = crate::support::eventually("the topics are counted", || counter.count());
         let mut last_progress = Instant::now();

@@ -307,7 +307,8 @@ fn rounds(
 fn warm_up(plan: &Plan, backlog: &mut Backlog, site: &BenchEnv) {
     let compiler_cpu_s = || processes::threads_cpu_s(site.kafka.pid(), "C2 CompilerThre");
     for _ in 0..if plan.quick { 1 } else { 10 } {
-        let (began, before) = (Instant::now(), compiler_cpu_s());
+        let began = Instant::now();
+        let before = compiler_cpu_s();
         drain::drain(Contender::Tailer, Transport::Tcp, backlog, site);
         let compiling = (compiler_cpu_s() - before) / began.elapsed().as_secs_f64();
         println!("warming up: the broker's JIT compiler uses {:.0} % of a CPU", compiling * 100.0);

@@ -146,7 +146,8 @@ pub fn publish(
     let mut process = start();
     let mut streaming = Streaming::wait(backlog, slot, &process, began);
     let counter = Counter::new(topics);
-    let (mut count, mut last_progress) = (0, Instant::now());
+    let mut count = 0;
+    let mut last_progress = Instant::now();
     while count < figure.events {
         assert!(
             last_progress.elapsed() < STALL_TIMEOUT,
@@ -186,7 +187,9 @@ pub fn publish(
 /// checks that it resumes.
 pub fn outage(backlog: &mut Backlog, site: &BenchEnv, seconds: u64) -> Figure {
     let kafka = Kafka::start_for_load(&[]);
-    let (contender, transport, slot) = (Contender::Tailer, Transport::Tcp, backlog.copy_slot());
+    let contender = Contender::Tailer;
+    let transport = Transport::Tcp;
+    let slot = backlog.copy_slot();
     let mut figure = Figure::new("outage", contender.name(), transport.name(), backlog.workload.name);
     figure.events = backlog.workload.events;
     let topics = [arrivals::create_topic(&kafka.brokers(), &slot)];

@@ -37,7 +37,8 @@ pub fn kills(contender: Contender, (standby, workload): (bool, &str), times: u32
     let times_of = Schedule::new(events, RATE_PER_S);
     std::thread::scope(|scope| {
         times_of.write(scope, &bench.backlog);
-        let (mut open, mut last_progress) = (events, Instant::now());
+        let mut open = events;
+        let mut last_progress = Instant::now();
         let mut next_kill = Instant::now() + BETWEEN;
         while open > 0 && last_progress.elapsed() < Duration::from_secs(60) {
             if killed.len() < times as usize && Instant::now() > next_kill {

@@ -41,7 +41,8 @@ pub fn latency(
     let times = Schedule::new(events, rate_per_s);
     std::thread::scope(|scope| {
         times.write(scope, &bench.backlog);
-        let (mut open, mut last_progress) = (events, Instant::now());
+        let mut open = events;
+        let mut last_progress = Instant::now();
         let limit = Duration::from_secs(60);
         while open > 0 && last_progress.elapsed() < limit {
             if let Some(Ok(message)) = consumer.poll(Duration::from_millis(100)) {
@@ -67,7 +68,8 @@ pub fn latency(
         all.sort_by(f64::total_cmp);
         all
     };
-    let (committed, sent) = (since(&times.committed), since(&times.sent));
+    let committed = since(&times.committed);
+    let sent = since(&times.sent);
     let quantile = |sorted: &[f64], of: f64| Some(sorted[((sorted.len() - 1) as f64 * of).round() as usize]);
     figure.p50_ms = quantile(&committed, 0.5);
     figure.p99_ms = quantile(&committed, 0.99);

@@ -161,7 +161,8 @@ fn markdown(figures: &[Figure], about: &[String]) -> String {
         section(&mut text, "Start-up", says, &["startup"]);
         text.push_str("| contender | starts | median ms | slowest ms |\n|---|---|---|---|\n");
         for f in starts {
-            let (p50, max) = (cell(f.p50_ms, 0), cell(f.max_ms, 0));
+            let p50 = cell(f.p50_ms, 0);
+            let max = cell(f.max_ms, 0);
             writeln!(text, "| {} | {} | {p50} | {max}{} |", f.contender, f.events, failure(f)).unwrap();
         }
     }
@@ -174,8 +175,10 @@ fn markdown(figures: &[Figure], about: &[String]) -> String {
             "| next worker | contender | kills | median ms | slowest ms |\n|---|---|---|---|---|\n",
         );
         for f in kills {
-            let (p50, max) = (cell(f.p50_ms, 0), cell(f.max_ms, 0));
-            let (next, who) = (&f.workload, &f.contender);
+            let p50 = cell(f.p50_ms, 0);
+            let max = cell(f.max_ms, 0);
+            let next = &f.workload;
+            let who = &f.contender;
             writeln!(text, "| {next} | {who} | {} | {p50} | {max}{} |", f.events, failure(f)).unwrap();
         }
     }
@@ -188,8 +191,8 @@ fn markdown(figures: &[Figure], about: &[String]) -> String {
             section(&mut text, title, says, &[]);
             text.push_str("| workload | events | CPU µs/event | peak MB |\n|---|---|---|---|\n");
             for f in rows {
-                let (cpu, rss) =
-                    (cell(f.cpu_us_per_event, 2), cell(f.rss_peak_bytes.map(|b| b as f64 / 1e6), 1));
+                let cpu = cell(f.cpu_us_per_event, 2);
+                let rss = cell(f.rss_peak_bytes.map(|b| b as f64 / 1e6), 1);
                 writeln!(text, "| {} | {} | {cpu} | {rss}{} |", f.workload, f.events, failure(f)).unwrap();
             }
         }
@@ -234,7 +237,9 @@ fn chart(figures: &[Figure], name: &str, title: &str, unit: &str, get: Get) -> O
     if bars.is_empty() || longest <= 0.0 {
         return None;
     }
-    let (mut body, mut y, mut group) = (String::new(), 46, String::new());
+    let mut body = String::new();
+    let mut y = 46;
+    let mut group = String::new();
     for (f, value) in &bars {
         let heading = format!("{}, {}", f.workload, f.transport);
         if heading != group {

@@ -84,7 +84,8 @@ impl Veth {
         // This range is reserved for benchmarks (RFC 2544).
         let net = format!("198.18.{}", number % 256);
         let veth = Veth { namespace: namespace.clone(), address: format!("{net}.1") };
-        let (near, far) = (format!("{namespace}a"), format!("{namespace}b"));
+        let near = format!("{namespace}a");
+        let far = format!("{namespace}b");
         ip(&format!("netns add {namespace}"))?;
         ip(&format!("link add {near} type veth peer name {far} netns {namespace}"))?;
         ip(&format!("address add {net}.1/30 dev {near}"))?;

@@ -10,7 +10,8 @@ pub fn read(path: &str) -> String {
 /// Returns the unindented lines of each Markdown code block in this language. `""` selects blocks
 /// without a language.
 pub fn blocks(text: &str, language: &str) -> Vec<Vec<String>> {
-    let (mut found, mut open) = (Vec::new(), None::<(bool, Vec<String>)>);
+    let mut found = Vec::new();
+    let mut open = None::<(bool, Vec<String>)>;
     for line in text.lines().map(str::trim_start) {
         match (line.strip_prefix("```"), &mut open) {
             (Some(named), None) => open = Some((named == language, Vec::new())),

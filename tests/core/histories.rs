@@ -83,12 +83,16 @@ struct Sent {
 }
 
 fn stream(history: &[Item]) -> (Vec<Sent>, Vec<(String, String, u64)>) {
-    let (mut out, mut committed, mut lsn, mut id) = (Vec::new(), Vec::new(), 1000, 0);
+    let mut out = Vec::new();
+    let mut committed = Vec::new();
+    let mut lsn = 1000;
+    let mut id = 0;
     for item in history {
         match item {
             Item::Keepalive => out.push(Sent { bytes: None, end_lsn: lsn, keepalive: Some(lsn) }),
             Item::Transaction(inserts) => {
-                let (commit_lsn, end_lsn) = (lsn + 50, lsn + 60);
+                let commit_lsn = lsn + 50;
+                let end_lsn = lsn + 60;
                 lsn = end_lsn;
                 let mut push = |bytes| out.push(Sent { bytes: Some(bytes), end_lsn, keepalive: None });
                 push(wire::begin(commit_lsn));
@@ -99,7 +103,8 @@ fn stream(history: &[Item]) -> (Vec<Sent>, Vec<(String, String, u64)>) {
                     match insert {
                         Some(key) => {
                             id += 1;
-                            let (id, key) = (format!("e{id}"), format!("k{key}"));
+                            let id = format!("e{id}");
+                            let key = format!("k{key}");
                             push(wire::insert(OUTBOX_OID, &[Some(&id), Some(&key), None]));
                             committed.push((key, id, end_lsn));
                         }

@@ -11,7 +11,8 @@ pub fn begin(commit_lsn: u64) -> Vec<u8> {
 }
 
 pub fn commit(commit_lsn: u64, end_lsn: u64) -> Vec<u8> {
-    let (commit_lsn, end_lsn) = (Lsn::from(commit_lsn), Lsn::from(end_lsn));
+    let commit_lsn = Lsn::from(commit_lsn);
+    let end_lsn = Lsn::from(end_lsn);
     Commit { commit_lsn, end_lsn, commit_time_micros: 0 }.encode()
 }
 

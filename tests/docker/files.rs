@@ -42,7 +42,8 @@ pub fn version(text: &str) -> Vec<u32> {
 
 /// Lists all files in a directory, recursively.
 pub fn files_under(folder: &Path) -> Vec<PathBuf> {
-    let (mut found, mut folders) = (Vec::new(), vec![folder.to_owned()]);
+    let mut found = Vec::new();
+    let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).unwrap().map(|e| e.unwrap().path()) {
             if entry.is_dir() { folders.push(entry) } else { found.push(entry) }

@@ -165,7 +165,8 @@ fn example_commands_in_the_manual_and_the_help_parse() {
 
 #[test]
 fn readme_figures_match_the_benchmarks() {
-    let (readme, figures) = (read("README.md"), read("docs/benchmarks.md"));
+    let readme = read("README.md");
+    let figures = read("docs/benchmarks.md");
     let section = readme.split("\n## Comparison\n").nth(1).unwrap().split("\n## ").next().unwrap();
     let numbers: Vec<&str> = section
         .split(|c: char| !(c.is_ascii_digit() || ",.".contains(c)))

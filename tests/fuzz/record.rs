@@ -72,7 +72,8 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
                     assert_eq!(record.timestamp_ms.map(i128::from), Some(ms));
                 }
             }
-            let (batch, payload) = (batch(&record).len(), payload(&record));
+            let batch = batch(&record).len();
+            let payload = payload(&record);
             assert_eq!((record.batch_bytes, record.payload_bytes()), (batch, payload));
             assert!(payload <= limits.client, "too large for the client");
             assert!(limits.compressed || limits.topic.is_none_or(|limit| batch <= limit), "too large for the topic");
@@ -80,7 +81,8 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
         }
         (Err(RelayError::Poison(poison)), Expected::Record(wanted)) => {
             let Unpublishable::TooLarge { bytes, limits: named } = &poison.why else { panic!("{poison:?}") };
-            let (batch, payload) = (batch(&wanted).len(), payload(&wanted));
+            let batch = batch(&wanted).len();
+            let payload = payload(&wanted);
             assert_eq!((*bytes, *named), (batch, limits));
             let over_topic = limits.topic.is_some_and(|limit| batch > limit);
             assert!(payload > limits.client || (over_topic && !limits.compressed), "{poison:?}");
@@ -130,7 +132,8 @@ fn naive<'a>(mapping: &'a Mapping, columns: &[Column], row: &'a [Option<Vec<u8>>
         return Expected::WrongColumnCount;
     }
     let value = |at: usize| row[at].as_deref();
-    let (id, key) = (value(found[0]), value(found[1]));
+    let id = value(found[0]);
+    let key = value(found[1]);
     let (Some(id), Some(key)) = (id, key) else {
         return Expected::Unpublishable(match id {
             None => Unpublishable::NullId,

@@ -130,7 +130,8 @@ impl History {
 
     fn insert(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let Some((commit_lsn, ordinal)) = self.transaction else { return Ok(()) };
-        let (id, key) = (event_id(self.transactions, ordinal), format!("k{}", u.int_in_range(0..=3)?));
+        let id = event_id(self.transactions, ordinal);
+        let key = format!("k{}", u.int_in_range(0..=3)?);
         let large = "x".repeat(200);
         let (id_value, key_value, payload, unpublishable) = match u.int_in_range(0..=63)? {
             0 => (None, Some(key.as_str()), None, true),
@@ -303,7 +304,9 @@ impl History {
         assert!(confirmable.unwrap_or(0) >= self.confirmed, "the confirmable LSN fell below {}", self.confirmed);
         self.confirmed = confirmable.unwrap_or(0);
 
-        let (mut events, mut bytes, mut last) = (0, 0, None);
+        let mut events = 0;
+        let mut bytes = 0;
+        let mut last = None;
         for entry in &self.list {
             let Entry::Event { seq, bytes: size, commit_lsn, place, acked } = entry else { continue };
             assert!(last.is_none_or(|last| last < *seq), "{seq} after {last:?}");

@@ -23,7 +23,8 @@ pub fn check(input: &[u8]) {
             ended = take_all(&mut buffer, &mut received);
         }
     }
-    let (mut whole, mut at_once) = (BytesMut::from(stream), Vec::new());
+    let mut whole = BytesMut::from(stream);
+    let mut at_once = Vec::new();
     let end = take_all(&mut whole, &mut at_once);
     assert_eq!(received, at_once);
     assert_eq!(ended, end);
@@ -53,7 +54,8 @@ fn take_all(buffer: &mut BytesMut, received: &mut Vec<StreamMessage>) -> Option<
 /// Checks the messages against a reference parser (PostgreSQL manual, "Message Formats" and
 /// "Streaming Replication Protocol").
 fn check_against_reference(stream: &[u8], received: &[StreamMessage], ended: Option<&str>) {
-    let (mut rest, mut received) = (stream, received.iter());
+    let mut rest = stream;
+    let mut received = received.iter();
     let u64_at = |body: &[u8], at: usize| u64::from_be_bytes(body[at..at + 8].try_into().expect("eight"));
     while rest.len() >= 5 {
         let len = u32::from_be_bytes(rest[1..5].try_into().expect("four")) as usize;

@@ -36,10 +36,13 @@ fn the_worker_retries_while_its_topic_acl_is_revoked() {
 #[before_release]
 fn a_rotated_certificate_and_password_are_read_at_the_next_connection() {
     let folder = servers::folder("certificates");
-    let (old, new) = (TestCa::new(&folder, "old"), TestCa::new(&folder, "new"));
+    let old = TestCa::new(&folder, "old");
+    let new = TestCa::new(&folder, "new");
     let mut env = TestEnv::on(Arc::new(server_with_tls(&old)), servers::shared_kafka());
-    let (port, database) = (env.postgres.port, env.database.clone());
-    let (trusted, password) = (folder.join("trusted.crt"), folder.join("password"));
+    let port = env.postgres.port;
+    let database = env.database.clone();
+    let trusted = folder.join("trusted.crt");
+    let password = folder.join("password");
     std::fs::copy(&old.file, &trusted).unwrap();
     std::fs::write(&password, "before").unwrap();
     let user = format!("app_{database}");

@@ -50,7 +50,8 @@ fn connect() -> Result<PathBuf, String> {
 /// Creates Debezium's publication and slot, and writes its connector file. Returns the file's path.
 fn with_connector(env: &mut TestEnv) -> String {
     env.use_separate_publication();
-    let (slot, database) = (env.slot.clone(), env.database.clone());
+    let slot = env.slot.clone();
+    let database = env.database.clone();
     env.sql("CREATE PUBLICATION dbz_publication FOR TABLE outbox_event");
     env.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
     env.create_observer();
@@ -411,7 +412,8 @@ fn publish_as_debezium(env: &mut TestEnv, value: Option<&str>) {
     {
         headers = headers.insert(Header { key: &name, value: Some(&value) });
     }
-    let (key, payload) = (text(1), text(4));
+    let key = text(1);
+    let payload = text(4);
     let producer: BaseProducer = ClientConfig::new()
         .set("bootstrap.servers", &env.topic.brokers)
         .set("partitioner", "murmur2_random")
@@ -568,7 +570,8 @@ fn a_slot_that_is_still_being_created_is_not_adopted() {
     let mut client = env.connect();
     let mut open = client.transaction().unwrap();
     open.execute("CREATE TABLE other (n int)", &[]).unwrap();
-    let (mut maker, name) = (env.connect(), slot.clone());
+    let mut maker = env.connect();
+    let name = slot.clone();
     // Creating the slot waits for the open transaction.
     let making = std::thread::spawn(move || {
         maker
@@ -703,7 +706,8 @@ struct Debezium(Child);
 
 impl Debezium {
     fn start(env: &TestEnv, connector: &str) -> Self {
-        let (connect, folder) = (connect().unwrap(), env.config.parent().unwrap());
+        let connect = connect().unwrap();
+        let folder = env.config.parent().unwrap();
         let mut settings = String::new();
         for (name, value) in [
             ("bootstrap.servers", env.brokers.as_str()),
@@ -767,7 +771,9 @@ fn check_bytes(env: &mut TestEnv, messages: &[Message]) -> usize {
         let own = message.headers.iter().filter(|(name, _)| !is_context(name));
         let own: Vec<(&str, &[u8])> =
             own.map(|(name, value)| (name.as_str(), value.as_deref().unwrap())).collect();
-        let (id, kind, revision) = (text(row, 0), text(row, 3), text(row, 4));
+        let id = text(row, 0);
+        let kind = text(row, 3);
+        let revision = text(row, 4);
         assert_eq!(
             own,
             [("id", id.as_bytes()), ("eventType", kind.as_bytes()), ("revision", revision.as_bytes())]

@@ -427,12 +427,14 @@ pub fn measured(env: &TestEnv, arguments: &[&str]) -> (u64, String) {
 /// Commits single events while `meanwhile` runs, and returns the median and 99th percentile of the
 /// commit latency.
 pub fn commit_times<T>(env: &TestEnv, key: i64, meanwhile: impl FnOnce() -> T) -> ([Duration; 2], T) {
-    let (stop, mut client) = (Arc::new(AtomicBool::new(false)), env.connect());
+    let stop = Arc::new(AtomicBool::new(false));
+    let mut client = env.connect();
     let stopped = Arc::clone(&stop);
     let writer = std::thread::spawn(move || {
         let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES ($1, $2, 'OrderPaid', '{}')";
         let insert = client.prepare(insert).unwrap();
-        let (mut times, mut revision) = (Vec::new(), 0i64);
+        let mut times = Vec::new();
+        let mut revision = 0i64;
         while !stopped.load(Ordering::Relaxed) {
             revision += 1;
             let began = Instant::now();

@@ -96,7 +96,8 @@ fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
     let checked = env.run(&["check", "--json"]).stdout;
     assert!(checked.contains("\"topic_time_limit\""), "{checked}");
     env.insert(1, 3);
-    let (committed, age) = (Instant::now(), Duration::from_secs(6));
+    let committed = Instant::now();
+    let age = Duration::from_secs(6);
     eventually("they are old", || (committed.elapsed() > age).then_some(()));
     let mut worker = env.start();
     let message = worker.wait_for_refusal("poison");

@@ -47,7 +47,8 @@ fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
     let load = Load::start(&env, 3, Duration::from_millis(2));
     // After nine rounds, every broker has had every fault.
     for round in 0..usize::try_from(env_number("OUTBOX_BROKER_FAULTS", 3)).unwrap() {
-        let (broker, fault) = (&brokers[round % 3], (round + round / 3) % 3);
+        let broker = &brokers[round % 3];
+        let fault = (round + round / 3) % 3;
         wait_for_leadership(&env, broker, true);
         wait_for_more_events(&env, 100);
         match fault {

@@ -58,8 +58,10 @@ fn every_connector_becomes_a_configuration_that_publishes_the_same() {
     let names: Vec<&str> = there.iter().map(|path| path.file_name().unwrap().to_str().unwrap()).collect();
     assert_eq!(names, CASES.iter().map(|(name, _)| *name).collect::<Vec<_>>());
 
-    let (postgres, kafka) = (servers::shared_postgres(), servers::shared_kafka());
-    let (left, differ) = (Mutex::new(CASES.iter().zip(&there)), Mutex::new(Vec::new()));
+    let postgres = servers::shared_postgres();
+    let kafka = servers::shared_kafka();
+    let left = Mutex::new(CASES.iter().zip(&there));
+    let differ = Mutex::new(Vec::new());
     let some = || {
         loop {
             let Some(((name, named), folder)) = left.lock().unwrap().next() else { break };
@@ -175,7 +177,8 @@ impl<'a> Case<'a> {
         if theirs.is_empty() {
             // Debezium's task failed on this case, so only the record count can be checked.
             let rows = std::fs::read_to_string(self.folder.join("rows.sql")).unwrap();
-            let (rows, published) = (rows.matches("INSERT INTO").count(), ours.len());
+            let rows = rows.matches("INSERT INTO").count();
+            let published = ours.len();
             return if rows == published { Ok(()) } else { Err(format!("{published} of {rows} published")) };
         }
         let remarked: Vec<Vec<u8>> =
@@ -218,7 +221,8 @@ impl<'a> Case<'a> {
             records.sort_by_key(|record| record.contains("partition -1"));
             records
         };
-        let (theirs, ours) = (comparable(theirs.collect()), comparable(ours));
+        let theirs = comparable(theirs.collect());
+        let ours = comparable(ours);
         match theirs.iter().zip(&ours).find(|(theirs, ours)| theirs != ours) {
             Some((theirs, ours)) => Err(format!("\n  Debezium: {theirs}\n  the worker: {ours}")),
             None if theirs.len() != ours.len() => Err(format!("{} of {} records", ours.len(), theirs.len())),
@@ -248,7 +252,9 @@ fn id(line: &Value) -> Vec<u8> {
 fn base64(text: &str) -> Vec<u8> {
     const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let digits = text.bytes().filter_map(|b| ALPHABET.iter().position(|digit| *digit == b));
-    let (mut bits, mut held, mut bytes) = (0, 0, Vec::new());
+    let mut bits = 0;
+    let mut held = 0;
+    let mut bytes = Vec::new();
     for digit in digits {
         (bits, held) = (bits << 6 | digit, held + 6);
         if held >= 8 {

@@ -321,7 +321,9 @@ const RESTORE_POSITION: &str =
 fn faults_of_slot_and_position_are_found() {
     let mut env = TestEnv::new();
     env.init();
-    let (slot, publication, topic) = (env.slot.clone(), env.publication.clone(), env.topic.name.clone());
+    let slot = env.slot.clone();
+    let publication = env.publication.clone();
+    let topic = env.topic.name.clone();
     let sql = |env: &mut TestEnv, text: &str| {
         let text = text.replace("{slot}", &slot).replace("{publication}", &publication);
         env.sql(&text.replace("{topic}", &topic));
@@ -472,7 +474,8 @@ fn a_missing_topic_is_not_reported_once_its_only_event_is_skipped() {
 #[apply(test)]
 fn missing_privileges_are_reported_for_each_command() {
     let mut env = TestEnv::new();
-    let (role, superuser) = (format!("r_{}", env.database), env.settings.url.clone());
+    let role = format!("r_{}", env.database);
+    let superuser = env.settings.url.clone();
     env.sql(&format!("CREATE ROLE {role} LOGIN"));
     env.log_in_as(&role);
     let always = ["replication_factor", "wal_unlimited"];
@@ -549,7 +552,8 @@ fn listener(expected: Vec<u8>) -> u16 {
 fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
     let mut env = TestEnv::new();
     env.init();
-    let (silent, good) = (listener(Vec::new()), env.settings.url.clone());
+    let silent = listener(Vec::new());
+    let good = env.settings.url.clone();
     env.settings.url = format!("postgres://postgres@127.0.0.1:{silent}/x");
     env.settings.postgres = "connect_timeout_ms = 1000".to_owned();
     env.write_config();

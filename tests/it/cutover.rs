@@ -72,7 +72,8 @@ impl Producers {
     fn start(env: &TestEnv) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let produce = |number: u64| {
-            let (stop, mut client) = (Arc::clone(&stop), env.connect());
+            let stop = Arc::clone(&stop);
+            let mut client = env.connect();
             std::thread::spawn(move || {
                 let mut random = fastrand::Rng::with_seed(number);
                 while !stop.load(Ordering::Relaxed) {
@@ -158,7 +159,8 @@ fn taken_over(mut env: TestEnv) -> (TestEnv, Worker) {
 #[before_release]
 fn cutover_handback_and_cutover_again_survive_load_and_kills() {
     let mut env = shop(poller::TABLES);
-    let (producers, pollers) = (Producers::start(&env), pollers(&env));
+    let producers = Producers::start(&env);
+    let pollers = pollers(&env);
     more_arrive(&env);
     let mut started: Option<Worker> = None;
     killed_after_each_step(&env, &["cutover", "--wait", "60"], |said| {
@@ -202,7 +204,8 @@ fn pollers_that_use_a_status_column_need_no_changes() {
     env.assert_usage_error(&["cutover", "--flag", "state"], &["has no column \"state\""]);
     env.assert_usage_error(&["cutover", "--flag", "status"], &["constraint", "rejects", "with status = true"]);
     (0..3).for_each(|_| pay_all(&mut env, 1..11));
-    let (plan, before) = ([&cutover[..], &["--dry-run"]].concat(), env.inventory());
+    let plan = [&cutover[..], &["--dry-run"]].concat();
+    let before = env.inventory();
     let plan = env.run_ok(&plan).stdout;
     assert!(plan.contains("NEW.\"status\" := ''SENT''") && plan.contains("currently 30 events"), "{plan}");
     let locked = plan.rsplit_once("LOCK TABLE").unwrap().1;
@@ -372,7 +375,8 @@ fn a_delivered_event_without_a_timestamp_is_not_published_again() {
 #[apply(test)]
 fn no_timestamp_is_set_while_an_open_transaction_blocks_slot_creation() {
     let mut env = with_a_flag(Arc::new(Postgres::start(&[])));
-    let (mut other, before) = (env.connect(), env.inventory());
+    let mut other = env.connect();
+    let before = env.inventory();
     other.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
     let output = env.run_retrying_timeouts(&["cutover", "--flag", "sent", "--wait", "1"]);
     assert!(output.code == Some(4) && output.stderr.contains("waiting for PID"), "{output:#?}");

@@ -70,8 +70,11 @@ fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
         }
         Err(why) => panic!("{why}"),
     };
-    let (postgres, kafka) = (servers::shared_postgres(), servers::shared_kafka());
-    let (run, brokers, folder) = (unique(), kafka.brokers(), servers::folder("debezium"));
+    let postgres = servers::shared_postgres();
+    let kafka = servers::shared_kafka();
+    let run = unique();
+    let brokers = kafka.brokers();
+    let folder = servers::folder("debezium");
     let worker = connectors::worker(&mut random);
     let all = connectors::connectors(&mut random, &run, postgres.port);
     let files: Vec<PathBuf> = all.iter().map(|connector| write(&folder, connector)).collect();
@@ -93,7 +96,8 @@ fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
         .collect();
     pairs.iter().for_each(Pair::create);
     let mut failed = for_each_concurrently(&pairs, &|pair| pair.adopt(&connect.worker_file()));
-    let (mut number, count) = (0, rows.div_ceil(pairs.len()));
+    let mut number = 0;
+    let count = rows.div_ceil(pairs.len());
     let written: Vec<Vec<Row>> =
         pairs.iter().map(|pair| pair.write_rows(&mut random, count, &mut number)).collect();
     let last =
@@ -124,7 +128,8 @@ fn write(folder: &Path, connector: &Connector) -> PathBuf {
 
 /// Calls `run` for every pair, several at a time, and returns the failures.
 fn for_each_concurrently(pairs: &[Pair<'_>], run: &(dyn Fn(&Pair<'_>) -> Result<(), String> + Sync)) -> Vec<String> {
-    let (left, failed) = (Mutex::new(pairs.iter()), Mutex::new(Vec::new()));
+    let left = Mutex::new(pairs.iter());
+    let failed = Mutex::new(Vec::new());
     let some = || {
         loop {
             let Some(pair) = left.lock().unwrap().next() else { break };
@@ -162,7 +167,8 @@ impl<'a> Pair<'a> {
 
     /// Creates the database and the tables, with Debezium's publication and replication slot.
     fn create(&self) {
-        let (name, tables) = (&self.connector.name, &self.connector.tables);
+        let name = &self.connector.name;
+        let tables = &self.connector.tables;
         self.postgres.connect("postgres").batch_execute(&format!("CREATE DATABASE {name}")).unwrap();
         let mut client = self.postgres.connect(name);
         client.batch_execute(connectors::DOMAINS).unwrap();
@@ -219,7 +225,8 @@ impl<'a> Pair<'a> {
         let tables = &self.connector.tables;
         for at in 0..count.max(tables.len()) {
             *number += 1;
-            let (table, last) = (&tables[at % tables.len()], at + tables.len() >= count);
+            let table = &tables[at % tables.len()];
+            let last = at + tables.len() >= count;
             let row = table.row(random, &self.connector.name, *number, last);
             client.batch_execute(&row.insert).unwrap_or_else(|e| panic!("{}: {e:?}", row.insert));
             rows.push(row);
@@ -278,7 +285,8 @@ fn publish(mut command: Command, folder: &Path, brokers: &str, run: &str, last: 
     let file = File::create(&log).unwrap();
     command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file);
     let mut connect = Running(command.spawn().unwrap());
-    let (mut count, deadline) = (0, Instant::now() + Duration::from_secs(240));
+    let mut count = 0;
+    let deadline = Instant::now() + Duration::from_secs(240);
     loop {
         let text = std::fs::read_to_string(&log).unwrap();
         let killed = text.split("\n[").find(|entry| entry.contains("unrecoverable"));
@@ -312,10 +320,12 @@ struct Compared {
 
 impl Compared {
     fn add(&mut self, pair: &Pair<'_>, rows: &[Row], theirs: &[Record], ours: &[Record]) {
-        let (theirs, ours) = (RecordIndex::new(pair.connector, theirs), RecordIndex::new(pair.connector, ours));
+        let theirs = RecordIndex::new(pair.connector, theirs);
+        let ours = RecordIndex::new(pair.connector, ours);
         let mut differ = Vec::new();
         for row in rows {
-            let (their, our) = (theirs.get(&row.id), ours.get(&row.id));
+            let their = theirs.get(&row.id);
+            let our = ours.get(&row.id);
             let Some(their) = their else {
                 self.dropped += 1;
                 self.refused += usize::from(our.is_none());
@@ -341,7 +351,8 @@ impl Compared {
         }
         differ.extend(theirs.other_order(&ours).map(|partition| format!("another order in {partition}")));
         if !differ.is_empty() {
-            let (count, shown) = (differ.len(), differ.iter().take(SHOWN).cloned().collect::<Vec<_>>());
+            let count = differ.len();
+            let shown = differ.iter().take(SHOWN).cloned().collect::<Vec<_>>();
             self.differences.push(format!("{count} differ:\n{}{}", shown.join("\n"), pair.describe()));
         }
     }

@@ -54,8 +54,10 @@ impl Consumer {
     fn start(env: &mut TestEnv, example: &'static str) -> Self {
         let database = format!("{}_reports", env.database);
         env.sql(&format!("CREATE DATABASE {database}"));
-        let (url, log) = (env.postgres.url(&database), env.config.with_file_name("consumer.log"));
-        let (brokers, topic) = (env.kafka.brokers(), env.topic.name.clone());
+        let url = env.postgres.url(&database);
+        let log = env.config.with_file_name("consumer.log");
+        let brokers = env.kafka.brokers();
+        let topic = env.topic.name.clone();
         let process = Self::spawn(example, &url, &brokers, &topic, &log);
         let client = Client::connect(&url, NoTls).unwrap();
         Consumer { example, url, client, brokers, topic, log, process }
@@ -145,7 +147,9 @@ impl Orders {
     fn start(env: &TestEnv, random: &mut fastrand::Rng) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = |_| {
-            let (stop, mut client, mut random) = (Arc::clone(&stop), env.connect(), random.fork());
+            let stop = Arc::clone(&stop);
+            let mut client = env.connect();
+            let mut random = random.fork();
             std::thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let mut transaction = client.transaction().unwrap();
@@ -182,7 +186,8 @@ fn with_exactly_once_a_consumer_needs_no_ids() {
 }
 
 fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
-    let (kills, seed) = (env_number("OUTBOX_EFFECT_KILLS", 8), env_number("OUTBOX_SEED", fastrand::u64(..)));
+    let kills = env_number("OUTBOX_EFFECT_KILLS", 8);
+    let seed = env_number("OUTBOX_SEED", fastrand::u64(..));
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let tables = format!("{}; {OUTBOX}", Orders::TABLE);
@@ -194,7 +199,8 @@ fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
     }
     env.init();
     let orders = Orders::start(&env, &mut random);
-    let (mut worker, mut consumer) = (env.start_streaming(), Consumer::start(&mut env, example));
+    let mut worker = env.start_streaming();
+    let mut consumer = Consumer::start(&mut env, example);
     consumer.wait_for_progress();
     let mut victims = Vec::new();
     for _ in 0..kills {
@@ -234,7 +240,8 @@ fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
 fn the_consumer_logs_a_missing_or_late_revision() {
     let mut env = TestEnv::new();
     env.init();
-    let (mut worker, mut consumer) = (env.start_streaming(), Consumer::start(&mut env, ONCE));
+    let mut worker = env.start_streaming();
+    let mut consumer = Consumer::start(&mut env, ONCE);
     for revision in [1, 2, 5, 4] {
         env.sql(&format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, {revision}, 'OrderPaid', '{{\"amount\": 1}}')"

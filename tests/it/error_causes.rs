@@ -60,7 +60,8 @@ fn throttling_is_waited_out(on_poison: &str, delivery: &str) {
     env.init();
     env.log_in_as_tailer();
     let mut worker = env.start_and_deliver(5);
-    let (topic, rejected) = (env.topic.name.clone(), AtomicUsize::new(0));
+    let topic = env.topic.name.clone();
+    let rejected = AtomicUsize::new(0);
     proxy.set_rule(move |request| match request.batch_for(&topic) {
         Some(_) if rejected.fetch_add(1, Ordering::Relaxed) < 3 => Action::Reject(POLICY_VIOLATION),
         _ => Action::Forward,
@@ -140,7 +141,8 @@ fn no_transaction_topic(kafka: Arc<Kafka>) {
 
 /// Returns a test environment whose topics are named `PREFIX.EVENT_TYPE`, and the prefix.
 fn routed(kafka: &str, outbox: &str) -> (TestEnv, String) {
-    let (mut env, prefix) = (observed(TestEnv::new()), unique());
+    let mut env = observed(TestEnv::new());
+    let prefix = unique();
     env.exempt(EVENTS, "they are in topics of their own");
     kafka.clone_into(&mut env.settings.kafka);
     env.settings.outbox =
@@ -250,7 +252,8 @@ fn batches_shrink_until_a_topic_with_an_unknown_limit_takes_them() {
     env.settings.worker = "window_events = 1000".to_owned();
     env.write_config();
     env.init();
-    let (topic, requests) = (env.topic.name.clone(), Arc::new(AtomicUsize::new(0)));
+    let topic = env.topic.name.clone();
+    let requests = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&requests);
     proxy.set_rule(move |request| {
         let Some(batch) = request.batch_for(&topic) else { return Action::Forward };

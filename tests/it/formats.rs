@@ -168,7 +168,8 @@ impl FormatEnv {
     fn new(names: &[&str]) -> Self {
         let is_wanted = |form: &&FormatCase| names.is_empty() || names.contains(&form.name);
         let forms: Vec<&FormatCase> = CASES.iter().filter(is_wanted).collect();
-        let (mut env, prefix) = (TestEnv::new(), unique());
+        let mut env = TestEnv::new();
+        let prefix = unique();
         env.exempt(EVENTS, "the events go to other topics");
         env.exempt(POSITIONS, "the new slot is created before the new position is written");
         env.sql(&forms.iter().map(|form| form.table()).collect::<String>());
@@ -207,7 +208,9 @@ impl FormatEnv {
 
     /// Returns the records of each case, with their topics.
     fn records(&self) -> Vec<(&'static FormatCase, Vec<(String, Message)>)> {
-        let (brokers, prefix, rounds) = (&*self.env.brokers, &*self.prefix, self.rounds);
+        let brokers = &*self.env.brokers;
+        let prefix = &*self.prefix;
+        let rounds = self.rounds;
         // Read concurrently, because a consumer spends most of its time waiting.
         run_parallel(self.forms.iter().map(|form| move || (*form, form.records(brokers, prefix, rounds))))
     }

@@ -18,7 +18,8 @@ const PRIVILEGE_FINDINGS: &[&str] =
 /// superuser, and TEMPORARY is revoked from PUBLIC.
 fn locked_down(columns: &str, topic: &[(&str, &str)]) -> TestEnv {
     let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, topic);
-    let (name, topic) = (env.database.clone(), env.topic.name.clone());
+    let name = env.database.clone();
+    let topic = env.topic.name.clone();
     env.sql(&format!(
         "CREATE ROLE owner_{name}; CREATE SCHEMA \"The Shop\" AUTHORIZATION owner_{name};
          ALTER TABLE outbox_event {columns} OWNER TO owner_{name};

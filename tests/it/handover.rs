@@ -49,7 +49,8 @@ fn seals(env: &TestEnv, worker: &mut Worker) {
 /// Accepts the handover while the application is already writing to the new server, and checks that
 /// the worker resumes by itself.
 fn accept_and_resume(env: &mut TestEnv, worker: &mut Worker, expected: &str) {
-    let (before, streams) = (env.topic.count(), sessions_started(worker) + 1);
+    let before = env.topic.count();
+    let streams = sessions_started(worker) + 1;
     let load = Load::start_writers(env, 3..6, Duration::from_millis(2));
     let rows = "SELECT count(*) FROM outbox_event WHERE order_id >= 300";
     eventually("events are written", || (env.value::<i64>(rows) > 100).then_some(()));
@@ -93,7 +94,8 @@ fn a_logical_replica_is_accepted_once_its_subscription_is_disabled() {
     let new = restored(&env, "--create --schema-only");
     env.sql("CREATE PUBLICATION copy FOR ALL TABLES");
     let mut copy = new.connect(&env.database);
-    let (port, database) = (env.postgres.port, &env.database);
+    let port = env.postgres.port;
+    let database = &env.database;
     let subscribe = format!(
         "CREATE SUBSCRIPTION copy CONNECTION 'host=127.0.0.1 port={port} user=postgres dbname={database}' PUBLICATION copy"
     );
@@ -228,7 +230,8 @@ fn an_incomplete_seal_is_refused_on_another_server() {
         );
         other.batch_execute(&last).unwrap();
     });
-    let (old, new) = (env.postgres.clone(), Arc::new(restored(&env, "--create")));
+    let old = env.postgres.clone();
+    let new = Arc::new(restored(&env, "--create"));
     env.move_to(new.clone());
     env.assert_usage_error(
         &["handover", "--accept"],

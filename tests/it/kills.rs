@@ -18,7 +18,8 @@ pub const STREAM: &str = "replication\0database";
 /// Routes the worker's PostgreSQL connections, but not the test's, through a proxy.
 pub fn postgres_through_a_proxy(env: &mut TestEnv) -> Proxy {
     let proxy = Proxy::start(env.postgres.port);
-    let (from, to) = (format!(":{}/", env.postgres.port), format!(":{}/", proxy.port));
+    let from = format!(":{}/", env.postgres.port);
+    let to = format!(":{}/", proxy.port);
     env.settings.url = env.settings.url.replace(&from, &to);
     // Turn off the metrics sampler. Its session also names the slot, which some tests use to find
     // the worker's session.

@@ -153,7 +153,9 @@ fn scram_authentication_works() {
 fn client_certificate_authentication_works() {
     let broker = authenticating_broker();
     let file = |name: &str| broker.folder.join(name).display().to_string();
-    let (ca, certificate, key) = (file("ca.crt"), file("client.crt"), file("client.key"));
+    let ca = file("ca.crt");
+    let certificate = file("client.crt");
+    let key = file("client.key");
     let trusted = format!("'ssl.ca.location' = '{ca}'");
     let shown =
         format!("{trusted}\n'ssl.certificate.location' = '{certificate}'\n'ssl.key.location' = '{key}'");
@@ -172,7 +174,8 @@ fn token_endpoint(token: String) -> u16 {
     std::thread::spawn(move || {
         for connection in listener.incoming() {
             let mut reader = BufReader::new(connection.unwrap());
-            let (mut line, mut length) = (String::new(), 0);
+            let mut line = String::new();
+            let mut length = 0;
             while reader.read_line(&mut line).is_ok_and(|read| read > 2) {
                 if let Some(bytes) = line.to_lowercase().strip_prefix("content-length:") {
                     length = bytes.trim().parse().unwrap();
@@ -217,7 +220,8 @@ fn create_witness_topic(env: &TestEnv) -> Topic {
 fn tokens_from_a_command_are_refreshed_before_they_expire() {
     let broker = authenticating_broker();
     let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");
-    let (script, runs) = (broker.folder.join("token.sh"), broker.folder.join(&env.database));
+    let script = broker.folder.join("token.sh");
+    let runs = broker.folder.join(&env.database);
     env.settings.kafka = format!("oauth_token_command = ['sh', {script:?}, '14', {runs:?}]");
     env.write_config();
     let output = env.run(&["init"]);

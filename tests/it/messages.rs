@@ -615,7 +615,8 @@ fn several_outbox_tables_have_their_own_topics_and_columns() {
     let mut env = env_with(tables, "", &[]);
     let topic =
         |suffix: &str| Topic::create(&env.kafka.brokers(), &format!("{}-{suffix}", env.database), 3, &[]);
-    let (invoices, others) = (topic("invoices"), topic("others"));
+    let invoices = topic("invoices");
+    let others = topic("others");
     env.settings.outbox = format!(
         "[[outbox]]
 table = 'outbox_event'

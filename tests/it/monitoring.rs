@@ -85,8 +85,10 @@ fn the_metrics_agree_with_those_of_the_servers() {
     let sampled = scrape(&mut worker)["slot_sampled_timestamp_seconds"];
     let all = wait_for_metric(&mut worker, "slot_sampled_timestamp_seconds", |at| at > sampled);
     for ((figure, sql), before) in compared.into_iter().zip(before) {
-        let (reported, after) = (all[figure], slot_value(&mut env, sql));
-        let (least, most) = (before.min(after) * 0.9, before.max(after) * 1.1);
+        let reported = all[figure];
+        let after = slot_value(&mut env, sql);
+        let least = before.min(after) * 0.9;
+        let most = before.max(after) * 1.1;
         assert!((least..=most).contains(&reported), "{figure}: {reported}, the server says {before} to {after}");
     }
     assert_eq!(all["slot_wal_status{wal_status=\"reserved\"}"], 1.0);
@@ -110,7 +112,8 @@ fn duplicates_and_latencies_agree_with_the_topic() {
     let began = Instant::now();
     (1..=20).for_each(|key| env.insert(key, 1));
     let all = wait_for_metric(&mut worker, "events_acknowledged_total", |n| n == 20.0);
-    let (sum, took) = (all["commit_to_acknowledgement_seconds_sum"], began.elapsed().as_secs_f64());
+    let sum = all["commit_to_acknowledgement_seconds_sum"];
+    let took = began.elapsed().as_secs_f64();
     assert!(sum > 0.0 && sum < 20.0 * took, "{sum} s for 20 events in {took} s");
     env.terminate("walsender");
     worker.wait_for_session(2);

@@ -59,7 +59,8 @@ fn recover_waits_for_the_transaction_of_another_producer() {
     let mut env = environment("exactly_once");
     let other = open_transaction(&env, &env.database, "other");
     publish_and_drop_slot(&mut env);
-    let (inventory, output) = (env.inventory(), env.run(&["recover", "--wait", "1"]));
+    let inventory = env.inventory();
+    let output = env.run(&["recover", "--wait", "1"]);
     assert_eq!(output.code, Some(4), "{output:#?}");
     assert!(output.stderr.contains("an open Kafka transaction hides the records from offset 0"), "{output:#?}");
     assert_eq!(env.inventory(), inventory);
@@ -113,7 +114,8 @@ fn a_reader_continues_at_the_oldest_record_that_retention_has_left() {
     producer.flush(TIMEOUT).unwrap();
     eventually("the records are in the topic", || (env.topic.count() == 600).then_some(()));
     let kafka = config::load(Some(&env.config), [].into_iter(), &config::Overrides::default()).unwrap().kafka;
-    let (mut deleted, mut survivors) = (false, 0);
+    let mut deleted = false;
+    let mut survivors = 0;
     let is_whole = read_topic(&kafka, &env.topic.name, ReadStart::Beginning, |message| {
         if !std::mem::replace(&mut deleted, true) {
             delete_records(&env, 1);

@@ -113,7 +113,8 @@ fn tally(events: u64, numbers: &[u64]) -> Counts {
 
 fn take(tally: &mut Tally, partition: i32, n: u64) {
     let id = format!("00000000-0000-0000-0000-{n:012x}");
-    let (key, revision) = ((n % KEYS).to_string(), (n / KEYS + 1).to_string());
+    let key = (n % KEYS).to_string();
+    let revision = (n / KEYS + 1).to_string();
     tally.record(partition, id.as_bytes(), key.as_bytes(), revision.as_bytes());
 }
 

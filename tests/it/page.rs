@@ -112,7 +112,8 @@ fn the_page_is_drawn_in_light_and_dark() {
         open(&address, &["--window-size=360,800", &screenshot, &scheme]);
         std::fs::read(path).unwrap()
     };
-    let (dark, light) = (picture("0"), picture("1"));
+    let dark = picture("0");
+    let light = picture("1");
     assert!(dark.starts_with(b"\x89PNG") && light.starts_with(b"\x89PNG") && dark != light);
     std::fs::remove_dir_all(folder).unwrap();
 }
@@ -249,10 +250,12 @@ fn status(state: &str, reason: &str) -> Value {
 fn serve(status: &Value, answers: usize) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
-    let (status, left) = (status.to_string(), Arc::new(AtomicUsize::new(answers)));
+    let status = status.to_string();
+    let left = Arc::new(AtomicUsize::new(answers));
     std::thread::spawn(move || {
         for connection in listener.incoming().map_while(Result::ok) {
-            let (status, left) = (status.clone(), Arc::clone(&left));
+            let status = status.clone();
+            let left = Arc::clone(&left);
             // A browser also opens connections that it may never use.
             std::thread::spawn(move || answer(connection, &status, &left));
         }

@@ -268,7 +268,8 @@ fn failing_retry(error: i16) -> (TestEnv, Worker, Arc<AtomicBool>) {
     env.insert(2, 3);
     wait_for_parked(&mut env, 4);
     let fails = Arc::new(AtomicBool::new(true));
-    let (topic, flag) = (env.topic.name.clone(), Arc::clone(&fails));
+    let topic = env.topic.name.clone();
+    let flag = Arc::clone(&fails);
     proxy.set_rule(move |request| match request.batch_for(&topic) {
         Some(batch) if batch.partition == partition(b"2", 6) && flag.load(Ordering::Relaxed) => {
             Action::Reject(error)

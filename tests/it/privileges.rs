@@ -27,7 +27,8 @@ fn guarded_broker() -> Arc<SecuredKafka> {
 
 /// Returns an environment whose worker logs in as `user` and has its own witness topic.
 fn env(broker: &SecuredKafka, user: &str, topic_settings: &[(&str, &str)]) -> TestEnv {
-    let (postgres, kafka) = (servers::shared_postgres(), Arc::clone(&broker.kafka));
+    let postgres = servers::shared_postgres();
+    let kafka = Arc::clone(&broker.kafka);
     let mut env = TestEnv::with(postgres, kafka, OUTBOX, topic_settings);
     env.settings.witness = format!("topic = '{}'", witness(&env));
     broker.log_in(&mut env, user);
@@ -126,7 +127,8 @@ fn init_needs_no_create_acl_for_an_existing_witness_topic() {
     assert!(output.line().contains("create it manually"), "{output:#?}");
     env.assert_usage_error(&["init", "--dry-run"], &["create it manually"]);
     let _witness = Topic::create(&env.kafka.brokers(), &witness(&env), 1, &[("cleanup.policy", "compact")]);
-    let (outbox, letters) = (env.settings.outbox.clone(), format!("{}.dead", env.topic.name));
+    let outbox = env.settings.outbox.clone();
+    let letters = format!("{}.dead", env.topic.name);
     env.settings.outbox = format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{}'\non_poison = 'dead_letter'\ndead_letter_topic = '{letters}'\n",
         env.topic.name
@@ -185,7 +187,8 @@ fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
     broker.allow("halved", &witness(&env), &[READ, WRITE, DESCRIBE, CREATE]);
     init(&env);
     let mut worker = env.start_streaming();
-    let (allowed, denied) = (env.topic.name.clone(), other.name.clone());
+    let allowed = env.topic.name.clone();
+    let denied = other.name.clone();
     let insert = |topic: &str, count: u32| {
         format!(
             "INSERT INTO outbox (aggregateid, payload, topic) SELECT n, 'x', '{topic}' FROM generate_series(1, {count}) n"

@@ -63,8 +63,11 @@ fn reject_first_of_two_batches(
     worker: &mut Worker,
     other_key: Option<i64>,
 ) {
-    let (held, release, bumped) = (Flag::default(), Flag::default(), Flag::default());
-    let (topic, flags) = (env.topic.name.clone(), (held.clone(), release.clone(), bumped.clone()));
+    let held = Flag::default();
+    let release = Flag::default();
+    let bumped = Flag::default();
+    let topic = env.topic.name.clone();
+    let flags = (held.clone(), release.clone(), bumped.clone());
     proxy.set_rule(move |request| {
         match request.batch_for(&topic).map(|batch| batch.partition == partition(b"1", 6)) {
             Some(true) if flags.0.raise() => {
@@ -135,7 +138,8 @@ fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answe
         let mut env = TestEnv::new();
         properties.clone_into(&mut env.settings.properties);
         let (mut env, proxy) = behind_proxy(env, exactly_once);
-        let (topic, merged) = (env.topic.name.clone(), Arc::new(AtomicU32::new(0)));
+        let topic = env.topic.name.clone();
+        let merged = Arc::new(AtomicU32::new(0));
         let counter = Arc::clone(&merged);
         proxy.set_rule(move |request| {
             counter
@@ -160,7 +164,8 @@ fn a_report_without_an_offset_is_not_an_acknowledgement() {
     for exactly_once in [false, true] {
         let (mut env, proxy) = behind_proxy(TestEnv::new(), exactly_once);
         let mut worker = env.start_and_deliver(1);
-        let (topic, answered) = (env.topic.name.clone(), Flag::default());
+        let topic = env.topic.name.clone();
+        let answered = Flag::default();
         proxy.set_rule(move |request| match request.batch_for(&topic) {
             Some(_) if answered.raise() => Action::Reject(DUPLICATE_SEQUENCE_NUMBER),
             _ => Action::Forward,
@@ -177,7 +182,9 @@ fn a_report_without_an_offset_is_not_an_acknowledgement() {
 fn the_witness_record_is_sent_after_the_events_of_its_transaction_are_acknowledged() {
     let (mut env, proxy) = behind_proxy(TestEnv::new(), true);
     let mut worker = env.start_and_deliver(1);
-    let (topic, attempts, early) = (env.topic.name.clone(), AtomicU32::new(0), Flag::default());
+    let topic = env.topic.name.clone();
+    let attempts = AtomicU32::new(0);
+    let early = Flag::default();
     let seen_early = early.clone();
     proxy.set_rule(move |request| {
         if request.batch_for(WITNESS).is_some() && (1..=3).contains(&attempts.load(SeqCst)) {
@@ -197,9 +204,12 @@ fn the_witness_record_is_sent_after_the_events_of_its_transaction_are_acknowledg
 /// Orphans the next EndTxn request, and delivers it in the middle of the next transaction that writes to the topic:
 /// after its first record is appended. Returns the producer epochs that have written to the topic.
 fn deliver_end_txn_late(proxy: &KafkaProxy, topic: &str, delivered: &Flag) -> Arc<Mutex<Vec<i16>>> {
-    let (topic, orphaned, release, delivered) =
-        (topic.to_owned(), Flag::default(), Flag::default(), delivered.clone());
-    let (epochs, later_batches) = (Arc::new(Mutex::new(Vec::new())), AtomicU32::new(0));
+    let topic = topic.to_owned();
+    let orphaned = Flag::default();
+    let release = Flag::default();
+    let delivered = delivered.clone();
+    let epochs = Arc::new(Mutex::new(Vec::new()));
+    let later_batches = AtomicU32::new(0);
     let seen = Arc::clone(&epochs);
     proxy.set_rule(move |request| {
         if let Some(batch) = request.batch_for(&topic) {
@@ -212,7 +222,8 @@ fn deliver_end_txn_late(proxy: &KafkaProxy, topic: &str, delivered: &Flag) -> Ar
         if request.api_key != END_TXN || seen.lock().unwrap().is_empty() || !orphaned.raise() {
             return Action::Forward;
         }
-        let (release, delivered) = (release.clone(), delivered.clone());
+        let release = release.clone();
+        let delivered = delivered.clone();
         Action::Orphan {
             until: Box::new(move || release.wait("the next transaction begins")),
             then: Box::new(move || _ = delivered.raise()),
@@ -248,7 +259,8 @@ fn a_backfill_continues_with_a_new_epoch_after_a_repeated_end_txn() {
     let (mut env, _) = behind_proxy(env, true);
     let mut worker = env.start_and_deliver(50);
     // Only the backfill connects through this second proxy.
-    let (proxy, delivered) = (KafkaProxy::start(&env.kafka.brokers()), Flag::default());
+    let proxy = KafkaProxy::start(&env.kafka.brokers());
+    let delivered = Flag::default();
     env.brokers = proxy.brokers();
     env.write_config();
     let epochs = deliver_end_txn_late(&proxy, &env.topic.name, &delivered);
@@ -262,7 +274,8 @@ fn a_backfill_continues_with_a_new_epoch_after_a_repeated_end_txn() {
 
 #[apply(test)]
 fn a_topic_from_a_column_gets_batches_within_its_own_size_limit() {
-    let (mut env, prefix) = (TestEnv::new(), unique());
+    let mut env = TestEnv::new();
+    let prefix = unique();
     let topic = Topic::create(
         &env.topic.brokers,
         &format!("{prefix}.OrderPaid"),

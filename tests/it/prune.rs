@@ -283,7 +283,8 @@ fn prune_refuses_when_delivery_is_uncertain() {
     assert_eq!(not_set_up.code, Some(2), "{}", not_set_up.stderr);
     let mut worker = delivered(&mut env, 5);
     worker.stop();
-    let (slot, publication) = (env.slot.clone(), env.publication.clone());
+    let slot = env.slot.clone();
+    let publication = env.publication.clone();
 
     env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')"));
     refused(&env, "was altered");

@@ -172,7 +172,8 @@ impl History {
 
     fn insert(&mut self) {
         for _ in 0..self.random.u32(1..5) {
-            let (part, key) = (self.attached(), self.random.u32(0..5).to_string());
+            let part = self.attached();
+            let key = self.random.u32(0..5).to_string();
             let (id, sql) = self.insert_into("outbox_event", part, &key);
             if self.attempt(&sql) {
                 self.present.insert(id);
@@ -334,7 +335,8 @@ impl History {
     }
 
     fn cause_a_gap(&mut self) {
-        let (slot, publication) = (self.env.slot.clone(), self.env.publication.clone());
+        let slot = self.env.slot.clone();
+        let publication = self.env.publication.clone();
         match self.random.u32(0..3) {
             0 => {
                 let hide = format!("ALTER PUBLICATION {publication} SET (publish = 'update')");

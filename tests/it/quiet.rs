@@ -193,7 +193,8 @@ fn a_change_of_the_publication_that_waits_for_the_worker_is_released() {
     env.sql("SET synchronous_commit = local");
     env.reload("SET synchronous_standby_names = '*'");
     worker.wait_for_log("treats it as a synchronous standby");
-    let (mut changing, publication) = (env.connect(), env.publication.clone());
+    let mut changing = env.connect();
+    let publication = env.publication.clone();
     let change = std::thread::spawn(move || {
         let asked = Instant::now();
         changing.batch_execute(&format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event")).unwrap();

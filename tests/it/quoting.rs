@@ -82,7 +82,8 @@ fn the_printed_skip_command_works_in_a_shell_for_any_id() {
             assert_eq!(command, "outbox-tailer skip 'x; echo INJECTED'");
             let document: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
             assert_eq!(document["commands"], serde_json::json!([command]));
-            let (check, peek) = (env.run(&["check"]).stdout, env.run(&["peek"]).stderr);
+            let check = env.run(&["check"]).stdout;
+            let peek = env.run(&["peek"]).stderr;
             for output in [&status.stdout, &check, &peek, &worker.get("/readyz").1] {
                 assert!(output.contains(command) && !output.contains("`echo"), "{output}");
                 assert_printable(output);
@@ -125,7 +126,8 @@ fn an_id_that_parked_lists_can_be_pasted_into_a_shell() {
 #[apply(test)]
 fn the_sql_that_check_and_init_print_works_for_any_name() {
     let mut env = TestEnv::new();
-    let (table, role) = ("t\x1b[2J\nFINE `\u{202e}", format!("r_{}", env.database));
+    let table = "t\x1b[2J\nFINE `\u{202e}";
+    let role = format!("r_{}", env.database);
     let owner = format!("*/ SELECT 1/0; /* {}", env.database);
     env.sql(&format!(
         "CREATE ROLE \"{owner}\"; CREATE ROLE {role} LOGIN REPLICATION;

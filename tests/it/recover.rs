@@ -101,7 +101,8 @@ fn a_dry_run_reports_missing_events_and_changes_nothing() {
     assert!(named("publication_name") && !named("publication_missing"), "{found:#?}");
     drop_slot(&mut env);
     env.sql("DELETE FROM outbox_event WHERE order_id = 2 AND revision = 13");
-    let (before, messages) = (env.inventory(), env.topic.count());
+    let before = env.inventory();
+    let messages = env.topic.count();
     env.assert_usage_error(&["--publication", "other", "recover"], &["was set up with", &env.publication.clone()]);
     let output = recovers(&env, &["--dry-run"]);
     assert!(output.stdout.contains("would publish 69 events"), "{}", output.stdout);
@@ -161,7 +162,9 @@ fn events_committed_while_the_new_slot_waits_are_published() {
         client.batch_execute("BEGIN").unwrap();
         client.query_one("SELECT pg_current_xact_id()::text::bigint", &[]).unwrap().get(0)
     };
-    let (mut first, mut second, mut third) = (env.connect(), env.connect(), env.connect());
+    let mut first = env.connect();
+    let mut second = env.connect();
+    let mut third = env.connect();
     let waits_for = |env: &mut TestEnv, xid: i64| {
         let waits = format!(
             "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND transactionid::text::bigint = {xid})"
@@ -588,7 +591,8 @@ fn publish_as_of(topic: &Topic, messages: &[Message], ago: Duration) {
         });
         let at = message.timestamp_ms.unwrap() - i64::try_from(ago.as_millis()).unwrap();
         let record = BaseRecord::to(&topic.name).partition(message.partition).headers(headers).timestamp(at);
-        let (key, value) = (message.key.as_deref().unwrap(), message.value.as_deref().unwrap());
+        let key = message.key.as_deref().unwrap();
+        let value = message.value.as_deref().unwrap();
         producer.send(record.key(key).payload(value)).map_err(|(e, _)| e).unwrap();
     }
     producer.flush(Duration::from_secs(60)).unwrap();
@@ -729,7 +733,8 @@ fn while_the_stream_runs_there_is_nothing_to_recover() {
     worker.stop();
     env.wait_slot_released();
     env.insert(1, 5);
-    let (before, messages) = (env.inventory(), env.topic.count());
+    let before = env.inventory();
+    let messages = env.topic.count();
     let output = recovers(&env, &[]);
     assert!(output.stdout.contains("nothing to recover"), "{}", output.stdout);
     assert_eq!((env.inventory(), env.topic.count()), (before, messages));

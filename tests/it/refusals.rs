@@ -245,7 +245,8 @@ fn a_change_that_waits_for_synchronous_replication_holds_back_the_position() {
     });
     env.sql("CHECKPOINT"); // no commit waits before the checkpointer has seen the setting
     let before: postgres::types::PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
-    let (mut changing, publication) = (env.connect(), env.publication.clone());
+    let mut changing = env.connect();
+    let publication = env.publication.clone();
     let change = std::thread::spawn(move || {
         changing.batch_execute(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')")).unwrap();
     });
@@ -628,7 +629,8 @@ fn assert_halts_then_skip(env: &mut TestEnv, worker: Worker, id: &str, expected:
     let place = committed.events.iter().position(|e| e.id == id).unwrap();
     let before = Committed { events: committed.events[..place].to_vec() };
     oracle::check(&before, &env.topic.read());
-    let (confirmed, poisoned) = (env.positions().0, &committed.events[place]);
+    let confirmed = env.positions().0;
+    let poisoned = &committed.events[place];
     assert!(confirmed >= before.events.last().unwrap().end_lsn, "the earlier events are confirmed");
     assert!(confirmed < poisoned.end_lsn);
 

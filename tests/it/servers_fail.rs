@@ -598,7 +598,8 @@ fn a_deadlock_between_a_publication_change_and_the_worker_is_reported() {
     });
     env.insert(1, 10);
     worker.wait_for_log("treats it as a synchronous standby");
-    let (mut changing, publication) = (env.connect(), env.publication.clone());
+    let mut changing = env.connect();
+    let publication = env.publication.clone();
     let change = std::thread::spawn(move || {
         changing.batch_execute(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')")).unwrap();
     });

@@ -76,7 +76,8 @@ fn the_default_file_is_ignored_if_the_environment_is_complete() {
 #[apply(test)]
 fn an_applications_url_connects_to_its_server() {
     let mut env = TestEnv::new();
-    let (port, database) = (env.postgres.port, env.database.clone());
+    let port = env.postgres.port;
+    let database = env.database.clone();
     for url in [
         format!(
             "postgres://postgres@127.0.0.1:{port}/{database}?schema=public&connection_limit=5&pgbouncer=true"
@@ -144,7 +145,8 @@ fn a_demo_that_fails_leaves_nothing_behind() {
 
 #[apply(test)]
 fn a_demo_ignores_the_configured_tables_and_reports_why_kafka_is_unreachable() {
-    let (server, folder) = (servers::Postgres::start(&[]), servers::folder("demo"));
+    let server = servers::Postgres::start(&[]);
+    let folder = servers::folder("demo");
     std::fs::write(folder.join("ours.toml"), "[[outbox]]\ntable = 'billing.events'\ntopic = 'bills'\n")
         .unwrap();
     let demo = ["--config", "ours.toml", "--database-url", &server.url("postgres"), "demo", "--events", "5"];

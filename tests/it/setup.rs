@@ -18,7 +18,8 @@ use crate::support::worker::{self, Worker};
 #[apply(test)]
 fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
     let mut env = TestEnv::new();
-    let (slot, publication) = (env.slot.clone(), env.publication.clone());
+    let slot = env.slot.clone();
+    let publication = env.publication.clone();
     let created = env.run(&["init"]);
     assert_eq!(created.code, Some(0), "{}", created.stderr);
     let lines = [
@@ -50,7 +51,8 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
 fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
     let mut env = TestEnv::new();
     env.init();
-    let (slot, publication) = (env.slot.clone(), env.publication.clone());
+    let slot = env.slot.clone();
+    let publication = env.publication.clone();
     env.sql(&format!("DROP PUBLICATION {publication}"));
     let before = env.inventory();
     let output = env.run(&["init"]);
@@ -78,7 +80,8 @@ fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
 #[apply(test)]
 fn a_dry_run_prints_each_statement_and_changes_nothing() {
     let mut env = TestEnv::new();
-    let (slot, publication) = (env.slot.clone(), env.publication.clone());
+    let slot = env.slot.clone();
+    let publication = env.publication.clone();
     let dry = |env: &mut TestEnv, arguments: &[&str], expected: &[&str]| {
         let before = env.inventory();
         let output = env.run(&[&["init", "--dry-run"], arguments].concat());
@@ -244,7 +247,8 @@ fn init_killed_at_any_moment_can_be_run_again() {
         .unwrap_or_else(|| fastrand::u64(..));
     eprintln!("init_killed_at_any_moment: OUTBOX_TESTS_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
-    let (slot, publication) = (env.slot.clone(), env.publication.clone());
+    let slot = env.slot.clone();
+    let publication = env.publication.clone();
     let mut whole = Duration::from_millis(1500);
     for round in 0..8 {
         let began = Instant::now();
@@ -334,7 +338,8 @@ fn nothing_is_left(env: &mut TestEnv, before: &[String]) {
 
 /// Asserts that `init --wait 3` times out promptly with exit code 4, and reports the PID.
 fn gives_up(env: &mut TestEnv, pid: i32) {
-    let (before, began) = (env.inventory(), Instant::now());
+    let before = env.inventory();
+    let began = Instant::now();
     let output = env.run(&["init", "--wait", "3"]);
     assert_eq!(output.code, Some(4), "{output:#?}");
     assert_within(began.elapsed(), Duration::from_secs(100));
@@ -380,7 +385,8 @@ fn an_open_transaction_elsewhere_is_waited_for_and_named() {
 #[apply(test)]
 fn a_missing_privilege_is_reported_before_anything_is_created() {
     let mut env = TestEnv::new();
-    let (role, database) = (format!("low_{}", env.database), env.database.clone());
+    let role = format!("low_{}", env.database);
+    let database = env.database.clone();
     env.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION; GRANT ALL ON outbox_event TO {role}"));
     env.log_in_as(&role);
     for (grant, lacks) in [
@@ -397,7 +403,8 @@ fn a_missing_privilege_is_reported_before_anything_is_created() {
 
 /// Logs in as a role that owns the outbox and can run `init`, but lacks `pg_read_all_stats`.
 fn owner(env: &mut TestEnv) -> String {
-    let (name, database) = (format!("owner_{}", env.database), env.database.clone());
+    let name = format!("owner_{}", env.database);
+    let database = env.database.clone();
     env.sql(&format!(
         "CREATE ROLE {name} LOGIN REPLICATION; GRANT CREATE ON DATABASE {database} TO {name}; ALTER TABLE outbox_event OWNER TO {name}"
     ));
@@ -512,7 +519,8 @@ fn a_command_interrupted_while_waiting_for_writers_says_that_it_can_be_rerun() {
 #[apply(test)]
 fn an_existing_slot_is_adopted_only_on_request() {
     let mut env = TestEnv::new();
-    let (slot, publication) = (env.slot.clone(), env.publication.clone());
+    let slot = env.slot.clone();
+    let publication = env.publication.clone();
     let created = format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");
     env.sql(&created);
     // Without the publication, the slot's WAL could never be decoded.

@@ -87,7 +87,8 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     let authority = certify("root.example", None);
     authority.write(&folder, "root");
     let mut env = env(&authority);
-    let (port, database) = (env.postgres.port, env.database.clone());
+    let port = env.postgres.port;
+    let database = env.database.clone();
     let connects = |env: &mut TestEnv, host: &str, user: &str, parameters: &str| {
         env.settings.url = format!("postgres://{user}@{host}:{port}/{database}?{parameters}");
         env.write_config();

@@ -73,7 +73,8 @@ fn long_and_short_transactions_interleave_across_restarts() {
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     env.init();
     let mut worker = env.start_streaming();
-    let (mut first, mut second) = (env.connect(), env.connect());
+    let mut first = env.connect();
+    let mut second = env.connect();
     let mut long = first.transaction().unwrap();
     let mut longer = second.transaction().unwrap();
     // All transactions insert events for key 1, so that commit order and statement order differ.
@@ -124,7 +125,10 @@ fn a_row_that_a_savepoint_rolls_back_is_never_published() {
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, {revision}, 'OrderPaid', '{{}}');"
         )
     };
-    let (one, two, three, four) = (row(1), row(2), row(3), row(4));
+    let one = row(1);
+    let two = row(2);
+    let three = row(3);
+    let four = row(4);
     env.sql(&format!(
         "BEGIN; {one} SAVEPOINT a; {two} SAVEPOINT b; {three} ROLLBACK TO b; RELEASE a; {four} COMMIT"
     ));
@@ -482,7 +486,8 @@ fn prepared_transactions_are_published_when_committed() {
     let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
     env.init();
     let mut worker = env.start_streaming();
-    let (one, two) = (format!("{}_1", env.slot), format!("{}_2", env.slot));
+    let one = format!("{}_1", env.slot);
+    let two = format!("{}_2", env.slot);
     let prepare = |env: &mut TestEnv, key: i64, name: &str| {
         env.sql("BEGIN");
         env.insert(key, 3);
@@ -698,7 +703,9 @@ fn the_flush_position_never_goes_back() {
     let mut worker = env.start_streaming();
     let stop = Arc::new(AtomicBool::new(false));
     let watcher = {
-        let (stop, slot, mut client) = (Arc::clone(&stop), env.slot.clone(), env.connect());
+        let stop = Arc::clone(&stop);
+        let slot = env.slot.clone();
+        let mut client = env.connect();
         std::thread::spawn(move || {
             let sql = "SELECT pid, flush_lsn FROM pg_stat_replication
                        JOIN pg_replication_slots ON active_pid = pid WHERE slot_name = $1 AND flush_lsn IS NOT NULL";

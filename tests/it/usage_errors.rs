@@ -350,7 +350,9 @@ fn only_exact_names_are_used() {
 #[apply(test)]
 fn flags_override_the_environment_which_overrides_the_file() {
     let mut env = TestEnv::new();
-    let (url, slot, publication) = (env.settings.url.clone(), env.slot.clone(), env.publication.clone());
+    let url = env.settings.url.clone();
+    let slot = env.slot.clone();
+    let publication = env.publication.clone();
     let config = env.config.to_str().unwrap().to_owned();
     let outbox = format!("[{{ table = 'outbox_event', topic = '{}' }}]", env.topic.name);
     let brokers = env.kafka.brokers();
@@ -421,7 +423,8 @@ fn passwords_of_any_characters_log_in() {
     server.start_again();
     let mut env = TestEnv::on(Arc::new(server), shared_kafka());
     let user = owner_with_password(&mut env, PASSWORD);
-    let (port, database) = (env.postgres.port, env.database.clone());
+    let port = env.postgres.port;
+    let database = env.database.clone();
     let file = env.config.with_file_name("password");
     std::fs::write(&file, format!("{PASSWORD}\n")).unwrap();
     let plain = format!("postgres://{user}@127.0.0.1:{port}/{database}");
@@ -545,7 +548,8 @@ fn no_secret_is_printed() {
 #[apply(test)]
 fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
     let mut env = TestEnv::new();
-    let (slot, database) = (env.slot.clone(), env.database.clone());
+    let slot = env.slot.clone();
+    let database = env.database.clone();
     let refuses = |env: &mut TestEnv, expected: &str| {
         for arguments in [&["init"][..], &["init", "--adopt-slot", &slot], &["init", "--start-over"]] {
             env.assert_usage_error(arguments, &[&format!("slot {slot}"), expected]);
@@ -641,11 +645,13 @@ pub fn server_with_tls(authority: &TestCa) -> Postgres {
 #[before_release]
 fn tls_modes_mean_what_they_mean_in_libpq() {
     let folder = servers::folder("certificates");
-    let (right, wrong) = (TestCa::new(&folder, "right"), TestCa::new(&folder, "wrong"));
+    let right = TestCa::new(&folder, "right");
+    let wrong = TestCa::new(&folder, "wrong");
     let mut env = TestEnv::on(Arc::new(server_with_tls(&right)), shared_kafka());
     env.settings.observe = "listen = 'off'".to_owned(); // the monitoring session would connect at an unpredictable time
     let user = owner_with_password(&mut env, PASSWORD);
-    let (port, database) = (env.postgres.port, env.database.clone());
+    let port = env.postgres.port;
+    let database = env.database.clone();
     let set = |env: &mut TestEnv, mode: &str, ca: Option<&TestCa>, host: &str| {
         env.settings.url =
             format!("postgres://{user}:{}@{host}:{port}/{database}", percent_encoded(PASSWORD));
@@ -653,7 +659,8 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
         env.settings.postgres = format!("tls_mode = '{mode}'\n{ca}");
         env.write_config();
     };
-    let (right, wrong) = (Some(&right), Some(&wrong));
+    let right = Some(&right);
+    let wrong = Some(&wrong);
     let cases = [
         // mode, CA, host, whether it connects
         ("disable", None, "localhost", true),
@@ -727,7 +734,8 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
 #[before_release]
 fn scram_is_bound_to_the_tls_channel() {
     let folder = servers::folder("certificates");
-    let (right, wrong) = (TestCa::new(&folder, "right"), TestCa::new(&folder, "wrong"));
+    let right = TestCa::new(&folder, "right");
+    let wrong = TestCa::new(&folder, "wrong");
     let mut env = TestEnv::on(Arc::new(server_with_tls(&right)), shared_kafka());
     let user = owner_with_password(&mut env, PASSWORD);
     let database = env.database.clone();

@@ -253,7 +253,8 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
     let mut worker = env.start_streaming();
     // The standby's slot starts out ahead, and does not move until the primary's slot has caught
     // up.
-    let (mut first, mut end) = (None, 0);
+    let mut first = None;
+    let mut end = 0;
     eventually("the slot is on the standby, and follows", || {
         end = flush_lsn(&mut env);
         env.insert(1, 1);
@@ -267,7 +268,8 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
     let mut other = env.connect();
     let mut lock = other.transaction().unwrap();
     lock.execute("SELECT FROM outbox_tailer.position FOR UPDATE", &[]).unwrap();
-    let (published, begin) = (env.topic.count(), flush_lsn(&mut env));
+    let published = env.topic.count();
+    let begin = flush_lsn(&mut env);
     env.insert(1, 1);
     eventually("the event arrives", || (env.topic.count() > published).then_some(()));
     let end = postgres::types::PgLsn::from(flush_lsn(&mut env));

@@ -112,10 +112,13 @@ static RUN_LOCK: Mutex<()> = Mutex::new(());
 
 fn run_histories(seeds: u64, exactly_once: bool) {
     let _guard = RUN_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-    let (first, trace) = (variable("SEED", 1), variable("TRACE", 0) > 0);
+    let first = variable("SEED", 1);
+    let trace = variable("TRACE", 0) > 0;
     let enough = variable("VIOLATIONS", 20);
     std::panic::set_hook(Box::new(|info| LAST_PANIC.set(info.to_string())));
-    let (next, totals, began) = (AtomicU64::new(first), Mutex::new(Totals::default()), Instant::now());
+    let next = AtomicU64::new(first);
+    let totals = Mutex::new(Totals::default());
+    let began = Instant::now();
     let threads = if trace { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) };
     std::thread::scope(|scope| {
         for _ in 0..threads {

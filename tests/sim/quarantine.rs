@@ -134,7 +134,8 @@ impl Server {
         self.refused.retain(|refused| u64::from(refused.place.commit_lsn) >= to);
         for aside in asides.iter().filter(|aside| aside.way == Disposition::Parked) {
             let number = |text: &[u8]| std::str::from_utf8(text).unwrap().parse::<u32>().unwrap();
-            let (id, key) = (number(aside.event_id.as_bytes()), number(aside.key.as_ref().unwrap()) as u8);
+            let id = number(aside.event_id.as_bytes());
+            let key = number(aside.key.as_ref().unwrap()) as u8;
             let waits = self.parked.iter().any(|parked| parked.event.key == key);
             assert!(aside.why.is_some() || waits, "event {id} is parked, but no earlier event of key {key} is");
             let event = Event { id, key, bytes: 0 };

@@ -115,7 +115,8 @@ pub fn recover(env: &Env, is_torn: bool) {
     note!(env, "recover publishes {} events, with {forks:?}", published.len());
     let after: HashSet<u32> = published.iter().map(|event| event.id).collect();
     for Event { id, .. } in env.servers[0].committed.iter().flat_map(|transaction| transaction.events()) {
-        let (was_published, is_published) = (before.contains(&id), after.contains(&id));
+        let was_published = before.contains(&id);
+        let is_published = after.contains(&id);
         assert!(
             was_published || is_published,
             "recover skips event {id}: a lost event had its id, {}",

@@ -353,7 +353,8 @@ impl Connection {
 }
 
 fn messages(transaction: &Transaction, describe: bool) -> VecDeque<Message> {
-    let (commit_lsn, end_lsn) = (transaction.commit_lsn, transaction.end_lsn);
+    let commit_lsn = transaction.commit_lsn;
+    let end_lsn = transaction.end_lsn;
     let first = transaction.rows.first().map_or(commit_lsn, |(lsn, _)| *lsn);
     let mut messages = VecDeque::from([Message::Wal { lsn: first, bytes: wire::begin(commit_lsn) }]);
     if describe {

@@ -153,7 +153,8 @@ impl Worker {
         note!(env, "{} ends its session: {end}", self.name);
         self.startup.ended(session.state.ended());
         self.published = session.state.flush.position();
-        let (refused, is_restarting) = (session.refused.take(), session.is_restarting);
+        let refused = session.refused.take();
+        let is_restarting = session.is_restarting;
         session.drop_all(env);
         if let Some(poison) = refused
             && !env.faulty(40)
@@ -343,13 +344,15 @@ impl Start {
         let (Some(seen), Some(connection)) = (&self.row, self.connection) else {
             panic!("the position row is claimed before it was read, or before the slot was acquired");
         };
-        let (position, phantom) = (opening.start().from, opening.start().phantom);
+        let position = opening.start().from;
+        let phantom = opening.start().phantom;
         let check = ConsistencyCheck::new(position, seen.timeline, opening.observed_server().system.timeline);
         let verdict = env.connections[connection].signals.iter().find_map(|signal| check.evaluate(*signal));
         if let Verdict::Gap(gap) = verdict.expect("the last signal is the consistent point") {
             return Err(StartError::Gap(gap.explain("s", position)));
         }
-        let (instance, is_reply_lost) = (env.instance(), env.faulty(4));
+        let instance = env.instance();
+        let is_reply_lost = env.faulty(4);
         let kept = env.servers[at].last_parked_lsn(position);
         let row = &mut env.servers[at].row;
         if (row.epoch, row.position) != (seen.epoch, seen.position) {
@@ -379,7 +382,8 @@ impl Start {
             relay.set_replay_filter(passing.clone());
         }
         relay.track_last_published(env.servers[at].timeline, taken.record.set_aside);
-        let (epoch, position) = (taken.record.epoch, taken.record.lsn.into());
+        let epoch = taken.record.epoch;
+        let position = taken.record.lsn.into();
         let mut line = opening.session_state(relay, taken, env.settings.bounds);
         if self.producer.is_some() {
             line.publish_in_transactions(Duration::from_millis(50));
@@ -567,7 +571,8 @@ impl Session {
                     driver::Outcome::Publish { seq, record }
                     | driver::Outcome::DeadLetter { seq, record, .. },
                 )) => {
-                    let (partition, event) = (record.partition as usize, event(&record));
+                    let partition = record.partition as usize;
+                    let event = event(&record);
                     note!(env, "event {} of key {} is sent as number {seq}", event.id, event.key);
                     if env.broker.send(self.producer, partition, seq, event).is_err() {
                         let why = DeliveryError::Other("the producer has failed".to_owned());

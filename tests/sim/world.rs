@@ -355,7 +355,8 @@ impl Env {
         self.oracle.witnessed = self.oracle.witnessed.max(reached);
         // This is the check in `promote`, for a Kafka transaction that commits only after the
         // promotion.
-        let (timeline, row) = (self.servers[0].timeline, self.servers[0].row.position);
+        let timeline = self.servers[0].timeline;
+        let row = self.servers[0].row.position;
         let is_late = self.settings.exactly_once && record.timeline < timeline;
         self.oracle.lost_quarantined |= is_late && record.set_aside.is_some_and(|at| u64::from(at) >= row);
         let rank = |record: &Checkpoint| (record.epoch, record.timeline, record.lsn);
@@ -369,7 +370,8 @@ impl Env {
         let at = &mut self.connections[connection];
         let server = &mut self.servers[at.server];
         let Some(confirmed) = at.receive_status(server, &mut self.rng) else { return };
-        let (persisted, witnessed) = (server.row.position, self.oracle.witnessed);
+        let persisted = server.row.position;
+        let witnessed = self.oracle.witnessed;
         note!(self, "the slot is confirmed up to {confirmed}");
         if self.oracle.foreign.is_none() {
             assert!(confirmed <= persisted, "confirmed is {confirmed}, persisted only {persisted}");

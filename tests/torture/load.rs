@@ -38,7 +38,9 @@ impl Load {
     pub fn start(url: &str, poison: Option<u32>, random: &mut fastrand::Rng) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = |_| {
-            let (stop, url, random) = (Arc::clone(&stop), url.to_owned(), random.fork());
+            let stop = Arc::clone(&stop);
+            let url = url.to_owned();
+            let random = random.fork();
             std::thread::spawn(move || write(&url, poison, random, &stop))
         };
         let writers = (0..WRITERS).map(writer).collect();
@@ -57,7 +59,8 @@ impl Drop for Load {
 
 fn write(url: &str, poison: Option<u32>, mut random: fastrand::Rng, stop: &AtomicBool) {
     const PERIOD: Duration = Duration::from_secs(1).checked_div(TRANSACTIONS_PER_S / WRITERS).unwrap();
-    let (mut session, mut due) = (None, Instant::now());
+    let mut session = None;
+    let mut due = Instant::now();
     while !stop.load(Ordering::Relaxed) {
         if session.is_none() {
             session = Client::connect(url, NoTls).ok().and_then(|mut client| {

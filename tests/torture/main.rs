@@ -68,7 +68,8 @@ impl Plan {
     /// faults in random order.
     fn rounds(&self, random: &mut fastrand::Rng) -> Vec<Round> {
         let several = self.faults.iter().filter(|(_, count)| *count > 0).count() > 1;
-        let (mut rounds, mut mixed) = (Vec::new(), Vec::new());
+        let mut rounds = Vec::new();
+        let mut mixed = Vec::new();
         for &(kind, count) in &self.faults {
             let apart = if several { count / 4 } else { 0 };
             mixed.extend(std::iter::repeat_n(kind, apart));

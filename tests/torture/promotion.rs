@@ -43,7 +43,8 @@ impl TortureEnv<'_> {
     /// standby has received.
     pub fn synchronise(&mut self) {
         let standby = self.standby.as_ref().expect("there is a standby");
-        let (env, mut standby_client) = (&mut self.env, standby.connect("postgres"));
+        let env = &mut self.env;
+        let mut standby_client = standby.connect("postgres");
         let slots = [env.slot.clone(), env.observer()];
         within(crate::environment::LIMIT, "the slots are on the standby", &mut || {
             // The standby persists a slot only once the slot needs no WAL from before the base
@@ -62,7 +63,8 @@ impl TortureEnv<'_> {
     /// primary; the others must find the new one.
     pub fn promotion(&mut self) {
         let promoted = self.figures.by_kind.get(&FaultKind::Promotion).map_or(0, |of| of.faults);
-        let (lags, dies) = (promoted % 2 == 1, self.random.bool());
+        let lags = promoted % 2 == 1;
+        let dies = self.random.bool();
         let standby = self.standby.take().expect("there is a standby");
         if lags {
             self.fall_behind(&standby);

@@ -19,7 +19,8 @@ const TABLE: &str = "CREATE TABLE outbox_event (
 
 fn new_env() -> TestEnv {
     let settings = ["max_wal_size=8GB", "checkpoint_timeout=1h", "synchronous_commit=off"];
-    let (postgres, kafka) = (Postgres::start(&settings), Kafka::start(&[]));
+    let postgres = Postgres::start(&settings);
+    let kafka = Kafka::start(&[]);
     let mut env = TestEnv::with(Arc::new(postgres), Arc::new(kafka), TABLE, &[]);
     env.exempt(EVENTS, "the tally verifies the events, because a list would not fit in memory");
     env.init();
@@ -83,7 +84,9 @@ fn report(env: &TestEnv, worker: &Worker, rows: u64, began: Instant, name: &str)
 
 /// Reads the topic until every event has arrived, or nothing arrives for two minutes.
 fn read(topic: &Topic, rows: u64) -> Counts {
-    let (mut reader, mut tally, mut progress) = (Reader::new(topic), Tally::new(rows, KEYS), Instant::now());
+    let mut reader = Reader::new(topic);
+    let mut tally = Tally::new(rows, KEYS);
+    let mut progress = Instant::now();
     // The server spills a large transaction to disk before it sends the first row.
     while tally.counts().lost > 0 && progress.elapsed() < Duration::from_secs(120) {
         reader.poll();

@@ -28,8 +28,11 @@ struct Seen {
 impl Watch {
     pub fn start(topic: &Topic) -> Self {
         let seen = Seen { first: vec![None; topic.partitions as usize], ..Seen::default() };
-        let (stop, seen) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(seen)));
-        let (stopped, sink, mut reader) = (Arc::clone(&stop), Arc::clone(&seen), Reader::new(topic));
+        let stop = Arc::new(AtomicBool::new(false));
+        let seen = Arc::new(Mutex::new(seen));
+        let stopped = Arc::clone(&stop);
+        let sink = Arc::clone(&seen);
+        let mut reader = Reader::new(topic);
         let reader = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 reader.poll();

@@ -25,7 +25,8 @@ use crate::state::forks::CLOCK_SKEW;
 /// Publishes the rows with an id above `id`, in order per key, and creates a slot that streams the
 /// events after them.
 pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -> Result<()> {
-    let (config, slot) = (init.config, &init.config.postgres.slot);
+    let config = init.config;
+    let slot = &init.config.postgres.slot;
     let [table] = &*config.tables else {
         return Err(Error::usage(
             Diagnostic::new("--after-id supports only one outbox table")

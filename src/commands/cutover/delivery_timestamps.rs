@@ -56,7 +56,8 @@ pub(crate) async fn set_remaining_timestamps(init: &Init<'_>, args: &CutoverArgs
 /// Sets the delivery timestamp of rows that are flagged as delivered, a range of pages at a time,
 /// so that the application and the pollers can keep running.
 pub(crate) async fn set_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
-    let (client, config) = (&init.sql.client, init.config);
+    let client = &init.sql.client;
+    let config = init.config;
     let now = init.describe().await?;
     for table in &config.tables {
         let Some(target) = tables.iter().find(|target| target.table == qualified(table)) else { continue };

@@ -131,7 +131,8 @@ async fn deliver_batch(
     table: &StoredTable,
     target: &CutoverTable,
 ) -> Result<DrainOutcome> {
-    let (pending, first) = (target.column.is_pending(), format!("LIMIT {BATCH} FOR UPDATE OF r"));
+    let pending = target.column.is_pending();
+    let first = format!("LIMIT {BATCH} FOR UPDATE OF r");
     let select = format!("{} {first}", table.select(&pending));
     let lock = format!(
         "SET LOCAL lock_timeout = '800ms'; {} {first}; SET LOCAL lock_timeout TO DEFAULT",

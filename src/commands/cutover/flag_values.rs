@@ -134,7 +134,9 @@ impl<'a> FlagValues<'a> {
     /// while it processes a row, but an abandoned row keeps that value and would prevent streaming
     /// from ever starting.
     async fn wait_for_rows_in_progress(&self, wait: Duration) -> Result<()> {
-        let (flag, table, other) = (&self.flag, &self.target.table, self.has_other_value());
+        let flag = &self.flag;
+        let table = &self.target.table;
+        let other = self.has_other_value();
         // Wait only for the rows that are in progress now, because the pollers keep claiming new
         // ones.
         let oldest = format!(
@@ -167,7 +169,8 @@ impl<'a> FlagValues<'a> {
 
     fn stuck_rows(&self, found: &str) -> Diagnostic {
         let FlagValues { flag, time, pending, delivered, .. } = self;
-        let (table, other) = (&self.target.table, self.has_other_value());
+        let table = &self.target.table;
+        let other = self.has_other_value();
         Diagnostic::new(format!("events are stuck with {found} in column {flag}"))
             .with_detail("that is neither the --pending nor the --delivered value, and streaming cannot start until they are resolved")
             .with_hint(format!(
@@ -195,7 +198,8 @@ impl<'a> FlagValues<'a> {
     /// Returns up to five distinct flag values of the rows that match `which`, or `None` if no row
     /// matches.
     async fn values(&self, which: &str) -> Result<Option<String>> {
-        let (flag, table) = (&self.flag, &self.target.table);
+        let flag = &self.flag;
+        let table = &self.target.table;
         self.text(&format!(
             "SELECT array_to_string((array_agg(DISTINCT quote_nullable(left(value, 40))))[:5], ', ')
              FROM (SELECT r.{flag}::text AS value FROM {table} r WHERE {which} LIMIT 1000) sample"

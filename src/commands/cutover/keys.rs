@@ -44,7 +44,8 @@ pub(crate) async fn compare(config: &Config, client: &Client) -> Result<bool> {
 }
 
 fn compare_topics(settings: &KafkaConfig, topics: &BTreeSet<String>) -> Result<bool> {
-    let (reader, until) = (TopicReader::new(settings)?, Instant::now() + TIME_MAX);
+    let reader = TopicReader::new(settings)?;
+    let until = Instant::now() + TIME_MAX;
     let mut keys_move = false;
     for (done, topic) in topics.iter().enumerate() {
         if Instant::now() > until {
@@ -74,7 +75,8 @@ fn moved(reader: &TopicReader, topic: &str) -> Result<(u64, u64)> {
         note(&format!("topic {topic} does not exist, although rows in the outbox are routed to it"));
         return Ok((0, 0));
     };
-    let (mut all, mut moved) = (0, 0);
+    let mut all = 0;
+    let mut moved = 0;
     let count = |message: &BorrowedMessage<'_>| {
         if let Some(key) = message.key() {
             all += 1;

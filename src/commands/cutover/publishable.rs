@@ -48,7 +48,8 @@ pub(crate) async fn check(
 }
 
 fn unpublishable(unpublishable: &UnpublishableEvent) -> Error {
-    let (id, table) = (quote::value(&unpublishable.event_id), quote::text(&unpublishable.table));
+    let id = quote::value(&unpublishable.event_id);
+    let table = quote::text(&unpublishable.table);
     let why = &unpublishable.why;
     Error::refusal(
         Refusal::Poison,

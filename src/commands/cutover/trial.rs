@@ -96,7 +96,8 @@ pub(crate) async fn create_triggers<'a>(client: &Client, tables: &'a [CutoverTab
 /// Tests the UPDATE that sets the delivery timestamp of rows that are flagged as delivered.
 async fn try_update(client: &Client, target: &CutoverTable) -> Result<()> {
     let Some(delivered) = target.only_flagged() else { return Ok(()) };
-    let (table, time) = (&target.table, target.column.quoted());
+    let table = &target.table;
+    let time = target.column.quoted();
     let update = format!(
         "WITH one AS (SELECT tableoid, ctid FROM {table} r WHERE {delivered} LIMIT 1 FOR UPDATE SKIP LOCKED)
          UPDATE {table} r SET {time} = now() WHERE r.ctid = (SELECT ctid FROM one) AND r.tableoid = (SELECT tableoid FROM one)"
@@ -118,8 +119,8 @@ async fn try_update(client: &Client, target: &CutoverTable) -> Result<()> {
 async fn working_insert(client: &Client, target: &CutoverTable) -> Result<Option<String>> {
     let table = &target.table;
     let (columns, values) = pending_columns(client, target).await?;
-    let (pending, any) =
-        ((target.is_pending(), SEARCH_TIMEOUT_MS), ("true".to_owned(), STATEMENT_TIMEOUT_MS));
+    let pending = (target.is_pending(), SEARCH_TIMEOUT_MS);
+    let any = ("true".to_owned(), STATEMENT_TIMEOUT_MS);
     for (condition, timeout_ms) in [&pending, &any, &any] {
         let find = format!(
             "SELECT tableoid, ctid, ROW(r.*) FROM {table} r WHERE {condition} LIMIT 1 FOR UPDATE SKIP LOCKED"

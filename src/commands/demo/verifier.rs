@@ -57,7 +57,8 @@ impl Verifier {
         failed: impl Fn() -> bool,
     ) -> Result<()> {
         let mut second = tokio::time::interval(Duration::from_secs(1));
-        let (mut before, mut last_progress) = (0, Instant::now());
+        let mut before = 0;
+        let mut last_progress = Instant::now();
         let mut stopping = false;
         loop {
             tokio::select! {

@@ -124,7 +124,8 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
     settings.connect_timeout = settings.connect_timeout.min(CONNECT_LIMIT / hosts);
     let asked = async {
         let sql = postgres::connect(&settings).await?;
-        let (client, name) = (&sql.client, &config.postgres.slot);
+        let client = &sql.client;
+        let name = &config.postgres.slot;
         let sample = slot::read(client, name).await?;
         let snapshot = StateSnapshot::of(client, config, None).await?;
         let checkpoint = "SELECT checkpoint_time, redo_lsn FROM pg_control_checkpoint()";

@@ -172,7 +172,8 @@ impl StatusReport<'_> {
             .lag_seconds()
             .filter(|lag| *lag > 0.0 || self.progress.is_ok())
             .map_or("?".to_owned(), seconds);
-        let (unconfirmed, retained) = (size(sample.unconfirmed_bytes()), size(sample.retained_bytes()));
+        let unconfirmed = size(sample.unconfirmed_bytes());
+        let retained = size(sample.retained_bytes());
         screen.line("", format!("{lag} behind, {unconfirmed} unconfirmed, {retained} retained"));
         match sample.headroom_bytes(self.config.observe.wal_budget_bytes).map(bytes) {
             None => screen.line("", "WAL retention is unlimited and can fill the disk (max_slot_wal_keep_size is -1)"),

@@ -114,7 +114,8 @@ impl SchemaArena {
             }
             (InferredSchema::Struct(one), InferredSchema::Struct(other)) => {
                 let optional = |of: u32| self.structs[of as usize].optional;
-                let (left, right) = (self.fields(one), self.fields(other));
+                let left = self.fields(one);
+                let right = self.fields(other);
                 let same = |(one, other): (&FieldSchema, &FieldSchema)| {
                     document.same_name(one.name, other.name) && self.same(document, one.shape, other.shape)
                 };

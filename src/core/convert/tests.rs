@@ -99,7 +99,8 @@ fn payload_column() -> Column {
 fn form(name: &str) -> Format {
     let (name, nulls) =
         name.strip_suffix("+nulls").map_or((name, Nulls::Ignore), |name| (name, Nulls::OptionalBytes));
-    let (precision, empty_arrays) = (Precision::Adaptive, EmptyArrays::Ignore);
+    let precision = Precision::Adaptive;
+    let empty_arrays = EmptyArrays::Ignore;
     match name {
         "json" => Format::Expanded { schema: false, precision, nulls, empty_arrays },
         "schema" => Format::Expanded { schema: true, precision, nulls, empty_arrays },
@@ -128,7 +129,8 @@ fn payloads_are_expanded_as_debezium_expands_them() {
         let ours = if let Some(name) = name.strip_prefix("envelope") {
             let name = if name.contains('-') { name.trim_start_matches('-') } else { &format!("json{name}") };
             let mut out = Vec::new();
-            let (given, other) = ((&column, Some(text.as_bytes())), ("eventType", &kind, Some(&b"T"[..])));
+            let given = (&column, Some(text.as_bytes()));
+            let other = ("eventType", &kind, Some(&b"T"[..]));
             write_envelope(form(name), "p.public.outbox.t.Value", given, &[other], &mut out)
                 .map(|_| String::from_utf8(out).unwrap())
         } else {
@@ -180,8 +182,8 @@ fn a_numeric_follows_the_decimal_handling_mode() {
         written(form, &Column { type_oid: 1700, type_modifier, decimals, default, ..payload_column() }, value)
             .unwrap()
     };
-    let (java, json) =
-        (Format::Java(Precision::Adaptive), Format::Json { schema: false, precision: Precision::Adaptive });
+    let java = Format::Java(Precision::Adaptive);
+    let json = Format::Json { schema: false, precision: Precision::Adaptive };
     let schema = Format::Json { schema: true, precision: Precision::Adaptive };
     for (decimals, scale, format, value, expected) in [
         (Decimals::String, -1, java, Some("0.00000012"), "0.00000012"),
@@ -234,7 +236,10 @@ fn only_a_string_column_can_be_blank() {
 #[test]
 fn a_text_envelope_keeps_json_as_it_was_written() {
     let column = |type_oid| Column { type_oid, optional: true, ..Column::default() };
-    let (json, text, number, boolean) = (column(114), column(25), column(1700), column(16));
+    let json = column(114);
+    let text = column(25);
+    let number = column(1700);
+    let boolean = column(16);
     let mut out = Vec::new();
     let others = [
         ("eventType", &text, Some(&b"A \"b\""[..])),

@@ -100,7 +100,9 @@ fn number(digits: &[u8]) -> Option<i64> {
 fn day(text: &[u8], bc: bool) -> Option<i64> {
     let mut parts = text.split(|&byte| byte == b'-');
     let [year, month, day] = [parts.next()?, parts.next()?, parts.next()?].map(number);
-    let (year, month, day) = (year?, month?, day?);
+    let year = year?;
+    let month = month?;
+    let day = day?;
     if parts.next().is_some() || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }
@@ -127,7 +129,8 @@ fn java_civil(days: i64) -> (i64, i64, i64) {
         return civil(days);
     }
     let days = days + 719_470;
-    let (era, of_era) = (days.div_euclid(1461), days.rem_euclid(1461));
+    let era = days.div_euclid(1461);
+    let of_era = days.rem_euclid(1461);
     let year_of_era = (of_era - of_era / 1460) / 365;
     let (month, day) = month_and_day(of_era - 365 * year_of_era);
     let year = year_of_era + era * 4 + i64::from(month <= 2);
@@ -178,7 +181,11 @@ pub(super) fn interval(text: &[u8]) -> Result<i64, ConvertError> {
     let invalid = || ConvertError::new(format!("does not contain an interval in IntervalStyle postgres: {}", excerpt(text)));
     let parse = |number: &str| number.parse::<i32>().map(f64::from).map_err(|_| invalid());
     let text = std::str::from_utf8(text).map_err(|_| invalid())?;
-    let (mut months, mut days, mut hours, mut minutes, mut seconds) = (0.0, 0.0, 0.0, 0.0, 0.0);
+    let mut months = 0.0;
+    let mut days = 0.0;
+    let mut hours = 0.0;
+    let mut minutes = 0.0;
+    let mut seconds = 0.0;
     let mut words = text.split(' ').filter(|word| !word.is_empty());
     while let Some(word) = words.next() {
         if let Some((hour, rest)) = word.split_once(':') {

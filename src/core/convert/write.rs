@@ -37,7 +37,8 @@ pub(in crate::core) fn write_payload(
         Format::Java(precision) => write_unquoted(precision, ConverterStyle::Java, column, value, out),
         Format::Integer => integer(column, value, out),
         Format::Json { schema: false, precision } => {
-            let (shape, given) = (column.column_type(), value);
+            let shape = column.column_type();
+            let given = value;
             let value = given.filter(|_| value::is_unchanged(shape, ConverterStyle::Json));
             if value.is_some() {
                 Ok(Written::AsIs)

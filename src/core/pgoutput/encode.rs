@@ -56,7 +56,8 @@ pub fn insert<'a>(relation: u32, values: impl Iterator<Item = Option<&'a [u8]>>,
     out.push(b'I');
     out.extend(relation.to_be_bytes());
     out.extend(b"N\0\0");
-    let (at, mut columns) = (out.len(), 0);
+    let at = out.len();
+    let mut columns = 0;
     for value in values {
         columns += 1;
         match value {

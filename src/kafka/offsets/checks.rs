@@ -71,11 +71,13 @@ impl Producer {
             topic.advance(*mark);
             topic.stored = Some((mark.end, Instant::now()));
         }
-        let (client, polled) = (Arc::downgrade(&client), Arc::clone(&offsets));
+        let client = Arc::downgrade(&client);
+        let polled = Arc::clone(&offsets);
         tokio::spawn(async move {
             let mut missing = BTreeSet::new();
             while client.strong_count() > 0 {
-                let (client, polled) = (client.clone(), Arc::clone(&polled));
+                let client = client.clone();
+                let polled = Arc::clone(&polled);
                 let poll = tokio::task::spawn_blocking(move || polled.poll(&client, &missing));
                 missing = poll.await.unwrap_or_default();
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -132,7 +134,8 @@ pub(crate) async fn compare_all(
     let client = PolledProducer::start(&config, kafka, &ReportQueue::new(kafka))?;
     let deadline = Instant::now() + limit;
     let compared = tokio::task::spawn_blocking(move || {
-        let (mut compared, mut answers) = (ComparedTopics::default(), true);
+        let mut compared = ComparedTopics::default();
+        let mut answers = true;
         for (topic, mark) in marks {
             let left = deadline.checked_duration_since(Instant::now()).filter(|_| answers);
             let comparison = left.and_then(|left| compare(&client, &topic, mark, left.min(POLL_INTERVAL)));

@@ -70,7 +70,8 @@ pub(crate) async fn read_value(config: &Config, key: &str) -> Result<Option<Vec<
 
 async fn read_key(config: &Config, key: String, open: OnOpenTransaction) -> Result<Option<Vec<u8>>> {
     let Settings::Kafka { topic } = &config.witness else { return Ok(None) };
-    let (kafka, topic) = (config.kafka.clone(), topic.clone());
+    let kafka = config.kafka.clone();
+    let topic = topic.clone();
     let read = tokio::task::spawn_blocking(move || read_topic(&kafka, &topic, &key, open)).await;
     read.map_err(|e| Error::bug("the task that reads the witness record failed").with_source(e))?
 }

@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn consistent_point_notices_are_distinguished_in_any_language() {
-        let (at, restart) = (Lsn::from(0x1A_0000_0B28), Lsn::from(7));
+        let at = Lsn::from(0x1A_0000_0B28);
+        let restart = Lsn::from(7);
         let parse = |routine, message, detail| signal(&notice(routine, message, detail), restart);
         for message in ["Der Punkt ist 1A/B28", "点を1A/B28で", "在 1A/00000B28处", "1A/B28 de nokta"] {
             assert_eq!(parse("SnapBuildFindSnapshot", message, "なし"), Some(Signal::Built(at)));

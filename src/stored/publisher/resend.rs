@@ -77,7 +77,8 @@ impl Publisher {
             match sent {
                 Err(e) if self.resend.is_needed => {
                     tracing::info!("resending with a new producer: {}", e.line());
-                    let (config, id) = (&self.config, self.producer.transactional_id());
+                    let config = &self.config;
+                    let id = self.producer.transactional_id();
                     (self.producer, _) =
                         Producer::with_transactions(&config.kafka, &config.worker, config.topics(), id)
                             .await?;

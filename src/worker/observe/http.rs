@@ -146,8 +146,10 @@ impl Observer {
     }
 
     fn document(&self) -> WorkerStatus {
-        let (snapshot, config) = (self.snapshot(), &self.config);
-        let (flow, counts) = (&snapshot.progress, snapshot.counts());
+        let snapshot = self.snapshot();
+        let config = &self.config;
+        let flow = &snapshot.progress;
+        let counts = snapshot.counts();
         let seen = self.sampler.state();
         let quantiles = |(latency, period): (LatencyHistogram, Duration)| Quantiles {
             p50: latency.quantile_ms(0.5),

@@ -35,7 +35,8 @@ impl LatencyHistogram {
     /// Returns a quantile in milliseconds, interpolated within its bucket, or `None` if the
     /// histogram is empty.
     pub(crate) fn quantile_ms(&self, quantile: f64) -> Option<f64> {
-        let (count, mut below) = (self.count(), 0);
+        let count = self.count();
+        let mut below = 0;
         let rank = quantile * count as f64;
         for (bucket, &here) in self.buckets.iter().enumerate() {
             if here > 0 && (below + here) as f64 >= rank {

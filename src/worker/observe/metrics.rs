@@ -192,7 +192,8 @@ impl Scrape {
     }
 
     fn stream(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
-        let (flow, counts) = (&self.snapshot.progress, self.snapshot.counts());
+        let flow = &self.snapshot.progress;
+        let counts = self.snapshot.counts();
         let place = |lsn| u64::from(lsn) as f64;
         let positions = [
             ("received", place(flow.received)),
@@ -201,7 +202,8 @@ impl Scrape {
             ("confirmed", place(flow.confirmed)),
         ];
         gauges(to, ("position_lsn", "position"), "LSN that each stage of the pipeline has reached, as a byte offset.", positions)?;
-        let (events, bytes) = (flow.in_flight_events as f64, flow.in_flight_bytes as f64);
+        let events = flow.in_flight_events as f64;
+        let bytes = flow.in_flight_bytes as f64;
         gauge(to, "in_flight_events", "Events sent to the producer that Kafka has not acknowledged yet.", events)?;
         gauge(to, "in_flight_bytes", "Total size of the keys, values and headers of the unacknowledged events.", bytes)?;
         gauge(
@@ -246,7 +248,8 @@ impl Scrape {
     }
 
     fn kafka(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
-        let (topics, kafka) = (&self.snapshot.topics, self.snapshot.kafka);
+        let topics = &self.snapshot.topics;
+        let kafka = self.snapshot.kafka;
         let there = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.current)));
         gauges(to, ("topic_partitions", "topic"), "Current number of partitions of the topic.", there)?;
         let placed = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.used)));

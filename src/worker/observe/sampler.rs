@@ -122,7 +122,8 @@ impl SamplerState {
     /// however brief or uneven.
     pub(crate) fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
         let headroom = self.sample.as_ref()?.headroom_bytes(budget_bytes);
-        let (first, last) = (self.retained.front()?, self.retained.back()?);
+        let first = self.retained.front()?;
+        let last = self.retained.back()?;
         let within = last.0.duration_since(first.0).unwrap_or_default().max(Duration::from_secs(1));
         until_lost(headroom, last.1.cast_signed() - first.1.cast_signed(), within)
     }
@@ -191,7 +192,8 @@ impl Sampler {
 
     /// Samples the slot until the thread ends.
     pub(crate) async fn run(self: Arc<Self>, config: Config, shared_status: Arc<SharedStatus>) {
-        let (mut session, mut was_silent) = (None, false);
+        let mut session = None;
+        let mut was_silent = false;
         let mut next_count = Instant::now();
         loop {
             let failures = self.state().failures;
@@ -276,7 +278,8 @@ mod tests {
 
     #[test]
     fn recent_latency_excludes_older_events() {
-        let (shared_status, mut latency) = (SharedStatus::new(), LatencyHistogram::default());
+        let shared_status = SharedStatus::new();
+        let mut latency = LatencyHistogram::default();
         (0..1000).for_each(|_| latency.record(20_000_000)); // a backlog, hours ago
         let mut seen = SamplerState::default();
         seen.latencies.push_back((SystemTime::now() - Duration::from_secs(300), latency));

@@ -221,7 +221,8 @@ impl WalHistory {
         let position = u64::from(position);
         let next = self.samples.iter().position(|(_, end)| *end > position);
         let Some(next) = next else { return Some(Duration::ZERO) };
-        let ((from, start), (to, end)) = (self.samples.get(next.checked_sub(1)?)?, self.samples.get(next)?);
+        let (from, start) = self.samples.get(next.checked_sub(1)?)?;
+        let (to, end) = self.samples.get(next)?;
         let part = (position - start) as f64 / (end - start) as f64;
         let then = *from + to.duration_since(*from).unwrap_or_default().mul_f64(part);
         Some(now.duration_since(then).unwrap_or_default())

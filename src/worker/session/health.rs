@@ -111,8 +111,10 @@ impl Session {
 
     /// Logs when witness writes stall or resume. A stalled position row is logged elsewhere.
     fn watch_position(&self, stats: &mut SessionStats) {
-        let (flush, acknowledged) = (&self.state.flush, self.state.progress().confirmable());
-        let (confirmed, persisted) = (flush.confirmed_flush_lsn(), flush.position());
+        let flush = &self.state.flush;
+        let acknowledged = self.state.progress().confirmable();
+        let confirmed = flush.confirmed_flush_lsn();
+        let persisted = flush.position();
         let waits = confirmed < persisted || acknowledged.is_some_and(|p| p.events_end > persisted);
         let moved = stats.stalled.is_none_or(|(was, _)| was != confirmed);
         stats.stalled = match stats.stalled {

@@ -158,7 +158,8 @@ pub fn restore(env: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
 
     let topic = Topic::create(&env.brokers, &witness_topic(env), 1, &[("cleanup.policy", "compact")]);
     let system = env.value::<String>("SELECT system_identifier::text FROM pg_control_system()");
-    let (key, record) = (format!("{system}/{}", env.slot), here(read(WITNESS)));
+    let key = format!("{system}/{}", env.slot);
+    let record = here(read(WITNESS));
     let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", &env.brokers).create().unwrap();
     producer.send(BaseRecord::to(&topic.name).partition(0).key(&key).payload(&record)).unwrap();
     producer.flush(Duration::from_secs(30)).unwrap();

@@ -41,7 +41,8 @@ pub fn expect(name: &str, lines: &[String]) {
     let without = |text: &str, other: &str| -> Vec<String> {
         text.lines().filter(|line| !other.lines().any(|l| l == *line)).map(str::to_owned).collect()
     };
-    let (gone, new) = (without(&before, &now), without(&now, &before));
+    let gone = without(&before, &now);
+    let new = without(&now, &before);
     assert!(
         before == now,
         "{name}: only the release has {gone:#?}, only this build {new:#?}; else the order differs"
@@ -144,7 +145,8 @@ pub fn messages(env: &TestEnv, since: &[i64]) -> Vec<String> {
     let line = |message: &crate::support::oracle::Message| {
         let headers: Vec<String> =
             message.headers.iter().map(|(name, value)| format!("{name}={}", shown(value))).collect();
-        let (key, value) = (shown(&message.key), shown(&message.value));
+        let key = shown(&message.key);
+        let value = shown(&message.value);
         format!("partition {} key {key} headers {} value {value}", message.partition, headers.join(" "))
     };
     all.iter().map(line).collect()

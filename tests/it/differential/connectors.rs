@@ -514,7 +514,9 @@ impl Table {
 
     /// Generates a row. If `last` is true, both Debezium and the worker can publish it.
     pub fn row(&self, random: &mut Rng, connector: &str, number: usize, last: bool) -> Row {
-        let (mut id, mut has_time, mut has_partition) = (String::new(), false, false);
+        let mut id = String::new();
+        let mut has_time = false;
+        let mut has_partition = false;
         let values = self.columns.iter().map(|column| {
             let value =
                 if last { column.plain(connector, number) } else { column.value(random, connector, number) };

@@ -22,7 +22,8 @@ pub struct Record {
 pub fn read(brokers: &str, run: &str, known: &[Record]) -> Vec<Record> {
     let consumer: BaseConsumer = oracle::consumer(brokers);
     let limit = Duration::from_secs(10);
-    let (mut ends, mut next) = (TopicPartitionList::new(), BTreeMap::new());
+    let mut ends = TopicPartitionList::new();
+    let mut next = BTreeMap::new();
     let metadata = eventually("Kafka answers", || consumer.fetch_metadata(None, limit).ok());
     for topic in metadata.topics().iter().filter(|topic| topic.name().contains(run)) {
         for partition in topic.partitions() {
@@ -99,7 +100,8 @@ impl Record {
     /// Returns the parts in which the two records differ.
     pub fn differences(&self, ours: Option<&Record>, connector: &Connector, row: &Row) -> Vec<Difference> {
         let Some(ours) = ours else { return vec![Difference::Part("record")] };
-        let (their, our) = (&self.message, &ours.message);
+        let their = &self.message;
+        let our = &ours.message;
         let parts = [
             ("topic", self.topic == ours.topic),
             ("partition", their.partition == our.partition || (their.key.is_none() && !row.has_partition)),
@@ -116,7 +118,8 @@ fn value(their: &Message, our: &Message, connector: &Connector) -> Option<Differ
     if their.value == our.value {
         return None;
     }
-    let (their, our) = (without_name(their, connector), without_name(our, connector));
+    let their = without_name(their, connector);
+    let our = without_name(our, connector);
     Some(if their == our {
         Difference::Alike("the value in the name of an envelope's schema")
     } else if sorted(their) == sorted(our) {

@@ -19,10 +19,12 @@ fn config_error(postgres: &str, rest: &str, arguments: &[&str]) -> String {
 #[apply(test)]
 fn every_file_has_a_size_limit() {
     let folder = servers::folder("large");
-    let (large, connector) = (folder.join("large"), folder.join("connector.properties"));
+    let large = folder.join("large");
+    let connector = folder.join("connector.properties");
     std::fs::write(&large, "# comment\n".repeat(500_000)).unwrap();
     std::fs::write(&connector, super::connectors::PROPERTIES).unwrap();
-    let (large, connector) = (large.to_str().unwrap(), connector.to_str().unwrap());
+    let large = large.to_str().unwrap();
+    let connector = connector.to_str().unwrap();
     let outbox = "[[outbox]]\ntable = 'o'\ntopic = 't'";
     for file in [large, "/dev/zero"] {
         let mut errors = Vec::new();

@@ -67,7 +67,8 @@ fn postgres_gets_fewer_than_one_rejected_login_a_second() {
 /// Forwards connections to a local port. Returns its own port and the number of connections so far.
 fn counting_proxy(upstream: u16) -> (u16, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (port, count) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
+    let port = listener.local_addr().unwrap().port();
+    let count = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&count);
     std::thread::spawn(move || {
         for near in listener.incoming().map_while(Result::ok) {

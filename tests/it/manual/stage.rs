@@ -38,7 +38,8 @@ pub struct ManualEnv {
 
 impl ManualEnv {
     pub fn new() -> Self {
-        let (postgres, kafka) = (Postgres::start(&[]), SecuredKafka::start(&["tailer"], &[]));
+        let postgres = Postgres::start(&[]);
+        let kafka = SecuredKafka::start(&["tailer"], &[]);
         let folder = servers::folder("manual");
         let names = vec![
             ("localhost:5432", format!("localhost:{}", postgres.port)),

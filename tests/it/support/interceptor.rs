@@ -53,12 +53,13 @@ impl Interceptor {
             .with_no_client_auth()
             .with_single_cert(vec![certificate], key)
             .unwrap();
-        let (acceptor, connector) =
-            (TlsAcceptor::from(Arc::new(server)), TlsConnector::from(Arc::new(client)));
+        let acceptor = TlsAcceptor::from(Arc::new(server));
+        let connector = TlsConnector::from(Arc::new(client));
         for number in 0.. {
             let (mut near, _) = listener.accept().await.unwrap();
             let mut far = TcpStream::connect(("127.0.0.1", self.server_port)).await.unwrap();
-            let (acceptor, connector) = (acceptor.clone(), connector.clone());
+            let acceptor = acceptor.clone();
+            let connector = connector.clone();
             let intercepted = self.connection.is_none_or(|n| n == number);
             // Either side may disconnect at any time.
             tokio::spawn(async move {

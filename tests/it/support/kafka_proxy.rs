@@ -90,7 +90,8 @@ impl KafkaProxy {
             overlaps: AtomicU64::new(0),
         });
         for &(broker, own) in &shared.ports {
-            let (listener, shared) = (TcpListener::bind(("127.0.0.1", own)).unwrap(), Arc::clone(&shared));
+            let listener = TcpListener::bind(("127.0.0.1", own)).unwrap();
+            let shared = Arc::clone(&shared);
             thread::spawn(move || {
                 for client in listener.incoming().map_while(Result::ok) {
                     let shared = Arc::clone(&shared);
@@ -131,7 +132,9 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
     broker.set_nodelay(true)?;
     let unanswered = Arc::new(Mutex::new(HashSet::new()));
     let (arrived, requests) = mpsc::channel();
-    let (mut reader, counter, pending) = (client.try_clone()?, Arc::clone(shared), Arc::clone(&unanswered));
+    let mut reader = client.try_clone()?;
+    let counter = Arc::clone(shared);
+    let pending = Arc::clone(&unanswered);
     thread::spawn(move || {
         while let Ok(frame) = read_frame(&mut reader) {
             let request = parse(&frame);
@@ -220,7 +223,8 @@ impl<'a> Fields<'a> {
 
 fn parse(frame: &[u8]) -> Request {
     let mut fields = Fields(&frame[4..]);
-    let (api_key, version) = (i16::from_be_bytes(fields.array()), i16::from_be_bytes(fields.array()));
+    let api_key = i16::from_be_bytes(fields.array());
+    let version = i16::from_be_bytes(fields.array());
     if api_key != PRODUCE {
         return Request { api_key, batch: None };
     }
@@ -234,8 +238,8 @@ fn parse(frame: &[u8]) -> Request {
     fields.bytes(1); // one partition
     let partition = i32::from_be_bytes(fields.array());
     let mut header = Fields(&fields.compact()[43..]);
-    let (producer_id, producer_epoch) =
-        (i64::from_be_bytes(header.array()), i16::from_be_bytes(header.array()));
+    let producer_id = i64::from_be_bytes(header.array());
+    let producer_epoch = i16::from_be_bytes(header.array());
     header.bytes(4); // base sequence
     let records = i32::from_be_bytes(header.array());
     Request { api_key, batch: Some(Batch { topic, partition, producer_id, producer_epoch, records }) }

@@ -191,7 +191,8 @@ impl Topic {
         let mut open: HashSet<String> = ids.into_iter().cloned().collect();
         let mut reader = Reader::new(self);
         let deadline = Instant::now() + limit;
-        let (mut seen, mut last) = (0, Instant::now());
+        let mut seen = 0;
+        let mut last = Instant::now();
         while !open.is_empty() {
             let some: Vec<_> = open.iter().take(3).collect();
             assert!(
@@ -457,7 +458,8 @@ pub fn compare(committed: &Committed, messages: &[Message]) -> Findings {
             continue;
         }
         let (next, home) = reached.entry(key).or_insert((0, message.partition));
-        let (is_first, moved) = (seen.insert(known), *home != message.partition);
+        let is_first = seen.insert(known);
+        let moved = *home != message.partition;
         found.duplicates += usize::from(!is_first);
         if moved || (is_first && place < *next) {
             found.inverted.push(id);

@@ -66,8 +66,10 @@ impl Poller {
             .unwrap();
         let producer = Arc::new(producer);
         let poll = |_| {
-            let (producer, stop) = (Arc::clone(&producer), Arc::clone(&stop));
-            let (url, topic) = (url.to_owned(), topic.to_owned());
+            let producer = Arc::clone(&producer);
+            let stop = Arc::clone(&stop);
+            let url = url.to_owned();
+            let topic = topic.to_owned();
             std::thread::spawn(move || {
                 let mut client = Client::connect(&url, NoTls).unwrap();
                 let statements = [LOCK_ORDER, FIRST_PENDING, MARK].map(sql);

@@ -215,7 +215,8 @@ fn serve(shared: &Arc<Shared>, near: TcpStream) {
     };
     let _ = (near.set_nodelay(true), far.set_nodelay(true));
     shared.lock().connections[number].sockets.push(far.try_clone().unwrap());
-    let (there, back) = ((near.try_clone().unwrap(), far.try_clone().unwrap()), (far, near));
+    let there = (near.try_clone().unwrap(), far.try_clone().unwrap());
+    let back = (far, near);
     let answering = Arc::clone(shared);
     let answers = std::thread::spawn(move || pump(&answering, number, ToClient, back.0, back.1));
     pump(shared, number, ToServer, there.0, there.1);

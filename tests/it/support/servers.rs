@@ -144,12 +144,15 @@ impl Postgres {
     pub fn upgraded(old: &Postgres, settings: &[&str]) -> Self {
         let mut new = Self::stopped("18", settings);
         new.port = old.port;
-        let (data, old_data) = (new.data.to_str().unwrap(), old.data.to_str().unwrap());
+        let data = new.data.to_str().unwrap();
+        let old_data = old.data.to_str().unwrap();
         if old.version != "18" {
             run_script("postgres.sh", &["run", "18", data, "pg_checksums", "--disable"]); // older versions have no checksums by default
         }
-        let (from, to) = (programs_of(&old.version), Self::programs());
-        let (from, to) = (from.to_str().unwrap(), to.to_str().unwrap());
+        let from = programs_of(&old.version);
+        let to = Self::programs();
+        let from = from.to_str().unwrap();
+        let to = to.to_str().unwrap();
         let upgrade = ["pg_upgrade", "-U", "postgres", "-b", from, "-B", to, "-d", old_data];
         let output = script("postgres.sh", &[&["run", "18", data][..], &upgrade, &["--no-sync"]].concat());
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
@@ -214,7 +217,8 @@ impl Postgres {
             .unwrap();
         assert!(vacuumed.status.success(), "{}", String::from_utf8_lossy(&vacuumed.stderr));
         self.stop("fast");
-        let (data, next) = (self.data.to_str().unwrap(), next.to_string());
+        let data = self.data.to_str().unwrap();
+        let next = next.to_string();
         run_script("postgres.sh", &["run", &self.version, data, "pg_resetwal", "-x", &next]);
         self.start_again();
     }
@@ -440,7 +444,8 @@ fn kafka_with_proxies() -> Kafka {
     // which tests kill.
     let mut more = vec!["broker.session.timeout.ms=60000".to_owned()];
     for n in 0..LISTENERS_BEHIND_PROXIES {
-        let (listener, proxy) = (free_port(), free_port());
+        let listener = free_port();
+        let proxy = free_port();
         properties[0].push_str(&format!(",WIRE{n}:PLAINTEXT"));
         properties[1].push_str(&format!(",WIRE{n}://127.0.0.1:{listener}"));
         properties[2].push_str(&format!(",WIRE{n}://127.0.0.1:{proxy}"));

@@ -56,7 +56,8 @@ impl Tally {
             self.counts.spurious += 1;
             return None;
         };
-        let (word, bit) = ((n / 64) as usize, 1 << (n % 64));
+        let word = (n / 64) as usize;
+        let bit = 1 << (n % 64);
         if self.seen[word] & bit != 0 {
             self.counts.duplicates += 1;
             return Some(n);

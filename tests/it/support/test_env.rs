@@ -433,7 +433,8 @@ impl TestEnv {
     /// Returns the row count for a memory test, and sizes the payloads so that the rows exceed the
     /// memory limit. `OUTBOX_ROWS` sets the count instead, with 100-byte payloads.
     pub fn rows_exceeding_memory(&mut self) -> i64 {
-        let (few, rows) = (40_000, super::env_number("OUTBOX_ROWS", 0));
+        let few = 40_000;
+        let rows = super::env_number("OUTBOX_ROWS", 0);
         if rows == 0 {
             self.note_bytes = 1000;
         }
@@ -461,7 +462,8 @@ impl TestEnv {
                      'proto_version', '1', 'publication_names', quote_ident($2))";
         let slot = self.observer();
         let rows = self.client.query(sql, &[&slot, &self.observer_publication]).unwrap();
-        let (mut events, mut columns) = (self.consumed.clone(), std::collections::HashMap::new());
+        let mut events = self.consumed.clone();
+        let mut columns = std::collections::HashMap::new();
         // A crash or a failover can move the slot backwards.
         let taken = events.last().map_or(0, |event| event.end_lsn);
         let mut open: Vec<(String, String)> = Vec::new();
@@ -611,7 +613,8 @@ impl TestEnv {
     fn check_invariants(&mut self, samples: &[Sample]) {
         self.check_positions(samples);
         let holds = |rule| !self.exempt.contains(&rule);
-        let (persisted, topic) = (holds(Invariant::PositionBehindTopic), holds(Invariant::Topic));
+        let persisted = holds(Invariant::PositionBehindTopic);
+        let topic = holds(Invariant::Topic);
         if samples.is_empty() || !(persisted || topic) {
             return;
         }
@@ -730,12 +733,16 @@ struct Sample {
 
 impl Sampler {
     fn start(env: &TestEnv) -> Self {
-        let (stop, samples) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
-        let (stopped, sink) = (Arc::clone(&stop), Arc::clone(&samples));
-        let (url, slot) = (env.primary_url.clone(), env.slot.clone());
+        let stop = Arc::new(AtomicBool::new(false));
+        let samples = Arc::new(Mutex::new(Vec::new()));
+        let stopped = Arc::clone(&stop);
+        let sink = Arc::clone(&samples);
+        let url = env.primary_url.clone();
+        let slot = env.slot.clone();
         let ends = oracle::EndOffsets::new(&env.topic);
         let thread = std::thread::spawn(move || {
-            let (mut session, mut before) = (None, None);
+            let mut session = None;
+            let mut before = None;
             loop {
                 let last = stopped.load(Ordering::Relaxed);
                 let seen = sample(&mut session, &url, &slot);
@@ -849,10 +856,12 @@ impl Load {
     pub fn start_writers(env: &TestEnv, writers: std::ops::Range<i64>, pause: std::time::Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = |number: i64| {
-            let (stop, url) = (Arc::clone(&stop), env.postgres.url(&env.database));
+            let stop = Arc::clone(&stop);
+            let url = env.postgres.url(&env.database);
             std::thread::spawn(move || {
                 let mut client = None;
-                let (mut commits, mut revision) = (0, 0);
+                let mut commits = 0;
+                let mut revision = 0;
                 while !stop.load(Ordering::Relaxed) {
                     if client.is_none() {
                         client = Client::connect(&url, NoTls).ok();
@@ -879,7 +888,8 @@ impl Load {
 
 fn transaction(client: &mut Client, writer: i64, revision: &mut i64) -> Result<(), postgres::Error> {
     *revision += 10; // each transaction reserves ten revisions, so that none is used twice
-    let (base, kind) = (*revision, *revision / 10 % 7);
+    let base = *revision;
+    let kind = *revision / 10 % 7;
     let key = writer * 100 + base / 10 % 5;
     let mut t = client.transaction()?;
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES ($1, $2, 'OrderPaid', $3::text::jsonb)";
