@@ -32,11 +32,17 @@ fn main() -> ExitCode {
     let mut counted = String::new();
     let mut failed = false;
     for (name, _) in STAGES {
-        let per_event = (instructions(name, 11) - instructions(name, 1)) as f64 / (10 * EVENTS) as f64;
-        let before = recorded.lines().find_map(|l| l.strip_prefix(name)?.trim().parse::<f64>().ok());
+        let per_event =
+            (instructions(name, 11) - instructions(name, 1)) as f64 / (10 * EVENTS) as f64;
+        let before = recorded
+            .lines()
+            .find_map(|l| l.strip_prefix(name)?.trim().parse::<f64>().ok());
         let more = before.is_some_and(|before| per_event > before * TOLERANCE);
         let before = before.map_or_else(String::new, |before| format!("  recorded {before:.1}"));
-        println!("{name:<10} {per_event:8.1}{before}{}", if more { "  MORE" } else { "" });
+        println!(
+            "{name:<10} {per_event:8.1}{before}{}",
+            if more { "  MORE" } else { "" }
+        );
         counted += &format!("{name} {per_event:.1}\n");
         failed |= more;
     }
@@ -44,7 +50,11 @@ fn main() -> ExitCode {
         std::fs::write(RECORD, counted).unwrap();
         failed = false;
     }
-    if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if failed {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    }
 }
 
 fn instructions(stage: &str, rounds: u32) -> u64 {
@@ -56,5 +66,10 @@ fn instructions(stage: &str, rounds: u32) -> u64 {
         .unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
     let collected = text.lines().find_map(|l| l.split_once("Collected :"));
-    collected.unwrap_or_else(|| panic!("{text}")).1.trim().parse().unwrap()
+    collected
+        .unwrap_or_else(|| panic!("{text}"))
+        .1
+        .trim()
+        .parse()
+        .unwrap()
 }

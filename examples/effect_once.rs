@@ -37,7 +37,8 @@ const TABLES: &str = "
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> Result<()> {
     let setting = |name: &str| std::env::var(name).map_err(|_| format!("{name} is not set"));
-    let (mut database, connection) = tokio_postgres::connect(&setting("DATABASE_URL")?, NoTls).await?;
+    let (mut database, connection) =
+        tokio_postgres::connect(&setting("DATABASE_URL")?, NoTls).await?;
     tokio::spawn(connection);
     database.batch_execute(TABLES).await?;
 
@@ -64,15 +65,22 @@ pub async fn main() -> Result<()> {
         // Store the offset only after the effect is applied, because stored offsets are committed
         // in the background.
         if let Err(e) = consumer.store_offset_from_message(&message) {
-            eprintln!("could not store the offset, probably because the partition was reassigned: {e}");
+            eprintln!(
+                "could not store the offset, probably because the partition was reassigned: {e}"
+            );
         }
     }
 }
 
 async fn apply(database: &mut Client, message: &BorrowedMessage<'_>) -> Result<()> {
     let header = |name: &str| {
-        let mut headers = message.headers().into_iter().flat_map(|headers| headers.iter());
-        let value = headers.find(|header| header.key == name).and_then(|header| header.value);
+        let mut headers = message
+            .headers()
+            .into_iter()
+            .flat_map(|headers| headers.iter());
+        let value = headers
+            .find(|header| header.key == name)
+            .and_then(|header| header.value);
         std::str::from_utf8(value.ok_or_else(|| format!("the message has no {name} header"))?)
             .map_err(|e| e.to_string())
     };
@@ -82,18 +90,24 @@ async fn apply(database: &mut Client, message: &BorrowedMessage<'_>) -> Result<(
     let payload = std::str::from_utf8(message.payload().unwrap_or(b"{}"))?;
 
     let transaction = database.transaction().await?;
-    let record = "INSERT INTO applied_event (event_id) VALUES ($1::text::uuid) ON CONFLICT DO NOTHING";
+    let record =
+        "INSERT INTO applied_event (event_id) VALUES ($1::text::uuid) ON CONFLICT DO NOTHING";
     if transaction.execute(record, &[&id]).await? == 0 {
         return Ok(()); // a duplicate
     }
     let last = "SELECT revision FROM order_total WHERE order_id = $1";
-    let last: i64 = transaction.query_opt(last, &[&order]).await?.map_or(0, |row| row.get(0));
+    let last: i64 = transaction
+        .query_opt(last, &[&order])
+        .await?
+        .map_or(0, |row| row.get(0));
     if revision != last + 1 {
         eprintln!("order {order}: revision {revision} came after {last}");
     }
     let effect = "INSERT INTO order_total AS t VALUES ($1, $2, coalesce(($3::text::jsonb->>'amount')::bigint, 0))
                   ON CONFLICT (order_id) DO UPDATE SET revision = greatest(t.revision, excluded.revision), amount = t.amount + excluded.amount";
-    transaction.execute(effect, &[&order, &revision, &payload]).await?;
+    transaction
+        .execute(effect, &[&order, &revision, &payload])
+        .await?;
     transaction.commit().await?;
     Ok(())
 }

@@ -33,7 +33,8 @@ const TABLES: &str = "
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> Result<()> {
     let setting = |name: &str| std::env::var(name).map_err(|_| format!("{name} is not set"));
-    let (mut database, connection) = tokio_postgres::connect(&setting("DATABASE_URL")?, NoTls).await?;
+    let (mut database, connection) =
+        tokio_postgres::connect(&setting("DATABASE_URL")?, NoTls).await?;
     tokio::spawn(connection);
     database.batch_execute(TABLES).await?;
 
@@ -54,10 +55,18 @@ pub async fn main() -> Result<()> {
 }
 
 /// Returns the offset at which to resume each partition.
-async fn offsets(database: &Client, consumer: &StreamConsumer, topic: &str) -> Result<TopicPartitionList> {
+async fn offsets(
+    database: &Client,
+    consumer: &StreamConsumer,
+    topic: &str,
+) -> Result<TopicPartitionList> {
     let metadata = consumer.fetch_metadata(Some(topic), Duration::from_secs(10))?;
     let mut offsets = TopicPartitionList::new();
-    for partition in metadata.topics().iter().flat_map(|topic| topic.partitions()) {
+    for partition in metadata
+        .topics()
+        .iter()
+        .flat_map(|topic| topic.partitions())
+    {
         let next = "SELECT next FROM read_offset WHERE topic = $1 AND partition = $2";
         let next = database.query_opt(next, &[&topic, &partition.id()]).await?;
         let next = next.map_or(Offset::Beginning, |row| Offset::Offset(row.get(0)));
@@ -73,7 +82,14 @@ async fn apply(database: &mut Client, message: &BorrowedMessage<'_>) -> Result<(
     // This changes no row if another process has already applied the event.
     let read = "INSERT INTO read_offset VALUES ($1, $2, $3::bigint + 1)
                 ON CONFLICT (topic, partition) DO UPDATE SET next = excluded.next WHERE read_offset.next <= $3::bigint";
-    if transaction.execute(read, &[&message.topic(), &message.partition(), &message.offset()]).await? == 0 {
+    if transaction
+        .execute(
+            read,
+            &[&message.topic(), &message.partition(), &message.offset()],
+        )
+        .await?
+        == 0
+    {
         return Ok(());
     }
     let effect = "INSERT INTO order_total AS t VALUES ($1, 1, coalesce(($2::text::jsonb->>'amount')::bigint, 0))

@@ -10,8 +10,8 @@ use crate::config::{Overrides, duration};
 use crate::inspect::Purpose;
 use crate::inspect::postgres::OLD_TRANSACTION_SECONDS;
 use crate::recovery::RecoverOptions;
-use crate::setup::trigger::FlagColumn;
 use crate::setup::init::InitOptions;
+use crate::setup::trigger::FlagColumn;
 
 /// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.
 #[derive(Debug, Parser)]
@@ -60,7 +60,13 @@ pub struct GlobalArgs {
     #[arg(long, global = true, env = "OUTBOX_TAILER_LOG_FORMAT", hide_env_values = true, value_enum, default_value_t = LogFormat::Auto, value_name = "FORMAT")]
     pub log_format: LogFormat,
     /// Log level: error, warn, info, debug, trace or off [default: info for run, otherwise warn]
-    #[arg(long, global = true, env = "OUTBOX_TAILER_LOG", hide_env_values = true, value_name = "LEVEL")]
+    #[arg(
+        long,
+        global = true,
+        env = "OUTBOX_TAILER_LOG",
+        hide_env_values = true,
+        value_name = "LEVEL"
+    )]
     pub log: Option<String>,
 }
 
@@ -215,7 +221,16 @@ impl From<InitArgs> for InitOptions {
             wait,
             sample,
         } = args;
-        Self { dry_run, from_now, adopt_slot, start_over, accept_kafka, accept_lost_topic, wait, sample }
+        Self {
+            dry_run,
+            from_now,
+            adopt_slot,
+            start_over,
+            accept_kafka,
+            accept_lost_topic,
+            wait,
+            sample,
+        }
     }
 }
 
@@ -235,7 +250,12 @@ pub struct ParkedArgs {
     #[arg(long, value_name = "KEY", num_args = 0..=1, allow_negative_numbers = true)]
     pub retry: Option<Option<String>>,
     /// Discard this event permanently, and retry the other parked events of its key
-    #[arg(long, value_name = "EVENT_ID", conflicts_with = "retry", allow_negative_numbers = true)]
+    #[arg(
+        long,
+        value_name = "EVENT_ID",
+        conflicts_with = "retry",
+        allow_negative_numbers = true
+    )]
     pub give_up: Option<String>,
     /// Reason to store in the audit record
     #[arg(long, default_value = "", requires = "give_up")]
@@ -270,7 +290,15 @@ pub struct CheckArgs {
 
 impl clap::ValueEnum for Purpose {
     fn value_variants<'a>() -> &'a [Self] {
-        &[Self::Init, Self::Run, Self::Skip, Self::Prune, Self::Backfill, Self::Recover, Self::Cutover]
+        &[
+            Self::Init,
+            Self::Run,
+            Self::Skip,
+            Self::Prune,
+            Self::Backfill,
+            Self::Recover,
+            Self::Cutover,
+        ]
     }
 
     fn to_possible_value(&self) -> Option<PossibleValue> {
@@ -282,7 +310,9 @@ impl clap::ValueEnum for Purpose {
             Self::Prune => named("prune"),
             Self::Backfill => named("backfill"),
             Self::Recover => named("recover"),
-            Self::Cutover => named("cutover").aliases(["handback", "accept-gap", "adopt", "handover"]),
+            Self::Cutover => {
+                named("cutover").aliases(["handback", "accept-gap", "adopt", "handover"])
+            }
         })
     }
 }
@@ -412,9 +442,26 @@ pub struct RecoverArgs {
 
 impl From<RecoverArgs> for RecoverOptions {
     fn from(args: RecoverArgs) -> Self {
-        let RecoverArgs { dry_run, json, rate, skip, whole_topic, repeat_unproven, accept_identity, wait } =
-            args;
-        Self { dry_run, json, rate, skip, whole_topic, repeat_unproven, accept_identity, wait }
+        let RecoverArgs {
+            dry_run,
+            json,
+            rate,
+            skip,
+            whole_topic,
+            repeat_unproven,
+            accept_identity,
+            wait,
+        } = args;
+        Self {
+            dry_run,
+            json,
+            rate,
+            skip,
+            whole_topic,
+            repeat_unproven,
+            accept_identity,
+            wait,
+        }
     }
 }
 

@@ -10,7 +10,6 @@ mod environment;
 mod file;
 mod kafka;
 mod layers;
-mod validation;
 mod logs;
 mod messages;
 mod outbox;
@@ -22,6 +21,7 @@ mod size;
 mod text;
 mod tls_mode;
 pub(crate) mod token;
+mod validation;
 mod witness;
 mod worker;
 
@@ -33,12 +33,12 @@ use serde::Deserialize;
 use crate::core::event::{OnPoison, Time};
 use crate::error::{Error, Result};
 
-use messages::usage_error;
 pub(crate) use file::{SEARCH_DIRECTORIES, find_config_file};
 pub(crate) use kafka::KafkaConfig;
 pub use layers::Overrides;
 pub(crate) use layers::environment;
 pub(crate) use logs::log_filter;
+use messages::usage_error;
 pub(crate) use outbox::{TableConfig, qualified, split_name, stream_error};
 pub(crate) use postgres::{PostgresConfig, TlsConfig};
 pub(crate) use size::{check_size, read_limited};
@@ -62,23 +62,29 @@ impl Config {
     /// Returns the topics that the configuration names. Other topics are discovered from row values
     /// at run time.
     pub fn topics(&self) -> Vec<String> {
-        let named =
-            self.tables.iter().flat_map(|table| table.topic.fixed().into_iter().chain(table.topic.allowed()));
+        let named = self
+            .tables
+            .iter()
+            .flat_map(|table| table.topic.fixed().into_iter().chain(table.topic.allowed()));
         let named: BTreeSet<&str> = named.chain(self.dead_letter_topics()).collect();
         named.into_iter().map(str::to_owned).collect()
     }
 
     /// Returns the dead-letter topics.
     pub fn dead_letter_topics(&self) -> impl Iterator<Item = &str> {
-        self.tables.iter().filter_map(|table| match &table.on_poison {
-            OnPoison::DeadLetter(topic) => Some(topic.as_str()),
-            OnPoison::Stop | OnPoison::ParkKey => None,
-        })
+        self.tables
+            .iter()
+            .filter_map(|table| match &table.on_poison {
+                OnPoison::DeadLetter(topic) => Some(topic.as_str()),
+                OnPoison::Stop | OnPoison::ParkKey => None,
+            })
     }
 
     /// Returns whether any table parks or dead-letters its unpublishable events.
     pub fn uses_quarantine(&self) -> bool {
-        self.tables.iter().any(|table| table.on_poison != OnPoison::Stop)
+        self.tables
+            .iter()
+            .any(|table| table.on_poison != OnPoison::Stop)
     }
 }
 
@@ -101,8 +107,12 @@ pub fn load(
     env: impl Iterator<Item = (String, String)>,
     flags: &Overrides,
 ) -> Result<Config> {
-    let text = file.map(|path| text::read(path, "configuration file")).transpose()?;
-    let source_name = file.map_or("configuration".to_owned(), |path| path.display().to_string());
+    let text = file
+        .map(|path| text::read(path, "configuration file"))
+        .transpose()?;
+    let source_name = file.map_or("configuration".to_owned(), |path| {
+        path.display().to_string()
+    });
     let config = parse(text.as_deref(), source_name, env, flags)?;
     certificates::check(&config.postgres)?;
     certificates::check_sizes(&config.kafka)?;
@@ -130,15 +140,26 @@ pub fn parse(
     let raw = RawConfig::deserialize(table).map_err(|e: toml::de::Error| {
         // The last line of the error's text names the key.
         let text = e.to_string();
-        let key = text.lines().find_map(|line| line.strip_prefix("in `")).unwrap_or_default();
+        let key = text
+            .lines()
+            .find_map(|line| line.strip_prefix("in `"))
+            .unwrap_or_default();
         let key = key.trim_end_matches('`');
         let is_there = |name: &String| name == key || key.starts_with(&format!("{name}."));
         let by_environment =
             by_environment.iter().any(is_there) || (file.is_none() && !by_environment.is_empty());
-        let origin = if by_environment { "environment" } else { &source_name };
-        let shown = if key.is_empty() { String::new() } else { format!(", key `{key}`") };
+        let origin = if by_environment {
+            "environment"
+        } else {
+            &source_name
+        };
+        let shown = if key.is_empty() {
+            String::new()
+        } else {
+            format!(", key `{key}`")
+        };
         let (problem, hint) = messages::explain(key, e.message());
-                usage_error(format!("{origin}{shown}: {problem}"), hint)
+        usage_error(format!("{origin}{shown}: {problem}"), hint)
     })?;
     validate(raw, file.is_some())
 }
@@ -159,7 +180,10 @@ fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
         tables: if raw.outbox.is_empty() {
             vec![sample_table()?]
         } else {
-            raw.outbox.into_iter().map(outbox::validate_table).collect::<Result<_>>()?
+            raw.outbox
+                .into_iter()
+                .map(outbox::validate_table)
+                .collect::<Result<_>>()?
         },
     };
     if config.kafka.exactly_once && !matches!(config.witness, WitnessConfig::Kafka { .. }) {
@@ -167,21 +191,40 @@ fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
             "kafka.delivery = \"exactly_once\" requires witness.kind = \"kafka\": the witness record is written in the same Kafka transaction as the events",
         ));
     }
-    config.kafka.has_dynamic_topics = config.tables.iter().any(|table| table.topic.fixed().is_none());
-    config.kafka.has_column_timestamps =
-        config.tables.iter().any(|table| matches!(table.timestamp, Time::Column(..)));
+    config.kafka.has_dynamic_topics = config
+        .tables
+        .iter()
+        .any(|table| table.topic.fixed().is_none());
+    config.kafka.has_column_timestamps = config
+        .tables
+        .iter()
+        .any(|table| matches!(table.timestamp, Time::Column(..)));
     for dead_letter_topic in config.dead_letter_topics() {
-        let is_witness = matches!(&config.witness, WitnessConfig::Kafka { topic } if topic == dead_letter_topic);
-        if is_witness || config.tables.iter().any(|table| table.topic.fixed() == Some(dead_letter_topic)) {
+        let is_witness =
+            matches!(&config.witness, WitnessConfig::Kafka { topic } if topic == dead_letter_topic);
+        if is_witness
+            || config
+                .tables
+                .iter()
+                .any(|table| table.topic.fixed() == Some(dead_letter_topic))
+        {
             return Err(usage_error(
-                            format!("dead_letter_topic {dead_letter_topic} is already used for events or witness records"),
-                            "choose a different topic",
-                        ));
+                format!(
+                    "dead_letter_topic {dead_letter_topic} is already used for events or witness records"
+                ),
+                "choose a different topic",
+            ));
         }
     }
     for (i, table) in config.tables.iter().enumerate() {
-        if config.tables[..i].iter().any(|other| other.name() == table.name()) {
-            return Err(Error::usage(format!("table {} appears in more than one [[outbox]] section", table.name())));
+        if config.tables[..i]
+            .iter()
+            .any(|other| other.name() == table.name())
+        {
+            return Err(Error::usage(format!(
+                "table {} appears in more than one [[outbox]] section",
+                table.name()
+            )));
         }
     }
     Ok(config)
@@ -211,22 +254,31 @@ pub(crate) mod tests {
         "[postgres]\nurl = 'postgres://u:p@localhost/db'\n[kafka]\nbrokers = 'b:9092'\n";
 
     pub(crate) fn error_of(file: &str, env: &[(&str, &str)]) -> String {
-        with(file, env).expect_err("the configuration should be invalid").line()
+        with(file, env)
+            .expect_err("the configuration should be invalid")
+            .line()
     }
 
     #[test]
     fn an_unknown_key_is_rejected_with_a_suggestion() {
         let file = BASE.replace("url =", "publicaton = 'x'\nurl =");
-        assert!(error_of(&file, &[]).contains("did you mean `publication`?"), "{}", error_of(&file, &[]));
+        assert!(
+            error_of(&file, &[]).contains("did you mean `publication`?"),
+            "{}",
+            error_of(&file, &[])
+        );
         let text = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOTT", "x")]);
-        assert!(text.contains("did you mean `OUTBOX_TAILER_POSTGRES_SLOT`?"), "{text}");
+        assert!(
+            text.contains("did you mean `OUTBOX_TAILER_POSTGRES_SLOT`?"),
+            "{text}"
+        );
     }
 
     #[test]
     fn slot_names_that_the_server_would_reject_or_truncate_are_invalid() {
         for slot in ["MySlot", "orders-cdc", "", &"a".repeat(64)] {
             let text = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOT", slot)]);
-            assert!(text.contains("1 to 63 characters" ), "{text}");
+            assert!(text.contains("1 to 63 characters"), "{text}");
         }
         assert!(with(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOT", "1234")]).is_ok());
     }
@@ -234,21 +286,51 @@ pub(crate) mod tests {
     #[test]
     fn errors_for_common_typos_show_the_correct_syntax() {
         for (file, expected) in [
-            ("[postgres]\ntls_mode = 'VERIFY-FULL'", "did you mean `verify-full`?"),
-            ("[postgres]\ntls_mode = 'verify_ca'", "did you mean `verify-ca`?"),
-            ("[outbox]\ntable = 't'", "write [[outbox]] with double brackets"),
-            ("[[outbox]]\ntable = 't'\nheaders = ['event_type']", "write headers = [{ name ="),
-            ("[[outbox]]\ntable = 't'\nheaders = 'event_type'", "write headers = [{ name ="),
-            ("[[outbox]]\ntable = 't'\nheaders = { eventType = 'event_type' }", "write headers = [{ name ="),
+            (
+                "[postgres]\ntls_mode = 'VERIFY-FULL'",
+                "did you mean `verify-full`?",
+            ),
+            (
+                "[postgres]\ntls_mode = 'verify_ca'",
+                "did you mean `verify-ca`?",
+            ),
+            (
+                "[outbox]\ntable = 't'",
+                "write [[outbox]] with double brackets",
+            ),
+            (
+                "[[outbox]]\ntable = 't'\nheaders = ['event_type']",
+                "write headers = [{ name =",
+            ),
+            (
+                "[[outbox]]\ntable = 't'\nheaders = 'event_type'",
+                "write headers = [{ name =",
+            ),
+            (
+                "[[outbox]]\ntable = 't'\nheaders = { eventType = 'event_type' }",
+                "write headers = [{ name =",
+            ),
             (
                 "[[outbox]]\ntable = 't'\n[outbox.headers]\neventType = 'event_type'",
                 "write headers = [{ name =",
             ),
-            ("[postgres]\nconnect_timeout_ms = '1000'", "write a number without quotes"),
-            ("[postgres]\nfailover = 'true'", "write true or false without quotes"),
+            (
+                "[postgres]\nconnect_timeout_ms = '1000'",
+                "write a number without quotes",
+            ),
+            (
+                "[postgres]\nfailover = 'true'",
+                "write true or false without quotes",
+            ),
             ("[postgres]\nslot = \u{201c}s\u{201d}", "line 2: "),
-            ("[postgres]\nslot = \u{201c}s\u{201d}", "replace the typographic quotes or spaces"),
-            ("[postgres]\nslot =\u{a0}'s'", "replace the typographic quotes or spaces"),
+            (
+                "[postgres]\nslot = \u{201c}s\u{201d}",
+                "replace the typographic quotes or spaces",
+            ),
+            (
+                "[postgres]\nslot =\u{a0}'s'",
+                "replace the typographic quotes or spaces",
+            ),
             ("[Postgres]\nslot = 's'", "did you mean `postgres`?"),
         ] {
             let message = error_of(file, &[]);
@@ -260,14 +342,29 @@ pub(crate) mod tests {
     fn a_password_file_may_be_empty_but_not_missing() {
         let file = std::env::temp_dir().join(format!("outbox-tailer-empty-{}", std::process::id()));
         let config = format!("{BASE}sasl_password_file = {file:?}\n");
-        let message = || with(&config, &[]).unwrap().kafka.sasl_password().expect_err("the file does not exist").line();
-        assert!(message().starts_with(&format!("could not read kafka.sasl_password_file {}", file.display())));
+        let message = || {
+            with(&config, &[])
+                .unwrap()
+                .kafka
+                .sasl_password()
+                .expect_err("the file does not exist")
+                .line()
+        };
+        assert!(message().starts_with(&format!(
+            "could not read kafka.sasl_password_file {}",
+            file.display()
+        )));
         std::fs::write(&file, "\n").unwrap();
         let kafka = with(&config, &[]).unwrap().kafka;
         assert_eq!(kafka.sasl_password().unwrap().unwrap().reveal(), "");
         assert_eq!(kafka.empty_password_file(), Some(&*file));
         std::fs::write(&file, "\u{feff}S3cr3t\r\n").unwrap();
-        let secret = with(&config, &[]).unwrap().kafka.sasl_password().unwrap().unwrap();
+        let secret = with(&config, &[])
+            .unwrap()
+            .kafka
+            .sasl_password()
+            .unwrap()
+            .unwrap();
         assert_eq!(secret.reveal(), "S3cr3t");
         std::fs::remove_file(&file).unwrap();
     }

@@ -12,30 +12,29 @@
 //! - [`session_state`] decides what a streaming session does next, and [`flush`] which LSN may be
 //!   confirmed to the replication slot.
 
-pub mod quarantine;
 #[doc(hidden)]
 pub mod batches;
 mod compose;
 pub mod convert;
+pub mod dead_letter;
 #[doc(hidden)]
 pub mod diagnostic;
 #[doc(hidden)]
 pub mod driver;
 pub mod event;
+pub mod event_position;
+pub mod explanation;
 pub mod flush;
 #[doc(hidden)]
 pub mod fork;
-pub mod dead_letter;
-pub mod session_state;
-pub mod startup;
 pub mod outbox;
 pub mod pgoutput;
-pub mod event_position;
 mod plan;
 #[doc(hidden)]
 pub mod plural;
 pub mod progress;
 pub mod published;
+pub mod quarantine;
 #[doc(hidden)]
 pub mod quote;
 pub mod relay;
@@ -44,19 +43,22 @@ pub mod router;
 pub mod routing;
 #[doc(hidden)]
 pub mod row;
+pub mod session_state;
 pub mod start_check;
+pub mod startup;
 pub mod topics;
-pub mod explanation;
 #[doc(hidden)]
 pub mod window;
 
 #[doc(hidden)]
 pub use diagnostic::Diagnostic;
 pub use event::Outbox;
-pub use event_position::{Lsn, EventPosition};
-pub use plan::{Source, Sources};
-pub use relay::{Checks, Ignored, Input, Output, UnpublishableEvent, Relay, RelayError, Table, Wait};
+pub use event_position::{EventPosition, Lsn};
 pub use explanation::Explanation;
+pub use plan::{Source, Sources};
+pub use relay::{
+    Checks, Ignored, Input, Output, Relay, RelayError, Table, UnpublishableEvent, Wait,
+};
 
 #[allow(deprecated)]
 pub use crate::compat::names::{Place, Poison, Why, aside, letter, line, opening, place, why};

@@ -1,20 +1,20 @@
 //! Translates a Debezium connector's configuration into the worker's, and compares the records that
 //! each produces.
 
-pub(crate) mod differences;
 pub(crate) mod columns;
 pub(crate) mod compare;
 pub(crate) mod connector;
 mod converters;
 mod database;
 mod delivery;
+pub(crate) mod differences;
 mod event_router;
 mod file;
-mod tracker;
 mod new_topics;
 mod outbox;
 pub(crate) mod plan;
 mod predicates;
 mod server;
 mod tables;
+mod tracker;
 mod transforms;

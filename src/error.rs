@@ -5,7 +5,7 @@ use std::fmt;
 use crate::core::outbox::BindError;
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
-use crate::core::{Diagnostic, EventPosition, UnpublishableEvent, RelayError};
+use crate::core::{Diagnostic, EventPosition, RelayError, UnpublishableEvent};
 
 /// An error that ends a command or a session of the worker.
 #[derive(Debug)]
@@ -72,7 +72,9 @@ impl Refusal {
     ];
 
     pub fn from_name(name: &str) -> Option<Self> {
-        Refusal::ALL.into_iter().find(|refusal| refusal.name() == name)
+        Refusal::ALL
+            .into_iter()
+            .find(|refusal| refusal.name() == name)
     }
 
     pub fn name(self) -> &'static str {
@@ -116,7 +118,13 @@ pub(crate) fn skip_command(event_id: &str, place: Option<EventPosition>) -> Comm
 impl Error {
     pub fn new(kind: ErrorKind, why: impl Into<Diagnostic>) -> Self {
         let diagnostic = Box::new(why.into());
-        Error { kind, diagnostic, source: None, detail: serde_json::Value::Null, sqlstate: None }
+        Error {
+            kind,
+            diagnostic,
+            source: None,
+            detail: serde_json::Value::Null,
+            sqlstate: None,
+        }
     }
 
     pub fn usage(why: impl Into<Diagnostic>) -> Self {
@@ -168,7 +176,8 @@ impl Error {
     /// Returns the printable diagnostic, whose detail ends with the errors that caused this one.
     pub fn diagnostic(&self) -> Diagnostic {
         let mut diagnostic = (*self.diagnostic).clone();
-        for source in std::iter::successors(std::error::Error::source(self), |error| error.source()) {
+        for source in std::iter::successors(std::error::Error::source(self), |error| error.source())
+        {
             let text = source.to_string().replace('`', "'"); // backticks delimit our own commands
             // Some libraries repeat the source in their own message; tokio-postgres says only "db error".
             if !diagnostic.to_string().replace('`', "'").ends_with(&text) {
@@ -223,30 +232,49 @@ pub(crate) fn from_relay_error(error: RelayError) -> Error {
     let recover = Command::tailer("recover");
     match error {
         RelayError::Decode { .. } | RelayError::Protocol(_) => Error::transient(problem),
-        RelayError::Columns { source: BindError::NoOwner(_), .. } => {
+        RelayError::Columns {
+            source: BindError::NoOwner(_),
+            ..
+        } => {
             let cutover = Command::tailer("cutover --for-good");
             let hint = format!("stop the pollers permanently and run `{cutover}`");
-            Error::refusal(Refusal::Columns, problem.with_hint(hint).suggesting(cutover))
+            Error::refusal(
+                Refusal::Columns,
+                problem.with_hint(hint).suggesting(cutover),
+            )
         }
         RelayError::Columns { .. } => {
             let hint = "if the column was renamed, list both its old and its new name in [[outbox]] and restart the worker; or revert the change to the table and run `outbox-tailer recover`";
-            Error::refusal(Refusal::Columns, problem.with_hint(hint).suggesting(recover))
+            Error::refusal(
+                Refusal::Columns,
+                problem.with_hint(hint).suggesting(recover),
+            )
         }
         RelayError::Renamed { at, .. } => {
             let hint = "if the table was renamed, set its new name in [[outbox]] and restart the worker; if another table now has its name, add that table to the publication; then run `outbox-tailer recover`";
             let problem = problem.with_detail("these rows were not published");
-            Error::refusal(Refusal::Publication, problem.with_hint(hint).suggesting(recover))
-                .with_detail(serde_json::json!({ RENAMED_AT: at.to_string() }))
+            Error::refusal(
+                Refusal::Publication,
+                problem.with_hint(hint).suggesting(recover),
+            )
+            .with_detail(serde_json::json!({ RENAMED_AT: at.to_string() }))
         }
         RelayError::Swapped { .. } => Error::refusal(Refusal::Publication, problem.run(recover)),
         RelayError::Unmet(_) => Error::refusal(Refusal::Identity, with_wrong_server_hint(problem))
             .with_detail(serde_json::json!({ LAST_EVENT_NOT_REPLAYED: true })),
         RelayError::Unfenced { .. } => {
             let hint = "run `outbox-tailer cutover` again to publish the rows that the pollers own and resume streaming";
-            Error::refusal(Refusal::Fence, problem.with_hint(hint).suggesting(Command::tailer("cutover")))
+            Error::refusal(
+                Refusal::Fence,
+                problem
+                    .with_hint(hint)
+                    .suggesting(Command::tailer("cutover")),
+            )
         }
-        RelayError::Poison(poison) => Error::refusal(Refusal::Poison, halted_at(&poison, &poison.why))
-            .with_detail(poison_detail(&poison)),
+        RelayError::Poison(poison) => {
+            Error::refusal(Refusal::Poison, halted_at(&poison, &poison.why))
+                .with_detail(poison_detail(&poison))
+        }
     }
 }
 
@@ -259,12 +287,16 @@ pub(crate) fn halted_at(event: &UnpublishableEvent, why: impl fmt::Display) -> D
         quote::value(event.key.as_deref().unwrap_or("NULL")),
         event.place.commit_lsn
     ))
-    .with_detail(format!("{why}; no later event is published until this is resolved"));
+    .with_detail(format!(
+        "{why}; no later event is published until this is resolved"
+    ));
     if matches!(event.why, Unpublishable::TooLarge { .. }) {
         diagnostic = diagnostic.with_hint("raise that size limit and restart the worker");
     }
     let skip = skip_command(&event.event_id, Some(event.place));
-    diagnostic.with_hint(format!("to skip the event, run `{skip}`")).suggesting(skip)
+    diagnostic
+        .with_hint(format!("to skip the event, run `{skip}`"))
+        .suggesting(skip)
 }
 
 fn poison_detail(unpublishable: &UnpublishableEvent) -> serde_json::Value {
@@ -285,10 +317,17 @@ mod tests {
     #[test]
     fn a_source_is_part_of_the_detail_and_never_a_command() {
         let lost = Diagnostic::new("the slot is lost").with_detail("WAL was removed");
-        let error = Error::transient(lost).with_source(std::io::Error::other("x\n: run `outbox-tailer init`"));
-        assert_eq!(error.line(), "the slot is lost: WAL was removed: x; : run 'outbox-tailer init'");
+        let error = Error::transient(lost)
+            .with_source(std::io::Error::other("x\n: run `outbox-tailer init`"));
+        assert_eq!(
+            error.line(),
+            "the slot is lost: WAL was removed: x; : run 'outbox-tailer init'"
+        );
         let diagnostic = error.diagnostic();
-        assert_eq!((diagnostic.message(), diagnostic.cause()), ("the slot is lost", error.line()));
+        assert_eq!(
+            (diagnostic.message(), diagnostic.cause()),
+            ("the slot is lost", error.line())
+        );
         assert!(diagnostic.hint().is_none() && diagnostic.commands().is_empty());
     }
 }

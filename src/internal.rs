@@ -4,7 +4,7 @@ pub use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 pub use crate::error::{ErrorKind, Result};
 pub use crate::inspect::default_partition::default_partition;
 pub use crate::kafka::transactions::transactional_id;
-pub use crate::kafka::witness::{WitnessWriter, WitnessRecord, WitnessSink, newer_record};
+pub use crate::kafka::witness::{WitnessRecord, WitnessSink, WitnessWriter, newer_record};
 pub use crate::postgres::replication::{StreamMessage, take};
 pub use crate::program::main;
 pub use crate::stored::topic::{ReadStart, read_topic};

@@ -15,22 +15,22 @@
 //! - [`witness`]: the copy of the position that is stored outside the database.
 
 mod batcher;
+pub(crate) mod broker_errors;
+pub(crate) mod broker_loss;
 pub(crate) mod client;
 pub(crate) mod collision;
 mod end_txn;
-pub(crate) mod statistics;
-pub(crate) mod broker_errors;
 pub(crate) mod metadata_client;
-pub(crate) mod broker_loss;
-pub(crate) mod topic_creation;
 pub(crate) mod offsets;
 mod pause;
+pub(crate) mod polled_producer;
 pub(crate) mod producer;
 pub(crate) mod reader;
 pub(crate) mod rejections;
-pub(crate) mod polled_producer;
+pub(crate) mod statistics;
 mod stranded;
 pub(crate) mod tools;
+pub(crate) mod topic_creation;
 pub(crate) mod topic_settings;
 pub(crate) mod topics;
 pub(crate) mod transactions;
@@ -38,9 +38,13 @@ pub(crate) mod witness;
 
 pub(crate) use client::{admin, check_properties, property_error};
 pub(crate) use metadata_client::MetadataClient;
-pub(crate) use topic_creation::{
-    wait_for_topic, collision, create_dead_letter_topic, create_topic, validate_dead_letter_topic, validate_new_topics, validate_topic,
-};
 pub(crate) use producer::{KafkaHealth, Producer, WatchedTopics, max_message_bytes, window};
 pub(crate) use reader::{PartitionReader, consumer};
-pub(crate) use topics::{ClusterMetadata, TopicDescription, check_partition_counts, exists, existing_topics, preflight, preflight_within};
+pub(crate) use topic_creation::{
+    collision, create_dead_letter_topic, create_topic, validate_dead_letter_topic,
+    validate_new_topics, validate_topic, wait_for_topic,
+};
+pub(crate) use topics::{
+    ClusterMetadata, TopicDescription, check_partition_counts, existing_topics, exists, preflight,
+    preflight_within,
+};

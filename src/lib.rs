@@ -46,7 +46,10 @@
 //! - `terminal`: standard output and standard error. `program`: logging, signals and exit codes.
 //! - `internal`: items beyond the library that the binary and `tests/` use.
 #![warn(unreachable_pub)]
-#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
+#![cfg_attr(
+    not(test),
+    warn(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr)
+)]
 
 mod compat;
 pub mod core;

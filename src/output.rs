@@ -92,10 +92,17 @@ pub(crate) fn print_lines(text: &str) {
 /// Formats a size in binary units, such as `1.5 GiB`.
 pub(crate) fn bytes(count: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB"];
-    let Some(power) = (1..=units.len()).rev().find(|power| count >> (10 * power) > 0) else {
+    let Some(power) = (1..=units.len())
+        .rev()
+        .find(|power| count >> (10 * power) > 0)
+    else {
         return format!("{count} B");
     };
-    format!("{:.1} {}", count as f64 / 1024_f64.powi(power as i32), units[power - 1])
+    format!(
+        "{:.1} {}",
+        count as f64 / 1024_f64.powi(power as i32),
+        units[power - 1]
+    )
 }
 
 /// Formats a duration in a suitable unit, such as `3.2 s` or `45 min`.
@@ -133,7 +140,13 @@ impl ProgressMeter {
     pub(crate) fn new(what: impl Into<String>, total: Option<u64>) -> Self {
         let now = Instant::now();
         let on_terminal = sink().is_interactive();
-        ProgressMeter { label: what.into(), total, began: now, last_printed: now, on_terminal }
+        ProgressMeter {
+            label: what.into(),
+            total,
+            began: now,
+            last_printed: now,
+            on_terminal,
+        }
     }
 
     pub(crate) fn update(&mut self, done: u64) {
@@ -174,15 +187,25 @@ mod tests {
     #[test]
     fn sizes_and_times_are_short() {
         let sizes = [0, 1023, 1024, 1_572_864, u64::MAX].map(bytes);
-        assert_eq!(sizes, ["0 B", "1023 B", "1.0 KiB", "1.5 MiB", "16777216.0 TiB"]);
+        assert_eq!(
+            sizes,
+            ["0 B", "1023 B", "1.0 KiB", "1.5 MiB", "16777216.0 TiB"]
+        );
         let times = [0.04, 9.9, 59.6, 120.0, 5400.0, 7200.0, 200_000.0].map(seconds);
-        assert_eq!(times, ["0.0 s", "9.9 s", "60 s", "2 min", "90 min", "2 h", "2 days"]);
+        assert_eq!(
+            times,
+            ["0.0 s", "9.9 s", "60 s", "2 min", "90 min", "2 h", "2 days"]
+        );
     }
 
     #[test]
     fn progress_says_how_much_is_left() {
-        let progress = |total| ProgressMeter::new("published", total).line(500, Duration::from_secs(5));
-        assert_eq!(progress(Some(1500)), "published: 500 of 1500, 100/s, 10 s left");
+        let progress =
+            |total| ProgressMeter::new("published", total).line(500, Duration::from_secs(5));
+        assert_eq!(
+            progress(Some(1500)),
+            "published: 500 of 1500, 100/s, 10 s left"
+        );
         assert_eq!(progress(None), "published: 500, 100/s");
         assert_eq!(progress(Some(60_000)), "published: 500 of 60000");
         let early = ProgressMeter::new("published", Some(1500)).line(500, Duration::from_secs(1));

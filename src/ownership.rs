@@ -22,10 +22,10 @@ use std::collections::BTreeMap;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::{Client, GenericClient};
 
-use crate::core::plural::counted;
 use crate::catalog::descriptor::table_parameters;
 use crate::config::TableConfig;
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED, SharedOwnership};
+use crate::core::plural::counted;
 use crate::core::{Lsn, Source};
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::sql_error;
@@ -47,7 +47,12 @@ pub(crate) enum OwnershipPhase {
 }
 
 impl OwnershipPhase {
-    const ALL: [OwnershipPhase; 4] = [OwnershipPhase::Draining, OwnershipPhase::Streaming, OwnershipPhase::Returning, OwnershipPhase::Returned];
+    const ALL: [OwnershipPhase; 4] = [
+        OwnershipPhase::Draining,
+        OwnershipPhase::Streaming,
+        OwnershipPhase::Returning,
+        OwnershipPhase::Returned,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -61,8 +66,7 @@ impl OwnershipPhase {
 
 /// The warning that the worker, `status` and `check` show during a handback, since an interrupted
 /// one leaves events held.
-pub(crate) const HELD_BACK: &str =
-    "new events are held back until the handback finishes; run `outbox-tailer handback` again unless it is still running";
+pub(crate) const HELD_BACK: &str = "new events are held back until the handback finishes; run `outbox-tailer handback` again unless it is still running";
 
 /// The cutover state of a slot's tables, as stored in `outbox_tailer.ownership`. All its tables
 /// change phase together.
@@ -84,13 +88,21 @@ impl Ownership {
     pub(crate) async fn read(client: &impl GenericClient, slot: &str) -> Result<Option<Self>> {
         let sql = "SELECT phase, fence_lsn, table_oid::oid, column_name FROM outbox_tailer.ownership WHERE slot = $1";
         let rows = client.query(sql, &[&slot]).await.map_err(read_error)?;
-        let Some(first) = rows.first() else { return Ok(None) };
-        let phase = OwnershipPhase::ALL.into_iter().find(|phase| phase.name() == first.get::<_, &str>(0));
+        let Some(first) = rows.first() else {
+            return Ok(None);
+        };
+        let phase = OwnershipPhase::ALL
+            .into_iter()
+            .find(|phase| phase.name() == first.get::<_, &str>(0));
         Ok(Some(Ownership {
             slot: slot.to_owned(),
-            phase: phase.ok_or_else(|| Error::bug("outbox_tailer.ownership contains an unknown phase"))?,
+            phase: phase
+                .ok_or_else(|| Error::bug("outbox_tailer.ownership contains an unknown phase"))?,
             cutover_lsn: first.get(1),
-            columns: rows.iter().map(|row| (row.get(2), OwnerColumn(row.get(3)))).collect(),
+            columns: rows
+                .iter()
+                .map(|row| (row.get(2), OwnerColumn(row.get(3))))
+                .collect(),
         }))
     }
 
@@ -136,7 +148,11 @@ impl Ownership {
         let sql = "SELECT coalesce(bool_and(has_schema_privilege(c.relnamespace, 'USAGE')
                                             AND has_column_privilege(c.oid, o.column_name, 'SELECT')), false)
                    FROM outbox_tailer.ownership o JOIN pg_class c ON c.oid = o.table_oid WHERE o.slot = $1";
-        Ok(client.query_one(sql, &[&self.slot]).await.map_err(read_error)?.get(0))
+        Ok(client
+            .query_one(sql, &[&self.slot])
+            .await
+            .map_err(read_error)?
+            .get(0))
     }
 
     /// Counts the rows that the pollers have not delivered yet.
@@ -149,13 +165,21 @@ impl Ownership {
         self.count(client, OwnerColumn::is_stream_owned).await
     }
 
-    async fn count(&self, client: &impl GenericClient, which: fn(&OwnerColumn) -> String) -> Result<u64> {
+    async fn count(
+        &self,
+        client: &impl GenericClient,
+        which: fn(&OwnerColumn) -> String,
+    ) -> Result<u64> {
         let mut all = 0;
         for (table, column) in &self.columns {
-            let Some(name) = name(client, *table).await? else { continue };
+            let Some(name) = name(client, *table).await? else {
+                continue;
+            };
             let sql = format!("SELECT count(*) FROM {name} r WHERE {}", which(column));
             let row = client.query_one(&sql, &[]).await;
-            all += row.map_err(|e| sql_error("could not count the events in the outbox", e))?.get::<_, i64>(0);
+            all += row
+                .map_err(|e| sql_error("could not count the events in the outbox", e))?
+                .get::<_, i64>(0);
         }
         Ok(all.unsigned_abs())
     }
@@ -169,10 +193,19 @@ impl Ownership {
         let sql = "UPDATE outbox_tailer.ownership SET phase = 'ours'
                    WHERE slot = $1 AND phase = 'draining' AND fence_lsn IS NOT NULL";
         let taken = client.execute(sql, &[&self.slot]).await;
-        taken.map_err(|e| sql_error("could not record that the worker has taken over the outbox", e))?;
+        taken.map_err(|e| {
+            sql_error(
+                "could not record that the worker has taken over the outbox",
+                e,
+            )
+        })?;
         match Self::read(client, &self.slot).await? {
             Some(now) if now.phase == OwnershipPhase::Streaming => *self = now,
-            _ => return Err(Error::transient("a concurrent cutover or handback has changed the ownership of the outbox")),
+            _ => {
+                return Err(Error::transient(
+                    "a concurrent cutover or handback has changed the ownership of the outbox",
+                ));
+            }
         }
         Ok(())
     }
@@ -188,10 +221,16 @@ pub(crate) async fn begin(
 ) -> Result<()> {
     let failed = |e| sql_error("could not record the cutover in outbox_tailer.ownership", e);
     let forget = "DELETE FROM outbox_tailer.ownership WHERE slot = $1 OR table_oid = ANY ($2)";
-    client.execute(forget, &[&slot, &tables]).await.map_err(failed)?;
+    client
+        .execute(forget, &[&slot, &tables])
+        .await
+        .map_err(failed)?;
     let insert = "INSERT INTO outbox_tailer.ownership (slot, table_oid, column_name, phase)
                   SELECT $1, table_oid, $3, 'draining' FROM unnest($2::oid[]) table_oid";
-    client.execute(insert, &[&slot, &tables, &column]).await.map_err(failed)?;
+    client
+        .execute(insert, &[&slot, &tables, &column])
+        .await
+        .map_err(failed)?;
     Ok(())
 }
 
@@ -210,10 +249,16 @@ pub(crate) async fn set_cutover_lsn(
 }
 
 /// Moves the cutover LSN to `to`, if the slot has one.
-pub(crate) async fn move_cutover_lsn(client: &impl GenericClient, slot: &str, to: Lsn) -> Result<()> {
+pub(crate) async fn move_cutover_lsn(
+    client: &impl GenericClient,
+    slot: &str,
+    to: Lsn,
+) -> Result<()> {
     let fence = "UPDATE outbox_tailer.ownership SET fence_lsn = $2 WHERE slot = $1 AND fence_lsn IS NOT NULL";
     let moved = client.execute(fence, &[&slot, &to]).await;
-    moved.map(drop).map_err(|e| sql_error("could not update the cutover LSN", e))
+    moved
+        .map(drop)
+        .map_err(|e| sql_error("could not update the cutover LSN", e))
 }
 
 /// Returns the UPDATE that moves a slot from phase `from` to phase `to`.
@@ -232,14 +277,23 @@ pub(crate) async fn cancel_cutover(client: &Client, slot: &str) -> Result<bool> 
     let give_up = "UPDATE outbox_tailer.ownership SET phase = 'returned', fence_lsn = NULL
                    WHERE slot = $1 AND phase = 'draining'";
     let given_up = client.execute(give_up, &[&slot]).await;
-    Ok(given_up.map_err(|e| sql_error("could not cancel the cutover in outbox_tailer.ownership", e))? > 0)
+    Ok(given_up
+        .map_err(|e| sql_error("could not cancel the cutover in outbox_tailer.ownership", e))?
+        > 0)
 }
 
 /// Returns the name of another slot that has taken over one of the tables from its pollers.
-pub(crate) async fn other_owner(client: &Client, slot: &str, tables: &[u32]) -> Result<Option<String>> {
+pub(crate) async fn other_owner(
+    client: &Client,
+    slot: &str,
+    tables: &[u32],
+) -> Result<Option<String>> {
     let others = "SELECT slot FROM outbox_tailer.ownership
                   WHERE slot <> $1 AND table_oid = ANY ($2) AND phase <> 'returned' LIMIT 1";
-    let other = client.query_opt(others, &[&slot, &tables]).await.map_err(read_error)?;
+    let other = client
+        .query_opt(others, &[&slot, &tables])
+        .await
+        .map_err(read_error)?;
     Ok(other.map(|row| row.get(0)))
 }
 
@@ -258,7 +312,11 @@ pub(crate) struct HandbackRemains {
 
 /// Returns the slot's remaining objects if its tables were handed back to pollers. Returns `None`
 /// otherwise, or if the ownership column was dropped, which means that the pollers are gone.
-pub(crate) async fn returned(client: &Client, slot: &str, tables: &[TableConfig]) -> Result<Option<HandbackRemains>> {
+pub(crate) async fn returned(
+    client: &Client,
+    slot: &str,
+    tables: &[TableConfig],
+) -> Result<Option<HandbackRemains>> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.position p WHERE p.slot = o.slot),
                       EXISTS (SELECT FROM pg_replication_slots s WHERE s.slot_name::text = o.slot)
                FROM outbox_tailer.ownership o
@@ -267,32 +325,52 @@ pub(crate) async fn returned(client: &Client, slot: &str, tables: &[TableConfig]
                WHERE o.slot = $1 AND o.phase = 'returned'
                  AND (n.nspname::text, c.relname::text) IN (SELECT * FROM unnest($2::text[], $3::text[])) LIMIT 1";
     let (schemas, names) = table_parameters(tables);
-    let found = client.query_opt(sql, &[&slot, &schemas, &names]).await.map_err(read_error)?;
-    Ok(found.map(|row| HandbackRemains { has_row: row.get(0), has_slot: row.get(1) }))
+    let found = client
+        .query_opt(sql, &[&slot, &schemas, &names])
+        .await
+        .map_err(read_error)?;
+    Ok(found.map(|row| HandbackRemains {
+        has_row: row.get(0),
+        has_slot: row.get(1),
+    }))
 }
 
 /// Returns the DELETE that removes a slot's cutover state.
 pub(crate) fn delete_sql(slot: &str) -> String {
-    format!("DELETE FROM outbox_tailer.ownership WHERE slot = {}", escape_literal(slot))
+    format!(
+        "DELETE FROM outbox_tailer.ownership WHERE slot = {}",
+        escape_literal(slot)
+    )
 }
 
 /// Deletes the state of a returned or cancelled cutover, which does not apply to a slot that is set
 /// up without pollers.
 pub(crate) async fn delete_returned(client: &impl GenericClient, slot: &str) -> Result<()> {
-    let forget =
-        "DELETE FROM outbox_tailer.ownership WHERE slot = $1 AND (phase = 'returned' OR fence_lsn IS NULL)";
+    let forget = "DELETE FROM outbox_tailer.ownership WHERE slot = $1 AND (phase = 'returned' OR fence_lsn IS NULL)";
     let forgotten = client.execute(forget, &[&slot]).await;
-    forgotten.map(drop).map_err(|e| sql_error("could not delete the earlier cutover from outbox_tailer.ownership", e))
+    forgotten.map(drop).map_err(|e| {
+        sql_error(
+            "could not delete the earlier cutover from outbox_tailer.ownership",
+            e,
+        )
+    })
 }
 
 /// Returns a table's name, quoted for SQL, or `None` if the table was dropped.
 async fn name(client: &impl GenericClient, table: u32) -> Result<Option<String>> {
     let sql = "SELECT oid::regclass::text FROM pg_class WHERE oid = $1";
-    Ok(client.query_opt(sql, &[&table]).await.map_err(read_error)?.map(|row| row.get(0)))
+    Ok(client
+        .query_opt(sql, &[&table])
+        .await
+        .map_err(read_error)?
+        .map(|row| row.get(0)))
 }
 
 fn read_error(e: tokio_postgres::Error) -> Error {
-    sql_error("could not read the cutover state from outbox_tailer.ownership", e)
+    sql_error(
+        "could not read the cutover state from outbox_tailer.ownership",
+        e,
+    )
 }
 
 /// The ownership column of an outbox table, which records whether the pollers or the worker deliver
@@ -311,7 +389,11 @@ impl OwnerColumn {
     pub(crate) async fn of(client: &impl GenericClient, table: u32) -> Result<Option<Self>> {
         let sql = "SELECT column_name FROM outbox_tailer.ownership o WHERE table_oid = $1
                      AND (phase <> 'returned' OR EXISTS (SELECT FROM outbox_tailer.position p WHERE p.slot = o.slot))";
-        Ok(client.query_opt(sql, &[&table]).await.map_err(read_error)?.map(|row| OwnerColumn(row.get(0))))
+        Ok(client
+            .query_opt(sql, &[&table])
+            .await
+            .map_err(read_error)?
+            .map(|row| OwnerColumn(row.get(0))))
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -337,12 +419,19 @@ impl OwnerColumn {
 
     /// Returns the condition for rows that a poller has delivered or that are stream-owned.
     pub(crate) fn is_settled(&self) -> String {
-        format!("(r.{} IS NOT NULL AND NOT {})", self.quoted(), self.is_held())
+        format!(
+            "(r.{} IS NOT NULL AND NOT {})",
+            self.quoted(),
+            self.is_held()
+        )
     }
 
     fn has_marker(&self, marker: &str) -> String {
         let column = self.quoted();
-        format!("(r.{column} IS NOT NULL AND r.{column} = {})", escape_literal(&midnight(marker)))
+        format!(
+            "(r.{column} IS NOT NULL AND r.{column} = {})",
+            escape_literal(&midnight(marker))
+        )
     }
 }
 

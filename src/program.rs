@@ -10,15 +10,15 @@ use tokio::sync::watch;
 
 use crate::cli::{Cli, Command, LogFormat};
 use crate::commands::{
-    accept_gap, adopt, backfill, check, cutover, demo, drop, handback, handover, init, manual, parked, peek,
-    prune, recover, skip, status,
+    accept_gap, adopt, backfill, check, cutover, demo, drop, handback, handover, init, manual,
+    parked, peek, prune, recover, skip, status,
 };
 use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
 use crate::output::{self, Sink as _, visible};
 use crate::signals;
-use crate::terminal::{Terminal, suggestions};
 use crate::terminal::logs::{EscapedFields, EscapedJson};
+use crate::terminal::{Terminal, suggestions};
 use crate::worker::run;
 
 /// Exit code after a second signal.
@@ -28,20 +28,35 @@ const FORCED: i32 = 5;
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
     if !matches!(cli.command, Command::Run(_)) {
-        output::set_sink(if prints_data(&cli.command) { &Terminal::Data } else { &Terminal::Text });
+        output::set_sink(if prints_data(&cli.command) {
+            &Terminal::Data
+        } else {
+            &Terminal::Text
+        });
     }
     // A file that the environment names applies to the next command too.
     let inherited = std::env::var_os("OUTBOX_TAILER_CONFIG").map(PathBuf::from);
-    if let Some(path) = cli.common.config.as_ref().filter(|_| cli.common.config != inherited) {
+    if let Some(path) = cli
+        .common
+        .config
+        .as_ref()
+        .filter(|_| cli.common.config != inherited)
+    {
         suggestions::set_config_file(path);
     }
     let result = set_up_logs(&cli).and_then(|()| {
         let runtime = match cli.command {
             // One thread runs the stream and both writers, which avoids cross-thread wakeups.
-            Command::Run(_) => tokio::runtime::Builder::new_current_thread().enable_all().build(),
-            _ => tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build(),
+            Command::Run(_) => tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build(),
+            _ => tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(2)
+                .enable_all()
+                .build(),
         };
-        let runtime = runtime.map_err(|e| Error::bug("could not start the async runtime").with_source(e))?;
+        let runtime =
+            runtime.map_err(|e| Error::bug("could not start the async runtime").with_source(e))?;
         let result = runtime.block_on(command(cli));
         // A blocked call into librdkafka must not hold up the exit.
         runtime.shutdown_timeout(std::time::Duration::from_secs(1));
@@ -62,7 +77,9 @@ async fn command(cli: Cli) -> Result<u8> {
         signals::install_handlers()?;
     }
     if let Command::Demo(args) = &cli.command {
-        return demo::demo(&cli.common, args, stop_on_signals()?).await.map(|()| 0);
+        return demo::demo(&cli.common, args, stop_on_signals()?)
+            .await
+            .map(|()| 0);
     }
     if let Command::Adopt(args) = &cli.command {
         return adopt::adopt(&cli.common, args).await.map(|()| 0);
@@ -116,7 +133,10 @@ fn prints_data(command: &Command) -> bool {
 /// signals themselves.
 fn changes_something(command: &Command) -> bool {
     use Command::{Check, Demo, Manual, Peek, Run, Status};
-    !matches!(command, Run(_) | Demo(_) | Check(_) | Status(_) | Peek(_) | Manual(_))
+    !matches!(
+        command,
+        Run(_) | Demo(_) | Check(_) | Status(_) | Peek(_) | Manual(_)
+    )
 }
 
 /// Returns the file that `--config` names, else the one in the current directory, else the one
@@ -129,7 +149,10 @@ fn configuration_file(cli: &Cli, overrides: &Overrides) -> Result<Option<PathBuf
     let found = config::find_config_file(&config::SEARCH_DIRECTORIES, &environment, overrides)?;
     if let Some(path) = &found {
         let line = match path.strip_prefix(".") {
-            Ok(name) => format!("using configuration file {} in the current directory", name.display()),
+            Ok(name) => format!(
+                "using configuration file {} in the current directory",
+                name.display()
+            ),
             Err(_) => format!("using configuration file {}", path.display()),
         };
         match cli.command {
@@ -153,7 +176,9 @@ fn stop_on_signals() -> Result<watch::Receiver<bool>> {
                 _ = interrupt.recv() => {}
             }
             if forced {
-                say("forced to stop by a second signal; unconfirmed events are published again at the next start");
+                say(
+                    "forced to stop by a second signal; unconfirmed events are published again at the next start",
+                );
                 std::process::exit(FORCED);
             }
             let _ = stop.send(true);
@@ -169,8 +194,16 @@ fn say(line: &str) {
 
 fn set_up_logs(cli: &Cli) -> Result<()> {
     // Commands print their own progress, so only the worker logs at the info level.
-    let default = if matches!(cli.command, Command::Run(_)) { "info" } else { "warn" };
-    let given = cli.common.log.as_deref().filter(|given| !given.trim().is_empty());
+    let default = if matches!(cli.command, Command::Run(_)) {
+        "info"
+    } else {
+        "warn"
+    };
+    let given = cli
+        .common
+        .log
+        .as_deref()
+        .filter(|given| !given.trim().is_empty());
     let filter = config::log_filter(given.unwrap_or(default))?;
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -179,10 +212,15 @@ fn set_up_logs(cli: &Cli) -> Result<()> {
         // Otherwise a failed write to stderr is reported on stderr, which panics.
         .log_internal_errors(false);
     match cli.common.log_format {
-        LogFormat::Json => logs.json().flatten_event(true).with_writer(|| EscapedJson).init(),
-        LogFormat::Auto | LogFormat::Text => {
-            logs.with_ansi(std::io::stderr().is_terminal()).fmt_fields(EscapedFields).init()
-        }
+        LogFormat::Json => logs
+            .json()
+            .flatten_event(true)
+            .with_writer(|| EscapedJson)
+            .init(),
+        LogFormat::Auto | LogFormat::Text => logs
+            .with_ansi(std::io::stderr().is_terminal())
+            .fmt_fields(EscapedFields)
+            .init(),
     }
     Ok(())
 }

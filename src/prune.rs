@@ -20,15 +20,15 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::output::Throttle;
 use crate::output::note;
 use crate::postgres::{self, sql_error};
-use crate::prune::limits::{PruneLimits, LOCKED, PruneReport, has_sqlstate, lock};
+use crate::prune::limits::{LOCKED, PruneLimits, PruneReport, has_sqlstate, lock};
 use crate::prune::references::References;
 use crate::prune::rows::delete_rows;
 use crate::state::acknowledged::DeliveryProof;
-use crate::state::slot_state::SlotState;
 use crate::state::diagnosis;
 use crate::state::heap::Heap;
 use crate::state::lost_topics::{self, TopicNotes, publishes_to};
 use crate::state::position;
+use crate::state::slot_state::SlotState;
 
 /// The retention period if neither `--retention` nor `prune.retention` is set.
 pub(crate) const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -93,7 +93,9 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
                 failures.reset();
             }
             Err(e) if e.kind == ErrorKind::Standby => {}
-            Err(e) if failures.allows(&e.line()) => tracing::warn!("could not prune the outbox: {}", e.line()),
+            Err(e) if failures.allows(&e.line()) => {
+                tracing::warn!("could not prune the outbox: {}", e.line())
+            }
             Err(_) => {}
         }
     }
@@ -104,7 +106,10 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
 pub(crate) async fn connect(config: &Config) -> Result<postgres::SqlSession> {
     let sql = postgres::connect(&config.postgres).await?;
     let set = format!("SET statement_timeout = 0; SET lock_timeout = '{ROW_LOCK_TIMEOUT}'");
-    sql.client.batch_execute(&set).await.map_err(|e| sql_error("could not set statement_timeout and lock_timeout", e))?;
+    sql.client
+        .batch_execute(&set)
+        .await
+        .map_err(|e| sql_error("could not set statement_timeout and lock_timeout", e))?;
     Ok(sql)
 }
 
@@ -116,20 +121,28 @@ pub(crate) async fn pass(
     limits: &PruneLimits,
     done: Option<i64>,
 ) -> Result<PruneReport> {
-    let mut report = PruneReport { dry_run: limits.dry_run, ..PruneReport::default() };
+    let mut report = PruneReport {
+        dry_run: limits.dry_run,
+        ..PruneReport::default()
+    };
     if !limits.dry_run {
         // Wait briefly for the lock, because a process that has just exited can still hold it.
         let lock = "SELECT pg_advisory_lock(hashtextextended('outbox-tailer prune', 0))";
-        client.execute(lock, &[]).await.map_err(|e| match e.code() {
-            Some(&SqlState::LOCK_NOT_AVAILABLE) => Error::new(
-                ErrorKind::Standby,
-                "another prune or a backfill is running in this database",
-            ),
-            _ => sql_error("could not acquire the advisory lock for pruning", e),
-        })?;
+        client
+            .execute(lock, &[])
+            .await
+            .map_err(|e| match e.code() {
+                Some(&SqlState::LOCK_NOT_AVAILABLE) => Error::new(
+                    ErrorKind::Standby,
+                    "another prune or a backfill is running in this database",
+                ),
+                _ => sql_error("could not acquire the advisory lock for pruning", e),
+            })?;
     }
     let slot_states = SlotState::all(client, &config.postgres.slot).await?;
-    let Some(proof) = DeliveryProof::new(client, &slot_states, limits.retention).await? else { return Ok(report) };
+    let Some(proof) = DeliveryProof::new(client, &slot_states, limits.retention).await? else {
+        return Ok(report);
+    };
     if done == Some(proof.watermark.xid) {
         return Ok(report);
     }
@@ -187,7 +200,11 @@ pub(crate) async fn pass(
 /// Returns the topics that have lost events of any slot that streams the tables.
 ///
 /// Kafka is asked because no worker may have run since the loss. If it does not answer, the recorded losses decide.
-async fn lost_topics(config: &Config, client: &Client, slot_states: &[SlotState]) -> Result<BTreeSet<String>> {
+async fn lost_topics(
+    config: &Config,
+    client: &Client,
+    slot_states: &[SlotState],
+) -> Result<BTreeSet<String>> {
     let mut lost = BTreeSet::new();
     for slot_state in slot_states {
         let mut notes = TopicNotes::read(client, config, &slot_state.slot).await?;
@@ -210,7 +227,11 @@ async fn lost_topics(config: &Config, client: &Client, slot_states: &[SlotState]
 fn keeps_table(table: &TableConfig, lost: &BTreeSet<String>, report: &mut PruneReport) -> bool {
     let before = report.left.len();
     for topic in lost.iter().filter(|topic| publishes_to(table, topic)) {
-        let text = format!("{}: {}", table.name(), lost_topics::describe(std::slice::from_ref(table), topic));
+        let text = format!(
+            "{}: {}",
+            table.name(),
+            lost_topics::describe(std::slice::from_ref(table), topic)
+        );
         report.kept.insert(text.clone());
         report.left.push(text);
         report.has_lost_topics = true;
@@ -228,8 +249,12 @@ async fn is_expired(client: &Client, heap: &Heap, retention: Duration) -> Result
                JOIN pg_partitioned_table p ON p.partrelid = i.inhparent AND p.partstrat = 'r'
                JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = p.partattrs[0]
                WHERE c.oid = $1";
-    let row = client.query_opt(sql, &[&heap.oid, &retention.as_secs_f64()]).await;
-    Ok(row.map_err(|e| sql_error("could not read the partition's bounds", e))?.is_some_and(|row| row.get(0)))
+    let row = client
+        .query_opt(sql, &[&heap.oid, &retention.as_secs_f64()])
+        .await;
+    Ok(row
+        .map_err(|e| sql_error("could not read the partition's bounds", e))?
+        .is_some_and(|row| row.get(0)))
 }
 
 /// The result of an attempt to drop a whole partition.
@@ -240,14 +265,24 @@ enum DropOutcome {
     Locked,
 }
 
-async fn drop_partition(client: &mut Client, proof: &DeliveryProof, heap: &Heap, limits: &PruneLimits) -> Result<DropOutcome> {
+async fn drop_partition(
+    client: &mut Client,
+    proof: &DeliveryProof,
+    heap: &Heap,
+    limits: &PruneLimits,
+) -> Result<DropOutcome> {
     let references = References::to(client, heap).await?;
     for _ in 0..PARTITION_TRIES {
         match try_drop(client, proof, heap, &references, limits).await {
             Ok(whole) => return Ok(whole),
             Err(e) if has_sqlstate(&e, LOCKED) => sleep(limits.pause).await,
             Err(e) if has_sqlstate(&e, UNDROPPABLE) => return Ok(DropOutcome::Kept),
-            Err(e) => return Err(sql_error(&format!("could not drop partition {}", heap.name), e)),
+            Err(e) => {
+                return Err(sql_error(
+                    &format!("could not drop partition {}", heap.name),
+                    e,
+                ));
+            }
         }
     }
     Ok(DropOutcome::Locked)
@@ -300,7 +335,9 @@ async fn try_drop(
         );
         transaction.batch_execute(&detach).await?;
     }
-    transaction.batch_execute(&format!("DROP TABLE {}", heap.name)).await?;
+    transaction
+        .batch_execute(&format!("DROP TABLE {}", heap.name))
+        .await?;
     transaction.commit().await?;
     Ok(DropOutcome::Dropped(rows))
 }

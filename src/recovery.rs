@@ -39,10 +39,10 @@ use crate::recovery::report::RecoveryReport;
 use crate::setup::first_position::create_position_row;
 use crate::setup::init::Init;
 use crate::signals::interruptible;
-use crate::state::quarantine;
 use crate::state::audit::AuditAction;
 use crate::state::forks::Forks;
 use crate::state::position::{self, Seal};
+use crate::state::quarantine;
 use crate::stored::fingerprints::Fingerprinter;
 use crate::stored::publisher::{Publisher, producer};
 use crate::stored::reading::{self, disable_timeouts};
@@ -73,10 +73,20 @@ pub(crate) struct PollerBacklog {
 }
 
 /// Publishes the backlog of a stopped poller, then creates the first slot and position row.
-pub(crate) async fn start_after_poller(init: &mut Init<'_>, args: &RecoverOptions, backlog: PollerBacklog) -> Result<()> {
+pub(crate) async fn start_after_poller(
+    init: &mut Init<'_>,
+    args: &RecoverOptions,
+    backlog: PollerBacklog,
+) -> Result<()> {
     // This text is stored in the audit record and is not printed.
     let why = Error::transient("what the poller has not published yet comes first");
-    let context = RecoveryContext { row: None, witness: None, cause: Some(why), position: None, is_slot_intact: false };
+    let context = RecoveryContext {
+        row: None,
+        witness: None,
+        cause: Some(why),
+        position: None,
+        is_slot_intact: false,
+    };
     run_recovery(init, args, &context, Some(backlog), false).await
 }
 
@@ -106,18 +116,25 @@ pub(crate) async fn run_recovery(
     (recovery.backlog, recovery.includes_bypassed) = (backlog, includes_bypassed);
     let mut reader = postgres::connect(&config.postgres).await?;
     if let Some(position) = context.position.filter(|_| context.is_slot_intact) {
-        recovery.check_deleted_events(&mut reader.client, &now, context, position).await?;
+        recovery
+            .check_deleted_events(&mut reader.client, &now, context, position)
+            .await?;
     }
 
     interruptible(recovery.find_forks(&init.sql, context)).await?;
-    let transaction = repeatable_read(&mut reader.client).start().await.map_err(reading::unreadable)?;
+    let transaction = repeatable_read(&mut reader.client)
+        .start()
+        .await
+        .map_err(reading::unreadable)?;
     disable_timeouts(&transaction).await?;
     // This runs first, because a key or an id that is not UTF-8 would make the other reads fail.
     interruptible(recovery.check_encoding()).await?;
     interruptible(recovery.find_missing(&transaction)).await?;
     interruptible(recovery.check_order(&transaction)).await?;
-    let is_other_identity =
-        context.cause.as_ref().is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
+    let is_other_identity = context
+        .cause
+        .as_ref()
+        .is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
     interruptible(recovery.report_reused_ids(&init.sql.client, is_other_identity)).await?;
     if args.dry_run {
         recovery.check_publishable()?;
@@ -136,10 +153,16 @@ pub(crate) async fn run_recovery(
     if now.publication.is_none() {
         init.create_publication().await?;
     }
-    let mut replication = replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
+    let mut replication =
+        replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
     let temporary = init.temporary_slot(&mut replication).await?;
-    let transaction = repeatable_read(&mut reader.client).start().await.map_err(reading::unreadable)?;
-    temporary.import_snapshot(&transaction, Duration::from_secs(args.wait)).await?;
+    let transaction = repeatable_read(&mut reader.client)
+        .start()
+        .await
+        .map_err(reading::unreadable)?;
+    temporary
+        .import_snapshot(&transaction, Duration::from_secs(args.wait))
+        .await?;
     let descriptor = position::describe(&transaction, config).await?;
     if let Some(problem) = descriptor.problem_message(&config.postgres.publication) {
         return Err(Error::usage(problem));
@@ -152,18 +175,32 @@ pub(crate) async fn run_recovery(
     recovery.mark_bypassed_rows(&transaction).await?;
     transaction.commit().await.map_err(reading::unreadable)?;
 
-    let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
-    let dropped = init.sql.client.execute(drop, &[&config.postgres.slot]).await;
+    let drop =
+        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
+    let dropped = init
+        .sql
+        .client
+        .execute(drop, &[&config.postgres.slot])
+        .await;
     dropped.map_err(|e| sql_error("could not drop the old replication slot", e))?;
     init.persist_slot(&mut replication, &temporary).await?;
     recovery.report.position = Some(temporary.point.to_string());
-    let start = ResumePoint { system, history, descriptor, point: temporary.point };
-    recovery.write_position(&mut init.sql.client, context, start).await?;
+    let start = ResumePoint {
+        system,
+        history,
+        descriptor,
+        point: temporary.point,
+    };
+    recovery
+        .write_position(&mut init.sql.client, context, start)
+        .await?;
     recovery.report.print(args)
 }
 
 fn repeatable_read(client: &mut Client) -> TransactionBuilder<'_> {
-    client.build_transaction().isolation_level(IsolationLevel::RepeatableRead)
+    client
+        .build_transaction()
+        .isolation_level(IsolationLevel::RepeatableRead)
 }
 
 /// The server and the LSN at which streaming resumes.
@@ -215,17 +252,35 @@ impl<'a> Recovery<'a> {
     ) -> Result<Self> {
         let slot = &config.postgres.slot;
         let (producer, facts) = producer(config, client, "").await?;
-        let recorded = context.row.as_ref().map(|row| (row.kafka_cluster.as_deref(), row.partitions.clone()));
+        let recorded = context
+            .row
+            .as_ref()
+            .map(|row| (row.kafka_cluster.as_deref(), row.partitions.clone()));
         let (cluster, partitions) = recorded.unwrap_or_default();
         let placement = kafka::check_partition_counts(cluster, &partitions, &facts)?;
-        let bound = tables(client, config, now, &facts, &placement, producer.max_message_bytes).await?;
+        let bound = tables(
+            client,
+            config,
+            now,
+            &facts,
+            &placement,
+            producer.max_message_bytes,
+        )
+        .await?;
         let filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
         let mut stored = Vec::new();
         for (table, bound) in config.tables.iter().zip(&bound.tables) {
-            stored.push(StoredTable::read(client, slot, table, bound.oid).await?.with_row_filters(&filters));
+            stored.push(
+                StoredTable::read(client, slot, table, bound.oid)
+                    .await?
+                    .with_row_filters(&filters),
+            );
         }
         let passed = match context.position {
-            Some(position) => PassedWatermark::find(client, slot, position, context.unproven_relations(now)).await?,
+            Some(position) => {
+                PassedWatermark::find(client, slot, position, context.unproven_relations(now))
+                    .await?
+            }
             None => None,
         };
         let ClusterMetadata { cluster, .. } = facts;
@@ -250,7 +305,11 @@ impl<'a> Recovery<'a> {
             cluster,
             recorded_partitions: partitions,
             placement,
-            report: RecoveryReport { dry_run: args.dry_run, slot: slot.clone(), ..RecoveryReport::default() },
+            report: RecoveryReport {
+                dry_run: args.dry_run,
+                slot: slot.clone(),
+                ..RecoveryReport::default()
+            },
             config,
             args,
         })
@@ -261,15 +320,26 @@ impl<'a> Recovery<'a> {
     /// This must run in the transaction whose snapshot was published, so that it marks no later
     /// row. The worker halts at those.
     async fn mark_bypassed_rows(&self, transaction: &Transaction<'_>) -> Result<()> {
-        let columns = self.tables.iter().zip(&self.config.tables).filter(|_| self.includes_bypassed);
+        let columns = self
+            .tables
+            .iter()
+            .zip(&self.config.tables)
+            .filter(|_| self.includes_bypassed);
         for (stored, table) in columns {
-            let Some(column) = &stored.owner_column else { continue };
+            let Some(column) = &stored.owner_column else {
+                continue;
+            };
             let table = qualified(table);
             let name = column.quoted();
             let pending = column.is_pending();
             // The subquery selects the rows that were published, which excludes those of other
             // slots.
-            let StoredTable { id, from, not_streamed: on_record, .. } = stored;
+            let StoredTable {
+                id,
+                from,
+                not_streamed: on_record,
+                ..
+            } = stored;
             let mark = format!(
                 "UPDATE {table} r SET {name} = now() WHERE {pending} AND {id} IN
                    (SELECT {id} FROM {from} WHERE {pending} AND NOT {on_record})"
@@ -282,15 +352,27 @@ impl<'a> Recovery<'a> {
 
     /// Writes the new position row and the audit records in one transaction. The worker resumes
     /// once that commits.
-    async fn write_position(&self, client: &mut Client, context: &RecoveryContext, start: ResumePoint) -> Result<()> {
+    async fn write_position(
+        &self,
+        client: &mut Client,
+        context: &RecoveryContext,
+        start: ResumePoint,
+    ) -> Result<()> {
         let slot = &self.config.postgres.slot;
         let failed = |e| sql_error("could not write the position row", e);
-        let ResumePoint { system, history, descriptor, point } = start;
+        let ResumePoint {
+            system,
+            history,
+            descriptor,
+            point,
+        } = start;
         let transaction = client.transaction().await.map_err(failed)?;
         // A worker might have tried to start, and raised the epoch, during the recovery.
         let row = position::read(&transaction, slot).await?;
         let epochs = [row.as_ref(), context.row.as_ref()].map(|row| row.map(|row| row.epoch));
-        let epochs = epochs.into_iter().chain([context.witness.as_ref().map(|witness| witness.epoch)]);
+        let epochs = epochs
+            .into_iter()
+            .chain([context.witness.as_ref().map(|witness| witness.epoch)]);
         let first = self.backlog.as_ref().map_or(0, |behind| behind.epoch);
         let epoch = epochs.flatten().max().map_or(first, |epoch| epoch + 1);
         if self.backlog.is_some() {
@@ -299,23 +381,50 @@ impl<'a> Recovery<'a> {
         position::delete(&transaction, slot).await.map_err(failed)?;
         if self.args.accept_identity {
             if let Some(row) = context.row.as_ref().filter(|row| row.seal.is_some()) {
-                record_move(self.config, &row.system_identifier, &system.identifier, epoch).await;
+                record_move(
+                    self.config,
+                    &row.system_identifier,
+                    &system.identifier,
+                    epoch,
+                )
+                .await;
             }
             // The witness record might be ahead of this server's history, so it is overwritten too.
-            create_position_row(self.config, &transaction, &system, history, &descriptor, point, epoch).await?;
+            create_position_row(
+                self.config,
+                &transaction,
+                &system,
+                history,
+                &descriptor,
+                point,
+                epoch,
+            )
+            .await?;
         } else {
             // The witness record is older. The worker updates it before it confirms anything to the
             // slot.
-            position::insert(&transaction, self.config, &system, &descriptor, point, epoch).await?;
+            position::insert(
+                &transaction,
+                self.config,
+                &system,
+                &descriptor,
+                point,
+                epoch,
+            )
+            .await?;
         }
         position::record_kafka(&transaction, slot, &self.cluster, &self.partition_counts()).await?;
         let descriptor = self.traced(context, descriptor);
-        position::accept(&transaction, slot, &descriptor).await.map_err(failed)?;
+        position::accept(&transaction, slot, &descriptor)
+            .await
+            .map_err(failed)?;
         quarantine::insert(&transaction, slot, self.publisher.quarantined()).await?;
         for (table, id) in &self.report.left_out {
             // The same record as `skip` writes, with an LSN that no streamed event can have.
             let detail = json!({ "table": table, "event_id": id, "commit_lsn": "0/0", "ordinal": 0, "reason": "recover --skip" });
-            AuditAction::Skip.record(&transaction, slot, &detail).await?;
+            AuditAction::Skip
+                .record(&transaction, slot, &detail)
+                .await?;
         }
         let detail = json!({
             "position": point.to_string(),
@@ -324,15 +433,24 @@ impl<'a> Recovery<'a> {
             "published": self.report.published,
             "missing": self.report.missing.iter().take(1000).collect::<Vec<_>>(),
         });
-        AuditAction::Recover.record(&transaction, slot, &detail).await?;
+        AuditAction::Recover
+            .record(&transaction, slot, &detail)
+            .await?;
         transaction.commit().await.map_err(failed)
     }
 
     /// Returns the partition count of each topic, including the topics that this run discovered, so
     /// that no key changes partition.
     fn partition_counts(&self) -> BTreeMap<String, i32> {
-        let all = [&self.recorded_partitions, &self.placement, self.publisher.partition_counts()];
-        all.into_iter().flatten().map(|(topic, partitions)| (topic.clone(), *partitions)).collect()
+        let all = [
+            &self.recorded_partitions,
+            &self.placement,
+            self.publisher.partition_counts(),
+        ];
+        all.into_iter()
+            .flatten()
+            .map(|(topic, partitions)| (topic.clone(), *partitions))
+            .collect()
     }
 
     /// Returns the publication definition to store, in which a partition that was not traced stays
@@ -343,7 +461,10 @@ impl<'a> Recovery<'a> {
         let mut descriptor = descriptor.with_partitions_traced();
         if self.passed.is_some() {
             for (name, leaf) in &mut descriptor.leaves {
-                leaf.traced = context.row.as_ref().is_some_and(|row| row.traces(name, leaf));
+                leaf.traced = context
+                    .row
+                    .as_ref()
+                    .is_some_and(|row| row.traces(name, leaf));
             }
         }
         descriptor

@@ -1,12 +1,10 @@
 //! Creates, changes and removes the publication, the replication slot, the position row and the
 //! cutover trigger.
 
-pub(crate) mod errors;
 mod command_lock;
+pub(crate) mod errors;
 mod existing;
-pub(crate) mod trigger;
 pub(crate) mod first_position;
-pub(crate) mod teardown;
 pub(crate) mod fresh;
 pub(crate) mod init;
 mod kafka;
@@ -18,3 +16,5 @@ pub(crate) mod open_transactions;
 pub(crate) mod preconditions;
 pub(crate) mod publication;
 mod tables;
+pub(crate) mod teardown;
+pub(crate) mod trigger;

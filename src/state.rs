@@ -2,11 +2,9 @@
 //! contents.
 
 pub(crate) mod acknowledged;
-pub(crate) mod quarantine;
 pub(crate) mod audit;
 pub(crate) mod backfill;
 pub(crate) mod blocked;
-pub(crate) mod slot_state;
 pub(crate) mod consistent_point;
 pub(crate) mod diagnosis;
 pub(crate) mod facts;
@@ -18,7 +16,9 @@ pub(crate) mod notes;
 pub(crate) mod parked;
 pub(crate) mod position;
 pub(crate) mod problem;
+pub(crate) mod quarantine;
 pub(crate) mod refusal;
 pub(crate) mod schema;
+pub(crate) mod slot_state;
 pub(crate) mod snapshot;
 pub(crate) mod watermark;

@@ -2,8 +2,8 @@
 //! and finds them in topics.
 
 pub(crate) mod catch_up;
-pub(crate) mod gaps;
 pub(crate) mod fingerprints;
+pub(crate) mod gaps;
 pub(crate) mod offsets;
 pub(crate) mod omitted;
 pub(crate) mod order;
@@ -13,8 +13,8 @@ pub(crate) mod reading;
 pub(crate) mod reused_ids;
 pub(crate) mod rows;
 pub(crate) mod slot_changes;
-pub(crate) mod unconvertible;
 pub(crate) mod topic;
 pub(crate) mod topic_events;
 pub(crate) mod topics;
+pub(crate) mod unconvertible;
 pub(crate) mod unproven;

@@ -20,7 +20,11 @@ pub(crate) enum Terminal {
 
 impl Sink for Terminal {
     fn print(&self, text: &str) -> Result<bool> {
-        let text = if *self == Terminal::Text { with_config_file(text) } else { text.into() };
+        let text = if *self == Terminal::Text {
+            with_config_file(text)
+        } else {
+            text.into()
+        };
         let mut out = stdout().lock();
         match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
             Ok(()) => Ok(true),

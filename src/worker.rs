@@ -12,18 +12,18 @@
 //! - [`observe`] serves the metrics, the health checks and the status page.
 
 mod destination;
-mod position_writer;
 mod memory;
+mod missed_rows;
 mod new_topic;
 pub(crate) mod observe;
 mod parked;
+mod position_writer;
 mod publication;
 mod refused;
 mod retried;
 mod reused_ids;
 pub(crate) mod run;
 pub(crate) mod session;
-mod missed_rows;
 mod standby;
 mod start;
 mod task;

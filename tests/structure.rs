@@ -32,7 +32,10 @@ fn cargo_install_from_git_finds_one_package() {
             let name = entry.file_name().into_string().unwrap();
             if name == "Cargo.toml" {
                 packages.push(entry.path());
-            } else if entry.file_type().unwrap().is_dir() && name != "target" && !name.starts_with('.') {
+            } else if entry.file_type().unwrap().is_dir()
+                && name != "target"
+                && !name.starts_with('.')
+            {
                 folders.push(entry.path());
             }
         }
@@ -47,7 +50,10 @@ fn only_the_state_module_writes_the_position_row() {
             .into_iter()
             .find(|verb| text.contains(&format!("{verb} outbox_tailer.position")));
         if let Some(verb) = writes {
-            panic!("{}: {verb} outbox_tailer.position belongs in src/state/position.rs", path.display());
+            panic!(
+                "{}: {verb} outbox_tailer.position belongs in src/state/position.rs",
+                path.display()
+            );
         }
     }
 }
@@ -57,9 +63,17 @@ fn only_the_state_module_writes_the_position_row() {
 fn only_the_state_module_queries_the_workers_tables() {
     for (path, text) in files_outside("src/state") {
         // `handback` prints a DELETE statement for the operator to run.
-        let text = text.split("#[cfg(test)]").next().unwrap().replace("DELETE FROM", "");
+        let text = text
+            .split("#[cfg(test)]")
+            .next()
+            .unwrap()
+            .replace("DELETE FROM", "");
         let is_ownership = path == Path::new("src/ownership.rs");
-        let text = if is_ownership { text.replace("outbox_tailer.ownership", "") } else { text };
+        let text = if is_ownership {
+            text.replace("outbox_tailer.ownership", "")
+        } else {
+            text
+        };
         // The ownership module checks whether the slot that owns a table is still set up.
         let text = if is_ownership {
             text.replace("EXISTS (SELECT FROM outbox_tailer.position p", "")
@@ -70,7 +84,10 @@ fn only_the_state_module_queries_the_workers_tables() {
             .into_iter()
             .find(|verb| text.contains(&format!("{verb} outbox_tailer.")));
         if let Some(verb) = queried {
-            panic!("{}: {verb} outbox_tailer.… belongs in src/state", path.display());
+            panic!(
+                "{}: {verb} outbox_tailer.… belongs in src/state",
+                path.display()
+            );
         }
     }
 }
@@ -78,13 +95,20 @@ fn only_the_state_module_queries_the_workers_tables() {
 #[test]
 fn only_the_state_module_uses_audit_action_names() {
     let audit = fs::read_to_string("src/state/audit.rs").unwrap();
-    let names: Vec<&str> =
-        audit.split("Action::").filter_map(|arm| arm.split_once(" => \"")?.1.split('"').next()).collect();
+    let names: Vec<&str> = audit
+        .split("Action::")
+        .filter_map(|arm| arm.split_once(" => \"")?.1.split('"').next())
+        .collect();
     assert!(names.contains(&"start-over"), "no actions found: {names:?}");
     for (path, text) in files_outside("src/state") {
-        let named = names.iter().find(|name| text.contains(&format!("'{name}'")));
+        let named = names
+            .iter()
+            .find(|name| text.contains(&format!("'{name}'")));
         if let Some(name) = named {
-            panic!("{}: '{name}' is an Action, so the query belongs in src/state/audit.rs", path.display());
+            panic!(
+                "{}: '{name}' is an Action, so the query belongs in src/state/audit.rs",
+                path.display()
+            );
         }
     }
 }
@@ -125,8 +149,12 @@ fn module(path: &Path) -> String {
 /// Returns the code of a file without its unit tests and comment lines.
 fn product_code(path: &Path) -> String {
     let text = fs::read_to_string(path).unwrap();
-    let code =
-        text.lines().map(str::trim).filter(|line| !line.starts_with("//")).collect::<Vec<_>>().join(" ");
+    let code = text
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.starts_with("//"))
+        .collect::<Vec<_>>()
+        .join(" ");
     let tests = [
         "#[cfg(test)] mod tests {",
         "#[cfg(test)] pub(crate) mod tests {",
@@ -199,22 +227,39 @@ fn used(path: &Path) -> Vec<String> {
 #[test]
 fn relative_nested_and_inline_paths_are_seen() {
     let code = "use crate::{a::{self, b::{C as D, *}}, e,}; use super::super::f::G; use self::h::I; fn j() { super::k::<L>() }";
-    let expected = ["a", "a::b::C", "a::b", "e", "x::f::G", "x::y::k", "x::y::z::h::I"];
+    let expected = [
+        "a",
+        "a::b::C",
+        "a::b",
+        "e",
+        "x::f::G",
+        "x::y::k",
+        "x::y::z::h::I",
+    ];
     assert_eq!(paths_in(code, "x::y::z"), expected);
 }
 
 /// Returns the index in [`LAYERS`] of a path's top-level module.
 fn layer(path: &str) -> usize {
     let top = path.split("::").next().unwrap();
-    LAYERS.iter().position(|layer| *layer == top).unwrap_or_else(|| panic!("add the module of {path} to LAYERS"))
+    LAYERS
+        .iter()
+        .position(|layer| *layer == top)
+        .unwrap_or_else(|| panic!("add the module of {path} to LAYERS"))
 }
 
 /// Returns every Rust file in `src/` except the crate roots.
 fn module_files() -> Vec<PathBuf> {
-    let is_root = |path: &PathBuf| ["src/lib.rs", "src/main.rs"].iter().any(|root| path == Path::new(root));
+    let is_root = |path: &PathBuf| {
+        ["src/lib.rs", "src/main.rs"]
+            .iter()
+            .any(|root| path == Path::new(root))
+    };
     let paths = files_outside("-").into_iter().map(|(path, _)| path);
     paths
-        .filter(|path| path.extension().is_some_and(|extension| extension == "rs") && !is_root(path))
+        .filter(|path| {
+            path.extension().is_some_and(|extension| extension == "rs") && !is_root(path)
+        })
         .collect()
 }
 
@@ -223,7 +268,8 @@ fn each_module_uses_only_those_before_it() {
     for path in module_files() {
         let own = layer(&module(&path));
         for used in &used(&path) {
-            let is_allowed = layer(used) == own || (layer(used) < own && layer(used) != layer("compat"));
+            let is_allowed =
+                layer(used) == own || (layer(used) < own && layer(used) != layer("compat"));
             assert!(is_allowed, "{} uses {used}", path.display());
         }
     }
@@ -231,9 +277,20 @@ fn each_module_uses_only_those_before_it() {
 
 #[test]
 fn only_the_command_line_uses_clap_and_the_terminal() {
-    for path in module_files().iter().filter(|path| layer(&module(path)) < layer("cli")) {
+    for path in module_files()
+        .iter()
+        .filter(|path| layer(&module(path)) < layer("cli"))
+    {
         let code = product_code(path);
-        for name in ["clap::", "io::stdout", "io::stderr", "print!", "println!", "IsTerminal", "set_sink(&"] {
+        for name in [
+            "clap::",
+            "io::stdout",
+            "io::stderr",
+            "print!",
+            "println!",
+            "IsTerminal",
+            "set_sink(&",
+        ] {
             assert!(
                 !code.contains(name),
                 "{} uses {name}; user-facing text must go through `output`",
@@ -254,17 +311,25 @@ fn no_two_files_depend_on_each_other() {
         let found = used(&files[at]).into_iter().filter_map(|path| {
             let exact = modules.iter().position(|module| *module == path);
             exact.or_else(|| {
-                modules.iter().position(|module| Some(&**module) == path.rsplit_once("::").map(|(m, _)| m))
+                modules
+                    .iter()
+                    .position(|module| Some(&**module) == path.rsplit_once("::").map(|(m, _)| m))
             })
         });
-        found.filter(|other| modules[*other] != own).collect::<Vec<usize>>()
+        found
+            .filter(|other| modules[*other] != own)
+            .collect::<Vec<usize>>()
     };
     let needs: Vec<Vec<usize>> = (0..files.len()).map(needs).collect();
     for start in 0..files.len() {
         let mut open = needs[start].clone();
         let mut seen = vec![false; files.len()];
         while let Some(at) = open.pop() {
-            assert!(at != start, "{} is part of a dependency cycle", files[start].display());
+            assert!(
+                at != start,
+                "{} is part of a dependency cycle",
+                files[start].display()
+            );
             if !std::mem::replace(&mut seen[at], true) {
                 open.extend(&needs[at]);
             }
@@ -275,32 +340,60 @@ fn no_two_files_depend_on_each_other() {
 /// The types in each core file that the first release let other programs construct or match
 /// exhaustively.
 const RELEASED: [(&str, &str); 9] = [
-    ("session_state", "SessionLimits SessionTimeout StatusUpdate PositionWrite SessionState"),
-    ("outbox", "Mapping SharedOwnership Owner ColumnName OutboxEvent Binding BindError"),
-    ("pgoutput", "Message Begin Commit Relation Column Value DecodeError"),
+    (
+        "session_state",
+        "SessionLimits SessionTimeout StatusUpdate PositionWrite SessionState",
+    ),
+    (
+        "outbox",
+        "Mapping SharedOwnership Owner ColumnName OutboxEvent Binding BindError",
+    ),
+    (
+        "pgoutput",
+        "Message Begin Commit Relation Column Value DecodeError",
+    ),
     ("event_position", "EventPosition"),
     ("progress", "Position InFlight"),
     ("relay", "Ignored"),
     ("relay::error", "RelayError"),
     ("router", "TopicMetadata Limits Record Unpublishable"),
-    ("start_check", "System Checkpoint Persisted Slot Facts Start StartError"),
+    (
+        "start_check",
+        "System Checkpoint Persisted Slot Facts Start StartError",
+    ),
 ];
 
 #[test]
 fn new_public_core_types_are_non_exhaustive() {
     for (path, text) in files_outside("-") {
         let module = module(&path);
-        let Some(file) = module.strip_prefix("core::") else { continue };
+        let Some(file) = module.strip_prefix("core::") else {
+            continue;
+        };
         let parent = fs::read_to_string(path.parent().unwrap().with_extension("rs")).unwrap();
-        if parent.contains(&format!("#[doc(hidden)]\npub mod {};", path.file_stem().unwrap().display())) {
+        if parent.contains(&format!(
+            "#[doc(hidden)]\npub mod {};",
+            path.file_stem().unwrap().display()
+        )) {
             continue; // not part of the public API
         }
-        let released = RELEASED.iter().find(|(name, _)| *name == file).map_or("", |(_, types)| types);
-        for (at, kind) in text.match_indices("pub enum ").chain(text.match_indices("pub struct ")) {
+        let released = RELEASED
+            .iter()
+            .find(|(name, _)| *name == file)
+            .map_or("", |(_, types)| types);
+        for (at, kind) in text
+            .match_indices("pub enum ")
+            .chain(text.match_indices("pub struct "))
+        {
             let rest = &text[at + kind.len()..];
             let name = rest.split(|c: char| !c.is_alphanumeric()).next().unwrap();
-            let end = if rest[name.len()..].starts_with('(') { ");" } else { " } " };
-            let shows_parts = kind == "pub enum " || rest.split(end).next().unwrap().contains("pub ");
+            let end = if rest[name.len()..].starts_with('(') {
+                ");"
+            } else {
+                " } "
+            };
+            let shows_parts =
+                kind == "pub enum " || rest.split(end).next().unwrap().contains("pub ");
             if shows_parts && !released.split(' ').any(|old| old == name) {
                 assert!(
                     text[..at].ends_with("#[non_exhaustive] "),

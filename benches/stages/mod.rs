@@ -5,16 +5,16 @@
 use std::hint::black_box;
 use std::time::Duration;
 
-use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::driver::{Outcome, Report};
 use outbox_tailer::core::event::{Header, OnPoison};
 use outbox_tailer::core::outbox::{Binding, ColumnName, Mapping};
 use outbox_tailer::core::pgoutput::{self, Message, Tuple};
 use outbox_tailer::core::progress::{InFlight, Position, Progress};
+use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::router::{self, Limits, Route, Timestamp, Topic, TopicMetadata};
 use outbox_tailer::core::routing::RouterOptions;
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{Lsn, Outbox, EventPosition, Relay, Source, Sources, Table};
+use outbox_tailer::core::{EventPosition, Lsn, Outbox, Relay, Source, Sources, Table};
 
 #[path = "../../tests/core/wire.rs"]
 #[allow(dead_code)] // the tests use the rest
@@ -34,10 +34,18 @@ pub const STAGES: [Stage; 9] = [
     ("relay", relay),
     // These measure the overhead of `on_poison` when every event is publishable, and with one
     // parked key.
-    ("stops", |measure| relay_with_policy(measure, OnPoison::Stop, None)),
-    ("parks", |measure| relay_with_policy(measure, OnPoison::ParkKey, None)),
-    ("letters", |measure| relay_with_policy(measure, OnPoison::DeadLetter("dead".to_owned()), None)),
-    ("beside", |measure| relay_with_policy(measure, OnPoison::ParkKey, Some("another"))),
+    ("stops", |measure| {
+        relay_with_policy(measure, OnPoison::Stop, None)
+    }),
+    ("parks", |measure| {
+        relay_with_policy(measure, OnPoison::ParkKey, None)
+    }),
+    ("letters", |measure| {
+        relay_with_policy(measure, OnPoison::DeadLetter("dead".to_owned()), None)
+    }),
+    ("beside", |measure| {
+        relay_with_policy(measure, OnPoison::ParkKey, Some("another"))
+    }),
 ];
 
 /// Decodes bytes into messages.
@@ -81,12 +89,24 @@ fn route(measure: Measure<'_>) {
 /// Derives the confirmable position from acknowledgements.
 fn progress(measure: Measure<'_>) {
     let mut progress = Progress::new();
-    let place = EventPosition { commit_lsn: Lsn::from(1), ordinal: 0 };
-    let position = Position { lsn: Lsn::from(2), events_end: Lsn::from(2), commit_time_micros: Some(0) };
+    let place = EventPosition {
+        commit_lsn: Lsn::from(1),
+        ordinal: 0,
+    };
+    let position = Position {
+        lsn: Lsn::from(2),
+        events_end: Lsn::from(2),
+        commit_time_micros: Some(0),
+    };
     let mut published = Vec::new();
     measure(&mut || {
         for _ in 0..EVENTS {
-            published.push(progress.publish(InFlight { bytes: 330, place, table: 0, commit_time_micros: 0 }));
+            published.push(progress.publish(InFlight {
+                bytes: 330,
+                place,
+                table: 0,
+                commit_time_micros: 0,
+            }));
             progress.position(position);
         }
         published.drain(..).for_each(|seq| progress.acked(seq));
@@ -100,12 +120,29 @@ fn relay(measure: Measure<'_>) {
 }
 
 fn relay_with_policy(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&str>) {
-    let Table { mapping, route: Route { topic: Topic::Fixed(topic), .. } } = table();
-    let mut outbox = Outbox::new(&mapping.schema, &mapping.table, TopicPattern::constant(&topic.name));
+    let Table {
+        mapping,
+        route: Route {
+            topic: Topic::Fixed(topic),
+            ..
+        },
+    } = table();
+    let mut outbox = Outbox::new(
+        &mapping.schema,
+        &mapping.table,
+        TopicPattern::constant(&topic.name),
+    );
     (outbox.id, outbox.key, outbox.on_poison) = (mapping.id, mapping.key, on_poison);
-    outbox.headers = mapping.headers.into_iter().map(|(name, column)| Header::Column(name, column)).collect();
+    outbox.headers = mapping
+        .headers
+        .into_iter()
+        .map(|(name, column)| Header::Column(name, column))
+        .collect();
     let source = Source::new(outbox, mapping.oid);
-    let options = RouterOptions { apply_on_poison: true, ..RouterOptions::default() };
+    let options = RouterOptions {
+        apply_on_poison: true,
+        ..RouterOptions::default()
+    };
     let mut relay = Relay::with_options(Sources::new(vec![source], vec![topic]), options, true);
     let mut asides = Quarantine::default();
     if let Some(key) = parked {
@@ -142,8 +179,16 @@ fn measure_relay(measure: Measure<'_>, mut relay: Relay) {
 }
 
 fn table() -> Table {
-    let limits = Limits { topic: Some(1_048_588), client: 1_000_000, compressed: false };
-    let topic = TopicMetadata { name: "outbox.event.order".into(), partitions: 6, limits };
+    let limits = Limits {
+        topic: Some(1_048_588),
+        client: 1_000_000,
+        compressed: false,
+    };
+    let topic = TopicMetadata {
+        name: "outbox.event.order".into(),
+        partitions: 6,
+        limits,
+    };
     let header = |name: &str, column| (name.to_owned(), ColumnName::new(column));
     Table {
         mapping: Mapping {
@@ -153,10 +198,16 @@ fn table() -> Table {
             id: ColumnName::new("event_id"),
             key: ColumnName::new("order_id"),
             payload: ColumnName::new("payload"),
-            headers: vec![header("eventType", "event_type"), header("revision", "revision")],
+            headers: vec![
+                header("eventType", "event_type"),
+                header("revision", "revision"),
+            ],
             shared: None,
         },
-        route: Route { topic: Topic::Fixed(topic), timestamp: Timestamp::Produce },
+        route: Route {
+            topic: Topic::Fixed(topic),
+            timestamp: Timestamp::Produce,
+        },
     }
 }
 
@@ -171,7 +222,13 @@ fn inserts() -> Vec<Vec<u8>> {
         let key = n % 100;
         let revision = n / 100 + 1;
         let payload = format!(r#"{{"note": "{}", "orderId": {key}}}"#, "x".repeat(180));
-        let values: [&str; 5] = [&id, &key.to_string(), &revision.to_string(), "OrderPaid", &payload];
+        let values: [&str; 5] = [
+            &id,
+            &key.to_string(),
+            &revision.to_string(),
+            "OrderPaid",
+            &payload,
+        ];
         wire::insert(wire::OUTBOX_OID, &values.map(Some))
     };
     (0..EVENTS).map(insert).collect()

@@ -27,15 +27,25 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
             .query(sql, &[&table.schema, &table.table])
             .await
             .map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
-        let types: BTreeMap<String, String> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+        let types: BTreeMap<String, String> =
+            rows.iter().map(|row| (row.get(0), row.get(1))).collect();
         if types.is_empty() {
-            return Err(Error::usage(format!("table {} does not exist", table.name())));
+            return Err(Error::usage(format!(
+                "table {} does not exist",
+                table.name()
+            )));
         }
-        let wanted = table.columns().filter(|(_, may_miss)| !may_miss).map(|(column, _)| column);
+        let wanted = table
+            .columns()
+            .filter(|(_, may_miss)| !may_miss)
+            .map(|(column, _)| column);
         for column in wanted.chain(table.order.clone()) {
             if !column.0.iter().any(|name| types.contains_key(name)) {
                 let known: Vec<&str> = types.keys().map(String::as_str).collect();
-                let fact = format!("table {} has no column {column} that can be replicated", table.name());
+                let fact = format!(
+                    "table {} has no column {column} that can be replicated",
+                    table.name()
+                );
                 let problem = Diagnostic::new(fact)
                     .with_detail(format!("the available columns are {}", known.join(", ")));
                 let mut problem = table.with_preset_hint(&column, problem);
@@ -61,21 +71,31 @@ fn check_timestamp_column(table: &TableConfig, types: &BTreeMap<String, String>)
         "smallint",
         "numeric",
     ];
-    let Time::Column(column, _) = &table.timestamp else { return Ok(()) };
+    let Time::Column(column, _) = &table.timestamp else {
+        return Ok(());
+    };
     let found = column.0.iter().find_map(|name| types.get_key_value(name));
     match found.filter(|(_, kind)| !TIMES.contains(&kind.as_str())) {
         Some((name, kind)) => {
-            let fact = format!("column {name} of table {} cannot be used as the record timestamp", table.name());
+            let fact = format!(
+                "column {name} of table {} cannot be used as the record timestamp",
+                table.name()
+            );
             let problem = Diagnostic::new(fact).with_detail(format!("its type is {kind}"));
             let hint = "use a timestamp_column of type timestamptz, timestamp or a numeric type";
-            Err(Error::usage(table.with_preset_hint(column, problem).with_hint(hint)))
+            Err(Error::usage(
+                table.with_preset_hint(column, problem).with_hint(hint),
+            ))
         }
         None => Ok(()),
     }
 }
 
 /// Reads a table's column definitions from the catalogs, resolving each domain to its base type.
-pub(crate) async fn read_columns(client: &impl GenericClient, table: &TableConfig) -> Result<Vec<Column>> {
+pub(crate) async fn read_columns(
+    client: &impl GenericClient,
+    table: &TableConfig,
+) -> Result<Vec<Column>> {
     let sql = "WITH RECURSIVE base AS (
                  SELECT a.attname::text AS name, a.atttypid AS type, a.atttypmod AS modifier, a.attnotnull AS required,
                         pg_get_expr(d.adbin, d.adrelid) AS preset
@@ -97,5 +117,9 @@ pub(crate) async fn read_columns(client: &impl GenericClient, table: &TableConfi
         labels: row.get(5),
         decimals: table.decimals,
     };
-    Ok(rows.map_err(|e| sql_error("could not read the columns of an outbox table", e))?.iter().map(column).collect())
+    Ok(rows
+        .map_err(|e| sql_error("could not read the columns of an outbox table", e))?
+        .iter()
+        .map(column)
+        .collect())
 }

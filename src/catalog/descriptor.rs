@@ -174,8 +174,16 @@ impl Descriptor {
     /// Returns whether this descriptor includes `table` with the same row filter, so that its slot
     /// has streamed all rows that `table` now publishes.
     pub fn covers(&self, table: &TableDefinition) -> bool {
-        let filter = |table: &TableDefinition| table.member.as_ref().and_then(|member| member.filter.clone());
-        self.tables.values().flatten().any(|was| was.oid == table.oid && filter(was) == filter(table))
+        let filter = |table: &TableDefinition| {
+            table
+                .member
+                .as_ref()
+                .and_then(|member| member.filter.clone())
+        };
+        self.tables
+            .values()
+            .flatten()
+            .any(|was| was.oid == table.oid && filter(was) == filter(table))
     }
 
     pub fn table(&self, name: &str) -> Option<&TableDefinition> {
@@ -183,7 +191,10 @@ impl Descriptor {
     }
 
     /// Returns the partitions of `table` at every level, as (OID, map key, definition).
-    pub fn partitions_of(&self, table: &str) -> impl Iterator<Item = (u32, &str, &PartitionDefinition)> {
+    pub fn partitions_of(
+        &self,
+        table: &str,
+    ) -> impl Iterator<Item = (u32, &str, &PartitionDefinition)> {
         self.leaves.iter().filter_map(move |(key, leaf)| {
             let oid = key.strip_prefix(table)?.strip_prefix('/')?.parse().ok()?;
             Some((oid, key.as_str(), leaf))
@@ -200,7 +211,12 @@ impl Descriptor {
     /// Returns whether the two descriptors have a table in common.
     pub fn shares_table(&self, other: &Descriptor) -> bool {
         let oids = |descriptor: &Descriptor| {
-            descriptor.tables.values().flatten().map(|table| table.oid).collect::<BTreeSet<_>>()
+            descriptor
+                .tables
+                .values()
+                .flatten()
+                .map(|table| table.oid)
+                .collect::<BTreeSet<_>>()
         };
         !oids(self).is_disjoint(&oids(other))
     }
@@ -214,8 +230,16 @@ impl PublicationDefinition {
             ("delete", self.delete),
             ("truncate", self.truncate),
         ];
-        let names: Vec<&str> = all.into_iter().filter(|(_, on)| *on).map(|(name, _)| name).collect();
-        if names.is_empty() { "nothing".to_owned() } else { names.join(", ") }
+        let names: Vec<&str> = all
+            .into_iter()
+            .filter(|(_, on)| *on)
+            .map(|(name, _)| name)
+            .collect();
+        if names.is_empty() {
+            "nothing".to_owned()
+        } else {
+            names.join(", ")
+        }
     }
 }
 
@@ -232,7 +256,10 @@ impl PartitionDefinition {
 
 /// Returns parameters `$2` and `$3` of [`DESCRIPTOR_SQL`]: the schema names and the table names.
 pub(crate) fn table_parameters(tables: &[TableConfig]) -> (Vec<String>, Vec<String>) {
-    tables.iter().map(|t| (t.schema.clone(), t.table.clone())).unzip()
+    tables
+        .iter()
+        .map(|t| (t.schema.clone(), t.table.clone()))
+        .unzip()
 }
 
 /// Reads the current definition of the publication and the configured tables.
@@ -243,8 +270,13 @@ pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Re
         .query_one(&sql, &[&config.postgres.publication, &schemas, &tables])
         .await
         .map_err(|e| sql_error("could not read the publication definition", e))?;
-    let Json(now): Json<Descriptor> = row.try_get(0).map_err(|e| Error::bug("could not parse the publication definition").with_source(e))?;
-    Ok(Descriptor { filtered: config.postgres.row_filter, ..now })
+    let Json(now): Json<Descriptor> = row
+        .try_get(0)
+        .map_err(|e| Error::bug("could not parse the publication definition").with_source(e))?;
+    Ok(Descriptor {
+        filtered: config.postgres.row_filter,
+        ..now
+    })
 }
 
 #[cfg(test)]
@@ -262,7 +294,13 @@ mod tests {
             via_root: true,
             all_tables: false,
         };
-        let member = PublicationMember { oid: 2, xmin: "700".into(), filter: None, columns: None, excluded: false };
+        let member = PublicationMember {
+            oid: 2,
+            xmin: "700".into(),
+            filter: None,
+            columns: None,
+            excluded: false,
+        };
         let table = TableDefinition {
             oid: 3,
             kind: "p".into(),
@@ -271,7 +309,12 @@ mod tests {
             children: false,
             child: false,
         };
-        let leaf = PartitionDefinition { kind: "r".into(), persistence: "p".into(), xmin: "690".into(), traced: true };
+        let leaf = PartitionDefinition {
+            kind: "r".into(),
+            persistence: "p".into(),
+            xmin: "690".into(),
+            traced: true,
+        };
         Descriptor {
             publication: Some(publication),
             tables: [("public.o".to_owned(), Some(table))].into(),
@@ -287,6 +330,9 @@ mod tests {
         assert!(accepted.covers(&table));
         table.member.as_mut().unwrap().filter = Some("even".into());
         assert!(!accepted.covers(&table));
-        assert!(!accepted.covers(&TableDefinition { oid: 9, ..descriptor().table("public.o").unwrap().clone() }));
+        assert!(!accepted.covers(&TableDefinition {
+            oid: 9,
+            ..descriptor().table("public.o").unwrap().clone()
+        }));
     }
 }

@@ -30,14 +30,19 @@ impl RowFilters {
                    WHERE t.pubname::text = ANY ($1::text[])
                    GROUP BY c.oid HAVING bool_and(f.filter IS NOT NULL)";
         let rows = client.query(sql, &[&publications]).await;
-        let rows = rows.map_err(|e| sql_error("could not read the publication's row filters", e))?;
-        Ok(RowFilters(rows.iter().map(|row| (row.get(0), row.get(1))).collect()))
+        let rows =
+            rows.map_err(|e| sql_error("could not read the publication's row filters", e))?;
+        Ok(RowFilters(
+            rows.iter().map(|row| (row.get(0), row.get(1))).collect(),
+        ))
     }
 
     /// Returns the SQL condition for the published rows of `table`. Its column names are
     /// unqualified, so they must be unambiguous in the statement.
     pub(crate) fn condition(&self, table: u32) -> String {
-        self.0.get(&table).map_or_else(|| "true".to_owned(), |filter| format!("({filter})"))
+        self.0
+            .get(&table)
+            .map_or_else(|| "true".to_owned(), |filter| format!("({filter})"))
     }
 }
 
@@ -53,15 +58,23 @@ pub(crate) async fn check_keys(client: &Client, config: &Config) -> Result<()> {
                WHERE n.nspname = $1 AND c.relname = $2 AND a.attname::text = ANY ($3::text[]) AND NOT a.attisdropped
                ORDER BY array_position($3::text[], a.attname::text) LIMIT 1";
     for table in &config.tables {
-        let found = client.query_opt(sql, &[&table.schema, &table.table, &table.key.0]).await;
-        let found = found.map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
+        let found = client
+            .query_opt(sql, &[&table.schema, &table.table, &table.key.0])
+            .await;
+        let found =
+            found.map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
         if let Some(row) = found.filter(|row| !row.get::<_, bool>(2)) {
             let (column, fix): (String, String) =
                 (quote::text(row.get(0)).into_owned(), quote::sql(row.get(1)));
             return Err(Error::usage(
-                Diagnostic::new(format!("key column {column} of table {} allows NULL", table.name()))
-                    .with_detail("an event with a NULL key matches no row filter and would be lost silently")
-                    .with_hint(format!("run `{fix}`")),
+                Diagnostic::new(format!(
+                    "key column {column} of table {} allows NULL",
+                    table.name()
+                ))
+                .with_detail(
+                    "an event with a NULL key matches no row filter and would be lost silently",
+                )
+                .with_hint(format!("run `{fix}`")),
             ));
         }
     }

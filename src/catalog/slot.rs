@@ -7,8 +7,12 @@ use crate::error::Result;
 use crate::postgres::sql_error;
 
 pub(crate) async fn database(client: &Client) -> Result<String> {
-    let row = client.query_one("SELECT current_database()::text", &[]).await;
-    Ok(row.map_err(|e| sql_error("could not read the database name", e))?.get(0))
+    let row = client
+        .query_one("SELECT current_database()::text", &[])
+        .await;
+    Ok(row
+        .map_err(|e| sql_error("could not read the database name", e))?
+        .get(0))
 }
 
 /// Returns the bytes of WAL after the slot's `confirmed_flush_lsn`, or `None` if the slot does not
@@ -17,7 +21,10 @@ pub(crate) async fn unconfirmed_bytes(client: &Client, slot: &str) -> Result<Opt
     let sql =
         "SELECT greatest(pg_current_wal_lsn() - confirmed_flush_lsn, 0)::bigint FROM pg_replication_slots
                WHERE slot_name = $1";
-    let row = client.query_opt(sql, &[&slot]).await.map_err(|e| sql_error("could not read pg_replication_slots", e))?;
+    let row = client
+        .query_opt(sql, &[&slot])
+        .await
+        .map_err(|e| sql_error("could not read pg_replication_slots", e))?;
     Ok(row.and_then(|row| u64::try_from(row.get::<_, Option<i64>>(0)?).ok()))
 }
 
@@ -28,7 +35,10 @@ pub(crate) async fn read_slot(client: &Client, slot: &str) -> Result<Option<Slot
                       to_jsonb(s)->>'invalidation_reason', confirmed_flush_lsn,
                       (SELECT application_name FROM pg_stat_activity WHERE pid = s.active_pid)
                FROM pg_replication_slots s WHERE slot_name = $1";
-    let row = client.query_opt(sql, &[&slot]).await.map_err(|e| sql_error("could not read pg_replication_slots", e))?;
+    let row = client
+        .query_opt(sql, &[&slot])
+        .await
+        .map_err(|e| sql_error("could not read pg_replication_slots", e))?;
     Ok(row.map(|row| Slot {
         plugin: row.get(0),
         slot_type: row.get(1),

@@ -68,7 +68,14 @@ pub(crate) struct SyncCommitTracker {
 
 impl Default for SyncCommitTracker {
     fn default() -> Self {
-        SyncCommitTracker { no_waiters_up_to: Lsn::from(0), after_last_write: WaitingCommits { wal_end: Lsn::from(0), sessions: vec![] }, backoff_steps: 0 }
+        SyncCommitTracker {
+            no_waiters_up_to: Lsn::from(0),
+            after_last_write: WaitingCommits {
+                wal_end: Lsn::from(0),
+                sessions: vec![],
+            },
+            backoff_steps: 0,
+        }
     }
 }
 
@@ -114,12 +121,21 @@ mod tests {
     const LATER: Duration = Duration::from_secs(60);
 
     fn waiting(wal_end: u64, who: &[&str]) -> WaitingCommits {
-        WaitingCommits { wal_end: Lsn::from(wal_end), sessions: who.iter().map(|&who| who.to_owned()).collect() }
+        WaitingCommits {
+            wal_end: Lsn::from(wal_end),
+            sessions: who.iter().map(|&who| who.to_owned()).collect(),
+        }
     }
 
     #[test]
     fn synchronous_standby_names_can_match_the_worker() {
-        for names in ["*", "\"*\"", "FIRST 1 (a, *)", "ANY 2 (a,\"Outbox-Tailer\", b)", "outbox-tailer"] {
+        for names in [
+            "*",
+            "\"*\"",
+            "FIRST 1 (a, *)",
+            "ANY 2 (a,\"Outbox-Tailer\", b)",
+            "outbox-tailer",
+        ] {
             assert!(matches_worker(names), "{names}");
         }
         for names in ["", "a", "FIRST 1 (a, b)", "\"outbox-tailer-2\""] {
@@ -161,6 +177,9 @@ mod tests {
             now += BACKOFF_UNIT;
         }
         assert!((8..=14).contains(&writes), "{writes} writes in a minute");
-        assert!(waits.should_write(&open(end + 50), Duration::ZERO), "WAL from other sessions triggers a write immediately");
+        assert!(
+            waits.should_write(&open(end + 50), Duration::ZERO),
+            "WAL from other sessions triggers a write immediately"
+        );
     }
 }

@@ -25,15 +25,34 @@ pub(crate) async fn tables(
     let mut tables = Vec::new();
     for table in &config.tables {
         let oid = accepted.table(&table.name()).map(|table| table.oid);
-        let oid = oid.ok_or_else(|| Error::bug(format!("table {} is missing from the recorded publication definition", table.name())))?;
+        let oid = oid.ok_or_else(|| {
+            Error::bug(format!(
+                "table {} is missing from the recorded publication definition",
+                table.name()
+            ))
+        })?;
         let columns = read_columns(client, table).await?;
-        tables.push(Source { outbox: table.outbox.clone(), oid, shared: None, columns });
+        tables.push(Source {
+            outbox: table.outbox.clone(),
+            oid,
+            shared: None,
+            columns,
+        });
     }
     let topic = |(name, facts): (&String, &TopicDescription)| {
         let partitions = placement.get(name).copied().unwrap_or(facts.partitions);
-        topic(config, name, partitions, facts.max_message_bytes, client_limit_bytes)
+        topic(
+            config,
+            name,
+            partitions,
+            facts.max_message_bytes,
+            client_limit_bytes,
+        )
     };
-    Ok(Sources { tables, topics: kafka.topics.iter().map(topic).collect() })
+    Ok(Sources {
+        tables,
+        topics: kafka.topics.iter().map(topic).collect(),
+    })
 }
 
 /// Builds the metadata of one topic: its partition count and record size limits.
@@ -49,6 +68,10 @@ pub(crate) fn topic(
     TopicMetadata {
         name: name.to_owned(),
         partitions,
-        limits: Limits { topic: max_message_bytes, client, compressed },
+        limits: Limits {
+            topic: max_message_bytes,
+            client,
+            compressed,
+        },
     }
 }

@@ -14,15 +14,17 @@ use serde_json::json;
 use tokio_postgres::IsolationLevel;
 use tokio_postgres::error::SqlState;
 
-use crate::core::Diagnostic;
-use crate::core::quote::Command;
-use crate::core::plural::counted;
 use crate::catalog::descriptor::{Descriptor, DescriptorDiff, is_recreated};
 use crate::cli::AcceptGapArgs;
 use crate::config::Config;
+use crate::core::Diagnostic;
 use crate::core::Lsn;
+use crate::core::plural::counted;
+use crate::core::quote::Command;
 use crate::core::start_check::Server;
-use crate::core::start_check::consistent_point::{self as point, ConsistencyCheck, Signal, Verdict};
+use crate::core::start_check::consistent_point::{
+    self as point, ConsistencyCheck, Signal, Verdict,
+};
 use crate::error::{Error, Result};
 use crate::output::print;
 use crate::ownership::{Ownership, OwnershipPhase};
@@ -31,11 +33,11 @@ use crate::postgres::{self, sql_error};
 use crate::setup::locks::lock_out_writers;
 use crate::state::acknowledged::DeliveryProof;
 use crate::state::audit::AuditAction;
-use crate::state::slot_state::SlotState;
 use crate::state::consistent_point;
 use crate::state::position::{self, PositionRow};
 use crate::state::problem::StartProblem;
 use crate::state::refusal::LastRefusal;
+use crate::state::slot_state::SlotState;
 use crate::state::snapshot::StateSnapshot;
 use crate::stored::slot_changes;
 
@@ -84,34 +86,67 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
 
     // All later steps share one snapshot. It is taken under the table lock, so every transaction
     // that wrote before the publication was repaired has ended.
-    lock_out_writers(&reader.client, &config.tables, Duration::from_secs(args.wait)).await?;
-    let build = sql.client.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
+    lock_out_writers(
+        &reader.client,
+        &config.tables,
+        Duration::from_secs(args.wait),
+    )
+    .await?;
+    let build = sql
+        .client
+        .build_transaction()
+        .isolation_level(IsolationLevel::RepeatableRead);
     let transaction = build.start().await.map_err(failed)?;
-    let here = transaction.query_one("SELECT pg_current_wal_insert_lsn()", &[]).await;
+    let here = transaction
+        .query_one("SELECT pg_current_wal_insert_lsn()", &[])
+        .await;
     let here: Lsn = here.map_err(failed)?.get(0);
     let now = position::describe(&transaction, config).await?;
-    reader.client.batch_execute("ROLLBACK").await.map_err(failed)?;
+    reader
+        .client
+        .batch_execute("ROLLBACK")
+        .await
+        .map_err(failed)?;
     let gap = known.gap(config, &now)?;
     let resume = gap.resume.unwrap_or(here);
 
     let row = &known.row;
-    let delivered = SlotState { slot: name.clone(), row: row.clone(), confirmed: gap.delivered };
+    let delivered = SlotState {
+        slot: name.clone(),
+        row: row.clone(),
+        confirmed: gap.delivered,
+    };
     let proof = DeliveryProof::new(&reader.client, &[delivered], Duration::ZERO).await?;
-    let left_out =
-        slot_changes::record_not_streamed(&transaction, &mut reader.client, config, &now, gap.resume, proof.as_ref())
-            .await?;
+    let left_out = slot_changes::record_not_streamed(
+        &transaction,
+        &mut reader.client,
+        config,
+        &now,
+        gap.resume,
+        proof.as_ref(),
+    )
+    .await?;
     let mut descriptor = now.with_partitions_traced();
     for (key, leaf) in &row.descriptor.leaves {
-        descriptor.leaves.entry(key.clone()).or_insert_with(|| leaf.clone()); // remember detached partitions
+        descriptor
+            .leaves
+            .entry(key.clone())
+            .or_insert_with(|| leaf.clone()); // remember detached partitions
     }
     // The epoch is incremented, so that workers do not compare the new position with the one that
     // they remember.
-    let moved = position::skip_gap(&transaction, name, row, resume, gap.timeline, &descriptor).await;
-    if moved.as_ref().is_err_and(|e| e.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE)) {
+    let moved =
+        position::skip_gap(&transaction, name, row, resume, gap.timeline, &descriptor).await;
+    if moved
+        .as_ref()
+        .is_err_and(|e| e.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE))
+    {
         return Ok(false);
     }
     if !moved.map_err(failed)? {
-        return Err(Error::transient(format!("could not accept the gap: a worker has acquired replication slot {name} in the meantime")));
+        return Err(Error::transient(format!(
+            "could not accept the gap: a worker has acquired replication slot {name} in the meantime"
+        )));
     }
     let detail = json!({
         "gap": gap.cause,
@@ -120,19 +155,28 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         "rows_not_streamed": left_out,
         "reason": args.reason,
     });
-    AuditAction::AcceptGap.record(&transaction, name, &detail).await?;
+    AuditAction::AcceptGap
+        .record(&transaction, name, &detail)
+        .await?;
     if args.dry_run {
         transaction.rollback().await.map_err(failed)?;
     } else {
         transaction.commit().await.map_err(failed)?;
     }
-    let text = if args.json { format!("{detail}\n") } else { summary(&gap, resume, left_out, args.dry_run) };
+    let text = if args.json {
+        format!("{detail}\n")
+    } else {
+        summary(&gap, resume, left_out, args.dry_run)
+    };
     print(&text).map(|_| true)
 }
 
 fn summary(gap: &AcceptedGap, resume: Lsn, left_out: u64, dry_run: bool) -> String {
-    let (accepted, resumes, are) =
-        if dry_run { ("would accept", "would resume", "would be") } else { ("accepted", "resumes", "are") };
+    let (accepted, resumes, are) = if dry_run {
+        ("would accept", "would resume", "would be")
+    } else {
+        ("accepted", "resumes", "are")
+    };
     let rows = match left_out {
         0 => "every event in the outbox is already published or will still be streamed".to_owned(),
         n => format!(
@@ -140,7 +184,10 @@ fn summary(gap: &AcceptedGap, resume: Lsn, left_out: u64, dry_run: bool) -> Stri
             counted(n, "event")
         ),
     };
-    format!("{accepted} the gap: {}\nstreaming {resumes} at {resume}: {rows}\n", gap.cause)
+    format!(
+        "{accepted} the gap: {}\nstreaming {resumes} at {resume}: {rows}\n",
+        gap.cause
+    )
 }
 
 /// The state of the slot, the position row and the witness record, from which the gap is
@@ -169,29 +216,56 @@ impl GapEvidence {
         }
         let snapshot = snapshot.require_witness()?;
         let problem = match snapshot.start() {
-            Err(problem) if !matches!(problem, StartProblem::SlotAhead(_) | StartProblem::ModifiedExternally(_)) => {
+            Err(problem)
+                if !matches!(
+                    problem,
+                    StartProblem::SlotAhead(_) | StartProblem::ModifiedExternally(_)
+                ) =>
+            {
                 return Err(problem.error());
             }
             start => start.err(),
         };
-        let StateSnapshot { server, slot, row, witness, has_persistent_refusal: has_lasting_refusal, .. } = snapshot;
+        let StateSnapshot {
+            server,
+            slot,
+            row,
+            witness,
+            has_persistent_refusal: has_lasting_refusal,
+            ..
+        } = snapshot;
         let (Some(row), Some(confirmed)) = (row, slot.and_then(|slot| slot.confirmed)) else {
-            return Err(Error::bug("the start check passed although the replication slot or its position row is missing"));
+            return Err(Error::bug(
+                "the start check passed although the replication slot or its position row is missing",
+            ));
         };
-        let witness = witness.flatten().filter(|witness| witness.timeline == server.system.timeline);
+        let witness = witness
+            .flatten()
+            .filter(|witness| witness.timeline == server.system.timeline);
         let witnessed = witness.map_or(Lsn::from(0), |witness| witness.position);
-        let by_hand =
-            row.refusal.as_ref().filter(|_| has_lasting_refusal).map(|record| record.error().cause());
+        let by_hand = row
+            .refusal
+            .as_ref()
+            .filter(|_| has_lasting_refusal)
+            .map(|record| record.error().cause());
         let torn = match (problem, by_hand) {
             (Some(StartProblem::SlotAhead(what)), None) => Some((what, row.confirmed)),
             // Neither the slot nor the position row can be trusted, so only the witness record
             // counts.
             (Some(StartProblem::SlotAhead(what)), Some(_)) => Some((what, witnessed)),
-            (Some(StartProblem::ModifiedExternally(what)), _) | (_, Some(what)) => Some((what, witnessed.max(confirmed))),
+            (Some(StartProblem::ModifiedExternally(what)), _) | (_, Some(what)) => {
+                Some((what, witnessed.max(confirmed)))
+            }
             _ => None,
         };
         let search = consistent_point::locate(config, sql, wait).await?;
-        Ok(GapEvidence { server, confirmed, row, mismatch: torn, search })
+        Ok(GapEvidence {
+            server,
+            confirmed,
+            row,
+            mismatch: torn,
+            search,
+        })
     }
 
     /// Determines the gap, given the current publication definition `now`.
@@ -213,7 +287,9 @@ impl GapEvidence {
             DescriptorDiff::None | DescriptorDiff::NewPartitions(_) => None,
         };
         if let Some(problem) = now.problem_message(publication) {
-            return Err(Error::usage(Diagnostic::new(problem.to_string()).with_hint("fix that before accepting the gap")));
+            return Err(Error::usage(
+                Diagnostic::new(problem.to_string()).with_hint("fix that before accepting the gap"),
+            ));
         }
         let delivered = torn.as_ref().map_or(position, |(_, delivered)| *delivered);
         let from = delivered.max(self.confirmed);
@@ -228,10 +304,18 @@ impl GapEvidence {
                 point::ConsistencyGap::Partial(_) => resume,
                 _ => None,
             };
-            let causes =
-                [torn.map(|(what, _)| what), changed, Some(skips.explain(name, from).cause().to_owned())];
+            let causes = [
+                torn.map(|(what, _)| what),
+                changed,
+                Some(skips.explain(name, from).cause().to_owned()),
+            ];
             let what = causes.into_iter().flatten().collect::<Vec<_>>().join("; ");
-            return Ok(AcceptedGap { cause: what, delivered, resume, timeline: self.server.system.timeline });
+            return Ok(AcceptedGap {
+                cause: what,
+                delivered,
+                resume,
+                timeline: self.server.system.timeline,
+            });
         }
         if torn.is_none() && changed.is_none() {
             // A table rename is visible only in the WAL. Skip just the transaction that wrote under
@@ -239,7 +323,10 @@ impl GapEvidence {
             let record = self.row.refusal.as_ref();
             let renamed = record.and_then(LastRefusal::renamed_at);
             if let Some(at) = renamed.filter(|at| *at >= position) {
-                let what = record.map(LastRefusal::message).unwrap_or_default().to_owned();
+                let what = record
+                    .map(LastRefusal::message)
+                    .unwrap_or_default()
+                    .to_owned();
                 return Ok(AcceptedGap {
                     cause: what,
                     delivered: position,
@@ -249,9 +336,16 @@ impl GapEvidence {
             }
         }
         let Some(what) = torn.as_ref().map(|(what, _)| what).or(changed.as_ref()) else {
-            return Err(Error::usage(format!("replication slot {name} has no gap: a worker can resume streaming at {position}")));
+            return Err(Error::usage(format!(
+                "replication slot {name} has no gap: a worker can resume streaming at {position}"
+            )));
         };
-        Ok(AcceptedGap { cause: what.clone(), delivered, resume, timeline })
+        Ok(AcceptedGap {
+            cause: what.clone(),
+            delivered,
+            resume,
+            timeline,
+        })
     }
 
     /// Returns why the slot does not decode everything that commits at or after `from`.

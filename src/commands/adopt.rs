@@ -26,13 +26,13 @@ use crate::config::{self, Config, TableConfig};
 use crate::core::quote::Command;
 use crate::core::start_check::{Slot, WORKER_NAME};
 use crate::core::{Diagnostic, Lsn};
-use crate::debezium::differences::RecordDifference;
 use crate::debezium::compare::RecordComparison;
+use crate::debezium::differences::RecordDifference;
 use crate::debezium::plan::AdoptionPlan;
-use crate::debezium::{differences, compare, connector};
+use crate::debezium::{compare, connector, differences};
 use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::postgres::require_replication;
-use crate::output::{print, print_verbatim, outln, visible};
+use crate::output::{outln, print, print_verbatim, visible};
 use crate::postgres::{self, sql_error};
 use crate::setup::fresh::open_transactions;
 use crate::setup::init::{Init, InitOptions};
@@ -59,8 +59,13 @@ pub(crate) async fn adopt(common: &GlobalArgs, args: &AdoptArgs) -> Result<()> {
     });
     let config = config.transpose()?;
     let ours = config.as_ref().map(|config| &config.postgres);
-    let (plan, database) =
-        connector::read(&args.connector, args.worker.as_deref(), common.brokers.as_deref(), ours).await?;
+    let (plan, database) = connector::read(
+        &args.connector,
+        args.worker.as_deref(),
+        common.brokers.as_deref(),
+        ours,
+    )
+    .await?;
     let lines: String = plan.lines.iter().map(|line| format!("{line}\n")).collect();
     print(&lines)?;
     let Some(config) = config else {
@@ -79,17 +84,29 @@ pub(crate) async fn adopt(common: &GlobalArgs, args: &AdoptArgs) -> Result<()> {
         return output_configuration(&plan, args.write.as_deref());
     };
     print("\n")?;
-    interruptible(async { take_over(&config, args, &plan).await.map_err(with_rerun_hint) }).await
+    interruptible(async {
+        take_over(&config, args, &plan)
+            .await
+            .map_err(with_rerun_hint)
+    })
+    .await
 }
 
 /// Formats one line, marked with `!`, for each difference that consumers would notice.
 fn format_differences(noticed: &[RecordDifference]) -> String {
-    noticed.iter().map(|(place, what)| format!("! {}: {}\n", visible(place), visible(what))).collect()
+    noticed
+        .iter()
+        .map(|(place, what)| format!("! {}: {}\n", visible(place), visible(what)))
+        .collect()
 }
 
 /// Adds the hint to rerun the command to a transient error. Completed steps are kept.
 fn with_rerun_hint(e: Error) -> Error {
-    if e.kind == ErrorKind::Transient { Error::transient(e.diagnostic().with_hint("run this command again to resume")) } else { e }
+    if e.kind == ErrorKind::Transient {
+        Error::transient(e.diagnostic().with_hint("run this command again to resume"))
+    } else {
+        e
+    }
 }
 
 fn output_configuration(plan: &AdoptionPlan, to: Option<&Path>) -> Result<()> {
@@ -100,8 +117,11 @@ fn output_configuration(plan: &AdoptionPlan, to: Option<&Path>) -> Result<()> {
     let mut file = std::fs::File::create_new(path).map_err(cannot)?;
     file.write_all(plan.file.as_bytes()).map_err(cannot)?;
     if let Some(advice) = second_slot_advice(plan) {
-        return print(&format!("wrote {}; review it. Note that {advice}\n", visible(&path.to_string_lossy())))
-            .map(drop);
+        return print(&format!(
+            "wrote {}; review it. Note that {advice}\n",
+            visible(&path.to_string_lossy())
+        ))
+        .map(drop);
     }
     print(&format!(
         "wrote {}; review it. To compare the records that it produces with those in Kafka, without changing anything, run: {}\n",
@@ -129,28 +149,51 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
         let why = "Debezium delivers exactly once; unless this is set to \"exactly_once\", consumers will see duplicates after a crash";
         noticed.push(("kafka.delivery".to_owned(), why.to_owned()));
     }
-    let (unsure, sure): (Vec<String>, Vec<String>) =
-        plan.differences.iter().cloned().partition(|name| plan.unconfirmed.contains(name));
+    let (unsure, sure): (Vec<String>, Vec<String>) = plan
+        .differences
+        .iter()
+        .cloned()
+        .partition(|name| plan.unconfirmed.contains(name));
     // A dry run defers this error, so that it still compares records.
     let mut settings_verdict = check_differences(args, &sure, &noticed);
     if !args.dry_run {
         std::mem::replace(&mut settings_verdict, Ok(()))?;
     }
-    let settings = InitOptions { wait: args.wait, dry_run: args.dry_run, ..InitOptions::default() };
+    let settings = InitOptions {
+        wait: args.wait,
+        dry_run: args.dry_run,
+        ..InitOptions::default()
+    };
     let sql = postgres::connect(&config.postgres).await?;
-    let mut adoption = Adoption { plan, init: Init { config, args: &settings, sql, epoch: 0, ownership_column: None } };
+    let mut adoption = Adoption {
+        plan,
+        init: Init {
+            config,
+            args: &settings,
+            sql,
+            epoch: 0,
+            ownership_column: None,
+        },
+    };
     if !args.dry_run {
         adoption.init.acquire_command_lock().await?;
     }
     let slot = adoption.slot().await?;
     if adoption.init.row().await?.is_some() {
         adoption.check_no_other_client().await?;
-        return print(&format!("replication slot {} is already adopted; start the worker with `outbox-tailer run`\n", plan.slot)).map(drop);
+        return print(&format!(
+            "replication slot {} is already adopted; start the worker with `outbox-tailer run`\n",
+            plan.slot
+        ))
+        .map(drop);
     }
     if slot.confirmed.is_none() {
         return Err(Error::transient(
-            Diagnostic::new(format!("replication slot {} is still being created", plan.slot))
-                .with_hint("wait for that, and for any snapshot that Debezium takes afterwards"),
+            Diagnostic::new(format!(
+                "replication slot {} is still being created",
+                plan.slot
+            ))
+            .with_hint("wait for that, and for any snapshot that Debezium takes afterwards"),
         ));
     }
     adoption.preconditions().await?;
@@ -159,13 +202,19 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     noticed.extend(compared.differences.iter().cloned());
     print(&format!("{compared}\n"))?;
     // Records that match settle the differences that the connector's file could not rule out.
-    check_differences(args, if compared.all_equal() { &[] } else { &unsure }, &noticed)?;
+    check_differences(
+        args,
+        if compared.all_equal() { &[] } else { &unsure },
+        &noticed,
+    )?;
     settings_verdict?;
     adoption.init.prepare_witness().await?;
     adoption.init.migrate().await?;
     adoption.init.create_publication().await?;
     if args.dry_run {
-        outln!("-- wait until Debezium has confirmed all WAL written up to this point, then until it is stopped");
+        outln!(
+            "-- wait until Debezium has confirmed all WAL written up to this point, then until it is stopped"
+        );
         adoption.init.adopt(&slot).await?;
         return print(&format!("{compared}\n")).map(drop);
     }
@@ -179,7 +228,10 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     // Under load, the newest rows were inserted after Debezium stopped, so the last comparison
     // might find no records.
     let compared = if last.records > 0 { last } else { compared };
-    print(&format!("start the worker with `outbox-tailer run`\n{compared}\n")).map(drop)
+    print(&format!(
+        "start the worker with `outbox-tailer run`\n{compared}\n"
+    ))
+    .map(drop)
 }
 
 fn check_configuration(config: &Config, plan: &AdoptionPlan) -> Result<()> {
@@ -189,14 +241,21 @@ fn check_configuration(config: &Config, plan: &AdoptionPlan) -> Result<()> {
     let slot = &config.postgres.slot;
     let publication = &config.postgres.publication;
     if *slot != plan.slot {
-        let fact = format!("postgres.slot is {slot}, but the connector uses replication slot {}", plan.slot);
-        return Err(Error::usage(Diagnostic::new(fact).with_hint("set postgres.slot to the connector's slot")));
+        let fact = format!(
+            "postgres.slot is {slot}, but the connector uses replication slot {}",
+            plan.slot
+        );
+        return Err(Error::usage(
+            Diagnostic::new(fact).with_hint("set postgres.slot to the connector's slot"),
+        ));
     }
     if *publication == plan.publication {
         return Err(Error::usage(
-            Diagnostic::new(format!("postgres.publication is {publication}, which is Debezium's publication"))
-                .with_detail("it must stay unchanged so that you can switch back to Debezium")
-                .with_hint("choose another name"),
+            Diagnostic::new(format!(
+                "postgres.publication is {publication}, which is Debezium's publication"
+            ))
+            .with_detail("it must stay unchanged so that you can switch back to Debezium")
+            .with_hint("choose another name"),
         ));
     }
     Ok(())
@@ -204,16 +263,28 @@ fn check_configuration(config: &Config, plan: &AdoptionPlan) -> Result<()> {
 
 /// Prints `noticed`, and fails if there are differences and `--accept-differences` is not given.
 /// The differences in `already_printed` count too.
-fn check_differences(args: &AdoptArgs, already_printed: &[String], noticed: &[RecordDifference]) -> Result<()> {
+fn check_differences(
+    args: &AdoptArgs,
+    already_printed: &[String],
+    noticed: &[RecordDifference],
+) -> Result<()> {
     print(&format_differences(noticed))?;
-    let places: Vec<&str> =
-        already_printed.iter().chain(noticed.iter().map(|(place, _)| place)).map(String::as_str).collect();
+    let places: Vec<&str> = already_printed
+        .iter()
+        .chain(noticed.iter().map(|(place, _)| place))
+        .map(String::as_str)
+        .collect();
     if places.is_empty() || args.accept_differences {
         return Ok(());
     }
     Err(Error::usage(
-        Diagnostic::new(format!("records might differ from Debezium's because of {}", visible(&places.join(", "))))
-            .with_hint("review the lines marked with !, or add --accept-differences to take over anyway"),
+        Diagnostic::new(format!(
+            "records might differ from Debezium's because of {}",
+            visible(&places.join(", "))
+        ))
+        .with_hint(
+            "review the lines marked with !, or add --accept-differences to take over anyway",
+        ),
     ))
 }
 
@@ -225,13 +296,18 @@ struct PollTimer {
 
 impl PollTimer {
     fn new(args: &InitOptions) -> Self {
-        PollTimer { deadline: Instant::now() + Duration::from_secs(args.wait), polls: 0 }
+        PollTimer {
+            deadline: Instant::now() + Duration::from_secs(args.wait),
+            polls: 0,
+        }
     }
 
     /// Sleeps until the next poll, or fails if the deadline has passed. `what` describes the wait.
     async fn sleep_or_time_out(&mut self, what: &str) -> Result<()> {
         if Instant::now() >= self.deadline {
-            return Err(Error::transient(format!("timed out {what}; nothing has changed for Debezium")));
+            return Err(Error::transient(format!(
+                "timed out {what}; nothing has changed for Debezium"
+            )));
         }
         self.polls += 1;
         // Most waits are short, so the first poll prints nothing.
@@ -255,14 +331,20 @@ impl Adoption<'_> {
         let name = &self.plan.slot;
         let Some(slot) = read_slot(client, name).await? else {
             return Err(Error::usage(
-                Diagnostic::new(format!("replication slot {name} does not exist on {}", self.init.sql.endpoint))
-                    .with_hint("check that postgres.url names the server that the connector reads from"),
+                Diagnostic::new(format!(
+                    "replication slot {name} does not exist on {}",
+                    self.init.sql.endpoint
+                ))
+                .with_hint(
+                    "check that postgres.url names the server that the connector reads from",
+                ),
             ));
         };
         if let Some(what) = slot.kind_mismatch(name, &database(client).await?) {
             return Err(Error::usage(format!("{what}, so it cannot be taken over")));
         }
-        slot.lost(name).map_or(Ok(slot), |lost| Err(StartProblem::from(lost).error()))
+        slot.lost(name)
+            .map_or(Ok(slot), |lost| Err(StartProblem::from(lost).error()))
     }
 
     async fn preconditions(&self) -> Result<()> {
@@ -270,7 +352,12 @@ impl Adoption<'_> {
         let tables = &self.init.config.tables;
         require_replication(self.init.config).await?;
         let database = database(client).await?;
-        if let Some(theirs) = self.plan.database.as_ref().filter(|theirs| **theirs != database) {
+        if let Some(theirs) = self
+            .plan
+            .database
+            .as_ref()
+            .filter(|theirs| **theirs != database)
+        {
             return Err(Error::usage(format!(
                 "postgres.url names database {database}, but the connector reads database {}",
                 visible(theirs)
@@ -281,11 +368,14 @@ impl Adoption<'_> {
         check_table_kinds(&now)?;
         // Debezium has not published a table that its publication lacks, so the file might describe
         // a different connector.
-        if let Some((table, _)) = publication::missing(client, &self.plan.publication, &now).await? {
+        if let Some((table, _)) = publication::missing(client, &self.plan.publication, &now).await?
+        {
             let publication = visible(&self.plan.publication);
             return Err(Error::usage(
-                Diagnostic::new(format!("table {table} is not in the connector's publication {publication}"))
-                    .with_hint("check that this is the connector that publishes the table's events"),
+                Diagnostic::new(format!(
+                    "table {table} is not in the connector's publication {publication}"
+                ))
+                .with_hint("check that this is the connector that publishes the table's events"),
             ));
         }
         Ok(())
@@ -300,7 +390,9 @@ impl Adoption<'_> {
             noticed.extend(differences::in_column_types(client, table, oid, self.plan).await?);
             // With `postgres.row_filter`, the worker's user-created publication is filtered too.
             if !self.init.config.postgres.row_filter {
-                noticed.extend(differences::in_publication(client, table, oid, &self.plan.publication).await?);
+                noticed.extend(
+                    differences::in_publication(client, table, oid, &self.plan.publication).await?,
+                );
             }
         }
         Ok(noticed)
@@ -309,7 +401,9 @@ impl Adoption<'_> {
     /// Compares Debezium's records with the worker's. A failure to read topics or rows is reported
     /// in the result.
     async fn compare(&mut self) -> RecordComparison {
-        let theirs = |table: &TableConfig| differences::connector_table_config(self.plan, table).map(|theirs| theirs.outbox.topic);
+        let theirs = |table: &TableConfig| {
+            differences::connector_table_config(self.plan, table).map(|theirs| theirs.outbox.topic)
+        };
         let compared = compare::compare(self.init.config, &mut self.init.sql.client, theirs).await;
         compared.unwrap_or_else(|e| RecordComparison::failed(&e))
     }
@@ -328,7 +422,10 @@ impl Adoption<'_> {
         if let Some(last) = last
             && let Some(fence) = last["fence"].as_str().and_then(|fence| fence.parse().ok())
             && let Ok(accepted) = Descriptor::deserialize(&last["accepted"])
-            && !matches!(accepted.difference(&now, &init.config.postgres.publication), DescriptorDiff::Changed(_))
+            && !matches!(
+                accepted.difference(&now, &init.config.postgres.publication),
+                DescriptorDiff::Changed(_)
+            )
             && last["publication"] == theirs
         {
             return Ok(fence);
@@ -336,7 +433,9 @@ impl Adoption<'_> {
         let fence = self.wait_for_older_transactions().await?;
         // Committing the audit row also flushes the WAL up to the barrier.
         let detail = json!({ "fence": fence.to_string(), "accepted": now, "publication": theirs });
-        AuditAction::Adopt.record(client, &self.plan.slot, &detail).await?;
+        AuditAction::Adopt
+            .record(client, &self.plan.slot, &detail)
+            .await?;
         Ok(fence)
     }
 
@@ -344,7 +443,9 @@ impl Adoption<'_> {
     async fn wait_for_older_transactions(&self) -> Result<Lsn> {
         let client = &self.init.sql.client;
         let failed = |e| sql_error("could not check for open transactions", e);
-        let next = client.query_one("SELECT pg_snapshot_xmax(pg_current_snapshot())::text", &[]).await;
+        let next = client
+            .query_one("SELECT pg_snapshot_xmax(pg_current_snapshot())::text", &[])
+            .await;
         let next: String = next.map_err(failed)?.get(0);
         let began = Instant::now();
         let mut waiting = PollTimer::new(self.init.args);
@@ -394,17 +495,30 @@ impl Adoption<'_> {
     /// Returns whether the slot has decoded any transaction. A recreated slot is confirmed up to
     /// its creation LSN while Debezium is still taking a new snapshot.
     async fn has_streamed(&self) -> Result<bool> {
-        let sql =
-            "SELECT coalesce(sum(total_txns), 0) > 0 FROM pg_stat_replication_slots WHERE slot_name = $1";
-        let row = self.init.sql.client.query_one(sql, &[&self.plan.slot]).await;
-        row.map(|row| row.get(0)).map_err(|e| sql_error("could not read pg_stat_replication_slots", e))
+        let sql = "SELECT coalesce(sum(total_txns), 0) > 0 FROM pg_stat_replication_slots WHERE slot_name = $1";
+        let row = self
+            .init
+            .sql
+            .client
+            .query_one(sql, &[&self.plan.slot])
+            .await;
+        row.map(|row| row.get(0))
+            .map_err(|e| sql_error("could not read pg_stat_replication_slots", e))
     }
 
     async fn wait_until_stopped(&self) -> Result<()> {
-        print(&format!("stop the Debezium connector {} now, and do not start it again\n", visible(&self.plan.connector)))?;
+        print(&format!(
+            "stop the Debezium connector {} now, and do not start it again\n",
+            visible(&self.plan.connector)
+        ))?;
         let mut waiting = PollTimer::new(self.init.args);
         while let Some(holder) = self.holder(&self.slot().await?).await? {
-            waiting.sleep_or_time_out(&format!("waiting for replication slot {} to be released by {holder}", self.plan.slot)).await?;
+            waiting
+                .sleep_or_time_out(&format!(
+                    "waiting for replication slot {} to be released by {holder}",
+                    self.plan.slot
+                ))
+                .await?;
         }
         Ok(())
     }
@@ -414,29 +528,40 @@ impl Adoption<'_> {
     async fn check_no_other_client(&self) -> Result<()> {
         let slot = self.slot().await?;
         let position = self.init.row().await?.map(|row| row.confirmed);
-        let holder = self.holder(&slot).await?.filter(|_| slot.holder.as_deref() != Some(WORKER_NAME));
+        let holder = self
+            .holder(&slot)
+            .await?
+            .filter(|_| slot.holder.as_deref() != Some(WORKER_NAME));
         let what = match (holder, slot.confirmed) {
             (Some(holder), _) => format!("is in use again by {holder}"),
             (None, Some(confirmed)) if Some(confirmed) > position => {
-                format!("was used by another client after the takeover, and is confirmed up to {confirmed}")
+                format!(
+                    "was used by another client after the takeover, and is confirmed up to {confirmed}"
+                )
             }
             _ => return Ok(()),
         };
         let drop = Command::tailer("drop --keep-slot");
         Err(Error::transient(
             Diagnostic::new(format!("replication slot {} {what}", self.plan.slot))
-                .with_hint(format!("stop the Debezium connector permanently, then run `{drop}`"))
+                .with_hint(format!(
+                    "stop the Debezium connector permanently, then run `{drop}`"
+                ))
                 .suggesting(drop),
         ))
     }
 
     /// Describes the session that is using the slot, if any.
     async fn holder(&self, slot: &Slot) -> Result<Option<String>> {
-        let Some(pid) = slot.active_pid else { return Ok(None) };
+        let Some(pid) = slot.active_pid else {
+            return Ok(None);
+        };
         let sql = "SELECT concat_ws(', ', 'PID ' || pid, nullif(application_name, ''), usename || coalesce(' from ' || host(client_addr), ''))
                    FROM pg_stat_activity WHERE pid = $1";
         let row = self.init.sql.client.query_opt(sql, &[&pid]).await;
         let row = row.map_err(|e| sql_error("could not read pg_stat_activity", e))?;
-        Ok(Some(row.map_or(format!("PID {pid}"), |row| visible(row.get(0)).into_owned())))
+        Ok(Some(row.map_or(format!("PID {pid}"), |row| {
+            visible(row.get(0)).into_owned()
+        })))
     }
 }

@@ -15,18 +15,17 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_postgres::{Client, IsolationLevel, Portal, Transaction};
 
-use crate::core::Diagnostic;
-use crate::core::plural::counted;
-use crate::setup::errors::no_position_row;
 use crate::catalog::columns::check_columns;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters::RowFilters;
 use crate::catalog::tables::tables;
 use crate::cli::BackfillArgs;
 use crate::config::{Config, TableConfig, split_name};
+use crate::core::Diagnostic;
 use crate::core::Lsn;
 use crate::core::event::{Header, NullKey};
 use crate::core::outbox::ColumnName;
+use crate::core::plural::counted;
 use crate::core::quote;
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
@@ -34,13 +33,14 @@ use crate::kafka;
 use crate::output::{ProgressMeter, Waiter, note, print};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, sql_error, use_walsender_search_path};
+use crate::setup::errors::no_position_row;
 use crate::signals::interruptible;
 use crate::state::backfill::{BackfillCursor, BackfillRun};
 use crate::state::{not_streamed, position};
 use crate::stored::catch_up::wait_until_published;
 use crate::stored::omitted::BackfillCounts;
 use crate::stored::publisher::{Publisher, producer};
-use crate::stored::reading::{self, unreadable, disable_timeouts};
+use crate::stored::reading::{self, disable_timeouts, unreadable};
 use crate::stored::rows::StoredTable;
 use crate::stored::topics::topics_of_matching_rows;
 
@@ -76,37 +76,71 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     }
     order_check.rollback().await.map_err(unreadable)?;
     check_encoding(&config, &mut selected).await?;
-    if selected.iter().any(|part| !part.stored.unconvertible.is_empty()) {
+    if selected
+        .iter()
+        .any(|part| !part.stored.unconvertible.is_empty())
+    {
         counts = count(client, slot, &selected).await?;
     }
     if args.dry_run {
         let text = if args.json {
-            format!("{}\n", json!({ "events": counts.events, "omitted": counts.omitted_json() }))
+            format!(
+                "{}\n",
+                json!({ "events": counts.events, "omitted": counts.omitted_json() })
+            )
         } else {
-            format!("would publish {}\n{}", counted(counts.events, "event"), counts.omitted_lines())
+            format!(
+                "would publish {}\n{}",
+                counted(counts.events, "event"),
+                counts.omitted_lines()
+            )
         };
         return print(&text).map(drop);
     }
     // A separate transactional id keeps this producer from fencing the running worker.
     let (producer, facts) = producer(&config, client, "/backfill").await?;
-    let placement = kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &facts)?;
+    let placement =
+        kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &facts)?;
     let mut marked = config.clone();
-    marked
-        .tables
-        .iter_mut()
-        .for_each(|table| table.outbox.headers.push(Header::Column(HEADER.to_owned(), ColumnName::new(""))));
-    let bound = tables(client, &marked, &now, &facts, &placement, producer.max_message_bytes).await?;
+    marked.tables.iter_mut().for_each(|table| {
+        table
+            .outbox
+            .headers
+            .push(Header::Column(HEADER.to_owned(), ColumnName::new("")))
+    });
+    let bound = tables(
+        client,
+        &marked,
+        &now,
+        &facts,
+        &placement,
+        producer.max_message_bytes,
+    )
+    .await?;
 
     if !args.not_streamed {
         lock_out_prune(client, args.wait).await?; // prune never deletes rows listed in not_streamed
     }
     let run = BackfillRun::begin(client, slot, &selection(&config, args), args.again).await?;
-    let total =
-        if skip_published(&run, &mut selected) { count(client, slot, &selected).await?.events } else { counts.events };
-    selected.iter_mut().for_each(|part| part.stored.set_extra_value(run.id.to_string()));
+    let total = if skip_published(&run, &mut selected) {
+        count(client, slot, &selected).await?.events
+    } else {
+        counts.events
+    };
+    selected
+        .iter_mut()
+        .for_each(|part| part.stored.set_extra_value(run.id.to_string()));
     let mut publisher = Publisher::new(&config, bound, producer, Some(args.rate));
-    for TableSelection { stored, condition, .. } in &selected {
-        publisher.add_topics(topics_of_matching_rows(client, &config, &stored.topic, &stored.from, condition).await?).await?;
+    for TableSelection {
+        stored, condition, ..
+    } in &selected
+    {
+        publisher
+            .add_topics(
+                topics_of_matching_rows(client, &config, &stored.topic, &stored.from, condition)
+                    .await?,
+            )
+            .await?;
     }
     let mut backfill = Backfill {
         config: &config,
@@ -141,12 +175,18 @@ async fn select(
             if keyless && table.null_key != NullKey::Spread {
                 continue;
             }
-            let stored = StoredTable::read(client, &config.postgres.slot, table, oid).await?.with_row_filters(&filters);
+            let stored = StoredTable::read(client, &config.postgres.slot, table, oid)
+                .await?
+                .with_row_filters(&filters);
             let mut selection = condition(client, args, &stored).await?;
             if args.not_streamed {
                 selection = format!("{selection} AND {}", stored.not_streamed);
             }
-            let has_key = format!("{} IS {}NULL", stored.key, if keyless { "" } else { "NOT " });
+            let has_key = format!(
+                "{} IS {}NULL",
+                stored.key,
+                if keyless { "" } else { "NOT " }
+            );
             // An event with a NULL id can never have been published.
             let mut condition = format!("{} IS NOT NULL AND {has_key} AND {selection}", stored.id);
             if let Some(column) = &stored.owner_column {
@@ -156,7 +196,13 @@ async fn select(
                 selection = format!("{selection} AND {has_key}");
             }
             let stored = if keyless { stored.keyless() } else { stored };
-            selected.push(TableSelection { stored, selection, condition, keyless, from: None });
+            selected.push(TableSelection {
+                stored,
+                selection,
+                condition,
+                keyless,
+                from: None,
+            });
         }
     }
     Ok(selected)
@@ -169,16 +215,31 @@ fn skip_published(run: &BackfillRun, selected: &mut Vec<TableSelection>) -> bool
         let from = match &run.cursor {
             None => "the beginning".to_owned(),
             Some(BackfillCursor { at: None, .. }) => "the events without a key".to_owned(),
-            Some(BackfillCursor { at: Some(id), keyless: true, .. }) => {
-                format!("event {} (among the events without a key)", quote::value(id))
+            Some(BackfillCursor {
+                at: Some(id),
+                keyless: true,
+                ..
+            }) => {
+                format!(
+                    "event {} (among the events without a key)",
+                    quote::value(id)
+                )
             }
             Some(BackfillCursor { at: Some(key), .. }) => format!("key {}", quote::value(key)),
         };
-        note(&format!("backfill {} did not finish; resuming from {from} (use --again to start over)", run.id));
+        note(&format!(
+            "backfill {} did not finish; resuming from {from} (use --again to start over)",
+            run.id
+        ));
     }
-    let Some(place) = &run.cursor else { return false };
-    let is_there = |part: &TableSelection| part.stored.name == place.table && part.keyless == place.keyless;
-    let Some(at) = selected.iter().position(is_there) else { return false };
+    let Some(place) = &run.cursor else {
+        return false;
+    };
+    let is_there =
+        |part: &TableSelection| part.stored.name == place.table && part.keyless == place.keyless;
+    let Some(at) = selected.iter().position(is_there) else {
+        return false;
+    };
     selected.drain(..at); // the interrupted run finished these
     selected[0].from.clone_from(&place.at);
     true
@@ -187,14 +248,22 @@ fn skip_published(run: &BackfillRun, selected: &mut Vec<TableSelection>) -> bool
 /// Rejects selected rows that the server cannot convert to UTF-8. Rows that an operator has skipped
 /// are excluded instead, because the worker never published them either.
 async fn check_encoding(config: &Config, selected: &mut [TableSelection]) -> Result<()> {
-    let Some(encoding) = Utf8Converter::of(&config.postgres).await? else { return Ok(()) };
+    let Some(encoding) = Utf8Converter::of(&config.postgres).await? else {
+        return Ok(());
+    };
     for part in selected {
-        for unconvertible in part.stored.find_unconvertible(config, &encoding, &part.condition()).await? {
+        for unconvertible in part
+            .stored
+            .find_unconvertible(config, &encoding, &part.condition())
+            .await?
+        {
             if !part.stored.is_skipped(unconvertible.id.as_bytes()) {
                 let refusal = unconvertible.refusal(&part.stored.name);
                 return Err(Error::new(
                     refusal.kind,
-                    refusal.diagnostic().with_hint("correct the row, or exclude it from the backfill's selection"),
+                    refusal
+                        .diagnostic()
+                        .with_hint("correct the row, or exclude it from the backfill's selection"),
                 ));
             }
             part.stored.exclude(unconvertible);
@@ -207,8 +276,16 @@ async fn check_encoding(config: &Config, selected: &mut [TableSelection]) -> Res
 async fn lock_out_prune(client: &Client, wait: u64) -> Result<()> {
     let waiting = Waiter::new(Duration::from_secs(wait));
     let lock = "SELECT pg_try_advisory_lock_shared(hashtextextended('outbox-tailer prune', 0))";
-    while !client.query_one(lock, &[]).await.map_err(unreadable)?.get::<_, bool>(0) {
-        let given_up = || "`outbox-tailer prune` is running and might delete the rows selected for this backfill".to_owned();
+    while !client
+        .query_one(lock, &[])
+        .await
+        .map_err(unreadable)?
+        .get::<_, bool>(0)
+    {
+        let given_up = || {
+            "`outbox-tailer prune` is running and might delete the rows selected for this backfill"
+                .to_owned()
+        };
         waiting.pause(Duration::from_millis(100), given_up).await?;
     }
     Ok(())
@@ -265,7 +342,9 @@ async fn condition(client: &Client, args: &BackfillArgs, table: &StoredTable) ->
         (!values.is_empty()).then(|| format!("{column} IN ({})", values.join(", ")))
     };
     let compare = |column: &str, operator: &str, value: &Option<String>| {
-        value.as_ref().map(|value| format!("{column} {operator} {}", escape_literal(value)))
+        value
+            .as_ref()
+            .map(|value| format!("{column} {operator} {}", escape_literal(value)))
     };
     all.extend(one_of(key, &args.key));
     all.extend(one_of(id, &args.id));
@@ -295,12 +374,21 @@ async fn condition(client: &Client, args: &BackfillArgs, table: &StoredTable) ->
 /// Returns the SQL expression for a row's commit time. It is `-infinity` if the server has
 /// discarded the timestamp.
 async fn commit_time(client: &Client) -> Result<String> {
-    let tracked = client.query_one("SELECT current_setting('track_commit_timestamp')::boolean", &[]).await;
+    let tracked = client
+        .query_one(
+            "SELECT current_setting('track_commit_timestamp')::boolean",
+            &[],
+        )
+        .await;
     if !tracked.map_err(unreadable)?.get::<_, bool>(0) {
         return Err(Error::usage(
             Diagnostic::new("cannot apply --since or --until")
-                .with_detail("the server does not record commit timestamps (track_commit_timestamp is off)")
-                .with_hint("use --time-column to name the column that holds each event's creation time"),
+                .with_detail(
+                    "the server does not record commit timestamps (track_commit_timestamp is off)",
+                )
+                .with_hint(
+                    "use --time-column to name the column that holds each event's creation time",
+                ),
         ));
     }
     Ok("coalesce(pg_xact_commit_timestamp(r.xmin), '-infinity')".to_owned())
@@ -334,15 +422,22 @@ impl TableSelection {
 
     async fn check_order(&self, config: &Config, transaction: &Transaction<'_>) -> Result<()> {
         let is_wanted = |_: &[u8], id: &[u8]| !self.stored.is_skipped(id);
-        self.stored.check_order(config, transaction, &self.condition(), is_wanted).await
+        self.stored
+            .check_order(config, transaction, &self.condition(), is_wanted)
+            .await
     }
 }
 
 async fn count(client: &Client, slot: &str, selected: &[TableSelection]) -> Result<BackfillCounts> {
-    client.batch_execute("SET statement_timeout = 0").await.map_err(unreadable)?;
+    client
+        .batch_execute("SET statement_timeout = 0")
+        .await
+        .map_err(unreadable)?;
     let mut counts = BackfillCounts::default();
     for part in selected {
-        counts.add(client, slot, &part.stored, &part.remaining(&part.selection)).await?;
+        counts
+            .add(client, slot, &part.stored, &part.remaining(&part.selection))
+            .await?;
     }
     Ok(counts)
 }
@@ -365,16 +460,28 @@ struct Backfill<'a> {
 }
 
 impl Backfill<'_> {
-    async fn publish(&mut self, reader: &mut Client, selected: &mut [TableSelection]) -> Result<()> {
+    async fn publish(
+        &mut self,
+        reader: &mut Client,
+        selected: &mut [TableSelection],
+    ) -> Result<()> {
         let mut at = 0;
         // Tables share one snapshot, and one wait for the worker, until `SNAPSHOT_TIME` has passed.
         while at < selected.len() {
-            let transaction = reader.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
-            let transaction = transaction.read_only(true).start().await.map_err(unreadable)?;
+            let transaction = reader
+                .build_transaction()
+                .isolation_level(IsolationLevel::RepeatableRead);
+            let transaction = transaction
+                .read_only(true)
+                .start()
+                .await
+                .map_err(unreadable)?;
             disable_timeouts(&transaction).await?;
             // Read after the snapshot was taken, so every row in the snapshot committed before this
             // LSN.
-            let end = transaction.query_one("SELECT pg_current_wal_insert_lsn()", &[]).await;
+            let end = transaction
+                .query_one("SELECT pg_current_wal_insert_lsn()", &[])
+                .await;
             let end: Lsn = end.map_err(unreadable)?.get(0);
             self.run.boundary.get_or_insert_with(|| end.to_string());
             // The worker does not publish to a separate `--topic`, so there is no order to
@@ -387,12 +494,20 @@ impl Backfill<'_> {
             let taken = Instant::now();
             while let Some(part) = selected.get_mut(at) {
                 part.check_order(self.config, &transaction).await?; // also covers rows added since the first check
-                let statement = transaction.prepare(&part.stored.select(&part.condition())).await;
-                let portal =
-                    transaction.bind(&statement.map_err(unreadable)?, &[]).await.map_err(unreadable)?;
-                use_walsender_search_path(&transaction, true).await.map_err(unreadable)?;
+                let statement = transaction
+                    .prepare(&part.stored.select(&part.condition()))
+                    .await;
+                let portal = transaction
+                    .bind(&statement.map_err(unreadable)?, &[])
+                    .await
+                    .map_err(unreadable)?;
+                use_walsender_search_path(&transaction, true)
+                    .await
+                    .map_err(unreadable)?;
                 part.from = self.publish_snapshot(&transaction, &portal, part).await?;
-                use_walsender_search_path(&transaction, false).await.map_err(unreadable)?;
+                use_walsender_search_path(&transaction, false)
+                    .await
+                    .map_err(unreadable)?;
                 if part.from.is_some() {
                     break;
                 }
@@ -422,15 +537,21 @@ impl Backfill<'_> {
         let mut next = None;
         let mut until = None;
         loop {
-            let mut rows = pin!(transaction.query_portal_raw(portal, FETCH).await.map_err(unreadable)?);
+            let mut rows = pin!(
+                transaction
+                    .query_portal_raw(portal, FETCH)
+                    .await
+                    .map_err(unreadable)?
+            );
             let mut is_over = true;
             while let Some(row) = reading::next(&mut rows).await? {
                 is_over = false;
                 if next.is_some() {
                     continue; // discard the rest of the fetched batch
                 }
-                let until =
-                    *until.get_or_insert_with(|| Instant::now() + SNAPSHOT_TIME.max(began.elapsed() * 10));
+                let until = *until.get_or_insert_with(|| {
+                    Instant::now() + SNAPSHOT_TIME.max(began.elapsed() * 10)
+                });
                 let found = table.key_of(&row).unwrap_or_default();
                 if key.as_ref().is_none_or(|key| key != found) {
                     // A key that is not valid UTF-8 cannot serve as a resume point.
@@ -439,7 +560,8 @@ impl Backfill<'_> {
                             next = Some(text.to_owned());
                             continue;
                         }
-                        self.keys.push_back((self.publisher.rows(), text.to_owned()));
+                        self.keys
+                            .push_back((self.publisher.rows(), text.to_owned()));
                     }
                     key = Some(found.to_vec());
                 }
@@ -449,8 +571,10 @@ impl Backfill<'_> {
                 }
                 self.publisher.publish(table, &row).await?;
                 if self.args.not_streamed {
-                    self.not_streamed_ids
-                        .push_back((self.publisher.rows(), String::from_utf8_lossy(id).into_owned()));
+                    self.not_streamed_ids.push_back((
+                        self.publisher.rows(),
+                        String::from_utf8_lossy(id).into_owned(),
+                    ));
                 }
                 self.save_resume_point(part).await?;
             }
@@ -473,7 +597,11 @@ impl Backfill<'_> {
         }
         self.clear_not_streamed(&part.stored).await?;
         let acknowledged = self.publisher.acknowledged();
-        while self.keys.get(1).is_some_and(|(before, _)| *before <= acknowledged) {
+        while self
+            .keys
+            .get(1)
+            .is_some_and(|(before, _)| *before <= acknowledged)
+        {
             self.keys.pop_front();
         }
         self.saved = Instant::now();
@@ -482,20 +610,33 @@ impl Backfill<'_> {
             keyless: part.keyless,
             at: Some(key.clone()),
         });
-        self.run.save(self.client, place.as_ref(), self.published()).await
+        self.run
+            .save(self.client, place.as_ref(), self.published())
+            .await
     }
 
     /// Removes acknowledged events from `outbox_tailer.not_streamed`, which allows `prune` to
     /// delete their rows.
     async fn clear_not_streamed(&mut self, table: &StoredTable) -> Result<()> {
         let acknowledged = self.publisher.acknowledged();
-        let there = self.not_streamed_ids.partition_point(|(number, _)| *number <= acknowledged);
+        let there = self
+            .not_streamed_ids
+            .partition_point(|(number, _)| *number <= acknowledged);
         if there == 0 {
             return Ok(());
         }
-        let ids: Vec<String> = self.not_streamed_ids.drain(..there).map(|(_, id)| id).collect();
+        let ids: Vec<String> = self
+            .not_streamed_ids
+            .drain(..there)
+            .map(|(_, id)| id)
+            .collect();
         let taken = not_streamed::delete_ids(self.client, self.slot, table.oid, &ids).await;
-        taken.map(drop).map_err(|e| sql_error("could not remove the published events from outbox_tailer.not_streamed", e))
+        taken.map(drop).map_err(|e| {
+            sql_error(
+                "could not remove the published events from outbox_tailer.not_streamed",
+                e,
+            )
+        })
     }
 
     fn report(&self, counts: &BackfillCounts) -> Result<()> {
@@ -508,7 +649,11 @@ impl Backfill<'_> {
             format!("{report}\n")
         } else {
             let omitted = counts.omitted_lines();
-            let except = if omitted.is_empty() { "" } else { " except for the omitted rows" };
+            let except = if omitted.is_empty() {
+                ""
+            } else {
+                " except for the omitted rows"
+            };
             format!(
                 "published {} from the outbox with header {HEADER}: {}; this covers every selected event committed before {boundary}{except}, and the worker streams later ones\n{omitted}",
                 counted(published, "event"),

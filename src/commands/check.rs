@@ -8,8 +8,8 @@ use tokio::time::timeout;
 
 use crate::cli::CheckArgs;
 use crate::config::{Config, WitnessConfig};
-use crate::error::Result;
 use crate::core::plural::counted;
+use crate::error::Result;
 use crate::inspect::{
     Finding, Severity, kafka, lost_topics, missing_topics, postgres, topics, transactions, worker,
 };
@@ -22,18 +22,24 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     let mut findings = Vec::new();
     let mut kafka_findings = Vec::new();
     let routed = topics::routed_topics(config, &mut kafka_findings).await;
-    let brokers = timeout(postgres::TIME_LIMIT, kafka::check(config, &routed, args.purpose, &mut kafka_findings))
-        .await
-        .unwrap_or_else(|_| {
-            kafka_findings.push(kafka::unreachable_finding(config, "some requests timed out"));
-            None
-        });
+    let brokers = timeout(
+        postgres::TIME_LIMIT,
+        kafka::check(config, &routed, args.purpose, &mut kafka_findings),
+    )
+    .await
+    .unwrap_or_else(|_| {
+        kafka_findings.push(kafka::unreachable_finding(
+            config,
+            "some requests timed out",
+        ));
+        None
+    });
     let witness = match &config.witness {
         WitnessConfig::None => false,
         WitnessConfig::File(_) => true,
-        WitnessConfig::Kafka { topic } => {
-            brokers.as_ref().is_some_and(|brokers| brokers.current.topics.contains_key(topic))
-        }
+        WitnessConfig::Kafka { topic } => brokers
+            .as_ref()
+            .is_some_and(|brokers| brokers.current.topics.contains_key(topic)),
     };
     let open_for = Duration::from_secs(args.old_transaction);
     let scope = postgres::CheckScope {
@@ -44,8 +50,9 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
         witness,
     };
     let row = postgres::check_with_timeout(config, &scope, &mut findings).await;
-    let is_silent =
-        |finding: &Finding| finding.severity == Severity::Fault && finding.name == postgres::UNREACHABLE;
+    let is_silent = |finding: &Finding| {
+        finding.severity == Severity::Fault && finding.name == postgres::UNREACHABLE
+    };
     if config.kafka.exactly_once && brokers.is_some() && !findings.iter().any(is_silent) {
         findings.extend(transactions::check(config).await);
     }
@@ -54,17 +61,23 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
         findings.extend(missing_topics::missing(config, &routed, brokers, row.is_some()).await);
         findings.extend(kafka::compare(config, &brokers.current, row.as_ref(), args.purpose).await);
         // Recorded offsets cannot be compared with those of a different cluster.
-        let cluster = row.as_ref().map(|row| row.kafka_cluster.as_deref().unwrap_or_default());
+        let cluster = row
+            .as_ref()
+            .map(|row| row.kafka_cluster.as_deref().unwrap_or_default());
         if cluster.is_some_and(|cluster| !is_other_cluster(cluster, &brokers.current.cluster)) {
             findings.extend(lost_topics::check(config).await);
         }
     }
-    if !findings.iter().any(|finding| finding.severity == Severity::Fault) {
+    if !findings
+        .iter()
+        .any(|finding| finding.severity == Severity::Fault)
+    {
         findings.extend(worker::blocked(config).await);
     }
     // List the advice to run `init` last, because `init` would fail on the other faults.
     findings.sort_by_key(|finding| (Reverse(finding.severity), finding.name == NOT_SET_UP));
-    let notes = findings.split_off(findings.partition_point(|finding| finding.severity > Severity::Note));
+    let notes =
+        findings.split_off(findings.partition_point(|finding| finding.severity > Severity::Note));
     let text = if args.json {
         format!("{:#}\n", json!({ "findings": findings, "notes": notes }))
     } else {
@@ -75,14 +88,23 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
 }
 
 fn report(config: &Config, findings: &[Finding], notes: &[Finding]) -> String {
-    let mut text: String = findings.iter().chain(notes).map(|finding| format!("{finding}\n")).collect();
+    let mut text: String = findings
+        .iter()
+        .chain(notes)
+        .map(|finding| format!("{finding}\n"))
+        .collect();
     let count = |severity, one: &str| {
-        let count = findings.iter().filter(|finding| finding.severity == severity).count();
-                counted(count, one)
+        let count = findings
+            .iter()
+            .filter(|finding| finding.severity == severity)
+            .count();
+        counted(count, one)
     };
     if findings.is_empty() {
         let slot = &config.postgres.slot;
-        text.push_str(&format!("no problems found with replication slot {slot}, its publication, tables and topics\n"));
+        text.push_str(&format!(
+            "no problems found with replication slot {slot}, its publication, tables and topics\n"
+        ));
     } else {
         text.push_str(&format!(
             "{}, {}\n",
@@ -95,7 +117,11 @@ fn report(config: &Config, findings: &[Finding], notes: &[Finding]) -> String {
 
 /// Returns the exit code for the findings, as documented in `docs/commands.md`.
 fn exit_code(findings: &[Finding]) -> u8 {
-    let faults = || findings.iter().filter(|finding| finding.severity == Severity::Fault);
+    let faults = || {
+        findings
+            .iter()
+            .filter(|finding| finding.severity == Severity::Fault)
+    };
     match (faults().count(), findings.len()) {
         (0, 0) => 0,
         (0, _) => 6,
@@ -120,7 +146,12 @@ mod tests {
         let fault = Finding::fault("b", "", "", "");
         let silent = postgres::unreachable_finding("");
         let code = |findings: &[&Finding]| {
-            exit_code(&findings.iter().map(|finding| (*finding).clone()).collect::<Vec<_>>())
+            exit_code(
+                &findings
+                    .iter()
+                    .map(|finding| (*finding).clone())
+                    .collect::<Vec<_>>(),
+            )
         };
         assert_eq!(code(&[]), 0);
         assert_eq!(code(&[&warning]), 6);

@@ -12,9 +12,9 @@
 //! Each step checks the current state first, so an interrupted cutover can be rerun.
 
 mod after_id;
+mod delivery_timestamps;
 pub(crate) mod drain;
 mod flag_values;
-mod delivery_timestamps;
 mod keys;
 mod preflight;
 mod publishable;
@@ -27,26 +27,28 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
 use self::flag_values::FlagValues;
-use crate::core::Diagnostic;
-use crate::core::plural::{counted, counted_as};
-use crate::setup::errors::handback_unfinished;
 use crate::catalog::descriptor::check_table_kinds;
 use crate::catalog::slot::read_slot;
 use crate::cli::CutoverArgs;
 use crate::config::{Config, qualified};
+use crate::core::Diagnostic;
+use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result};
 use crate::inspect::postgres::require_replication;
-use crate::output::{ProgressMeter, Waiter, note, outln, out_sql, visible};
-use crate::ownership::{self, Ownership, POLLERS_COLUMN, OwnershipPhase};
+use crate::output::{ProgressMeter, Waiter, note, out_sql, outln, visible};
+use crate::ownership::{self, Ownership, OwnershipPhase, POLLERS_COLUMN};
 use crate::postgres::{self, sql_error};
-use crate::setup::trigger::{CutoverTable, FlagColumn, function_name, has_cutover_trigger, drop_trigger_sql};
+use crate::setup::errors::handback_unfinished;
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::{COMPATIBLE_WITH_ALTER, execute_with_retry, lock_out_writers};
+use crate::setup::trigger::{
+    CutoverTable, FlagColumn, drop_trigger_sql, function_name, has_cutover_trigger,
+};
 use crate::signals::interruptible;
 use crate::state::audit::{AuditAction, CutoverDetail};
-use crate::state::slot_state::SlotState;
 use crate::state::position;
+use crate::state::slot_state::SlotState;
 use crate::stored::reading::unreadable;
 use crate::stored::rows::StoredTable;
 use crate::stored::slot_changes;
@@ -59,19 +61,33 @@ const IDLE_POLLERS: Duration = Duration::from_secs(30);
 /// Returns a usage error, without changing anything, if the cutover trigger cannot hide new rows
 /// from the pollers. The command can safely be rerun after any error.
 pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
-    let plan =
-        InitOptions { dry_run: args.dry_run, from_now: true, wait: args.wait, ..InitOptions::default() };
+    let plan = InitOptions {
+        dry_run: args.dry_run,
+        from_now: true,
+        wait: args.wait,
+        ..InitOptions::default()
+    };
     let sql = postgres::connect(&config.postgres).await?;
     let column = match &args.column {
         Some(column) => column.clone(),
         None => recorded_column(&sql.client, &config.postgres.slot).await?,
     };
-    let mut init = Init { config, args: &plan, sql, epoch: 0, ownership_column: Some(&column) };
+    let mut init = Init {
+        config,
+        args: &plan,
+        sql,
+        epoch: 0,
+        ownership_column: Some(&column),
+    };
     if !args.dry_run {
         init.acquire_command_lock().await?;
     }
     require_replication(config).await?;
-    let unlimited = init.sql.client.batch_execute("SET statement_timeout = 0").await;
+    let unlimited = init
+        .sql
+        .client
+        .batch_execute("SET statement_timeout = 0")
+        .await;
     unlimited.map_err(|e| sql_error("could not disable statement_timeout", e))?;
     if let Some(id) = &args.after_id {
         return after_id::cutover(&mut init, args, id).await;
@@ -111,7 +127,14 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
         }
         needs_trigger = !stands || is_ours;
     }
-    validate(&init, args, &tables, triggered_before.is_none(), needs_trigger).await?;
+    validate(
+        &init,
+        args,
+        &tables,
+        triggered_before.is_none(),
+        needs_trigger,
+    )
+    .await?;
 
     // From here on, a dry run prints what a real run changes.
     if triggered_before.is_none() {
@@ -128,7 +151,9 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     interruptible(finish_pollers(&mut init, args, &ownership, &tables)).await?;
     ownership.take_over(&init.sql.client).await?;
     outln!("{}", boundary(&init, &ownership).await?);
-    outln!("cutover complete: `outbox-tailer run` publishes all events from now on; the pollers will find no pending rows and can be stopped");
+    outln!(
+        "cutover complete: `outbox-tailer run` publishes all events from now on; the pollers will find no pending rows and can be stopped"
+    );
     Ok(())
 }
 
@@ -145,7 +170,10 @@ async fn validate(
         init.validate().await?;
     }
     for table in init.config.tables.iter().filter(|_| args.drain) {
-        if let Some(target) = tables.iter().find(|target| target.table == qualified(table)) {
+        if let Some(target) = tables
+            .iter()
+            .find(|target| target.table == qualified(table))
+        {
             preflight::stored_events(init, table, &target.is_pending()).await?;
         }
     }
@@ -162,13 +190,28 @@ async fn validate(
     Ok(())
 }
 
-async fn cutover_tables(init: &Init<'_>, args: &CutoverArgs, column: &str) -> Result<Vec<CutoverTable>> {
+async fn cutover_tables(
+    init: &Init<'_>,
+    args: &CutoverArgs,
+    column: &str,
+) -> Result<Vec<CutoverTable>> {
     let now = init.describe().await?;
     check_table_kinds(&now)?;
-    CutoverTable::all(&init.sql.client, &init.config.tables, &now, column, args.flag.to_flag().as_ref()).await
+    CutoverTable::all(
+        &init.sql.client,
+        &init.config.tables,
+        &now,
+        column,
+        args.flag.to_flag().as_ref(),
+    )
+    .await
 }
 
-async fn create_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
+async fn create_slot(
+    init: &mut Init<'_>,
+    args: &CutoverArgs,
+    tables: &[CutoverTable],
+) -> Result<()> {
     if !args.dry_run && tables.iter().any(|table| table.flag.is_some()) {
         // Update the rows before the slot exists, so that it does not have to decode these updates.
         init.prepare().await?;
@@ -182,10 +225,13 @@ async fn create_slot(init: &mut Init<'_>, args: &CutoverArgs, tables: &[CutoverT
 
 /// Returns the ownership column of an earlier cutover, or the default column if there was none.
 async fn recorded_column(client: &Client, slot: &str) -> Result<String> {
-    let recorded =
-        if ownership::table_exists(client).await? { Ownership::read(client, slot).await? } else { None };
-    let column =
-        recorded.and_then(|ownership| Some(ownership.columns.into_values().next()?.name().to_owned()));
+    let recorded = if ownership::table_exists(client).await? {
+        Ownership::read(client, slot).await?
+    } else {
+        None
+    };
+    let column = recorded
+        .and_then(|ownership| Some(ownership.columns.into_values().next()?.name().to_owned()));
     Ok(column.unwrap_or_else(|| POLLERS_COLUMN.to_owned()))
 }
 
@@ -197,7 +243,11 @@ async fn earlier_cutover(init: &Init<'_>, tables: &[CutoverTable]) -> Result<Opt
     let row = init.row().await?;
     let slot = read_slot(client, name).await?;
     let there = ownership::table_exists(client).await?;
-    let ownership = if there { Ownership::read(client, name).await? } else { None };
+    let ownership = if there {
+        Ownership::read(client, name).await?
+    } else {
+        None
+    };
     if there {
         let oids: Vec<u32> = tables.iter().map(|table| table.oid).collect();
         if let Some(other) = ownership::other_owner(client, name, &oids).await? {
@@ -247,7 +297,11 @@ async fn read_ownership(init: &Init<'_>) -> Result<Ownership> {
 
 /// Returns whether the cutover trigger is enabled on every table and no row is known to have
 /// bypassed it.
-async fn is_trigger_intact(init: &Init<'_>, ownership: &Ownership, tables: &[CutoverTable]) -> Result<bool> {
+async fn is_trigger_intact(
+    init: &Init<'_>,
+    ownership: &Ownership,
+    tables: &[CutoverTable],
+) -> Result<bool> {
     let client = &init.sql.client;
     let refusal = init.row().await?.and_then(|row| row.refusal);
     // Even if a poller has since delivered the row that bypassed the trigger, the worker needs a
@@ -272,13 +326,22 @@ async fn is_done(init: &Init<'_>, ownership: &Ownership) -> Result<bool> {
     let slot = read_slot(&init.sql.client, &init.config.postgres.slot).await?;
     match (pending, slot.and_then(|slot| slot.active_pid)) {
         (0, worker) => {
-            let rest = if worker.is_some() { "" } else { " except start the worker" };
+            let rest = if worker.is_some() {
+                ""
+            } else {
+                " except start the worker"
+            };
             outln!("nothing to do{rest}: {}", boundary(init, ownership).await?);
             Ok(true)
         }
         (pending, Some(pid)) => Err(Error::usage(
-            Diagnostic::new(format!("{} pending after bypassing the cutover trigger", counted_as(pending, "event is", "events are")))
-                .with_hint(format!("stop the worker (backend PID {pid}) and run this command again")),
+            Diagnostic::new(format!(
+                "{} pending after bypassing the cutover trigger",
+                counted_as(pending, "event is", "events are")
+            ))
+            .with_hint(format!(
+                "stop the worker (backend PID {pid}) and run this command again"
+            )),
         )),
         (_, None) => Ok(false),
     }
@@ -290,13 +353,22 @@ async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
     let client = &init.sql.client;
     let config = init.config;
     let slot_state = SlotState::find(client, &config.postgres.slot).await?;
-    if slot_state.row.refusal.is_some_and(|refusal| refusal.is(Refusal::Fence)) {
+    if slot_state
+        .row
+        .refusal
+        .is_some_and(|refusal| refusal.is(Refusal::Fence))
+    {
         return Ok(());
     }
-    if let Some(pid) = read_slot(client, &slot_state.slot).await?.and_then(|slot| slot.active_pid) {
+    if let Some(pid) = read_slot(client, &slot_state.slot)
+        .await?
+        .and_then(|slot| slot.active_pid)
+    {
         return Err(Error::usage(
             Diagnostic::new("the cutover trigger on the outbox table was dropped or disabled")
-                .with_hint(format!("stop the worker (backend PID {pid}) and run this command again")),
+                .with_hint(format!(
+                    "stop the worker (backend PID {pid}) and run this command again"
+                )),
         ));
     }
     let mut reader = postgres::connect(&config.postgres).await?;
@@ -318,22 +390,44 @@ async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
 async fn check_order(init: &Init<'_>, tables: &[CutoverTable]) -> Result<()> {
     let client = &init.sql.client;
     let config = init.config;
-    let Some(row) = position::read(client, &config.postgres.slot).await? else { return Ok(()) };
+    let Some(row) = position::read(client, &config.postgres.slot).await? else {
+        return Ok(());
+    };
     let now = init.describe().await?;
     let mut checker = postgres::connect(&config.postgres).await?;
     let mut reader = postgres::connect(&config.postgres).await?;
     let transaction = checker.client.transaction().await.map_err(unreadable)?;
-    slot_changes::store_pending_ids(&transaction, &mut reader.client, config, &now, row.confirmed).await?;
+    slot_changes::store_pending_ids(
+        &transaction,
+        &mut reader.client,
+        config,
+        &now,
+        row.confirmed,
+    )
+    .await?;
     for target in tables {
-        let Some(table) = config.tables.iter().find(|table| qualified(table) == target.table) else {
+        let Some(table) = config
+            .tables
+            .iter()
+            .find(|table| qualified(table) == target.table)
+        else {
             continue;
         };
-        let StoredTable { key, id, order, from, .. } =
-            StoredTable::read(&transaction, &config.postgres.slot, table, target.oid).await?;
+        let StoredTable {
+            key,
+            id,
+            order,
+            from,
+            ..
+        } = StoredTable::read(&transaction, &config.postgres.slot, table, target.oid).await?;
         let pending = target.column.is_pending();
         // Without an ordering column, any stream-owned event of the key might precede the pending
         // row.
-        let order = if order.is_empty() { String::new() } else { format!("ORDER BY {}", order.join(", ")) };
+        let order = if order.is_empty() {
+            String::new()
+        } else {
+            format!("ORDER BY {}", order.join(", "))
+        };
         let sql = format!(
             "SELECT EXISTS (SELECT FROM (
                SELECT {pending} AS is_pending, count(c.event_id) OVER (PARTITION BY {key} {order}) AS ours_before
@@ -342,7 +436,12 @@ async fn check_order(init: &Init<'_>, tables: &[CutoverTable]) -> Result<()> {
              WHERE is_pending AND ours_before > 0)",
             target.oid
         );
-        if transaction.query_one(&sql, &[]).await.map_err(unreadable)?.get(0) {
+        if transaction
+            .query_one(&sql, &[])
+            .await
+            .map_err(unreadable)?
+            .get(0)
+        {
             return Err(Error::usage(
                 Diagnostic::new(format!("--drain would publish the events of table {} out of order", table.name()))
                     .with_detail("events that bypassed the cutover trigger are interleaved with stream-owned events of the same key")
@@ -355,27 +454,44 @@ async fn check_order(init: &Init<'_>, tables: &[CutoverTable]) -> Result<()> {
 }
 
 /// Creates or recreates the cutover trigger, and records the cutover LSN in the same transaction.
-async fn install_trigger(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable], keys_move: bool) -> Result<()> {
+async fn install_trigger(
+    init: &Init<'_>,
+    args: &CutoverArgs,
+    tables: &[CutoverTable],
+    keys_move: bool,
+) -> Result<()> {
     let client = &init.sql.client;
     let slot = &init.config.postgres.slot;
     let failed = |e| sql_error("could not create the cutover trigger", e);
     lock_out_writers(client, &init.config.tables, Duration::from_secs(args.wait)).await?;
     // The table may have changed since the rehearsal.
     trial::create_triggers(client, tables).await?;
-    let fence = ownership::set_cutover_lsn(client, slot).await.map_err(failed)?;
-    let fence = fence.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this cutover"))?;
+    let fence = ownership::set_cutover_lsn(client, slot)
+        .await
+        .map_err(failed)?;
+    let fence =
+        fence.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this cutover"))?;
     // A worker that uses an older cutover LSN must reread it. The row at which it halted precedes
     // the new LSN.
-    position::clear_fence_refusal(client, slot).await.map_err(failed)?;
+    position::clear_fence_refusal(client, slot)
+        .await
+        .map_err(failed)?;
     let detail = CutoverDetail {
         column: init.ownership_column.map(str::to_owned),
         fence: fence.to_string(),
-        flag: tables.iter().find_map(|table| table.flag.as_ref()).map(FlagColumn::options),
+        flag: tables
+            .iter()
+            .find_map(|table| table.flag.as_ref())
+            .map(FlagColumn::options),
         keys_move,
     };
-    AuditAction::Cutover.record(client, slot, &json!(detail)).await?;
+    AuditAction::Cutover
+        .record(client, slot, &json!(detail))
+        .await?;
     client.batch_execute("COMMIT").await.map_err(failed)?;
-    outln!("created the cutover trigger, which marks every new row as stream-owned; rows committed before {fence} remain poller-owned");
+    outln!(
+        "created the cutover trigger, which marks every new row as stream-owned; rows committed before {fence} remain poller-owned"
+    );
     Ok(())
 }
 
@@ -387,10 +503,17 @@ async fn finish_pollers(
     tables: &[CutoverTable],
 ) -> Result<()> {
     let all = ownership.pending(&init.sql.client).await?;
-    outln!("{} still to be delivered by the pollers", counted_as(all, "event is", "events are"));
+    outln!(
+        "{} still to be delivered by the pollers",
+        counted_as(all, "event is", "events are")
+    );
     if args.drain && all > 0 {
-        let delivered = drain::deliver(init.config, &mut init.sql.client, tables, ownership, all).await?;
-        outln!("delivered {} on behalf of the pollers", counted(delivered, "event"));
+        let delivered =
+            drain::deliver(init.config, &mut init.sql.client, tables, ownership, all).await?;
+        outln!(
+            "delivered {} on behalf of the pollers",
+            counted(delivered, "event")
+        );
     }
     let mut progress = ProgressMeter::new("events delivered by the pollers", Some(all));
     let mut before = all;
@@ -419,13 +542,16 @@ async fn finish_pollers(
         }
         // Without an index, each count scans the whole table, so sleep in proportion to its
         // duration.
-        sleep((began.elapsed() * 10).clamp(Duration::from_millis(200), Duration::from_secs(10))).await;
+        sleep((began.elapsed() * 10).clamp(Duration::from_millis(200), Duration::from_secs(10)))
+            .await;
     }
 }
 
 async fn boundary(init: &Init<'_>, ownership: &Ownership) -> Result<String> {
     let ours = ownership.stream_owned(&init.sql.client).await?;
-    let fence = ownership.cutover_lsn.map_or_else(String::new, |fence| fence.to_string());
+    let fence = ownership
+        .cutover_lsn
+        .map_or_else(String::new, |fence| fence.to_string());
     Ok(format!(
         "the pollers have delivered every event committed before {fence}; {} committed since then {} stream-owned",
         counted(ours, "event"),
@@ -435,9 +561,14 @@ async fn boundary(init: &Init<'_>, ownership: &Ownership) -> Result<String> {
 
 async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
     for timing in tables.iter().filter_map(delivery_timestamps::update_sql) {
-        out_sql!("-- in batches of pages, once before the slot is created and once after the trigger:\n{timing};");
+        out_sql!(
+            "-- in batches of pages, once before the slot is created and once after the trigger:\n{timing};"
+        );
     }
-    out_sql!("BEGIN;\n{};", crate::setup::locks::lock_command(&init.config.tables));
+    out_sql!(
+        "BEGIN;\n{};",
+        crate::setup::locks::lock_command(&init.config.tables)
+    );
     out_sql!(
         "{};\n-- record the cutover LSN, after which every new row is stream-owned\nCOMMIT;",
         trial::statements(tables)
@@ -446,8 +577,15 @@ async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]
     for table in tables {
         pending += table.count(&init.sql.client, &table.is_pending()).await?;
     }
-    let who = if args.drain { "this command delivers" } else { "the pollers deliver" };
-    outln!("-- then {who} the pending rows (currently {}), and streaming starts", counted(pending, "event"));
+    let who = if args.drain {
+        "this command delivers"
+    } else {
+        "the pollers deliver"
+    };
+    outln!(
+        "-- then {who} the pending rows (currently {}), and streaming starts",
+        counted(pending, "event")
+    );
     Ok(())
 }
 
@@ -457,18 +595,30 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     let client = &init.sql.client;
     let name = &init.config.postgres.slot;
     let row = position::read(client, name).await?;
-    let ownership = Ownership::read(client, name).await?.filter(|ownership| ownership.phase == OwnershipPhase::Streaming);
+    let ownership = Ownership::read(client, name)
+        .await?
+        .filter(|ownership| ownership.phase == OwnershipPhase::Streaming);
     let Some((ownership, row)) = ownership.zip(row) else {
-        return Err(Error::usage("--for-good requires a completed cutover: the outbox has not been taken over from its pollers yet"));
-    };
-    if let Some(pid) = read_slot(client, name).await?.and_then(|slot| slot.active_pid) {
         return Err(Error::usage(
-            Diagnostic::new(format!("cannot apply --for-good while replication slot {name} is in use (PID {pid})"))
-                .with_detail("the running worker relies on the values that the cutover trigger writes")
-                .with_hint("stop the worker while this command runs"),
+            "--for-good requires a completed cutover: the outbox has not been taken over from its pollers yet",
+        ));
+    };
+    if let Some(pid) = read_slot(client, name)
+        .await?
+        .and_then(|slot| slot.active_pid)
+    {
+        return Err(Error::usage(
+            Diagnostic::new(format!(
+                "cannot apply --for-good while replication slot {name} is in use (PID {pid})"
+            ))
+            .with_detail("the running worker relies on the values that the cutover trigger writes")
+            .with_hint("stop the worker while this command runs"),
         ));
     }
-    if ownership.cutover_lsn.is_none_or(|fence| row.confirmed < fence) {
+    if ownership
+        .cutover_lsn
+        .is_none_or(|fence| row.confirmed < fence)
+    {
         return Err(Error::usage(
             Diagnostic::new("cannot apply --for-good yet")
                 .with_detail("the worker has not streamed past the last poller-owned event")
@@ -480,7 +630,10 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     for table in &init.config.tables {
         let oid = now.table(&table.name()).map(|found| found.oid);
         if let Some(oid) = oid.filter(|oid| ownership.columns.contains_key(oid)) {
-            statements.push(drop_trigger_sql(&qualified(table), &function_name(client, oid).await?));
+            statements.push(drop_trigger_sql(
+                &qualified(table),
+                &function_name(client, oid).await?,
+            ));
         }
     }
     statements.push(ownership::delete_sql(name));
@@ -493,7 +646,16 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
         return Ok(());
     }
     let wait = Duration::from_secs(args.wait);
-    execute_with_retry(client, &init.config.tables, wait, COMPATIBLE_WITH_ALTER, &statements).await?;
-    outln!("removed the cutover trigger; every new event is now streamed, and the pollers' column can be dropped");
+    execute_with_retry(
+        client,
+        &init.config.tables,
+        wait,
+        COMPATIBLE_WITH_ALTER,
+        &statements,
+    )
+    .await?;
+    outln!(
+        "removed the cutover trigger; every new event is now streamed, and the pollers' column can be dropped"
+    );
     Ok(())
 }

@@ -2,21 +2,21 @@
 //! worker streams their events, and a consumer verifies them. The database, slot and topic are
 //! removed at the end.
 
-mod verifier;
 mod database;
 mod orders;
 mod topic;
+mod verifier;
 
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use tokio::sync::{mpsc, watch};
 use tokio_postgres::Client;
 
-use crate::cli::{GlobalArgs, DemoArgs};
-use crate::commands::demo::verifier::Verifier;
+use crate::cli::{DemoArgs, GlobalArgs};
 use crate::commands::demo::database::{NAME, remove};
 use crate::commands::demo::orders::produce;
-use crate::commands::demo::topic::{PARTITIONS, TOPIC, consume, delete_topic, create_topic};
+use crate::commands::demo::topic::{PARTITIONS, TOPIC, consume, create_topic, delete_topic};
+use crate::commands::demo::verifier::Verifier;
 use crate::commands::init;
 use crate::config::{self, Config};
 use crate::core::topics::TopicPattern;
@@ -27,13 +27,17 @@ use crate::setup::init::InitOptions;
 use crate::worker::run;
 
 /// Runs the demo. Fails if an event is lost or out of order, or a server is unreachable.
-pub(crate) async fn demo(common: &GlobalArgs, args: &DemoArgs, mut stop: watch::Receiver<bool>) -> Result<()> {
+pub(crate) async fn demo(
+    common: &GlobalArgs,
+    args: &DemoArgs,
+    mut stop: watch::Receiver<bool>,
+) -> Result<()> {
     let mut overrides = common.overrides();
     let mut file = config::load(common.config.as_deref(), config::environment(), &overrides);
     let mut mock: Option<MockCluster<'static, DefaultProducerContext>> = None;
     if file.is_err() && overrides.brokers.is_none() {
-        let cluster =
-            MockCluster::new(1).map_err(|e| Error::bug("could not start the mock broker").with_source(e))?;
+        let cluster = MockCluster::new(1)
+            .map_err(|e| Error::bug("could not start the mock broker").with_source(e))?;
         overrides.brokers = Some(cluster.bootstrap_servers());
         file = config::load(common.config.as_deref(), config::environment(), &overrides);
         mock = Some(cluster);
@@ -43,8 +47,12 @@ pub(crate) async fn demo(common: &GlobalArgs, args: &DemoArgs, mut stop: watch::
         Some(cluster) => {
             // The mock broker does not implement the admin API.
             let created = cluster.create_topic(TOPIC, PARTITIONS, 1);
-            created.map_err(|e| Error::bug("could not create the topic on the mock broker").with_source(e))?;
-            outln!("broker: librdkafka's mock broker, inside this process (no Kafka brokers are configured)");
+            created.map_err(|e| {
+                Error::bug("could not create the topic on the mock broker").with_source(e)
+            })?;
+            outln!(
+                "broker: librdkafka's mock broker, inside this process (no Kafka brokers are configured)"
+            );
         }
         None => outln!("broker: Kafka at {}", config.kafka.brokers),
     }
@@ -80,7 +88,10 @@ pub(crate) async fn demo(common: &GlobalArgs, args: &DemoArgs, mut stop: watch::
         // The connection might have been closed in the meantime, so retry on a new one.
         Err(_) => match postgres::connect(&original_settings).await {
             Ok(server) => remove(&server.client).await,
-            Err(e) => Err(Error::new(e.kind, format!("could not drop the demo's database {NAME}: {}", e.line()))),
+            Err(e) => Err(Error::new(
+                e.kind,
+                format!("could not drop the demo's database {NAME}: {}", e.line()),
+            )),
         },
     };
     if mock.is_none() {
@@ -97,13 +108,28 @@ async fn in_database(
 ) -> Result<()> {
     remove(server).await?; // left over from an interrupted demo
     let make = format!("CREATE DATABASE {NAME}");
-    server.batch_execute(&make).await.map_err(|e| sql_error("could not create the demo's database", e))?;
+    server
+        .batch_execute(&make)
+        .await
+        .map_err(|e| sql_error("could not create the demo's database", e))?;
     run_pipeline(config, args, stop).await
 }
 
-async fn run_pipeline(config: &Config, args: &DemoArgs, stop: &mut watch::Receiver<bool>) -> Result<()> {
-    init::init(config, &InitOptions { sample: true, from_now: true, wait: 30, ..InitOptions::default() })
-        .await?;
+async fn run_pipeline(
+    config: &Config,
+    args: &DemoArgs,
+    stop: &mut watch::Receiver<bool>,
+) -> Result<()> {
+    init::init(
+        config,
+        &InitOptions {
+            sample: true,
+            from_now: true,
+            wait: 30,
+            ..InitOptions::default()
+        },
+    )
+    .await?;
     let sql = postgres::connect(&config.postgres).await?;
     let sampler = postgres::connect(&config.postgres).await?;
     let consumer = consume(config)?;
@@ -115,8 +141,9 @@ async fn run_pipeline(config: &Config, args: &DemoArgs, stop: &mut watch::Receiv
     let (stop_producer, producer_stopped) = watch::channel(false);
     let limit = args.events;
     let rate = args.rate;
-    let producer =
-        tokio::spawn(async move { produce(&sql.client, limit, rate, &committed, &producer_stopped).await });
+    let producer = tokio::spawn(async move {
+        produce(&sql.client, limit, rate, &committed, &producer_stopped).await
+    });
 
     let mut verifier = Verifier::new(args.events, events, consumer);
     let watched = verifier
@@ -129,7 +156,8 @@ async fn run_pipeline(config: &Config, args: &DemoArgs, stop: &mut watch::Receiv
     // Both tasks must end before the database is dropped.
     let produced = producer.await;
     let worked = worker.await;
-    let produced = produced.map_err(|e| Error::bug("the demo's producer task failed").with_source(e))?;
+    let produced =
+        produced.map_err(|e| Error::bug("the demo's producer task failed").with_source(e))?;
     let worked = worked.map_err(|e| Error::bug("the demo's worker task failed").with_source(e))?;
     watched.and(produced).and(worked)?;
     verifier.summary()

@@ -10,28 +10,28 @@ use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 use tokio_postgres::Client;
 
-use crate::core::Diagnostic;
-use crate::core::quote::Command;
-use crate::core::plural::{counted, counted_as};
-use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::slot::{database, read_slot};
 use crate::cli::DropArgs;
 use crate::config::Config;
+use crate::core::Diagnostic;
 use crate::core::Lsn;
+use crate::core::plural::{counted, counted_as};
+use crate::core::quote::Command;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Refusal, Result};
-use crate::output::{outln, out_sql};
+use crate::output::{out_sql, outln};
 use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::{self, sql_error};
-use crate::setup::teardown::{teardown_sql, unneeded_publication};
+use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::locks::lock_out_writers;
 use crate::setup::publication::check_slot_return;
-use crate::state::quarantine;
+use crate::setup::teardown::{teardown_sql, unneeded_publication};
 use crate::state::audit::{self, AuditAction};
-use crate::state::slot_state::SlotState;
 use crate::state::diagnosis;
 use crate::state::position;
+use crate::state::quarantine;
+use crate::state::slot_state::SlotState;
 use crate::stored::slot_changes;
 
 /// Removes everything that `init` created for the slot, except the schema with the audit records.
@@ -48,7 +48,9 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     }
     let now = position::describe(&sql.client, config).await?;
     if slot.is_none() && row.is_none() {
-        return Err(Error::usage(format!("nothing to drop: neither replication slot {name} nor its position row exists")));
+        return Err(Error::usage(format!(
+            "nothing to drop: neither replication slot {name} nor its position row exists"
+        )));
     }
     refuse_during_cutover(&sql.client, name, row.is_some()).await?;
     let given_up = is_given_up(args, name)?;
@@ -61,8 +63,15 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     }
     let mut reader = postgres::connect(&config.postgres).await?;
     // An earlier run may have dropped the slot and then been interrupted.
-    let begun = slot.is_none() && audit::newest(&sql.client, name, AuditAction::Drop).await?.is_some();
-    let left = if begun { Ok(0) } else { undelivered(config, &mut reader.client, &now).await };
+    let begun = slot.is_none()
+        && audit::newest(&sql.client, name, AuditAction::Drop)
+            .await?
+            .is_some();
+    let left = if begun {
+        Ok(0)
+    } else {
+        undelivered(config, &mut reader.client, &now).await
+    };
     if !given_up {
         refuse_undelivered(name, &left)?;
     }
@@ -86,8 +95,13 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
             "doubt": left.as_ref().err().map(Error::line),
             "reason": args.reason,
         });
-        AuditAction::Drop.record(&reader.client, name, &detail).await?;
-        let dropped = reader.client.execute("SELECT pg_drop_replication_slot($1::text::name)", &[name]).await;
+        AuditAction::Drop
+            .record(&reader.client, name, &detail)
+            .await?;
+        let dropped = reader
+            .client
+            .execute("SELECT pg_drop_replication_slot($1::text::name)", &[name])
+            .await;
         dropped.map_err(|e| sql_error(&format!("could not drop replication slot {name}"), e))?;
         outln!("dropped replication slot {name}");
         if !given_up {
@@ -95,10 +109,15 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
             unlocked.map_err(|e| sql_error("could not unlock the outbox table", e))?;
         }
     }
-    let forgotten = reader.client.batch_execute(&format!("BEGIN; {forget}; COMMIT")).await;
+    let forgotten = reader
+        .client
+        .batch_execute(&format!("BEGIN; {forget}; COMMIT"))
+        .await;
     forgotten.map_err(|e| sql_error("could not delete the position row", e))?;
     match publication {
-        Some(publication) => outln!("dropped publication {publication} and deleted the position row"),
+        Some(publication) => {
+            outln!("dropped publication {publication} and deleted the position row")
+        }
         None => outln!("deleted the position row"),
     }
     Ok(())
@@ -106,9 +125,9 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
 
 fn is_given_up(args: &DropArgs, name: &str) -> Result<bool> {
     match &args.give_up_undelivered {
-        Some(named) if named != name => {
-            Err(Error::usage(format!("--give-up-undelivered {named} does not match the configured replication slot {name}")))
-        }
+        Some(named) if named != name => Err(Error::usage(format!(
+            "--give-up-undelivered {named} does not match the configured replication slot {name}"
+        ))),
         named => Ok(named.is_some()),
     }
 }
@@ -138,7 +157,10 @@ async fn refuse_foreign_slot(client: &Client, name: &str, slot: &Slot) -> Result
 async fn refuse_during_cutover(client: &Client, name: &str, has_row: bool) -> Result<()> {
     let ownership = Ownership::read(client, name).await?;
     // While the position row exists, the handback might still be holding back new events.
-    if ownership.as_ref().is_some_and(|ownership| ownership.phase == OwnershipPhase::Returned && has_row) {
+    if ownership
+        .as_ref()
+        .is_some_and(|ownership| ownership.phase == OwnershipPhase::Returned && has_row)
+    {
         return Err(handback_unfinished());
     }
     if ownership.is_some_and(|ownership| ownership.phase != OwnershipPhase::Returned) {
@@ -163,19 +185,30 @@ async fn keep_slot(
     now: &Descriptor,
     publication: Option<&str>,
 ) -> Result<()> {
-    let slot = slot.ok_or_else(|| Error::usage(format!("cannot apply --keep-slot: replication slot {name} does not exist")))?;
+    let slot = slot.ok_or_else(|| {
+        Error::usage(format!(
+            "cannot apply --keep-slot: replication slot {name} does not exist"
+        ))
+    })?;
     let to_debezium = check_slot_return(client, name, now).await?;
     let forget = teardown_sql(client, name, publication).await?;
     if args.dry_run {
         out_sql!("BEGIN;\n{forget};\nCOMMIT;");
         return Ok(());
     }
-    let confirmed = slot.confirmed.map(|lsn| lsn.to_string()).unwrap_or_default();
+    let confirmed = slot
+        .confirmed
+        .map(|lsn| lsn.to_string())
+        .unwrap_or_default();
     let detail = json!({ "slot_kept_at": confirmed, "reason": args.reason });
     AuditAction::Drop.record(client, name, &detail).await?;
-    let forgotten = client.batch_execute(&format!("BEGIN; {forget}; COMMIT")).await;
+    let forgotten = client
+        .batch_execute(&format!("BEGIN; {forget}; COMMIT"))
+        .await;
     forgotten.map_err(|e| sql_error("could not delete the position row", e))?;
-    outln!("deleted the position row; kept replication slot {name}, whose confirmed_flush_lsn is {confirmed}");
+    outln!(
+        "deleted the position row; kept replication slot {name}, whose confirmed_flush_lsn is {confirmed}"
+    );
     if to_debezium {
         print_debezium_steps(slot.confirmed.unwrap_or(Lsn::from(0)));
     }
@@ -197,15 +230,23 @@ async fn undelivered(config: &Config, client: &mut Client, now: &Descriptor) -> 
     if let Some(problem) = diagnosis::publication(config, &slot_state.row, now).pop() {
         return Err(problem.error());
     }
-    slot_changes::events(client, config, now, slot_state.row.confirmed, async |_| Ok(())).await
+    slot_changes::events(client, config, now, slot_state.row.confirmed, async |_| {
+        Ok(())
+    })
+    .await
 }
 
 fn refuse_undelivered(slot: &str, left: &Result<u64>) -> Result<()> {
     let what = match left {
         Ok(0) => return Ok(()),
-        Ok(n) => Diagnostic::new(format!("replication slot {slot} still holds {}", counted(n, "undelivered event")))
-            .with_hint("start a worker and let it catch up"),
-        Err(e) => Diagnostic::new("could not verify that every event was delivered").with_detail(e.line()),
+        Ok(n) => Diagnostic::new(format!(
+            "replication slot {slot} still holds {}",
+            counted(n, "undelivered event")
+        ))
+        .with_hint("start a worker and let it catch up"),
+        Err(e) => {
+            Diagnostic::new("could not verify that every event was delivered").with_detail(e.line())
+        }
     };
     let hint = format!("to abandon undelivered events instead, add --give-up-undelivered {slot}");
     Err(Error::refusal(Refusal::Gap, what.with_hint(hint)))

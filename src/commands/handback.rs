@@ -17,28 +17,30 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
-use crate::core::Diagnostic;
-use crate::core::quote::Command;
-use crate::core::plural::{counted, counted_as};
 use crate::catalog::slot::read_slot;
 use crate::cli::HandbackArgs;
 use crate::config::{Config, TableConfig};
+use crate::core::Diagnostic;
 use crate::core::Lsn;
+use crate::core::plural::{counted, counted_as};
+use crate::core::quote::Command;
 use crate::error::{Error, Result};
-use crate::output::{ProgressMeter, Waiter, note, outln, out_sql};
+use crate::output::{ProgressMeter, Waiter, note, out_sql, outln};
 use crate::ownership::{self, OwnerColumn, Ownership, OwnershipPhase};
 use crate::postgres::{self, sql_error};
 use crate::prune::limits::{PAGES, on_pages};
-use crate::setup::trigger::{CutoverTable, TriggerMode, drop_trigger_sql};
-use crate::setup::teardown::{teardown_sql, unneeded_publication};
 use crate::setup::init::{Init, InitOptions};
-use crate::setup::locks::{COMPATIBLE_WITH_ALTER, COMPATIBLE_WITH_UPDATE, execute_with_retry, lock_command};
+use crate::setup::locks::{
+    COMPATIBLE_WITH_ALTER, COMPATIBLE_WITH_UPDATE, execute_with_retry, lock_command,
+};
+use crate::setup::teardown::{teardown_sql, unneeded_publication};
+use crate::setup::trigger::{CutoverTable, TriggerMode, drop_trigger_sql};
 use crate::signals::interruptible;
-use crate::state::quarantine;
 use crate::state::audit::{self, AuditAction};
 use crate::state::heap::Heap;
 use crate::state::not_streamed::is_recorded;
 use crate::state::position;
+use crate::state::quarantine;
 use crate::state::refusal::LastRefusal;
 use crate::stored::catch_up::nudge;
 
@@ -54,13 +56,27 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Returns a usage error if the outbox was not taken over from pollers. The command can safely be
 /// rerun after any error.
 pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()> {
-    let plan = InitOptions { dry_run: args.dry_run, wait: args.wait, ..InitOptions::default() };
+    let plan = InitOptions {
+        dry_run: args.dry_run,
+        wait: args.wait,
+        ..InitOptions::default()
+    };
     let sql = postgres::connect(&config.postgres).await?;
-    let init = Init { config, args: &plan, sql, epoch: 0, ownership_column: None };
+    let init = Init {
+        config,
+        args: &plan,
+        sql,
+        epoch: 0,
+        ownership_column: None,
+    };
     if !args.dry_run {
         init.acquire_command_lock().await?;
     }
-    let unlimited = init.sql.client.batch_execute("SET statement_timeout = 0").await;
+    let unlimited = init
+        .sql
+        .client
+        .batch_execute("SET statement_timeout = 0")
+        .await;
     unlimited.map_err(|e| sql_error("could not disable statement_timeout", e))?;
     let row = position::read(&init.sql.client, &config.postgres.slot).await?;
     let Some(ownership) = Ownership::read(&init.sql.client, &config.postgres.slot).await? else {
@@ -73,12 +89,15 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         return Ok(());
     };
     let Some(column) = ownership.columns.values().next() else {
-        return Err(Error::bug("outbox_tailer.ownership records no ownership column"));
+        return Err(Error::bug(
+            "outbox_tailer.ownership records no ownership column",
+        ));
     };
     let now = init.describe().await?;
     // A table that never had pollers would have no publisher after the handback.
     let never = |table: &&TableConfig| {
-        now.table(&table.name()).is_some_and(|table| !ownership.columns.contains_key(&table.oid))
+        now.table(&table.name())
+            .is_some_and(|table| !ownership.columns.contains_key(&table.oid))
     };
     if let Some(table) = config.tables.iter().find(never) {
         return Err(Error::usage(
@@ -87,9 +106,12 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
                 .with_hint("give the table its own slot, publication and configuration first"),
         ));
     }
-    let tables = CutoverTable::all(&init.sql.client, &config.tables, &now, column.name(), None).await?;
+    let tables =
+        CutoverTable::all(&init.sql.client, &config.tables, &now, column.name(), None).await?;
     if ownership.phase == OwnershipPhase::Streaming
-        && audit::last_cutover(&init.sql.client, init.slot_name()).await?.keys_move
+        && audit::last_cutover(&init.sql.client, init.slot_name())
+            .await?
+            .keys_move
     {
         note(
             "warning: keys will move back to other partitions, because at the cutover the pollers used a different partitioner than the worker; start the pollers only after this command has finished and consumers have caught up, or switch them to the worker's partitioner (librdkafka: partitioner=murmur2_random)",
@@ -105,7 +127,12 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
                 .suggesting(Command::tailer("cutover")),
         ));
     }
-    let handback = Handback { init, args, tables, holds: Cell::new(false) };
+    let handback = Handback {
+        init,
+        args,
+        tables,
+        holds: Cell::new(false),
+    };
     interruptible(handback.resume(ownership)).await.map_err(|e| match handback.holds.get() {
         true => Error::new(
             e.kind,
@@ -133,7 +160,10 @@ impl Handback<'_> {
         if ownership.phase == OwnershipPhase::Draining {
             ownership = self.cancel_cutover().await?;
         }
-        if matches!(ownership.phase, OwnershipPhase::Streaming | OwnershipPhase::Returning) {
+        if matches!(
+            ownership.phase,
+            OwnershipPhase::Streaming | OwnershipPhase::Returning
+        ) {
             self.check_parked().await?;
             self.check_not_streamed().await?;
         }
@@ -170,7 +200,15 @@ impl Handback<'_> {
     async fn execute_locked(&self, wait: Duration, statements: &[String]) -> Result<()> {
         let tables = &self.init.config.tables;
         let all = format!("{};\n{}", lock_command(tables), statements.join(";\n"));
-        execute_with_retry(&self.init.sql.client, tables, wait, COMPATIBLE_WITH_UPDATE, &all).await.map(drop)
+        execute_with_retry(
+            &self.init.sql.client,
+            tables,
+            wait,
+            COMPATIBLE_WITH_UPDATE,
+            &all,
+        )
+        .await
+        .map(drop)
     }
 
     fn wait(&self) -> Duration {
@@ -223,7 +261,9 @@ impl Handback<'_> {
                     audit::is_skipped("$1", &format!("r.{id}"))
                 );
                 let found = client.query_one(&count, &[&slot, &target.oid]).await;
-                let left_out: i64 = found.map_err(|e| sql_error("could not read outbox_tailer.not_streamed", e))?.get(0);
+                let left_out: i64 = found
+                    .map_err(|e| sql_error("could not read outbox_tailer.not_streamed", e))?
+                    .get(0);
                 if left_out > 0 {
                     return Err(Error::usage(
                         Diagnostic::new(format!("table {} has {} that the pollers would treat as delivered", table.name(), counted(left_out, "unpublished event")))
@@ -248,9 +288,14 @@ impl Handback<'_> {
         let mut waiting = Waiter::without_timeout();
         while !has_worker(client, slot).await? {
             let row = position::read(client, slot).await?;
-            let refusal = row.as_ref().and_then(|row| row.refusal.as_ref()).map(LastRefusal::message);
+            let refusal = row
+                .as_ref()
+                .and_then(|row| row.refusal.as_ref())
+                .map(LastRefusal::message);
             let why = match refusal {
-                Some(refusal) => format!("the worker of replication slot {slot} has halted: {refusal}"),
+                Some(refusal) => {
+                    format!("the worker of replication slot {slot} has halted: {refusal}")
+                }
                 None => format!("no worker is streaming from replication slot {slot}; start one"),
             };
             if began.elapsed() >= self.wait() {
@@ -266,7 +311,11 @@ impl Handback<'_> {
 
     async fn hold(&self) -> Result<()> {
         let mut statements = self.each(|table| table.create_trigger_sql(TriggerMode::Held));
-        statements.push(ownership::change_phase_sql(self.slot(), OwnershipPhase::Streaming, OwnershipPhase::Returning));
+        statements.push(ownership::change_phase_sql(
+            self.slot(),
+            OwnershipPhase::Streaming,
+            OwnershipPhase::Returning,
+        ));
         self.execute_locked(self.wait(), &statements).await?;
         outln!("new events are now held back until the pollers take over");
         Ok(())
@@ -277,13 +326,20 @@ impl Handback<'_> {
         let client = &self.init.sql.client;
         let slot = self.slot();
         let failed = |e| sql_error("could not read the current WAL position", e);
-        let end: Lsn =
-            client.query_one("SELECT pg_current_wal_insert_lsn()", &[]).await.map_err(failed)?.get(0);
+        let end: Lsn = client
+            .query_one("SELECT pg_current_wal_insert_lsn()", &[])
+            .await
+            .map_err(failed)?
+            .get(0);
         let mut nudged: Option<Instant> = None;
         let mut waiting = Waiter::without_timeout();
         loop {
             let row = position::read(client, slot).await?;
-            let row = row.ok_or_else(|| Error::transient(format!("the position row of replication slot {slot} was deleted during the handback")))?;
+            let row = row.ok_or_else(|| {
+                Error::transient(format!(
+                    "the position row of replication slot {slot} was deleted during the handback"
+                ))
+            })?;
             if row.confirmed >= end {
                 break;
             }
@@ -294,7 +350,9 @@ impl Handback<'_> {
                     let doing = match (active, refusal) {
                         (true, _) => "the worker is still publishing".to_owned(),
                         (false, Some(refusal)) => format!("the worker has halted: {refusal}"),
-                        (false, None) => "no worker is streaming from the slot; start one".to_owned(),
+                        (false, None) => {
+                            "no worker is streaming from the slot; start one".to_owned()
+                        }
                     };
                     waiting.note_once(&doing, || {
                         format!("waiting until the events committed before {end} are published from replication slot {slot}: {doing}")
@@ -307,10 +365,19 @@ impl Handback<'_> {
         }
         let leave = format!(
             "BEGIN; {}; {}; COMMIT",
-            ownership::change_phase_sql(self.slot(), OwnershipPhase::Returning, OwnershipPhase::Returned),
+            ownership::change_phase_sql(
+                self.slot(),
+                OwnershipPhase::Returning,
+                OwnershipPhase::Returned
+            ),
             position::increment_epoch_sql(self.slot())
         );
-        client.batch_execute(&leave).await.map_err(|e| sql_error("could not signal the worker to release the replication slot", e))?;
+        client.batch_execute(&leave).await.map_err(|e| {
+            sql_error(
+                "could not signal the worker to release the replication slot",
+                e,
+            )
+        })?;
         outln!("the worker has published every event committed before {end}");
         Ok(())
     }
@@ -322,9 +389,13 @@ impl Handback<'_> {
         let slot = self.slot();
         loop {
             let found = read_slot(&self.init.sql.client, slot).await?;
-            let Some(pid) = found.and_then(|slot| slot.active_pid) else { return Ok(()) };
+            let Some(pid) = found.and_then(|slot| slot.active_pid) else {
+                return Ok(());
+            };
             if waiting.needs_note(NUDGE_INTERVAL) {
-                note(&format!("waiting for PID {pid} to release replication slot {slot}"));
+                note(&format!(
+                    "waiting for PID {pid} to release replication slot {slot}"
+                ));
                 waiting = Waiter::without_timeout();
             }
             sleep(POLL_INTERVAL).await;
@@ -347,8 +418,7 @@ impl Handback<'_> {
     }
 
     async fn drop_slot(&self) -> Result<()> {
-        let drop =
-            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
+        let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
         let dropped = self.init.sql.client.execute(drop, &[&self.slot()]).await;
         if dropped.map_err(|e| sql_error("could not drop the replication slot", e))? > 0 {
             outln!("dropped replication slot {}", self.slot());
@@ -376,7 +446,14 @@ impl Handback<'_> {
                         on_pages(&pages),
                         target.column.is_stream_owned()
                     );
-                    let rows = execute_with_retry(client, &config.tables, self.wait(), COMPATIBLE_WITH_UPDATE, &mark).await?;
+                    let rows = execute_with_retry(
+                        client,
+                        &config.tables,
+                        self.wait(),
+                        COMPATIBLE_WITH_UPDATE,
+                        &mark,
+                    )
+                    .await?;
                     marked += rows;
                     progress.update(page.into());
                     if rows > 0 {
@@ -392,41 +469,88 @@ impl Handback<'_> {
     async fn remove_setup(&self) -> Result<()> {
         let client = &self.init.sql.client;
         let config = self.init.config;
-        let removal = self.each(|table| drop_trigger_sql(&table.table, &table.function)).join(";\n");
-        execute_with_retry(client, &config.tables, self.wait(), COMPATIBLE_WITH_ALTER, &removal).await?;
+        let removal = self
+            .each(|table| drop_trigger_sql(&table.table, &table.function))
+            .join(";\n");
+        execute_with_retry(
+            client,
+            &config.tables,
+            self.wait(),
+            COMPATIBLE_WITH_ALTER,
+            &removal,
+        )
+        .await?;
         let now = self.init.describe().await?;
         let publication = unneeded_publication(client, config, &now).await?;
-        AuditAction::Handback.record(client, self.slot(), &json!({})).await?;
-        let forget = teardown_sql(&self.init.sql.client, self.slot(), publication.as_deref()).await?;
+        AuditAction::Handback
+            .record(client, self.slot(), &json!({}))
+            .await?;
+        let forget =
+            teardown_sql(&self.init.sql.client, self.slot(), publication.as_deref()).await?;
         let forget = format!("BEGIN; {forget}; COMMIT");
-        client.batch_execute(&forget).await.map_err(|e| sql_error("could not delete the position row", e))?;
+        client
+            .batch_execute(&forget)
+            .await
+            .map_err(|e| sql_error("could not delete the position row", e))?;
         outln!(
             "removed the cutover trigger and the position row{}",
-            publication.map_or(String::new(), |name| { format!(", and dropped publication {name}") })
+            publication.map_or(String::new(), |name| {
+                format!(", and dropped publication {name}")
+            })
         );
         Ok(())
     }
 }
 
 async fn has_worker(client: &Client, slot: &str) -> Result<bool> {
-    Ok(read_slot(client, slot).await?.is_some_and(|slot| slot.active_pid.is_some()))
+    Ok(read_slot(client, slot)
+        .await?
+        .is_some_and(|slot| slot.active_pid.is_some()))
 }
 
 fn reset_to_pending_sql(table: &CutoverTable, which: fn(&OwnerColumn) -> String) -> String {
-    format!("UPDATE {} r SET {} = NULL WHERE {}", table.table, table.column.quoted(), which(&table.column))
+    format!(
+        "UPDATE {} r SET {} = NULL WHERE {}",
+        table.table,
+        table.column.quoted(),
+        which(&table.column)
+    )
 }
 
 async fn print_plan(init: &Init<'_>, ownership: &Ownership, tables: &[CutoverTable]) -> Result<()> {
-    if ownership.phase == OwnershipPhase::Streaming && !has_worker(&init.sql.client, &ownership.slot).await? {
-        outln!("-- no worker is streaming from replication slot {}; start one first", ownership.slot);
+    if ownership.phase == OwnershipPhase::Streaming
+        && !has_worker(&init.sql.client, &ownership.slot).await?
+    {
+        outln!(
+            "-- no worker is streaming from replication slot {}; start one first",
+            ownership.slot
+        );
     }
-    out_sql!("-- 1. hold back new events\nBEGIN;\n{};", lock_command(&init.config.tables));
-    tables.iter().for_each(|table| out_sql!("{};", table.create_trigger_sql(TriggerMode::Held)));
-    out_sql!("COMMIT;\n-- 2. wait for the worker to publish the remaining events and release replication slot {}", ownership.slot);
-    out_sql!("-- 3. release the held events to the pollers\nBEGIN;\n{};", lock_command(&init.config.tables));
-    tables.iter().for_each(|table| out_sql!("{};", reset_to_pending_sql(table, OwnerColumn::is_held)));
+    out_sql!(
+        "-- 1. hold back new events\nBEGIN;\n{};",
+        lock_command(&init.config.tables)
+    );
+    tables
+        .iter()
+        .for_each(|table| out_sql!("{};", table.create_trigger_sql(TriggerMode::Held)));
+    out_sql!(
+        "COMMIT;\n-- 2. wait for the worker to publish the remaining events and release replication slot {}",
+        ownership.slot
+    );
+    out_sql!(
+        "-- 3. release the held events to the pollers\nBEGIN;\n{};",
+        lock_command(&init.config.tables)
+    );
+    tables
+        .iter()
+        .for_each(|table| out_sql!("{};", reset_to_pending_sql(table, OwnerColumn::is_held)));
     let ours = ownership.stream_owned(&init.sql.client).await?;
-    out_sql!("COMMIT;\n-- 4. mark {} as delivered with the current time", counted(ours, "stream-owned event"));
-    outln!("-- 5. remove the cutover trigger, the replication slot, the position row and, unless it is still needed, the publication");
+    out_sql!(
+        "COMMIT;\n-- 4. mark {} as delivered with the current time",
+        counted(ours, "stream-owned event")
+    );
+    outln!(
+        "-- 5. remove the cutover trigger, the replication slot, the position row and, unless it is still needed, the publication"
+    );
     Ok(())
 }

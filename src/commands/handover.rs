@@ -21,17 +21,16 @@ use serde_json::json;
 use tokio_postgres::{Client, Transaction};
 
 use super::recover::recover;
-use crate::core::Diagnostic;
-use crate::core::quote::Command;
-use crate::core::plural::counted_as;
-use crate::setup::errors::slot_in_use;
 use crate::catalog::columns::check_columns;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters::RowFilters;
 use crate::catalog::slot::{database, read_slot};
 use crate::cli::HandoverArgs;
 use crate::config::Config;
+use crate::core::Diagnostic;
 use crate::core::Lsn;
+use crate::core::plural::counted_as;
+use crate::core::quote::Command;
 use crate::core::start_check::WORKER_NAME;
 use crate::error::{Error, Result};
 use crate::inspect::subscription::subscription;
@@ -40,15 +39,16 @@ use crate::output::{Waiter, print};
 use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::{self, replication, sql_error};
 use crate::recovery::RecoverOptions;
+use crate::setup::errors::slot_in_use;
 use crate::setup::first_position::create_position_row;
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::lock_out_writers;
 use crate::signals::interruptible;
 use crate::state::acknowledged::DeliveryProof;
 use crate::state::audit::{self, AuditAction};
-use crate::state::slot_state::SlotState;
 use crate::state::heap::Heap;
 use crate::state::position::{self, PositionRow, Seal};
+use crate::state::slot_state::SlotState;
 use crate::state::{not_streamed, watermark};
 use crate::stored::catch_up::wait_until_published;
 use crate::stored::reading::disable_timeouts;
@@ -60,15 +60,28 @@ use crate::stored::slot_changes;
 /// Returns a usage error if the application is still writing, or the slot was not sealed. The
 /// command can safely be rerun after any error.
 pub(crate) async fn handover(config: &Config, args: &HandoverArgs) -> Result<()> {
-    if args.seal { interruptible(seal(config, args)).await } else { accept(config, args).await }
+    if args.seal {
+        interruptible(seal(config, args)).await
+    } else {
+        accept(config, args).await
+    }
 }
 
 async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
     let slot = &config.postgres.slot;
     let wait = Duration::from_secs(args.wait);
-    let settings = InitOptions { wait: args.wait, ..InitOptions::default() };
+    let settings = InitOptions {
+        wait: args.wait,
+        ..InitOptions::default()
+    };
     let sql = postgres::connect(&config.postgres).await?;
-    let mut init = Init { config, args: &settings, sql, epoch: 0, ownership_column: None };
+    let mut init = Init {
+        config,
+        args: &settings,
+        sql,
+        epoch: 0,
+        ownership_column: None,
+    };
     if !args.dry_run {
         init.acquire_command_lock().await?;
     }
@@ -142,20 +155,36 @@ async fn finish(
     write_seal(reader, config, Some(now)).await?;
     // Advance in the session that holds the lock. If that session was lost, this fails instead of
     // skipping new events.
-    let advance =
-        "SELECT end_lsn FROM pg_replication_slot_advance($1::text::name, pg_current_wal_flush_lsn())";
+    let advance = "SELECT end_lsn FROM pg_replication_slot_advance($1::text::name, pg_current_wal_flush_lsn())";
     let end = locker.query_one(advance, &[slot]).await;
-    Ok(SealOutcome::Sealed(end.map_err(|e| sql_error(&format!("could not advance replication slot {slot} to the end of the WAL"), e))?.get(0)))
+    Ok(SealOutcome::Sealed(
+        end.map_err(|e| {
+            sql_error(
+                &format!("could not advance replication slot {slot} to the end of the WAL"),
+                e,
+            )
+        })?
+        .get(0),
+    ))
 }
 
 async fn position_row(client: &Client, slot: &str) -> Result<PositionRow> {
-    let missing = || Error::usage(format!("replication slot {slot} has no position row in this database"));
+    let missing = || {
+        Error::usage(format!(
+            "replication slot {slot} has no position row in this database"
+        ))
+    };
     position::read(client, slot).await?.ok_or_else(missing)
 }
 
 /// Records a watermark while the outbox is locked against writers, so that it covers every row
 /// written so far.
-async fn take_watermark(client: &Client, locker: &Client, config: &Config, wait: Duration) -> Result<Lsn> {
+async fn take_watermark(
+    client: &Client,
+    locker: &Client,
+    config: &Config,
+    wait: Duration,
+) -> Result<Lsn> {
     lock_out_writers(locker, &config.tables, wait).await?;
     let end = watermark::take(client, &config.postgres.slot).await;
     let end = end.map_err(|e| sql_error("could not record a watermark", e))?;
@@ -169,7 +198,11 @@ async fn take_watermark(client: &Client, locker: &Client, config: &Config, wait:
 ///
 /// `delivered` describes the tables once all their events are published. With `None`, the seal is
 /// incomplete.
-async fn write_seal(client: &mut Client, config: &Config, delivered: Option<&Descriptor>) -> Result<()> {
+async fn write_seal(
+    client: &mut Client,
+    config: &Config,
+    delivered: Option<&Descriptor>,
+) -> Result<()> {
     let slot = &config.postgres.slot;
     let failed = |e| sql_error("could not seal the position row", e);
     let transaction = client.transaction().await.map_err(failed)?;
@@ -181,7 +214,9 @@ async fn write_seal(client: &mut Client, config: &Config, delivered: Option<&Des
         }
         None => None,
     };
-    position::increment_epoch(&transaction, slot).await.map_err(failed)?;
+    position::increment_epoch(&transaction, slot)
+        .await
+        .map_err(failed)?;
     audit::record_seal(&transaction, slot, held.as_ref()).await?;
     transaction.commit().await.map_err(failed)
 }
@@ -189,7 +224,11 @@ async fn write_seal(client: &mut Client, config: &Config, delivered: Option<&Des
 /// Records in `outbox_tailer.not_streamed` all rows of partitions that were not empty when the
 /// worker first saw them. Some of those rows might never have been streamed, and the new server's
 /// catalogs cannot identify them.
-async fn record_untraced(transaction: &Transaction<'_>, config: &Config, now: &Descriptor) -> Result<()> {
+async fn record_untraced(
+    transaction: &Transaction<'_>,
+    config: &Config,
+    now: &Descriptor,
+) -> Result<()> {
     let slot = &config.postgres.slot;
     let row = position::read(transaction, slot).await?;
     for table in &config.tables {
@@ -198,10 +237,16 @@ async fn record_untraced(transaction: &Transaction<'_>, config: &Config, now: &D
                 continue;
             }
             let Heap { root, name, id, .. } = &heap;
-            let rows =
-                format!("SELECT {root}::oid, r.{id}::text FROM ONLY {name} r WHERE r.{id} IS NOT NULL");
+            let rows = format!(
+                "SELECT {root}::oid, r.{id}::text FROM ONLY {name} r WHERE r.{id} IS NOT NULL"
+            );
             let recorded = not_streamed::record(transaction, slot, &rows).await;
-            recorded.map_err(|e| sql_error("could not record the rows that might not have been streamed", e))?;
+            recorded.map_err(|e| {
+                sql_error(
+                    "could not record the rows that might not have been streamed",
+                    e,
+                )
+            })?;
         }
     }
     Ok(())
@@ -219,7 +264,9 @@ async fn checksums(
         let name = table.name();
         let oid = now.table(&name).map(|table| table.oid);
         let oid = oid.ok_or_else(|| Error::usage(format!("table {name} does not exist")))?;
-        let stored = StoredTable::read(transaction, &config.postgres.slot, table, oid).await?.with_row_filters(&filters);
+        let stored = StoredTable::read(transaction, &config.postgres.slot, table, oid)
+            .await?
+            .with_row_filters(&filters);
         held.insert(name, stored.checksum(transaction).await?);
     }
     Ok(held)
@@ -229,14 +276,21 @@ async fn checksums(
 /// the seal when it reconnects.
 async fn disconnect_worker(client: &Client, slot: &str, wait: Duration) -> Result<()> {
     let waiting = Waiter::new(wait);
-    while let Some((pid, holder)) =
-        read_slot(client, slot).await?.and_then(|slot| Some((slot.active_pid?, slot.holder)))
+    while let Some((pid, holder)) = read_slot(client, slot)
+        .await?
+        .and_then(|slot| Some((slot.active_pid?, slot.holder)))
     {
         if holder.as_deref() == Some(WORKER_NAME) && !waiting.has_timed_out() {
             // The role might lack the privilege. An operator must then stop the worker.
-            let _ = client.execute("SELECT pg_terminate_backend($1)", &[&pid]).await;
+            let _ = client
+                .execute("SELECT pg_terminate_backend($1)", &[&pid])
+                .await;
         }
-        let given_up = || format!("replication slot {slot} is still in use (PID {pid}); stop the worker or other client that is using it");
+        let given_up = || {
+            format!(
+                "replication slot {slot} is still in use (PID {pid}); stop the worker or other client that is using it"
+            )
+        };
         waiting.pause(Duration::from_millis(200), given_up).await?;
     }
     Ok(())
@@ -244,7 +298,9 @@ async fn disconnect_worker(client: &Client, slot: &str, wait: Duration) -> Resul
 
 /// Removes the seal, so that the worker resumes streaming.
 async fn break_seal(client: &Client, slot: &str) -> Result<()> {
-    position::unseal(client, slot).await.map_err(|e| sql_error("could not remove the seal from the position row", e))?;
+    position::unseal(client, slot)
+        .await
+        .map_err(|e| sql_error("could not remove the seal from the position row", e))?;
     AuditAction::Unseal.record(client, slot, &json!({})).await
 }
 
@@ -266,15 +322,25 @@ async fn accept(config: &Config, args: &HandoverArgs) -> Result<()> {
 /// Resumes with the existing slot (kept by `pg_upgrade`, or still on the same server) if it holds
 /// every event written since the seal. Returns `false` if a recovery is needed instead.
 async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
-    let settings = InitOptions { wait: args.wait, ..InitOptions::default() };
+    let settings = InitOptions {
+        wait: args.wait,
+        ..InitOptions::default()
+    };
     let sql = postgres::connect(&config.postgres).await?;
-    let mut init = Init { config, args: &settings, sql, epoch: 0, ownership_column: None };
+    let mut init = Init {
+        config,
+        args: &settings,
+        sql,
+        epoch: 0,
+        ownership_column: None,
+    };
     if !args.dry_run {
         init.acquire_command_lock().await?;
     }
     let name = &config.postgres.slot;
     let row = position_row(&init.sql.client, name).await?;
-    let mut replication = replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
+    let mut replication =
+        replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
     let system = replication.identify_system().await?;
     let Some(seal) = &row.seal else {
         if row.system_identifier == system.identifier {
@@ -294,15 +360,21 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
         return Ok(false);
     }
     audit::advance_sequence(&init.sql.client).await?;
-    let Some(slot) = read_slot(&init.sql.client, name).await? else { return Ok(false) };
+    let Some(slot) = read_slot(&init.sql.client, name).await? else {
+        return Ok(false);
+    };
     if let Some(pid) = slot.active_pid {
         return Err(slot_in_use(name, pid));
     }
-    let fits =
-        slot.kind_mismatch(name, &database(&init.sql.client).await?).is_none() && slot.lost(name).is_none();
-    let (Some(confirmed), None, true) =
-        (slot.confirmed, now.problem_message(&config.postgres.publication), fits && seal.same_files)
-    else {
+    let fits = slot
+        .kind_mismatch(name, &database(&init.sql.client).await?)
+        .is_none()
+        && slot.lost(name).is_none();
+    let (Some(confirmed), None, true) = (
+        slot.confirmed,
+        now.problem_message(&config.postgres.publication),
+        fits && seal.same_files,
+    ) else {
         return Ok(false);
     };
     check_columns(&init.sql.client, &config.tables).await?;
@@ -310,27 +382,54 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
     let epoch = init.epoch.max(row.epoch + 1);
     let history = replication.timeline_history(system.timeline).await?;
     let mut reader = postgres::connect(&config.postgres).await?;
-    let sealed = SlotState { slot: name.clone(), row: row.clone(), confirmed: row.confirmed };
+    let sealed = SlotState {
+        slot: name.clone(),
+        row: row.clone(),
+        confirmed: row.confirmed,
+    };
     let delivered = DeliveryProof::new(&reader.client, &[sealed], Duration::ZERO).await?;
 
     let failed = |e| sql_error("could not write the position row", e);
     let transaction = init.sql.client.transaction().await.map_err(failed)?;
     let from = Some(confirmed);
-    let missing =
-        slot_changes::record_not_streamed(&transaction, &mut reader.client, config, &now, from, delivered.as_ref())
-            .await?;
+    let missing = slot_changes::record_not_streamed(
+        &transaction,
+        &mut reader.client,
+        config,
+        &now,
+        from,
+        delivered.as_ref(),
+    )
+    .await?;
     if missing > 0 {
         return Ok(false); // dropping the transaction rolls it back
     }
     position::delete(&transaction, name).await.map_err(failed)?;
     record_move(config, &row.system_identifier, &system.identifier, epoch).await;
-    create_position_row(config, &transaction, &system, history, &now, confirmed, epoch).await?;
+    create_position_row(
+        config,
+        &transaction,
+        &system,
+        history,
+        &now,
+        confirmed,
+        epoch,
+    )
+    .await?;
     if let Some(cluster) = &row.kafka_cluster {
         position::record_kafka(&transaction, name, cluster, &row.partitions).await?;
     }
-    AuditAction::Handover.record(&transaction, name, &json!({ "position": confirmed.to_string() })).await?;
+    AuditAction::Handover
+        .record(
+            &transaction,
+            name,
+            &json!({ "position": confirmed.to_string() }),
+        )
+        .await?;
     transaction.commit().await.map_err(failed)?;
-    print(&format!("replication slot {name} holds every event written since the seal; the worker resumes at {confirmed}\n"))?;
+    print(&format!(
+        "replication slot {name} holds every event written since the seal; the worker resumes at {confirmed}\n"
+    ))?;
     Ok(true)
 }
 
@@ -347,8 +446,10 @@ async fn refuse_unfinished_move(
     // Rows that a subscription still inserts into the outbox would be published a second time.
     if let Some(name) = subscription(&init.sql.client, now).await? {
         return Err(Error::usage(
-            Diagnostic::new(format!("subscription {name} is still replicating rows into the outbox"))
-                .with_hint("disable or drop it once it has caught up"),
+            Diagnostic::new(format!(
+                "subscription {name} is still replicating rows into the outbox"
+            ))
+            .with_hint("disable or drop it once it has caught up"),
         ));
     }
     if seal.held.is_none() && row.system_identifier != here {
@@ -373,5 +474,7 @@ async fn refuse_unfinished_move(
 async fn accepted_by(config: &Config, row: &PositionRow, here: &str) -> Result<Option<String>> {
     let witness = witness::read(config, &row.system_identifier).await?;
     let later = witness.filter(|witness| witness.epoch > row.epoch);
-    Ok(later.map(|it| it.moved_to.unwrap_or(it.system_identifier)).filter(|server| server != here))
+    Ok(later
+        .map(|it| it.moved_to.unwrap_or(it.system_identifier))
+        .filter(|server| server != here))
 }

@@ -14,7 +14,13 @@ use crate::{kafka, postgres};
 pub(crate) async fn init(config: &Config, args: &InitOptions) -> Result<()> {
     kafka::check_properties(&config.kafka)?;
     let sql = postgres::connect(&config.postgres).await?;
-    let mut init = Init { config, args, sql, epoch: 0, ownership_column: None };
+    let mut init = Init {
+        config,
+        args,
+        sql,
+        epoch: 0,
+        ownership_column: None,
+    };
     if !args.dry_run {
         init.acquire_command_lock().await?;
     }

@@ -23,9 +23,17 @@ const COMPLETION_DIRECTORIES: [(Shell, &str); 3] = [
 /// Writes the man pages and completions, overwriting those of an older version.
 pub(crate) fn manual(args: &ManualArgs) -> Result<()> {
     let directory = &args.directory;
-    write(directory)
-        .map_err(|e| Error::usage(format!("could not write to directory {}", directory.display())).with_source(e))?;
-    outln!("wrote man pages and completions for bash, zsh and fish to {}", directory.display());
+    write(directory).map_err(|e| {
+        Error::usage(format!(
+            "could not write to directory {}",
+            directory.display()
+        ))
+        .with_source(e)
+    })?;
+    outln!(
+        "wrote man pages and completions for bash, zsh and fish to {}",
+        directory.display()
+    );
     Ok(())
 }
 
@@ -36,7 +44,12 @@ fn write(directory: &Path) -> io::Result<()> {
     };
     clap_mangen::generate_to(Cli::command(), create_subdirectory("man/man1")?)?;
     for (shell, place) in COMPLETION_DIRECTORIES {
-        clap_complete::generate_to(shell, &mut Cli::command(), NAME, create_subdirectory(place)?)?;
+        clap_complete::generate_to(
+            shell,
+            &mut Cli::command(),
+            NAME,
+            create_subdirectory(place)?,
+        )?;
     }
     Ok(())
 }

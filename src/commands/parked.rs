@@ -7,18 +7,18 @@ use std::time::Duration;
 use serde_json::json;
 use tokio_postgres::Client;
 
-use crate::core::Diagnostic;
-use crate::core::plural::counted_as;
-use crate::setup::errors::no_position_row;
 use crate::cli::ParkedArgs;
 use crate::config::Config;
+use crate::core::Diagnostic;
+use crate::core::plural::counted_as;
 use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::output::{Waiter, print, seconds, visible};
 use crate::postgres::{self, sql_error};
+use crate::setup::errors::no_position_row;
 use crate::state::audit::AuditAction;
 use crate::state::parked::{self, QuarantineEntry};
-use crate::state::{quarantine, position};
+use crate::state::{position, quarantine};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -34,7 +34,12 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
     let has_table = quarantine::table_exists(&sql.client).await?;
     let mut retry = args.retry.clone();
     let mut to_give_up = args.give_up.clone();
-    for argument in retry.iter_mut().flatten().chain(&mut to_give_up).filter(|_| has_table) {
+    for argument in retry
+        .iter_mut()
+        .flatten()
+        .chain(&mut to_give_up)
+        .filter(|_| has_table)
+    {
         unescape(&sql.client, slot, argument).await?;
     }
     match (&retry, &to_give_up) {
@@ -44,12 +49,15 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
             give_up(&mut sql.client, slot, event_id, &args.reason).await?;
             report_outcome(&sql.client, slot, args.wait, Some(event_id)).await
         }
-        (Some(key), _) if has_table && parked::retry(&sql.client, slot, key.as_deref()).await? > 0 => {
+        (Some(key), _)
+            if has_table && parked::retry(&sql.client, slot, key.as_deref()).await? > 0 =>
+        {
             report_outcome(&sql.client, slot, args.wait, key.as_deref()).await
         }
-        (Some(Some(key)), _) => {
-            Err(Error::usage(format!("no event with key {} is parked", quote::value(key))))
-        }
+        (Some(Some(key)), _) => Err(Error::usage(format!(
+            "no event with key {} is parked",
+            quote::value(key)
+        ))),
         (Some(None), _) => print_line("no events are parked", false),
         (None, Some(event_id)) => Err(not_parked(event_id)),
     }
@@ -61,10 +69,20 @@ async fn unescape(client: &Client, slot: &str, argument: &mut String) -> Result<
         return Ok(());
     }
     let names = |event: QuarantineEntry| {
-        [Some(format!("{}/{}", event.table, event.event_id)), Some(event.event_id), event.key]
+        [
+            Some(format!("{}/{}", event.table, event.event_id)),
+            Some(event.event_id),
+            event.key,
+        ]
     };
-    let names = parked::list(client, slot).await?.into_iter().flat_map(names).flatten();
-    let names: Vec<String> = names.filter(|name| quote::denotes(argument, name)).collect();
+    let names = parked::list(client, slot)
+        .await?
+        .into_iter()
+        .flat_map(names)
+        .flatten();
+    let names: Vec<String> = names
+        .filter(|name| quote::denotes(argument, name))
+        .collect();
     if let Some(name) = names.first().filter(|_| !names.contains(argument)) {
         argument.clone_from(name);
     }
@@ -93,7 +111,9 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
         return Err(not_parked(event_id));
     };
     detail["reason"] = reason.into();
-    AuditAction::Skip.record(&transaction, slot, &detail).await?;
+    AuditAction::Skip
+        .record(&transaction, slot, &detail)
+        .await?;
     transaction.commit().await.map_err(failed)
 }
 
@@ -102,13 +122,16 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
 async fn report_outcome(client: &Client, slot: &str, wait: u64, key: Option<&str>) -> Result<()> {
     let waiting = Waiter::new(Duration::from_secs(wait));
     while parked::has_request(client, slot).await? {
-        let late = || "no worker has processed the request yet; it stays queued for the next worker that streams".to_owned();
+        let late = || {
+            "no worker has processed the request yet; it stays queued for the next worker that streams".to_owned()
+        };
         waiting.pause(POLL_INTERVAL, late).await?;
     }
     let events = parked::list(client, slot).await?;
     list(&events, false)?;
     let is_meant = |event: &&QuarantineEntry| {
-        event.is_parked && key.is_none_or(|key| event.key.as_deref() == Some(key) || event.event_id == key)
+        event.is_parked
+            && key.is_none_or(|key| event.key.as_deref() == Some(key) || event.event_id == key)
     };
     match events.iter().filter(is_meant).count() {
         0 => Ok(()),
@@ -122,7 +145,9 @@ async fn report_outcome(client: &Client, slot: &str, wait: u64, key: Option<&str
 
 fn list(events: &[QuarantineEntry], json: bool) -> Result<()> {
     if json {
-        return events.iter().try_for_each(|event| print(&format!("{}\n", as_json(event))).map(drop));
+        return events
+            .iter()
+            .try_for_each(|event| print(&format!("{}\n", as_json(event))).map(drop));
     }
     let waiting = events.iter().filter(|event| event.is_parked).count();
     let letters = events.len() - waiting;
@@ -131,20 +156,28 @@ fn list(events: &[QuarantineEntry], json: bool) -> Result<()> {
         (waiting, 0) => format!("{waiting} parked\n"),
         (waiting, letters) => format!("{waiting} parked, {letters} dead-lettered\n"),
     };
-    let names: HashSet<&String> =
-        events.iter().flat_map(|event| event.key.iter().chain([&event.event_id])).collect();
+    let names: HashSet<&String> = events
+        .iter()
+        .flat_map(|event| event.key.iter().chain([&event.event_id]))
+        .collect();
     // If the escaped form of one name is another name, the shell's own escapes distinguish them.
     let show = |name: &str| match quote::text(name).into_owned() {
         escaped if escaped != name && names.contains(&escaped) => quote::shell(name).into_owned(),
         _ => quote::value(name),
     };
     let mut followers: HashMap<_, usize> = HashMap::new();
-    for event in events.iter().filter(|event| event.is_parked && event.reason.is_none()) {
+    for event in events
+        .iter()
+        .filter(|event| event.is_parked && event.reason.is_none())
+    {
         *followers.entry((&event.table, &event.key)).or_default() += 1;
     }
     for event in events {
         // The first parked event of a key is always listed.
-        let followers = event.is_parked.then(|| followers.remove(&(&event.table, &event.key))).flatten();
+        let followers = event
+            .is_parked
+            .then(|| followers.remove(&(&event.table, &event.key)))
+            .flatten();
         let (why, behind) = match (&event.reason, followers) {
             (Some(why), followers) => (why.as_str(), followers.unwrap_or(0)),
             (None, Some(followers)) => ("waiting for a retry", followers - 1),
@@ -152,7 +185,14 @@ fn list(events: &[QuarantineEntry], json: bool) -> Result<()> {
         };
         let behind = match behind {
             0 => String::new(),
-            behind => format!("; {} parked behind it", counted_as(behind, "later event of its key is", "later events of its key are")),
+            behind => format!(
+                "; {} parked behind it",
+                counted_as(
+                    behind,
+                    "later event of its key is",
+                    "later events of its key are"
+                )
+            ),
         };
         let disposition = match (event.is_parked, event.is_stored) {
             (true, _) => "parked",

@@ -18,27 +18,27 @@ use crate::catalog::slot::read_slot;
 use crate::catalog::tables::tables;
 use crate::cli::PeekArgs;
 use crate::config::{Config, KafkaConfig};
-use crate::core::quarantine::QuarantinedEvent;
 use crate::core::driver::{IgnoreReason, Outcome, Report};
 use crate::core::pgoutput::texts;
 use crate::core::plural::counted;
+use crate::core::quarantine::QuarantinedEvent;
 use crate::core::quote;
 use crate::core::router::{Limits, Record, TopicMetadata, Unpublishable};
 use crate::core::routing::RouterOptions;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
-use crate::core::{Lsn, UnpublishableEvent, Relay, RelayError, Sources};
+use crate::core::{Lsn, Relay, RelayError, Sources, UnpublishableEvent};
 use crate::error::{Error, Refusal, Result, from_relay_error};
 use crate::kafka::{self, ClusterMetadata, TopicDescription};
 use crate::output::{print, visible};
 use crate::ownership::Ownership;
 use crate::postgres;
 use crate::postgres::encoding::Utf8Converter;
-use crate::postgres::replication::{self, StreamMessage, ReplicationStream};
+use crate::postgres::replication::{self, ReplicationStream, StreamMessage};
 use crate::state::consistent_point::{self, ConsistentPointSearch, print_warning};
 use crate::state::diagnosis;
 use crate::state::problem::StartProblem;
 use crate::state::snapshot::StateSnapshot;
-use crate::state::{quarantine, audit, position};
+use crate::state::{audit, position, quarantine};
 
 /// After this long without a message, `peek` requests a keepalive from the server.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(1);
@@ -52,8 +52,10 @@ const SILENCE_MIN: Duration = Duration::from_secs(60);
 /// transient error if a server is unreachable or no replication slot is free.
 pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     let topics = config.topics();
-    let (sql, kafka) =
-        tokio::join!(postgres::connect(&config.postgres), kafka::preflight(&config.kafka, topics));
+    let (sql, kafka) = tokio::join!(
+        postgres::connect(&config.postgres),
+        kafka::preflight(&config.kafka, topics)
+    );
     let sql = sql?;
     let row = read_position(&sql.client, config).await?;
     let brokers = kafka.is_ok().then_some(&config.kafka);
@@ -63,22 +65,50 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
     }
     let encoding = Utf8Converter::of(&config.postgres).await?;
     let skips = audit::skips(&sql.client, &config.postgres.slot).await?;
-    let options = RouterOptions { skips, check_text: encoding.is_some(), apply_on_poison: true };
+    let options = RouterOptions {
+        skips,
+        check_text: encoding.is_some(),
+        apply_on_poison: true,
+    };
     let mut relay = Relay::with_options(tables, options, true);
-    relay.set_quarantine(quarantine::read(&sql.client, &config.postgres.slot, config.worker.quarantine_limit).await?);
+    relay.set_quarantine(
+        quarantine::read(
+            &sql.client,
+            &config.postgres.slot,
+            config.worker.quarantine_limit,
+        )
+        .await?,
+    );
     let (mut stream, end) = stream_slot_copy(&sql, config, encoding.is_some()).await?;
-    let mut preview = Preview { relay, encoding, brokers, args, shown: 0 };
-    let read = preview.read(&mut stream, end, config.postgres.silence_timeout.max(SILENCE_MIN)).await;
+    let mut preview = Preview {
+        relay,
+        encoding,
+        brokers,
+        args,
+        shown: 0,
+    };
+    let read = preview
+        .read(
+            &mut stream,
+            end,
+            config.postgres.silence_timeout.max(SILENCE_MIN),
+        )
+        .await;
     stream.finish().await;
     let more = read?;
     if !args.json {
-        let of_key = args.key.as_ref().map_or(String::new(), |key| format!(" with key {}", visible(key)));
-                let shown = counted(preview.shown, "record");
+        let of_key = args
+            .key
+            .as_ref()
+            .map_or(String::new(), |key| format!(" with key {}", visible(key)));
+        let shown = counted(preview.shown, "record");
         let last = match preview.shown {
             0 if more => return Ok(()), // stdout is closed
             0 => format!("no pending records{of_key} up to the current end of WAL ({end})\n"),
-                        _ if more => format!("{shown} shown; there may be more, raise --limit to see them\n"),
-                        _ => format!("{shown} shown; no more records{of_key} up to the current end of WAL ({end})\n"),
+            _ if more => format!("{shown} shown; there may be more, raise --limit to see them\n"),
+            _ => format!(
+                "{shown} shown; no more records{of_key} up to the current end of WAL ({end})\n"
+            ),
         };
         print(&last)?;
     }
@@ -103,9 +133,14 @@ async fn read_position(client: &Client, config: &Config) -> Result<position::Pos
         // problem.
         Some(StartProblem::Recorded(record)) if record.is(Refusal::Poison) => {}
         None => {}
-        Some(problem) => note(&format!("the worker cannot publish: {}", problem.error().line())),
+        Some(problem) => note(&format!(
+            "the worker cannot publish: {}",
+            problem.error().line()
+        )),
     }
-    snapshot.row.ok_or_else(|| Error::transient(format!("replication slot {name} has no position row")))
+    snapshot
+        .row
+        .ok_or_else(|| Error::transient(format!("replication slot {name} has no position row")))
 }
 
 /// Resolves the outbox tables and their topics as the worker does. If Kafka is unreachable, uses
@@ -117,59 +152,103 @@ async fn bind(
     kafka: Result<ClusterMetadata>,
 ) -> Result<Sources> {
     let now = position::describe(client, config).await?;
-    if config.tables.iter().any(|table| row.descriptor.table(&table.name()).is_none())
+    if config
+        .tables
+        .iter()
+        .any(|table| row.descriptor.table(&table.name()).is_none())
         && let Some(problem) = diagnosis::publication(config, row, &now).into_iter().next()
     {
         return Err(problem.error());
     }
     let placed = kafka.and_then(|kafka| {
-        let placement = kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &kafka)?;
+        let placement =
+            kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &kafka)?;
         Ok((kafka, placement))
     });
     let (kafka, placement) = match placed {
         Ok(placed) => placed,
         Err(e)
             if config.tables.iter().any(|table| {
-                table.topic.fixed().is_some_and(|topic| !row.partitions.contains_key(topic))
+                table
+                    .topic
+                    .fixed()
+                    .is_some_and(|topic| !row.partitions.contains_key(topic))
             }) =>
         {
             return Err(e); // a topic has no recorded partition count
         }
         Err(e) => {
-            note(&format!("using the recorded partition counts and not checking record sizes: {}", e.line()));
-            let facts =
-                |&partitions: &i32| TopicDescription { partitions, max_message_bytes: None, is_uncompacted: false };
-            let topics: BTreeMap<_, _> =
-                row.partitions.iter().map(|(topic, partitions)| (topic.clone(), facts(partitions))).collect();
-            (ClusterMetadata { cluster: String::new(), topics }, row.partitions.clone())
+            note(&format!(
+                "using the recorded partition counts and not checking record sizes: {}",
+                e.line()
+            ));
+            let facts = |&partitions: &i32| TopicDescription {
+                partitions,
+                max_message_bytes: None,
+                is_uncompacted: false,
+            };
+            let topics: BTreeMap<_, _> = row
+                .partitions
+                .iter()
+                .map(|(topic, partitions)| (topic.clone(), facts(partitions)))
+                .collect();
+            (
+                ClusterMetadata {
+                    cluster: String::new(),
+                    topics,
+                },
+                row.partitions.clone(),
+            )
         }
     };
     let mut kafka = kafka;
     for (topic, &partitions) in &row.partitions {
         // Include the topics that column values have selected so far.
-        let facts = TopicDescription { partitions, max_message_bytes: None, is_uncompacted: false };
+        let facts = TopicDescription {
+            partitions,
+            max_message_bytes: None,
+            is_uncompacted: false,
+        };
         kafka.topics.entry(topic.clone()).or_insert(facts);
     }
-    let client_limit_bytes = kafka::max_message_bytes(&config.kafka, &config.worker, &kafka.topics)?;
-    tables(client, config, &row.descriptor, &kafka, &placement, client_limit_bytes).await
+    let client_limit_bytes =
+        kafka::max_message_bytes(&config.kafka, &config.worker, &kafka.topics)?;
+    tables(
+        client,
+        config,
+        &row.descriptor,
+        &kafka,
+        &placement,
+        client_limit_bytes,
+    )
+    .await
 }
 
 /// Starts streaming a temporary copy of the slot from the persisted position. Also returns the
 /// current end of WAL.
-async fn stream_slot_copy(sql: &postgres::SqlSession, config: &Config, as_stored: bool) -> Result<(ReplicationStream, Lsn)> {
+async fn stream_slot_copy(
+    sql: &postgres::SqlSession,
+    config: &Config,
+    as_stored: bool,
+) -> Result<(ReplicationStream, Lsn)> {
     let name = &config.postgres.slot;
-    let mut replication = replication::ReplicationSession::connect(&config.postgres, &sql.endpoint).await?;
+    let mut replication =
+        replication::ReplicationSession::connect(&config.postgres, &sql.endpoint).await?;
     let copy = format!("outbox_tailer_peek_{:016x}", fastrand::u64(..));
     let command = format!(
         "SELECT pg_copy_logical_replication_slot({}, {}, true)",
         escape_literal(name),
         escape_literal(&copy)
     );
-    let what = format!("could not create a temporary copy of replication slot {name} (this needs a free slot under max_replication_slots)");
+    let what = format!(
+        "could not create a temporary copy of replication slot {name} (this needs a free slot under max_replication_slots)"
+    );
     replication.query(&what, &command).await?;
     // Read the position after copying the slot, so that it cannot be behind the copy.
     let row = position::read(&sql.client, name).await?;
-    let row = row.ok_or_else(|| Error::transient("the position row was deleted while the slot was being copied"))?;
+    let row = row.ok_or_else(|| {
+        Error::transient("the position row was deleted while the slot was being copied")
+    })?;
     // A slot that was advanced manually starts after the position.
     let from = read_slot(&sql.client, &copy)
         .await?
@@ -180,9 +259,15 @@ async fn stream_slot_copy(sql: &postgres::SqlSession, config: &Config, as_stored
     if as_stored {
         Utf8Converter::disable_conversion(&mut replication).await?;
     }
-    let mut stream = replication.start(&copy, &config.postgres.publication, from).await?;
+    let mut stream = replication
+        .start(&copy, &config.postgres.publication, from)
+        .await?;
     let check = ConsistencyCheck::new(from, row.timeline, system.timeline);
-    let mut search = ConsistentPointSearch { stream: &mut stream, client: &sql.client, config };
+    let mut search = ConsistentPointSearch {
+        stream: &mut stream,
+        client: &sql.client,
+        config,
+    };
     if let Some(gap) = search.verify(check, print_warning).await? {
         consistent_point::release(stream, &sql.client, config, &copy).await?;
         return Err(consistent_point::refusal(gap, name, from));
@@ -202,7 +287,12 @@ struct Preview<'a> {
 
 impl Preview<'_> {
     /// Prints the records committed before `end`. Returns `true` if it stopped early at `--limit`.
-    async fn read(&mut self, stream: &mut ReplicationStream, end: Lsn, silence_max: Duration) -> Result<bool> {
+    async fn read(
+        &mut self,
+        stream: &mut ReplicationStream,
+        end: Lsn,
+        silence_max: Duration,
+    ) -> Result<bool> {
         // Always report LSN 0, so that the copy does not advance and this connection cannot count
         // as a synchronous standby.
         let nothing = Lsn::from(0);
@@ -221,7 +311,10 @@ impl Preview<'_> {
                         }
                     }
                     StreamMessage::Keepalive { wal_end, .. } if wal_end >= end => return Ok(false),
-                    StreamMessage::Keepalive { reply_requested: true, .. } => {
+                    StreamMessage::Keepalive {
+                        reply_requested: true,
+                        ..
+                    } => {
                         stream.status(nothing, nothing, false).await?;
                     }
                     StreamMessage::Keepalive { .. } => {}
@@ -237,7 +330,9 @@ impl Preview<'_> {
                 }
                 Err(_) if silence >= silence_max => {
                     let silence = silence.as_secs();
-                    return Err(Error::transient(format!("PostgreSQL has not responded for {silence} s")));
+                    return Err(Error::transient(format!(
+                        "PostgreSQL has not responded for {silence} s"
+                    )));
                 }
                 Err(_) => {
                     silence += KEEPALIVE_AFTER;
@@ -251,22 +346,37 @@ impl Preview<'_> {
     /// would also use.
     async fn add_topic(&mut self, name: String) {
         let found = match self.brokers {
-            Some(brokers) => {
-                kafka::existing_topics(brokers, vec![name.clone()]).await.inspect_err(|e| note(&e.line())).ok()
-            }
+            Some(brokers) => kafka::existing_topics(brokers, vec![name.clone()])
+                .await
+                .inspect_err(|e| note(&e.line()))
+                .ok(),
             None => None,
         };
         let partitions = found.and_then(|found| Some(found.topics.get(&name)?.partitions));
         if partitions.is_none() {
-            note(&format!("topic {name} was not found in Kafka; its records are shown as if it had one partition"));
+            note(&format!(
+                "topic {name} was not found in Kafka; its records are shown as if it had one partition"
+            ));
         }
-        let limits = Limits { topic: None, client: usize::MAX, compressed: false };
-        self.relay.driver.router.add_topic(TopicMetadata { name, partitions: partitions.unwrap_or(1), limits });
+        let limits = Limits {
+            topic: None,
+            client: usize::MAX,
+            compressed: false,
+        };
+        self.relay.driver.router.add_topic(TopicMetadata {
+            name,
+            partitions: partitions.unwrap_or(1),
+            limits,
+        });
     }
 
     /// Processes one pgoutput message and prints its record, if any. Returns whether to continue.
     async fn process_message(&mut self, data: &[u8]) -> Result<bool> {
-        let Some(mut outcome) = self.relay.read(data, Duration::ZERO).map_err(from_relay_error)? else {
+        let Some(mut outcome) = self
+            .relay
+            .read(data, Duration::ZERO)
+            .map_err(from_relay_error)?
+        else {
             return Ok(true);
         };
         while let Outcome::NeedsTopic(name) = outcome {
@@ -281,26 +391,37 @@ impl Preview<'_> {
                 (seq, PeekedRecord::new(&record))
             }
             Outcome::Ignored(IgnoreReason::Skipped(place)) => {
-                note(&format!("the event at {place} is omitted because an operator has skipped it"));
+                note(&format!(
+                    "the event at {place} is omitted because an operator has skipped it"
+                ));
                 return Ok(true);
             }
             Outcome::Parked(_) | Outcome::Ignored(_) => return Ok(true),
-            Outcome::Unpublishable(poison) => return Err(from_relay_error(RelayError::Poison(poison))),
-            Outcome::NeedsTopic(_) | Outcome::Blocked { .. } => unreachable!("no record is in flight and the topic is resolved"),
+            Outcome::Unpublishable(poison) => {
+                return Err(from_relay_error(RelayError::Poison(poison)));
+            }
+            Outcome::NeedsTopic(_) | Outcome::Blocked { .. } => {
+                unreachable!("no record is in flight and the topic is resolved")
+            }
         };
         let driver = &mut self.relay.driver;
-        let event = driver.progress().in_flight(seq).expect("the event was just submitted");
+        let event = driver
+            .progress()
+            .in_flight(seq)
+            .expect("the event was just submitted");
         message.commit_lsn = event.place.commit_lsn.to_string();
         let unexpanded = driver.unexpanded.take_reports();
         // Acknowledge the record at once, or the in-flight window would grow with every event.
-        driver.report(Report::Acked(seq)).expect("reporting an acknowledgement cannot fail");
+        driver
+            .report(Report::Acked(seq))
+            .expect("reporting an acknowledgement cannot fail");
         self.relay.persisted(self.relay.published());
-        if self
-            .args
-            .key
-            .as_ref()
-            .is_some_and(|key| !message.key.as_ref().is_some_and(|its| quote::denotes(key, its)))
-        {
+        if self.args.key.as_ref().is_some_and(|key| {
+            !message
+                .key
+                .as_ref()
+                .is_some_and(|its| quote::denotes(key, its))
+        }) {
             return Ok(true);
         }
         for report in unexpanded {
@@ -308,7 +429,8 @@ impl Preview<'_> {
         }
         let text = if self.args.json {
             let line = serde_json::to_string(&message);
-            line.map_err(|e| Error::bug("could not serialize a record as JSON").with_source(e))? + "\n"
+            line.map_err(|e| Error::bug("could not serialize a record as JSON").with_source(e))?
+                + "\n"
         } else {
             message.to_string()
         };
@@ -322,16 +444,23 @@ impl Preview<'_> {
 
 fn quarantine_note(event: &QuarantinedEvent) -> String {
     let Some(why) = event.why.clone() else {
-        return "an event will be parked because an earlier event with the same key is parked".to_owned();
+        return "an event will be parked because an earlier event with the same key is parked"
+            .to_owned();
     };
     let unpublishable = UnpublishableEvent {
         table: event.table_name.clone(),
         event_id: event.event_id.clone(),
-        key: event.key.as_deref().map(|key| texts::display(key).into_owned()),
+        key: event
+            .key
+            .as_deref()
+            .map(|key| texts::display(key).into_owned()),
         place: event.place,
         why: Unpublishable::Refused(why),
     };
-    format!("{}; the worker will park it or send it to the dead-letter topic", RelayError::Poison(Box::new(unpublishable)))
+    format!(
+        "{}; the worker will park it or send it to the dead-letter topic",
+        RelayError::Poison(Box::new(unpublishable))
+    )
 }
 
 /// A Kafka record as text. Invalid UTF-8, which only an SQL_ASCII database can send, is replaced.
@@ -353,8 +482,11 @@ struct PeekedRecord {
 impl PeekedRecord {
     fn new(record: &Record<'_>) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let headers: Vec<_> =
-            record.headers.iter().map(|(name, value)| ((*name).to_owned(), value.map(text))).collect();
+        let headers: Vec<_> = record
+            .headers
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), value.map(text)))
+            .collect();
         let id = headers.first().and_then(|(_, id)| id.clone());
         PeekedRecord {
             topic: record.topic.to_owned(),
@@ -376,10 +508,20 @@ fn in_order<S: Serializer>(headers: &[(String, Option<String>)], to: S) -> Resul
 impl fmt::Display for PeekedRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = |text: &Option<String>| {
-            text.as_deref().map_or("(null)".to_owned(), |text| visible(text).into_owned())
+            text.as_deref()
+                .map_or("(null)".to_owned(), |text| visible(text).into_owned())
         };
-        let PeekedRecord { topic, partition, commit_lsn, .. } = self;
-        writeln!(f, "{topic}  partition {partition}  key {}  commit {commit_lsn}", shown(&self.key))?;
+        let PeekedRecord {
+            topic,
+            partition,
+            commit_lsn,
+            ..
+        } = self;
+        writeln!(
+            f,
+            "{topic}  partition {partition}  key {}  commit {commit_lsn}",
+            shown(&self.key)
+        )?;
         for (name, value) in &self.headers {
             writeln!(f, "  {}: {}", visible(name), shown(value))?;
         }
@@ -417,6 +559,9 @@ mod tests {
     #[test]
     fn json_output_keeps_the_header_order() {
         let json = serde_json::to_string(&message("k", Some(b"v"))).unwrap();
-        assert!(json.contains(r#""headers":{"id":"x","eventType":null},"value":"v""#), "{json}");
+        assert!(
+            json.contains(r#""headers":{"id":"x","eventType":null},"value":"v""#),
+            "{json}"
+        );
     }
 }

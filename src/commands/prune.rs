@@ -19,7 +19,10 @@ use crate::state::audit::AuditAction;
 /// gap, or the publication has changed.
 pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
     let limits = PruneLimits {
-        retention: args.retention.or(config.prune.retention).unwrap_or(RETENTION),
+        retention: args
+            .retention
+            .or(config.prune.retention)
+            .unwrap_or(RETENTION),
         rows_max: args.max_rows.unwrap_or(u64::MAX),
         batch_rows: args.batch_rows,
         pause: Duration::from_millis(args.pause_ms),
@@ -29,10 +32,14 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
     let report = pass(config, &mut client.client, &limits, None).await?;
     if !args.dry_run && (report.rows > 0 || !report.partitions.is_empty()) {
         let detail = json!({ "before": report.before, "rows": report.rows, "partitions": report.partitions });
-        AuditAction::Prune.record(&client.client, &config.postgres.slot, &detail).await?;
+        AuditAction::Prune
+            .record(&client.client, &config.postgres.slot, &detail)
+            .await?;
     }
     let text = if args.json {
-        let json = serde_json::to_string(&report).map_err(|e| Error::bug("could not serialize the prune report as JSON").with_source(e))?;
+        let json = serde_json::to_string(&report).map_err(|e| {
+            Error::bug("could not serialize the prune report as JSON").with_source(e)
+        })?;
         format!("{json}\n")
     } else {
         report.text(&limits)

@@ -8,7 +8,7 @@ use crate::inspect::postgres::require_replication;
 use crate::output::print;
 use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres;
-use crate::recovery::{RecoveryContext, RecoverOptions, run_recovery};
+use crate::recovery::{RecoverOptions, RecoveryContext, run_recovery};
 use crate::setup::init::{Init, InitOptions};
 
 /// Publishes the missing events from the outbox tables, and lets streaming resume after them.
@@ -16,9 +16,19 @@ use crate::setup::init::{Init, InitOptions};
 /// Returns a usage error if an operator must decide something first, and a refusal for an
 /// unpublishable event. The command can safely be rerun after any error.
 pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()> {
-    let plan = InitOptions { wait: args.wait, dry_run: args.dry_run, ..InitOptions::default() };
+    let plan = InitOptions {
+        wait: args.wait,
+        dry_run: args.dry_run,
+        ..InitOptions::default()
+    };
     let sql = postgres::connect(&config.postgres).await?;
-    let mut init = Init { config, args: &plan, sql, epoch: 0, ownership_column: None };
+    let mut init = Init {
+        config,
+        args: &plan,
+        sql,
+        epoch: 0,
+        ownership_column: None,
+    };
     if !args.dry_run {
         init.acquire_command_lock().await?;
     }
@@ -32,9 +42,13 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
         ownership.allows_stream(&init.sql.client).await?;
     }
     if context.cause.is_none() {
-        print(&format!("nothing to recover: replication slot {} can resume streaming from the stored position\n", config.postgres.slot))?;
+        print(&format!(
+            "nothing to recover: replication slot {} can resume streaming from the stored position\n",
+            config.postgres.slot
+        ))?;
         return Ok(());
     }
-    let is_stream_owned = ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Streaming);
+    let is_stream_owned =
+        ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Streaming);
     run_recovery(&mut init, args, &context, None, is_stream_owned).await
 }

@@ -1,12 +1,12 @@
 //! `skip`: lets an operator skip one unpublishable event.
 
-use crate::setup::errors::no_position_row;
 use crate::cli::SkipArgs;
 use crate::config::Config;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::outln;
 use crate::postgres;
+use crate::setup::errors::no_position_row;
 use crate::state::audit::AuditAction;
 use crate::state::blocked::BlockedEvent;
 use crate::state::position;
@@ -20,16 +20,30 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let row = row.ok_or_else(|| no_position_row(slot))?;
     let not_refused = |doing: &str| {
         let id = quote::value(&args.event_id);
-        Error::usage(format!("cannot skip event {id}, because it has not stopped the worker of replication slot {slot}: {doing}"))
+        Error::usage(format!(
+            "cannot skip event {id}, because it has not stopped the worker of replication slot {slot}: {doing}"
+        ))
     };
     let (refusal, verb) = match row.refusal {
         Some(refusal) if refusal.is(Refusal::Poison) => (refusal, "has halted at"),
-        Some(other) => return Err(not_refused(&format!("the worker has halted for another reason: {}", other.error().line()))),
+        Some(other) => {
+            return Err(not_refused(&format!(
+                "the worker has halted for another reason: {}",
+                other.error().line()
+            )));
+        }
         None => match BlockedEvent::read(&sql.client, slot, row.confirmed).await {
             Ok(Some(blocked)) => (blocked.as_refusal(), "is blocked by"),
-            Ok(None) => return Err(not_refused("the worker has not halted and reports no blocked event")),
+            Ok(None) => {
+                return Err(not_refused(
+                    "the worker has not halted and reports no blocked event",
+                ));
+            }
             Err(e) if e.kind == ErrorKind::Usage => {
-                return Err(not_refused(&format!("the worker has not halted; {}", e.line())));
+                return Err(not_refused(&format!(
+                    "the worker has not halted; {}",
+                    e.line()
+                )));
             }
             Err(e) => return Err(e),
         },
@@ -42,7 +56,9 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
             quote::value(&args.event_id)
         )));
     }
-    AuditAction::Skip.record(&sql.client, slot, &refusal.skip_record(&args.reason)).await?;
+    AuditAction::Skip
+        .record(&sql.client, slot, &refusal.skip_record(&args.reason))
+        .await?;
     outln!(
         "event {id} of {} (key {}) will be skipped; recorded in outbox_tailer.audit",
         quote::text(event.table.as_deref().unwrap_or("?")),

@@ -3,16 +3,16 @@
 //! It queries PostgreSQL, Kafka and the worker concurrently and changes nothing. Each has a short
 //! timeout, after which it is reported as unreachable.
 
-pub(crate) mod query;
 mod progress;
+pub(crate) mod query;
 mod screen;
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use query::PostgresStatus;
 use progress::SlotProgress;
+use query::PostgresStatus;
 use tokio::time::sleep;
 
 use crate::cli::StatusArgs;
@@ -133,7 +133,10 @@ impl<'a> StatusReport<'a> {
     async fn collect(config: &'a Config, args: &StatusArgs) -> Self {
         let server = async {
             let server = query::postgres(config).await;
-            let notes = server.as_ref().map(|server| server.topic_notes.clone()).unwrap_or_default();
+            let notes = server
+                .as_ref()
+                .map(|server| server.topic_notes.clone())
+                .unwrap_or_default();
             (server, query::lost_topics(config, notes).await)
         };
         let ((server, mut lost_topics), kafka, worker, dangers, missing_witness) = tokio::join!(
@@ -145,11 +148,16 @@ impl<'a> StatusReport<'a> {
         );
         // Recorded offsets cannot be compared with those of a different cluster.
         if let (Ok(server), Ok(kafka)) = (&server, &kafka)
-            && is_other_cluster(server.cluster.as_deref().unwrap_or_default(), &kafka.cluster)
+            && is_other_cluster(
+                server.cluster.as_deref().unwrap_or_default(),
+                &kafka.cluster,
+            )
         {
             lost_topics.clone_from(&server.topic_notes.lost);
         }
-        let has_slot = server.as_ref().is_ok_and(|server| server.sample.slot.is_some());
+        let has_slot = server
+            .as_ref()
+            .is_ok_and(|server| server.sample.slot.is_some());
         let dangers = if has_slot { dangers } else { Vec::new() };
         let lag_seconds_max = args.lag_seconds as f64;
         let mut report = StatusReport {
@@ -186,10 +194,13 @@ impl<'a> StatusReport<'a> {
     ) -> Self {
         let worker = reply.status.and_then(|worker| match &server {
             // Workers of two databases may run on one machine and use the same slot name.
-            Ok(server) if worker.ready && !server.was_acquired_by(&worker.instance) => {
-                Err(Error::transient("the worker at observe.listen belongs to another database"))
-            }
-                        _ => Ok(WorkerStatus { diagnostic: without_advice_to_run("status", worker.diagnostic), ..worker }),
+            Ok(server) if worker.ready && !server.was_acquired_by(&worker.instance) => Err(
+                Error::transient("the worker at observe.listen belongs to another database"),
+            ),
+            _ => Ok(WorkerStatus {
+                diagnostic: without_advice_to_run("status", worker.diagnostic),
+                ..worker
+            }),
         });
         let reported = worker.as_ref().ok().and_then(|worker| {
             let refusal = Refusal::from_name(worker.refusal.as_ref()?).unwrap_or(Refusal::Gap);
@@ -211,20 +222,37 @@ impl<'a> StatusReport<'a> {
     }
 
     fn text(&self, as_json: bool) -> String {
-        if as_json { format!("{}\n", quote::lines(&self.document().to_string())) } else { self.screen() }
+        if as_json {
+            format!("{}\n", quote::lines(&self.document().to_string()))
+        } else {
+            self.screen()
+        }
     }
 
     /// Returns the worker's slot metrics if they are recent. They are preferred because the worker
     /// has measured rates over time. A standby worker's are ignored, because it does not know what
     /// Kafka has acknowledged.
     fn worker_slot_metrics(&self) -> Option<&SlotMetrics> {
-        let worker = self.worker.as_ref().ok().filter(|worker| worker.state != WorkerState::Standby)?;
-        let sample = worker.slot_sample.as_ref().filter(|sample| sample.age_seconds < FRESH_SECONDS)?;
+        let worker = self
+            .worker
+            .as_ref()
+            .ok()
+            .filter(|worker| worker.state != WorkerState::Standby)?;
+        let sample = worker
+            .slot_sample
+            .as_ref()
+            .filter(|sample| sample.age_seconds < FRESH_SECONDS)?;
         // Discard the sample if the slot was dropped or recreated after it was taken.
         let is_gone = |wal_status: &str| ["lost", "missing"].contains(&wal_status);
-        let now = self.server.as_ref().ok().map(|server| server.sample.wal_status().is_none_or(is_gone));
+        let now = self
+            .server
+            .as_ref()
+            .ok()
+            .map(|server| server.sample.wal_status().is_none_or(is_gone));
         let then = sample.wal_status.as_deref().map(is_gone);
-        now.zip(then).is_none_or(|(now, then)| now == then).then_some(sample)
+        now.zip(then)
+            .is_none_or(|(now, then)| now == then)
+            .then_some(sample)
     }
 
     /// Returns `None` if the lag is unknown, or the slot is gone.
@@ -233,8 +261,10 @@ impl<'a> StatusReport<'a> {
         if server.is_some_and(|server| server.sample.is_gone()) {
             return None;
         }
-        let estimate =
-            self.worker_slot_metrics().and_then(|slot| slot.lag_seconds).or_else(|| Some(server?.lag()?.as_secs_f64()));
+        let estimate = self
+            .worker_slot_metrics()
+            .and_then(|slot| slot.lag_seconds)
+            .or_else(|| Some(server?.lag()?.as_secs_f64()));
         match self.progress {
             Ok(SlotProgress::Pending(age)) => Some(age.as_secs_f64().max(estimate.unwrap_or(0.0))),
             _ => estimate,
@@ -253,13 +283,22 @@ impl<'a> StatusReport<'a> {
                 && self.refusal().is_none();
             let left = server.until_lost(self.config.observe.wal_budget_bytes);
             let left = left.filter(|left| !advances || left.is_zero())?;
-            self.lag_seconds().is_none_or(|lag| lag >= self.lag_seconds_max).then_some(left.as_secs_f64())
+            self.lag_seconds()
+                .is_none_or(|lag| lag >= self.lag_seconds_max)
+                .then_some(left.as_secs_f64())
         };
         // Ignore the worker's report of exhausted headroom if the slot has headroom again.
         let budget = self.config.observe.wal_budget_bytes;
-        let headroom = self.server.as_ref().ok().and_then(|server| server.sample.headroom_bytes(budget));
+        let headroom = self
+            .server
+            .as_ref()
+            .ok()
+            .and_then(|server| server.sample.headroom_bytes(budget));
         let is_current = |seconds: &f64| *seconds > 0.0 || headroom.is_none_or(|bytes| bytes == 0);
-        self.worker_slot_metrics().and_then(|slot| slot.seconds_until_lost).filter(is_current).or_else(from_checkpoint)
+        self.worker_slot_metrics()
+            .and_then(|slot| slot.seconds_until_lost)
+            .filter(is_current)
+            .or_else(from_checkpoint)
     }
 
     fn refusal(&self) -> Option<&Error> {
@@ -277,9 +316,17 @@ impl<'a> StatusReport<'a> {
     /// Describes what happens when the headroom is used up. Without a server-side limit, only the
     /// configured budget is exceeded.
     fn limit_description(&self) -> &'static str {
-        let slot = self.server.as_ref().ok().and_then(|server| server.sample.slot.as_ref());
+        let slot = self
+            .server
+            .as_ref()
+            .ok()
+            .and_then(|server| server.sample.slot.as_ref());
         let has_limit = slot.is_none_or(|slot| slot.safe_wal_bytes.is_some());
-                if has_limit { "the slot is invalidated" } else { "observe.wal_budget_bytes is exceeded" }
+        if has_limit {
+            "the slot is invalidated"
+        } else {
+            "observe.wal_budget_bytes is exceeded"
+        }
     }
 
     /// Returns the level and the summary for the first line of the output.
@@ -287,7 +334,11 @@ impl<'a> StatusReport<'a> {
         let (level, mut line) = self.publishing_summary();
         if let Some(topic) = self.lost_topics.first() {
             let more = self.lost_topics.len() - 1;
-            let which = if more == 0 { "has".to_owned() } else { format!("and {more} more have") };
+            let which = if more == 0 {
+                "has".to_owned()
+            } else {
+                format!("and {more} more have")
+            };
             line.push_str(&format!("; topic {topic} {which} lost acknowledged events, so their outbox rows are not pruned"));
         }
         (level, line)
@@ -296,17 +347,43 @@ impl<'a> StatusReport<'a> {
     /// Returns the level and a summary of whether events are being published, and if not, why.
     fn publishing_summary(&self) -> (StatusLevel, String) {
         if let Some(refusal) = self.refusal() {
-            let streams = self.server.as_ref().is_ok_and(|server| server.sample.is_active());
-                        let what = if streams { "the worker will halt at its next check" } else { "publishing is halted" };
-                        return (StatusLevel::Refused, format!("{what}: {}", without_advice_to_run("status", refusal.diagnostic())));
+            let streams = self
+                .server
+                .as_ref()
+                .is_ok_and(|server| server.sample.is_active());
+            let what = if streams {
+                "the worker will halt at its next check"
+            } else {
+                "publishing is halted"
+            };
+            return (
+                StatusLevel::Refused,
+                format!(
+                    "{what}: {}",
+                    without_advice_to_run("status", refusal.diagnostic())
+                ),
+            );
         }
-        let lost = self.seconds_until_lost().filter(|left| *left < ESTIMATE_MAX_SECONDS);
-                let lost = lost.map_or(String::new(), |s| format!(", {} until {} at the current WAL rate", seconds(s), self.limit_description()));
+        let lost = self
+            .seconds_until_lost()
+            .filter(|left| *left < ESTIMATE_MAX_SECONDS);
+        let lost = lost.map_or(String::new(), |s| {
+            format!(
+                ", {} until {} at the current WAL rate",
+                seconds(s),
+                self.limit_description()
+            )
+        });
         let server = match (&self.server, &self.kafka) {
-            (Err(e), _) | (_, Err(e)) if e.kind == ErrorKind::Usage => return (StatusLevel::ConfigError, e.line()),
+            (Err(e), _) | (_, Err(e)) if e.kind == ErrorKind::Usage => {
+                return (StatusLevel::ConfigError, e.line());
+            }
             // The error's causes are printed in the details below the summary.
             (Err(e), _) | (_, Err(e)) => {
-                return (StatusLevel::Unreachable, format!("{}; events are delayed{lost}", visible(&e.to_string())));
+                return (
+                    StatusLevel::Unreachable,
+                    format!("{}; events are delayed{lost}", visible(&e.to_string())),
+                );
             }
             (Ok(server), Ok(_)) => server,
         };
@@ -315,7 +392,10 @@ impl<'a> StatusReport<'a> {
             return (StatusLevel::Fine, "pollers deliver the outbox events: it was handed back to them, so no replication slot is needed".to_owned());
         }
         match self.blocked_reason(server) {
-            Some(obstacle) => (StatusLevel::Unreachable, format!("{obstacle}; events are delayed{lost}")),
+            Some(obstacle) => (
+                StatusLevel::Unreachable,
+                format!("{obstacle}; events are delayed{lost}"),
+            ),
             None => self.lag_summary(server, &lost),
         }
     }
@@ -323,7 +403,9 @@ impl<'a> StatusReport<'a> {
     /// Returns why publishing is blocked although PostgreSQL and Kafka both respond.
     fn blocked_reason(&self, server: &PostgresStatus) -> Option<String> {
         if let Some(topic) = self.missing_witness {
-            return Some(format!("witness topic {topic} does not exist; run `outbox-tailer init`"));
+            return Some(format!(
+                "witness topic {topic} does not exist; run `outbox-tailer init`"
+            ));
         }
         let sample = &server.sample;
         if let Ok(worker) = &self.worker
@@ -333,7 +415,12 @@ impl<'a> StatusReport<'a> {
         {
             return Some(visible(&worker.diagnostic.to_string()).into_owned());
         }
-        sample.foreign_consumer().map(|other| format!("the replication slot is in use by {}, which is not an outbox-tailer worker", visible(other)))
+        sample.foreign_consumer().map(|other| {
+            format!(
+                "the replication slot is in use by {}, which is not an outbox-tailer worker",
+                visible(other)
+            )
+        })
     }
 
     /// Returns the level and summary based on lag and on the slot's limits. `lost` is the formatted
@@ -344,24 +431,40 @@ impl<'a> StatusReport<'a> {
         let stalled = self.stalled(server);
         let holder = stalled.as_deref().unwrap_or("streaming");
         let lag = self.lag_seconds();
-        let behind =
-            lag.map_or("lag unknown".to_owned(), |lag| format!("{} behind", seconds(lag)));
-        if matches!(server.phase, Some(OwnershipPhase::Returning | OwnershipPhase::Returned)) {
-            return (StatusLevel::Lagging, format!("{HELD_BACK}; {behind}, {holder}"));
+        let behind = lag.map_or("lag unknown".to_owned(), |lag| {
+            format!("{} behind", seconds(lag))
+        });
+        if matches!(
+            server.phase,
+            Some(OwnershipPhase::Returning | OwnershipPhase::Returned)
+        ) {
+            return (
+                StatusLevel::Lagging,
+                format!("{HELD_BACK}; {behind}, {holder}"),
+            );
         }
         if sample.wal_status() == Some("unreserved") {
             let why = "the slot has exceeded max_slot_wal_keep_size, and the next checkpoint may remove WAL that it still needs";
             return (StatusLevel::Lagging, format!("{why}; {behind}, {holder}"));
         }
-        if let Some(left) = self.seconds_until_lost().filter(|left| *left < LOST_SOON_SECONDS) {
+        if let Some(left) = self
+            .seconds_until_lost()
+            .filter(|left| *left < LOST_SOON_SECONDS)
+        {
             return (
                 StatusLevel::Lagging,
-                                format!("{} until {} at the current WAL rate; {behind}, {holder}", seconds(left), self.limit_description()),
+                format!(
+                    "{} until {} at the current WAL rate; {behind}, {holder}",
+                    seconds(left),
+                    self.limit_description()
+                ),
             );
         }
         // Every worker restart leaves the slot inactive briefly, so warn only after half of the
         // timeout.
-        let half = sample.idle_timeout.map_or(0.0, |timeout| timeout.as_secs_f64() / 2.0);
+        let half = sample
+            .idle_timeout
+            .map_or(0.0, |timeout| timeout.as_secs_f64() / 2.0);
         if let Some(left) = sample.until_idle_timeout().map(|left| left.as_secs_f64())
             && left < half.min(LOST_SOON_SECONDS)
         {
@@ -371,22 +474,39 @@ impl<'a> StatusReport<'a> {
                 "at its next checkpoint".to_owned()
             };
             let why = "because it is inactive (idle_replication_slot_timeout)";
-            return (StatusLevel::Lagging, format!("PostgreSQL will invalidate the slot {when} {why}; start a worker"));
+            return (
+                StatusLevel::Lagging,
+                format!("PostgreSQL will invalidate the slot {when} {why}; start a worker"),
+            );
         }
         // Without a worker, the lag stays zero until WAL is written, so the time of inactivity
         // counts too.
         let late = |seconds: f64| seconds >= self.lag_seconds_max;
-        if lag.is_none_or(late) || inactivity.is_some_and(|away| !away.at_most && late(away.since.as_secs_f64())) {
+        if lag.is_none_or(late)
+            || inactivity.is_some_and(|away| !away.at_most && late(away.since.as_secs_f64()))
+        {
             let left = bytes(sample.unconfirmed_bytes().unwrap_or(0));
-            return (StatusLevel::Lagging, format!("{behind}, {left} of WAL unconfirmed, {holder}{lost}"));
+            return (
+                StatusLevel::Lagging,
+                format!("{behind}, {left} of WAL unconfirmed, {holder}{lost}"),
+            );
         }
         if let Some(altered) = &server.altered {
             return (StatusLevel::Waiting, altered.line());
         }
         match (&stalled, &self.progress) {
-            (None, _) => (StatusLevel::Fine, format!("{holder}, {behind}{}", self.remarks(server))),
-            (Some(_), Ok(SlotProgress::Pending(_))) => (StatusLevel::Waiting, format!("events are pending, {holder}")),
-            (Some(_), _) => (StatusLevel::Waiting, format!("{holder}{}", self.remarks(server))),
+            (None, _) => (
+                StatusLevel::Fine,
+                format!("{holder}, {behind}{}", self.remarks(server)),
+            ),
+            (Some(_), Ok(SlotProgress::Pending(_))) => (
+                StatusLevel::Waiting,
+                format!("events are pending, {holder}"),
+            ),
+            (Some(_), _) => (
+                StatusLevel::Waiting,
+                format!("{holder}{}", self.remarks(server)),
+            ),
         }
     }
 
@@ -397,17 +517,24 @@ impl<'a> StatusReport<'a> {
             Some(_) if server.phase == Some(OwnershipPhase::Draining) => {
                 return Some("the cutover is waiting for the pollers to deliver the remaining poller-owned rows".to_owned());
             }
-            Some(away) => return Some(format!("no worker has been connected to the slot for {away}")),
+            Some(away) => {
+                return Some(format!(
+                    "no worker has been connected to the slot for {away}"
+                ));
+            }
             None => {}
         }
         let intervals = &self.config.worker;
         let was_confirmed_lately = || {
             let row = server.sample.row.as_ref()?;
-            let is_recent =
-                row.updated_at.elapsed().unwrap_or_default() < intervals.idle_interval + STALLED_AFTER;
+            let is_recent = row.updated_at.elapsed().unwrap_or_default()
+                < intervals.idle_interval + STALLED_AFTER;
             Some(is_recent && server.sample.slot.as_ref()?.confirmed? >= row.confirmed)
         };
-        match (&self.progress, self.worker.as_ref().map(|worker| worker.state)) {
+        match (
+            &self.progress,
+            self.worker.as_ref().map(|worker| worker.state),
+        ) {
             (_, Ok(state @ (WorkerState::Starting | WorkerState::Stopping))) => {
                 Some(format!("the worker is {}", state.name()))
             }
@@ -415,15 +542,18 @@ impl<'a> StatusReport<'a> {
             _ if self.worker_is_frozen => {
                 Some("the worker accepts HTTP connections but does not respond".to_owned())
             }
-            (Ok(SlotProgress::Pending(age)), _) if *age >= intervals.position_interval + STALLED_AFTER => {
+            (Ok(SlotProgress::Pending(age)), _)
+                if *age >= intervals.position_interval + STALLED_AFTER =>
+            {
                 Some(format!(
                     "a worker is connected to the slot but has left an event unconfirmed for {}",
                     seconds(age.as_secs_f64())
                 ))
             }
-            (Err(e), _) if was_confirmed_lately() != Some(true) => {
-                Some(format!("a worker is connected to the slot, but its progress could not be determined: {}", e.line()))
-            }
+            (Err(e), _) if was_confirmed_lately() != Some(true) => Some(format!(
+                "a worker is connected to the slot, but its progress could not be determined: {}",
+                e.line()
+            )),
             _ => None,
         }
     }
@@ -432,12 +562,16 @@ impl<'a> StatusReport<'a> {
     fn remarks(&self, server: &PostgresStatus) -> String {
         let mut line = String::new();
         if server.parked > 0 {
-                        let parked = counted_as(server.parked, "event is", "events are");
-                        line.push_str(&format!("; {parked} parked, run `outbox-tailer parked` for details"));
+            let parked = counted_as(server.parked, "event is", "events are");
+            line.push_str(&format!(
+                "; {parked} parked, run `outbox-tailer parked` for details"
+            ));
         }
         if let Some(danger) = self.failover_risks.first() {
             let host = &danger.host;
-            line.push_str(&format!("; a failover to {host} may lose the slot, run `outbox-tailer check` for details"));
+            line.push_str(&format!(
+                "; a failover to {host} may lose the slot, run `outbox-tailer check` for details"
+            ));
         }
         line
     }
@@ -458,13 +592,34 @@ mod tests {
         probed(server, worker, Ok(SlotProgress::Advancing))
     }
 
-    fn probed(server: PostgresStatus, worker: Value, progress: Result<SlotProgress>) -> (StatusLevel, String) {
-        let status = serde_json::from_value(worker).map_err(|_| Error::transient("no worker responds"));
+    fn probed(
+        server: PostgresStatus,
+        worker: Value,
+        progress: Result<SlotProgress>,
+    ) -> (StatusLevel, String) {
+        let status =
+            serde_json::from_value(worker).map_err(|_| Error::transient("no worker responds"));
         let text = "postgres.url = 'postgres://u@h/d'\nkafka.brokers = 'k'";
-        let config = parse(Some(text), String::new(), std::iter::empty(), &Overrides::default()).unwrap();
-        let kafka = ClusterMetadata { cluster: String::new(), topics: BTreeMap::new() };
-        let reply = WorkerReply { status, is_frozen: false };
-        StatusReport { progress, ..StatusReport::new(&config, 60.0, Ok(server), Ok(kafka), reply) }.summary()
+        let config = parse(
+            Some(text),
+            String::new(),
+            std::iter::empty(),
+            &Overrides::default(),
+        )
+        .unwrap();
+        let kafka = ClusterMetadata {
+            cluster: String::new(),
+            topics: BTreeMap::new(),
+        };
+        let reply = WorkerReply {
+            status,
+            is_frozen: false,
+        };
+        StatusReport {
+            progress,
+            ..StatusReport::new(&config, 60.0, Ok(server), Ok(kafka), reply)
+        }
+        .summary()
     }
 
     fn sampled(state: &str, age_seconds: u32, lag_seconds: u32) -> Value {
@@ -484,7 +639,10 @@ mod tests {
         let blocked = json!({ "state": "blocked", "reason": "the position row is locked" });
         let (level, line) = summarize(query::tests::server(KEEPS_UP, Some(1)), blocked);
         assert_eq!(level, StatusLevel::Unreachable);
-        assert!(line.starts_with("the position row is locked; events are delayed"), "{line}");
+        assert!(
+            line.starts_with("the position row is locked; events are delayed"),
+            "{line}"
+        );
     }
 
     #[test]
@@ -495,10 +653,16 @@ mod tests {
             server
         };
         let (level, line) = summarize(holds("pg_recvlogical"), Value::Null);
-        assert!(level == StatusLevel::Unreachable && line.contains("in use by pg_recvlogical"), "{line}");
+        assert!(
+            level == StatusLevel::Unreachable && line.contains("in use by pg_recvlogical"),
+            "{line}"
+        );
         let mut elsewhere = sampled("streaming", 3, 600);
         elsewhere["ready"] = json!(true);
-        assert_eq!(summarize(holds("outbox-tailer"), elsewhere).0, StatusLevel::Fine);
+        assert_eq!(
+            summarize(holds("outbox-tailer"), elsewhere).0,
+            StatusLevel::Fine
+        );
     }
 
     #[test]
@@ -506,12 +670,22 @@ mod tests {
         let mut soon = sampled("streaming", 3, 0);
         soon["slot_sample"]["seconds_until_lost"] = json!(52.0);
         let (level, line) = summarize(query::tests::server(KEEPS_UP, Some(1)), soon);
-        assert!(level == StatusLevel::Lagging && line.starts_with("52 s until the slot is invalidated"), "{line}");
+        assert!(
+            level == StatusLevel::Lagging && line.starts_with("52 s until the slot is invalidated"),
+            "{line}"
+        );
     }
 
     #[test]
     fn the_wal_rate_predicts_invalidation_only_for_a_slot_that_stands_still() {
-        let line = |progress| probed(query::tests::server(500_000, Some(1)), Value::Null, Ok(progress)).1;
+        let line = |progress| {
+            probed(
+                query::tests::server(500_000, Some(1)),
+                Value::Null,
+                Ok(progress),
+            )
+            .1
+        };
         assert!(line(SlotProgress::Pending(Duration::from_secs(100))).contains("invalidated"));
         assert!(!line(SlotProgress::Advancing).contains("invalidated"));
     }
@@ -529,12 +703,18 @@ mod tests {
         let mut before = sampled("streaming", 3, 600);
         before["slot_sample"]["wal_status"] = json!("missing");
         before["slot_sample"]["seconds_until_lost"] = json!(0.0);
-        assert_eq!(summarize(query::tests::server(KEEPS_UP, Some(1)), before).0, StatusLevel::Fine);
+        assert_eq!(
+            summarize(query::tests::server(KEEPS_UP, Some(1)), before).0,
+            StatusLevel::Fine
+        );
         // The old slot had exhausted the WAL budget, but the new one has headroom.
         let mut before = sampled("streaming", 3, 0);
         before["slot_sample"]["wal_status"] = json!("reserved");
         before["slot_sample"]["seconds_until_lost"] = json!(0.0);
-        assert_eq!(summarize(query::tests::server(KEEPS_UP, Some(1)), before).0, StatusLevel::Fine);
+        assert_eq!(
+            summarize(query::tests::server(KEEPS_UP, Some(1)), before).0,
+            StatusLevel::Fine
+        );
     }
 
     #[test]
@@ -543,28 +723,61 @@ mod tests {
         (server.sample.slot, server.phase) = (None, Some(OwnershipPhase::Returned));
         let refused = json!({ "state": "refused", "refusal": "gap", "reason": "the slot is gone" });
         let (level, line) = summarize(server, refused);
-        assert!(level == StatusLevel::Fine && line.starts_with("pollers deliver the outbox"), "{line}");
+        assert!(
+            level == StatusLevel::Fine && line.starts_with("pollers deliver the outbox"),
+            "{line}"
+        );
     }
 
     #[test]
     fn the_status_is_fine_only_while_events_are_published() {
-        let level = |pid, worker, progress| probed(query::tests::server(KEEPS_UP, pid), worker, progress).0;
+        let level =
+            |pid, worker, progress| probed(query::tests::server(KEEPS_UP, pid), worker, progress).0;
         let pending = |age| Ok(SlotProgress::Pending(Duration::from_secs(age)));
-        assert_eq!(level(None, Value::Null, Ok(SlotProgress::Idle)), StatusLevel::Waiting);
-        assert_eq!(level(Some(1), json!({ "state": "starting" }), Ok(SlotProgress::Idle)), StatusLevel::Waiting);
+        assert_eq!(
+            level(None, Value::Null, Ok(SlotProgress::Idle)),
+            StatusLevel::Waiting
+        );
+        assert_eq!(
+            level(
+                Some(1),
+                json!({ "state": "starting" }),
+                Ok(SlotProgress::Idle)
+            ),
+            StatusLevel::Waiting
+        );
         let levels = [1, 11, 61].map(|age| level(Some(1), Value::Null, pending(age)));
-        assert_eq!(levels, [StatusLevel::Fine, StatusLevel::Waiting, StatusLevel::Lagging]);
+        assert_eq!(
+            levels,
+            [
+                StatusLevel::Fine,
+                StatusLevel::Waiting,
+                StatusLevel::Lagging
+            ]
+        );
         let mut unconfirmed = query::tests::server(KEEPS_UP, Some(1));
         unconfirmed.sample.row.as_mut().unwrap().confirmed = (KEEPS_UP + 1).into();
-        assert_eq!(probed(unconfirmed, Value::Null, Err(Error::transient("no free slot"))).0, StatusLevel::Waiting);
+        assert_eq!(
+            probed(
+                unconfirmed,
+                Value::Null,
+                Err(Error::transient("no free slot"))
+            )
+            .0,
+            StatusLevel::Waiting
+        );
     }
 
     #[test]
     fn a_refusal_counts_unless_another_worker_streams() {
-        let refused = json!({ "state": "refused", "refusal": "identity", "reason": "another server" });
+        let refused =
+            json!({ "state": "refused", "refusal": "identity", "reason": "another server" });
         let (level, line) = summarize(query::tests::server(KEEPS_UP, None), refused.clone());
         assert_eq!(level, StatusLevel::Refused);
         assert!(line.ends_with("another server"), "{line}");
-        assert_eq!(summarize(query::tests::server(KEEPS_UP, Some(1)), refused).0, StatusLevel::Fine);
+        assert_eq!(
+            summarize(query::tests::server(KEEPS_UP, Some(1)), refused).0,
+            StatusLevel::Fine
+        );
     }
 }

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::core::driver::{IgnoreReason, Outcome};
-use crate::core::session_state::SessionState;
 use crate::core::progress::{InFlight, Position, Seq};
 use crate::core::relay::PendingState;
 use crate::core::router::{Record, Topic, TopicMetadata, Unpublishable};
 use crate::core::routing::RouterOptions;
-use crate::core::{Lsn, Outbox, EventPosition, UnpublishableEvent, Relay, RelayError, Source, Sources, Table, Wait};
+use crate::core::session_state::SessionState;
+use crate::core::{
+    EventPosition, Lsn, Outbox, Relay, RelayError, Source, Sources, Table, UnpublishableEvent, Wait,
+};
 
 /// An input to [`Relay::handle`]: a replication message or a delivery report.
 #[derive(Debug, Clone, Copy)]
@@ -56,11 +58,18 @@ impl Relay {
     }
 
     #[deprecated(note = "the worker no longer uses it")]
-    pub fn checking(tables: Vec<Table>, skip: BTreeSet<(EventPosition, String)>, checks: Checks) -> Self {
+    pub fn checking(
+        tables: Vec<Table>,
+        skip: BTreeSet<(EventPosition, String)>,
+        checks: Checks,
+    ) -> Self {
         let mut sources = Sources::default();
         for table in tables {
             let source = Source::new(Outbox::from(&table), table.mapping.oid);
-            sources.tables.push(Source { shared: table.mapping.shared, ..source });
+            sources.tables.push(Source {
+                shared: table.mapping.shared,
+                ..source
+            });
             let Topic::Fixed(topic) = table.route.topic;
             sources.topics.push(topic);
         }
@@ -69,7 +78,11 @@ impl Relay {
 
     #[deprecated(note = "the worker no longer uses it")]
     pub fn of(sources: Sources, skip: BTreeSet<(EventPosition, String)>, checks: Checks) -> Self {
-        let options = RouterOptions { skips: skip, check_text: checks.texts, apply_on_poison: false };
+        let options = RouterOptions {
+            skips: skip,
+            check_text: checks.texts,
+            apply_on_poison: false,
+        };
         Self::with_options(sources, options, checks.names)
     }
 
@@ -95,7 +108,11 @@ impl Relay {
     }
 
     #[inline]
-    fn wal<'a>(&'a mut self, bytes: &'a [u8], now: Duration) -> Result<Option<Output<'a>>, RelayError> {
+    fn wal<'a>(
+        &'a mut self,
+        bytes: &'a [u8],
+        now: Duration,
+    ) -> Result<Option<Output<'a>>, RelayError> {
         if self.driver.has_failed() {
             return Ok(None);
         }
@@ -108,10 +125,15 @@ impl Relay {
             Some(Outcome::Publish { seq, record } | Outcome::DeadLetter { seq, record, .. }) => {
                 Ok(Some(Output::Publish { seq, record }))
             }
-            Some(Outcome::Ignored(IgnoreReason::Skipped(place))) => Ok(Some(Output::Skipped(place))),
+            Some(Outcome::Ignored(IgnoreReason::Skipped(place))) => {
+                Ok(Some(Output::Skipped(place)))
+            }
             Some(Outcome::Unpublishable(poison)) => Err(RelayError::Poison(poison)),
             Some(
-                Outcome::Parked(_) | Outcome::Ignored(_) | Outcome::NeedsTopic(_) | Outcome::Blocked { .. },
+                Outcome::Parked(_)
+                | Outcome::Ignored(_)
+                | Outcome::NeedsTopic(_)
+                | Outcome::Blocked { .. },
             )
             | None => Ok(None),
         }
@@ -122,16 +144,26 @@ impl Relay {
     fn is_repeated(&mut self, bytes: &[u8]) -> Result<bool, RelayError> {
         if matches!(self.waiting_for(), Some(Wait::Topic(topic)) if self.driver.router.topics.find(topic).is_none())
         {
-            return Err(RelayError::Protocol("the pending event needs a topic that has not been added with `Relay::meet`"));
+            return Err(RelayError::Protocol(
+                "the pending event needs a topic that has not been added with `Relay::meet`",
+            ));
         }
-        if !matches!(crate::core::pgoutput::decode(bytes), Ok(crate::core::pgoutput::Message::Insert { .. }))
-        {
+        if !matches!(
+            crate::core::pgoutput::decode(bytes),
+            Ok(crate::core::pgoutput::Message::Insert { .. })
+        ) {
             self.pending = None;
         }
         // `refuse` gives an unpublishable event a non-empty message to mark that it will be passed
         // again.
-        self.pending.take_if(|pending| pending.state == PendingState::Settled || pending.message.is_empty());
-        Ok(self.pending.as_mut().map(|pending| bytes.clone_into(&mut pending.message)).is_some())
+        self.pending.take_if(|pending| {
+            pending.state == PendingState::Settled || pending.message.is_empty()
+        });
+        Ok(self
+            .pending
+            .as_mut()
+            .map(|pending| bytes.clone_into(&mut pending.message))
+            .is_some())
     }
 
     /// Returns whether `on_poison` applies to an event that cannot be published.
@@ -144,8 +176,14 @@ impl Relay {
     /// passed again.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn refuse(&mut self, poison: UnpublishableEvent) {
-        self.pending.iter_mut().for_each(|pending| pending.message.push(0));
-        self.driver.quarantine.record_rejection(poison.place, poison.event_id, poison.why.to_string());
+        self.pending
+            .iter_mut()
+            .for_each(|pending| pending.message.push(0));
+        self.driver.quarantine.record_rejection(
+            poison.place,
+            poison.event_id,
+            poison.why.to_string(),
+        );
     }
 
     #[deprecated(note = "the worker no longer uses it")]
@@ -156,10 +194,13 @@ impl Relay {
     /// Blocks the events of a partition until [`Relay::release`] is called.
     #[deprecated(note = "the worker no longer uses it")]
     pub fn hold(&mut self, topic: &str, partition: i32) {
-        self.driver
-            .window
-            .blocked
-            .extend(self.driver.router.topics.find(topic).map(|topic| (topic, partition)));
+        self.driver.window.blocked.extend(
+            self.driver
+                .router
+                .topics
+                .find(topic)
+                .map(|topic| (topic, partition)),
+        );
     }
 
     #[deprecated(note = "the worker no longer uses it")]

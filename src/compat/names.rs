@@ -13,7 +13,9 @@ use crate::core::relay::{Relay, Wait};
 use crate::core::router::TopicMetadata;
 use crate::core::routing::UnpublishableEvent;
 use crate::core::session_state::{SessionAction, SessionLimits, SessionState};
-use crate::core::start_check::{self, Checkpoint, Facts, Persisted, Server, Slot, Start, StartError};
+use crate::core::start_check::{
+    self, Checkpoint, Facts, Persisted, Server, Slot, Start, StartError,
+};
 use crate::core::startup::{Claim, Startup};
 use crate::core::topics::TopicPattern;
 
@@ -222,7 +224,13 @@ impl ReplayFilter {
 
 impl Server {
     #[deprecated(note = "renamed to `check_start`")]
-    pub fn judge(&self, slot_name: &str, slot: Option<&Slot>, row: Option<Persisted<'_>>, checkpoints: &[Checkpoint]) -> Result<Start, StartError> {
+    pub fn judge(
+        &self,
+        slot_name: &str,
+        slot: Option<&Slot>,
+        row: Option<Persisted<'_>>,
+        checkpoints: &[Checkpoint],
+    ) -> Result<Start, StartError> {
         self.check_start(slot_name, slot, row, checkpoints)
     }
 }

@@ -39,7 +39,8 @@ pub struct Table {
 impl From<&Table> for Outbox {
     fn from(Table { mapping, route }: &Table) -> Self {
         let Topic::Fixed(topic) = &route.topic;
-        let header = |(name, column): &(String, ColumnName)| Header::Column(name.clone(), column.clone());
+        let header =
+            |(name, column): &(String, ColumnName)| Header::Column(name.clone(), column.clone());
         Outbox {
             id: mapping.id.clone(),
             key: mapping.key.clone(),
@@ -49,7 +50,11 @@ impl From<&Table> for Outbox {
                 Timestamp::Produce => Time::Produce,
                 Timestamp::Commit => Time::Commit,
             },
-            ..Outbox::new(&mapping.schema, &mapping.table, TopicPattern::constant(&topic.name))
+            ..Outbox::new(
+                &mapping.schema,
+                &mapping.table,
+                TopicPattern::constant(&topic.name),
+            )
         }
     }
 }
@@ -61,8 +66,12 @@ pub fn route<'a>(
     event: OutboxEvent<'a>,
     commit_time_micros: i64,
 ) -> Result<Record<'a>, Unpublishable> {
-    let Some(id) = event.id else { return Err(Unpublishable::NullId) };
-    let Some(key) = event.key else { return Err(Unpublishable::NullKey) };
+    let Some(id) = event.id else {
+        return Err(Unpublishable::NullId);
+    };
+    let Some(key) = event.key else {
+        return Err(Unpublishable::NullKey);
+    };
     let Topic::Fixed(topic) = &route.topic;
     let mut headers = event.headers;
     headers.insert(0, (ID_HEADER, Some(id)));
@@ -70,6 +79,10 @@ pub fn route<'a>(
         Timestamp::Produce => None,
         Timestamp::Commit => Some(unix_ms(commit_time_micros)),
     };
-    let placement = Placement { topic, partition: partition(key, topic.partitions), timestamp_ms };
+    let placement = Placement {
+        topic,
+        partition: partition(key, topic.partitions),
+        timestamp_ms,
+    };
     record(placement, Some(key), event.payload, headers).map(|(record, _)| record)
 }

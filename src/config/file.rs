@@ -40,14 +40,18 @@ pub(crate) fn config_file_in(
 ) -> Result<Option<PathBuf>> {
     let path = folder.join(DEFAULT_FILE);
     // The owner of the directory entry matters, even if it is a symbolic link.
-    let Ok(entry) = std::fs::symlink_metadata(&path) else { return Ok(None) };
+    let Ok(entry) = std::fs::symlink_metadata(&path) else {
+        return Ok(None);
+    };
     if entry.is_dir() {
         return Ok(None);
     }
     let name = path.strip_prefix(".").unwrap_or(&path).display();
     let option = quote::option("--config", &name);
     if specifies_both_servers(env, flags) {
-        tracing::info!("ignoring {name} because flags or environment variables specify both PostgreSQL and Kafka; pass {option} to read it");
+        tracing::info!(
+            "ignoring {name} because flags or environment variables specify both PostgreSQL and Kafka; pass {option} to read it"
+        );
         return Ok(None);
     }
     // The file must be trusted, because it can name programs to run.
@@ -55,9 +59,9 @@ pub(crate) fn config_file_in(
     let is_world_writable = std::fs::metadata(&path).is_ok_and(|file| file.mode() & 0o002 != 0);
     if is_world_writable || !has_trusted_owner {
         return Err(usage_error(
-                    format!("configuration file {name} is owned by another user or is world-writable"),
-                    format!("if you trust it, pass {option}"),
-                ));
+            format!("configuration file {name} is owned by another user or is world-writable"),
+            format!("if you trust it, pass {option}"),
+        ));
     }
     Ok(Some(path))
 }
@@ -70,15 +74,19 @@ mod tests {
 
     #[test]
     fn the_default_file_is_used_only_if_needed_and_trusted() {
-        let folder = std::env::temp_dir().join(format!("outbox-tailer-beside-{}", std::process::id()));
+        let folder =
+            std::env::temp_dir().join(format!("outbox-tailer-beside-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let find = |env: &[(&str, &str)], flags: &Overrides| {
-            let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+            let env = env
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
             config_file_in(&folder, env, flags)
         };
         let none = Overrides::default();
         assert_eq!(find(&[], &none).unwrap(), None);
-        let in_both = || find_config_file(&["/nowhere", folder.to_str().unwrap()], &[], &none).unwrap();
+        let in_both =
+            || find_config_file(&["/nowhere", folder.to_str().unwrap()], &[], &none).unwrap();
         assert_eq!(in_both(), None);
         let file = folder.join(DEFAULT_FILE);
         std::fs::write(&file, "").unwrap();
@@ -86,9 +94,18 @@ mod tests {
         assert_eq!(in_both(), Some(file.clone()));
         let url = ("OUTBOX_TAILER_POSTGRES_URL", "postgres://u@h/d");
         assert_eq!(find(&[url], &none).unwrap(), Some(file.clone()));
-        assert_eq!(find(&[url, ("OUTBOX_TAILER_KAFKA_BROKERS", "")], &none).unwrap(), Some(file.clone()));
-        assert_eq!(find(&[url, ("OUTBOX_TAILER_BROKERS", "k")], &none).unwrap(), None);
-        let flags = Overrides { brokers: Some("k".to_owned()), ..Overrides::default() };
+        assert_eq!(
+            find(&[url, ("OUTBOX_TAILER_KAFKA_BROKERS", "")], &none).unwrap(),
+            Some(file.clone())
+        );
+        assert_eq!(
+            find(&[url, ("OUTBOX_TAILER_BROKERS", "k")], &none).unwrap(),
+            None
+        );
+        let flags = Overrides {
+            brokers: Some("k".to_owned()),
+            ..Overrides::default()
+        };
         assert_eq!(find(&[url], &flags).unwrap(), None);
         // A world-writable directory is accepted, but a world-writable file is not.
         std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o777)).unwrap();

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::environment::EnvType;
 use super::messages::usage_error;
 use super::secret::{Secret, if_empty, read_secret};
-use crate::config::token::{TokenSource, TokenProvider};
+use crate::config::token::{TokenProvider, TokenSource};
 use crate::error::{Error, Result};
 
 #[derive(Debug, Clone)]
@@ -76,7 +76,9 @@ impl KafkaConfig {
     }
 
     pub fn compresses(&self) -> bool {
-        self.properties.get("compression.type").is_some_and(|codec| codec != "none")
+        self.properties
+            .get("compression.type")
+            .is_some_and(|codec| codec != "none")
     }
 }
 
@@ -152,9 +154,9 @@ pub(super) fn validate(raw: RawKafka) -> Result<KafkaConfig> {
     let brokers = raw.brokers.unwrap_or_default();
     if brokers.trim().is_empty() {
         return Err(usage_error(
-                    "kafka.brokers is missing",
-                    "set it in the configuration file, in OUTBOX_TAILER_KAFKA_BROKERS or with --brokers",
-                ));
+            "kafka.brokers is missing",
+            "set it in the configuration file, in OUTBOX_TAILER_KAFKA_BROKERS or with --brokers",
+        ));
     }
     let schemes = check_brokers(&brokers)?;
     let mut properties = BTreeMap::new();
@@ -168,23 +170,31 @@ pub(super) fn validate(raw: RawKafka) -> Result<KafkaConfig> {
                 _ => "",
             };
             return Err(usage_error(
-                            format!("kafka.properties: {name} cannot be set, because outbox-tailer manages it to guarantee delivery and ordering"),
-                            instead,
-                        ));
+                format!(
+                    "kafka.properties: {name} cannot be set, because outbox-tailer manages it to guarantee delivery and ordering"
+                ),
+                instead,
+            ));
         }
         let text = match value {
             toml::Value::String(s) => s,
-            toml::Value::Integer(_) | toml::Value::Boolean(_) | toml::Value::Float(_) => value.to_string(),
+            toml::Value::Integer(_) | toml::Value::Boolean(_) | toml::Value::Float(_) => {
+                value.to_string()
+            }
             _ => {
                 return Err(Error::usage(format!(
                     "kafka.properties: {name} must be a string, a number or a boolean"
                 )));
             }
         };
-        let name =
-            ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, name)| (*name).to_owned());
+        let name = ALIASES
+            .iter()
+            .find(|(alias, _)| *alias == name)
+            .map_or(name, |(_, name)| (*name).to_owned());
         if properties.insert(name.clone(), text).is_some() {
-            return Err(Error::usage(format!("kafka.properties: {name} is set twice, once through a librdkafka alias")));
+            return Err(Error::usage(format!(
+                "kafka.properties: {name} is set twice, once through a librdkafka alias"
+            )));
         }
     }
     if let Some(value) = properties.get("max.in.flight.requests.per.connection")
@@ -195,16 +205,26 @@ pub(super) fn validate(raw: RawKafka) -> Result<KafkaConfig> {
         )));
     }
     let is_invalid = |count: i32| count < 1 && count != brokers_default();
-    if let Some(new) =
-        raw.new_topics.as_ref().filter(|new| is_invalid(new.partitions) || is_invalid(new.replication_factor))
+    if let Some(new) = raw
+        .new_topics
+        .as_ref()
+        .filter(|new| is_invalid(new.partitions) || is_invalid(new.replication_factor))
     {
         return Err(Error::usage(format!(
             "kafka.new_topics: partitions ({}) and replication_factor ({}) must be at least 1, or -1 for the broker default",
             new.partitions, new.replication_factor
         )));
     }
-    let tokens = tokens(raw.oauth_token_file, raw.oauth_token_command, &mut properties)?;
-    check_protocol(&properties, &schemes, tokens.is_some() || raw.sasl_password.is_some())?;
+    let tokens = tokens(
+        raw.oauth_token_file,
+        raw.oauth_token_command,
+        &mut properties,
+    )?;
+    check_protocol(
+        &properties,
+        &schemes,
+        tokens.is_some() || raw.sasl_password.is_some(),
+    )?;
     Ok(KafkaConfig {
         brokers,
         properties,
@@ -224,7 +244,11 @@ pub(super) fn validate(raw: RawKafka) -> Result<KafkaConfig> {
 /// Returns their protocol prefixes, such as `SSL`.
 fn check_brokers(brokers: &str) -> Result<Vec<String>> {
     let mut schemes = Vec::new();
-    for broker in brokers.split(',').map(str::trim).filter(|broker| !broker.is_empty()) {
+    for broker in brokers
+        .split(',')
+        .map(str::trim)
+        .filter(|broker| !broker.is_empty())
+    {
         let (scheme, address) = broker.split_once("://").unwrap_or(("", broker));
         if !scheme.is_empty() {
             schemes.push(scheme.to_uppercase());
@@ -233,13 +257,14 @@ fn check_brokers(brokers: &str) -> Result<Vec<String>> {
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, port),
             _ => (address, "9092"),
         };
-        let legal = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']' | '%');
+        let legal =
+            |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']' | '%');
         if host.is_empty() || !host.chars().all(legal) || port.parse::<u16>().is_err() {
             // Do not print the value, which might contain a password.
             return Err(usage_error(
-                            "kafka.brokers is not a valid list of addresses",
-                            "write host:port,host:port, and put credentials in [kafka.properties] and kafka.sasl_password_file",
-                        ));
+                "kafka.brokers is not a valid list of addresses",
+                "write host:port,host:port, and put credentials in [kafka.properties] and kafka.sasl_password_file",
+            ));
         }
     }
     Ok(schemes)
@@ -247,15 +272,22 @@ fn check_brokers(brokers: &str) -> Result<Vec<String>> {
 
 /// Checks `security.protocol` against the other settings. Without that property, librdkafka neither
 /// encrypts nor authenticates, whatever else is set.
-fn check_protocol(properties: &BTreeMap<String, String>, schemes: &[String], has_login: bool) -> Result<()> {
+fn check_protocol(
+    properties: &BTreeMap<String, String>,
+    schemes: &[String],
+    has_login: bool,
+) -> Result<()> {
     const PROTOCOL: &str = "security.protocol";
-    let protocol =
-        properties.get(PROTOCOL).map_or("PLAINTEXT".to_owned(), |protocol| protocol.to_uppercase());
+    let protocol = properties
+        .get(PROTOCOL)
+        .map_or("PLAINTEXT".to_owned(), |protocol| protocol.to_uppercase());
     if let Some(scheme) = schemes.iter().find(|scheme| **scheme != protocol) {
         return Err(usage_error(
-                    format!("kafka.brokers uses {scheme}://, but {PROTOCOL} is {protocol}"),
-                    format!("set \"{PROTOCOL}\" in [kafka.properties], and remove {scheme}:// from kafka.brokers"),
-                ));
+            format!("kafka.brokers uses {scheme}://, but {PROTOCOL} is {protocol}"),
+            format!(
+                "set \"{PROTOCOL}\" in [kafka.properties], and remove {scheme}:// from kafka.brokers"
+            ),
+        ));
     }
     let unused = |name: &&String| name.starts_with("sasl.") || name.starts_with("ssl.");
     if protocol == "PLAINTEXT" && (has_login || properties.keys().any(|name| unused(&name))) {
@@ -275,20 +307,24 @@ fn tokens(
 ) -> Result<Option<Arc<TokenProvider>>> {
     const MECHANISM: &str = "sasl.mechanism";
     const METHOD: &str = "sasl.oauthbearer.method";
-    let is = |name: &str, value: &str| properties.get(name).is_some_and(|v| v.eq_ignore_ascii_case(value));
+    let is = |name: &str, value: &str| {
+        properties
+            .get(name)
+            .is_some_and(|v| v.eq_ignore_ascii_case(value))
+    };
     let is_oidc = is(METHOD, "oidc");
     let source = match (file, command) {
         (Some(_), Some(_)) => {
             return Err(usage_error(
-                            "kafka.oauth_token_file and kafka.oauth_token_command are both set",
-                            "remove one of them",
-                        ));
+                "kafka.oauth_token_file and kafka.oauth_token_command are both set",
+                "remove one of them",
+            ));
         }
         (_, Some(command)) if command.first().is_none_or(String::is_empty) => {
             return Err(usage_error(
-                            "kafka.oauth_token_command does not name a program",
-                            "write a list such as [\"get-token\", \"--for\", \"kafka\"]",
-                        ));
+                "kafka.oauth_token_command does not name a program",
+                "write a list such as [\"get-token\", \"--for\", \"kafka\"]",
+            ));
         }
         (Some(file), None) => Some(TokenSource::File(file)),
         (None, command) => command.map(TokenSource::Command),
@@ -296,29 +332,34 @@ fn tokens(
     let Some(source) = source else {
         if is_oidc && !cfg!(feature = "oidc") {
             return Err(usage_error(
-                            format!("kafka.properties: {METHOD} = oidc is not supported by this build"),
-                            "rebuild with `--features oidc`, or set kafka.oauth_token_command to a program that prints a token",
-                        ));
+                format!("kafka.properties: {METHOD} = oidc is not supported by this build"),
+                "rebuild with `--features oidc`, or set kafka.oauth_token_command to a program that prints a token",
+            ));
         }
-        if is(MECHANISM, "OAUTHBEARER") && !is_oidc && !is("enable.sasl.oauthbearer.unsecure.jwt", "true") {
+        if is(MECHANISM, "OAUTHBEARER")
+            && !is_oidc
+            && !is("enable.sasl.oauthbearer.unsecure.jwt", "true")
+        {
             return Err(usage_error(
-                            format!("kafka.properties: {MECHANISM} = OAUTHBEARER requires a token source"),
-                            format!("set kafka.oauth_token_file or kafka.oauth_token_command, or {METHOD} = \"oidc\" with a token endpoint"),
-                        ));
+                format!("kafka.properties: {MECHANISM} = OAUTHBEARER requires a token source"),
+                format!(
+                    "set kafka.oauth_token_file or kafka.oauth_token_command, or {METHOD} = \"oidc\" with a token endpoint"
+                ),
+            ));
         }
         return Ok(None);
     };
     if is_oidc {
         return Err(usage_error(
-                    format!("kafka.properties: {METHOD} = oidc fetches its own tokens"),
-                    "remove either that property, or kafka.oauth_token_file and kafka.oauth_token_command",
-                ));
+            format!("kafka.properties: {METHOD} = oidc fetches its own tokens"),
+            "remove either that property, or kafka.oauth_token_file and kafka.oauth_token_command",
+        ));
     }
     if properties.contains_key(MECHANISM) && !is(MECHANISM, "OAUTHBEARER") {
         return Err(usage_error(
-                    format!("kafka.properties: the configured {MECHANISM} does not use OAuth tokens"),
-                    "set it to OAUTHBEARER, or remove kafka.oauth_token_file and kafka.oauth_token_command",
-                ));
+            format!("kafka.properties: the configured {MECHANISM} does not use OAuth tokens"),
+            "set it to OAUTHBEARER, or remove kafka.oauth_token_file and kafka.oauth_token_command",
+        ));
     }
     properties.insert(MECHANISM.to_owned(), "OAUTHBEARER".to_owned());
     Ok(Some(TokenProvider::new(source)))
@@ -340,30 +381,61 @@ mod tests {
 
     #[test]
     fn invalid_broker_addresses_are_rejected_without_being_printed() {
-        let message =
-            |brokers: &str| with(BASE, &[("OUTBOX_TAILER_KAFKA_BROKERS", brokers)]).map_err(|e| e.line());
-        for brokers in ["b", "b:9092, c:9093", "[::1]:9092", "PLAINTEXT://b:9092", "kafka_1.x-y:1,"] {
+        let message = |brokers: &str| {
+            with(BASE, &[("OUTBOX_TAILER_KAFKA_BROKERS", brokers)]).map_err(|e| e.line())
+        };
+        for brokers in [
+            "b",
+            "b:9092, c:9093",
+            "[::1]:9092",
+            "PLAINTEXT://b:9092",
+            "kafka_1.x-y:1,",
+        ] {
             assert!(message(brokers).is_ok(), "{brokers}");
         }
-        for brokers in ["b:999999", "sasl://u:S3cr3t@b:9092", "'b:9092'", "b:9092;c:9092", ":9092"] {
+        for brokers in [
+            "b:999999",
+            "sasl://u:S3cr3t@b:9092",
+            "'b:9092'",
+            "b:9092;c:9092",
+            ":9092",
+        ] {
             let text = message(brokers).unwrap_err();
-            assert!(text.contains("write host:port") && !text.contains("S3cr3t"), "{brokers}: {text}");
+            assert!(
+                text.contains("write host:port") && !text.contains("S3cr3t"),
+                "{brokers}: {text}"
+            );
         }
         assert!(
-            message("SSL://b:9092").unwrap_err().contains("uses SSL://, but security.protocol is PLAINTEXT")
+            message("SSL://b:9092")
+                .unwrap_err()
+                .contains("uses SSL://, but security.protocol is PLAINTEXT")
         );
     }
 
     #[test]
     fn properties_from_the_environment_are_merged_with_those_of_the_file() {
         let file = format!("{BASE}[kafka.properties]\n\"security.protocol\" = \"SASL_SSL\"\n");
-        let kafka = with(&file, &[("OUTBOX_TAILER_KAFKA_PROPERTIES", "{ 'linger.ms' = 5 }")]).unwrap().kafka;
+        let kafka = with(
+            &file,
+            &[("OUTBOX_TAILER_KAFKA_PROPERTIES", "{ 'linger.ms' = 5 }")],
+        )
+        .unwrap()
+        .kafka;
         assert_eq!(
-            (&*kafka.properties["security.protocol"], &*kafka.properties["linger.ms"]),
+            (
+                &*kafka.properties["security.protocol"],
+                &*kafka.properties["linger.ms"]
+            ),
             ("SASL_SSL", "5")
         );
-        let secret = with(BASE, &[("OUTBOX_TAILER_KAFKA_PROPERTIES", "'S3cr3t'")]).unwrap_err().line();
-        assert!(!secret.contains("S3cr3t") && secret.starts_with("environment"), "{secret}");
+        let secret = with(BASE, &[("OUTBOX_TAILER_KAFKA_PROPERTIES", "'S3cr3t'")])
+            .unwrap_err()
+            .line();
+        assert!(
+            !secret.contains("S3cr3t") && secret.starts_with("environment"),
+            "{secret}"
+        );
     }
 
     #[test]
@@ -371,23 +443,32 @@ mod tests {
         let bearer = "[kafka.properties]\n\"sasl.mechanism\" = \"OAUTHBEARER\"\n";
         let oidc = format!("{bearer}\"sasl.oauthbearer.method\" = \"oidc\"\n");
         assert!(
-            error_of(&format!("{BASE}{bearer}"), &[]).contains("token source; set kafka.oauth_token_file")
+            error_of(&format!("{BASE}{bearer}"), &[])
+                .contains("token source; set kafka.oauth_token_file")
         );
         match with(&format!("{BASE}{oidc}"), &[]) {
             Ok(config) => assert!(cfg!(feature = "oidc") && config.kafka.tokens.is_none()),
             Err(e) => {
-                assert!(!cfg!(feature = "oidc") && e.line().contains("--features oidc"), "{}", e.line())
+                assert!(
+                    !cfg!(feature = "oidc") && e.line().contains("--features oidc"),
+                    "{}",
+                    e.line()
+                )
             }
         }
         let file = ("OUTBOX_TAILER_KAFKA_OAUTH_TOKEN_FILE", "/run/token");
-        let command = ("OUTBOX_TAILER_KAFKA_OAUTH_TOKEN_COMMAND", "['get-token', '--json']");
+        let command = (
+            "OUTBOX_TAILER_KAFKA_OAUTH_TOKEN_COMMAND",
+            "['get-token', '--json']",
+        );
         for given in [file, command] {
             let kafka = with(BASE, &[given]).unwrap().kafka;
             assert!(kafka.tokens.is_some() && kafka.properties["sasl.mechanism"] == "OAUTHBEARER");
         }
         assert!(error_of(BASE, &[file, command]).contains("both set"));
         assert!(
-            error_of(BASE, &[("OUTBOX_TAILER_KAFKA_OAUTH_TOKEN_COMMAND", "[]")]).contains("does not name a program")
+            error_of(BASE, &[("OUTBOX_TAILER_KAFKA_OAUTH_TOKEN_COMMAND", "[]")])
+                .contains("does not name a program")
         );
         let scram = bearer.replace("OAUTHBEARER", "SCRAM-SHA-256");
         assert!(error_of(&format!("{BASE}{scram}"), &[file]).contains("does not use OAuth tokens"));

@@ -67,7 +67,15 @@ const SECRETS: &[(&str, &[&str])] = &[
     ("kafka", &["oauth_token_file", "oauth_token_command"]),
 ];
 
-const SECTIONS: [&str; 7] = ["POSTGRES_", "KAFKA_", "WITNESS_", "WORKER_", "OBSERVE_", "PRUNE_", "OUTBOX"];
+const SECTIONS: [&str; 7] = [
+    "POSTGRES_",
+    "KAFKA_",
+    "WITNESS_",
+    "WORKER_",
+    "OBSERVE_",
+    "PRUNE_",
+    "OUTBOX",
+];
 pub(super) const ENV_PREFIX: &str = "OUTBOX_TAILER_";
 
 /// Values from the command line, which override the environment and the file.
@@ -109,7 +117,9 @@ pub(super) fn apply_environment(
     let mut flag_aliases: Vec<Setting> = Vec::new();
     let mut settings: Vec<Setting> = Vec::new();
     for (name, value) in env {
-        let Some(rest) = name.strip_prefix(ENV_PREFIX) else { continue };
+        let Some(rest) = name.strip_prefix(ENV_PREFIX) else {
+            continue;
+        };
         let flag = FLAGS.iter().find(|(flag, ..)| *flag == rest);
         let known = variables().find(|(section, key, _)| match flag {
             Some((_, of, named)) => (section, key) == (of, named),
@@ -120,19 +130,27 @@ pub(super) fn apply_environment(
             continue;
         };
         if value.contains(char::REPLACEMENT_CHARACTER) {
-            return Err(Error::usage(format!("environment variable {name} is not valid UTF-8")));
+            return Err(Error::usage(format!(
+                "environment variable {name} is not valid UTF-8"
+            )));
         }
         // Treat an empty value, as from `${CA:-}` in a template, as unset.
         if value.is_empty() && (key.ends_with("_file") || *key == "tls_mode") {
             continue;
         }
-        let layer = if flag.is_some() { &mut flag_aliases } else { &mut settings };
+        let layer = if flag.is_some() {
+            &mut flag_aliases
+        } else {
+            &mut settings
+        };
         layer.push((section, key, parse_value(&name, value, *kind)?));
     }
-    flag_aliases.retain(|(section, key, _)| !settings.iter().any(|(s, k, _)| (s, k) == (section, key)));
+    flag_aliases
+        .retain(|(section, key, _)| !settings.iter().any(|(s, k, _)| (s, k) == (section, key)));
     settings.extend(flag_aliases);
-    let names =
-        settings.iter().map(|(section, key, _)| [*section, *key].join(".").trim_matches('.').to_owned());
+    let names = settings
+        .iter()
+        .map(|(section, key, _)| [*section, *key].join(".").trim_matches('.').to_owned());
     let names = names.collect();
     apply_layer(table, settings);
     Ok(names)
@@ -145,15 +163,24 @@ pub(super) fn apply_flags(table: &mut Table, flags: &Overrides) {
         ("kafka", "brokers", text(&flags.brokers)),
         ("postgres", "slot", text(&flags.slot)),
         ("postgres", "publication", text(&flags.publication)),
-        ("worker", "exit_on_refusal", flags.exit_on_refusal.then_some(Value::Boolean(true))),
+        (
+            "worker",
+            "exit_on_refusal",
+            flags.exit_on_refusal.then_some(Value::Boolean(true)),
+        ),
     ];
-    let given = settings.into_iter().filter_map(|(section, key, value)| Some((section, key, value?)));
+    let given = settings
+        .into_iter()
+        .filter_map(|(section, key, value)| Some((section, key, value?)));
     apply_layer(table, given.collect());
 }
 
 /// Returns whether the environment and the flags specify both PostgreSQL and Kafka, so that no file
 /// is needed.
-pub(super) fn specifies_both_servers(env: impl Iterator<Item = (String, String)>, flags: &Overrides) -> bool {
+pub(super) fn specifies_both_servers(
+    env: impl Iterator<Item = (String, String)>,
+    flags: &Overrides,
+) -> bool {
     let mut url = flags.url.is_some();
     let mut brokers = flags.brokers.is_some();
     for (name, value) in env.filter(|(_, value)| !value.is_empty()) {
@@ -171,12 +198,14 @@ fn parse_value(name: &str, value: String, kind: EnvType) -> Result<Value> {
         EnvType::Text => return Ok(Value::String(value)),
         EnvType::Literal => format!("value = {value}").parse::<Table>().ok(),
     };
-    literal.and_then(|mut table| table.remove("value")).ok_or_else(|| {
-        usage_error(
-                    format!("environment variable {name} is not a TOML value"),
-                    "write a number, a boolean, an array or an inline table",
-                )
-    })
+    literal
+        .and_then(|mut table| table.remove("value"))
+        .ok_or_else(|| {
+            usage_error(
+                format!("environment variable {name} is not a TOML value"),
+                "write a number, a boolean, an array or an inline table",
+            )
+        })
 }
 
 /// Handles an unknown variable. It is an error if its name starts with a section name, because that
@@ -204,10 +233,14 @@ fn is_kubernetes_service_variable(rest: &str, value: &str) -> bool {
     let protocol = |text: &str| ["TCP", "UDP", "SCTP"].contains(&text);
     let is_port_suffix = |suffix: &str| {
         let mut parts = suffix.split('_');
-        let number = parts.next().is_some_and(|number| number.parse::<u16>().is_ok());
+        let number = parts
+            .next()
+            .is_some_and(|number| number.parse::<u16>().is_ok());
         number
             && parts.next().is_some_and(protocol)
-            && parts.next().is_none_or(|part| ["PROTO", "PORT", "ADDR"].contains(&part))
+            && parts
+                .next()
+                .is_none_or(|part| ["PROTO", "PORT", "ADDR"].contains(&part))
             && parts.next().is_none()
     };
     rest == "SERVICE_HOST"
@@ -227,13 +260,17 @@ fn apply_layer(table: &mut Table, layer: Vec<Setting>) {
             *of == section && value.as_str() != Some("") && provides(key)
         })
     };
-    for (section, keys) in SECRETS.iter().filter(|(section, keys)| sets_any(section, keys)) {
+    for (section, keys) in SECRETS
+        .iter()
+        .filter(|(section, keys)| sets_any(section, keys))
+    {
         if let Some(lower) = table.get_mut(*section).and_then(Value::as_table_mut) {
             lower.retain(|key, _| !keys.contains(&key));
         }
     }
     for (section, key, value) in layer {
-        let no_secret = value.as_str() == Some("") && SECRETS.iter().any(|(_, keys)| keys.contains(&key));
+        let no_secret =
+            value.as_str() == Some("") && SECRETS.iter().any(|(_, keys)| keys.contains(&key));
         if !no_secret {
             set(table, section, key, value);
         }
@@ -243,7 +280,10 @@ fn apply_layer(table: &mut Table, layer: Vec<Setting>) {
 fn set(table: &mut Table, section: &str, key: &str, value: Value) {
     let target = match section {
         "" => Some(table),
-        _ => table.entry(section).or_insert_with(|| Value::Table(Table::new())).as_table_mut(),
+        _ => table
+            .entry(section)
+            .or_insert_with(|| Value::Table(Table::new()))
+            .as_table_mut(),
     };
     // Deserialization reports a section that is not a table.
     let Some(target) = target else { return };
@@ -259,7 +299,9 @@ fn set(table: &mut Table, section: &str, key: &str, value: Value) {
 /// must mean the same as `"linger.ms" = 5`.
 pub(super) fn join_property_names(table: &mut Table) -> Result<()> {
     let kafka = table.get_mut("kafka").and_then(Value::as_table_mut);
-    let Some(properties) = kafka.and_then(|kafka| kafka.get_mut("properties")).and_then(Value::as_table_mut)
+    let Some(properties) = kafka
+        .and_then(|kafka| kafka.get_mut("properties"))
+        .and_then(Value::as_table_mut)
     else {
         return Ok(());
     };
@@ -267,9 +309,16 @@ pub(super) fn join_property_names(table: &mut Table) -> Result<()> {
     let mut left: Vec<(String, Value)> = std::mem::take(properties).into_iter().collect();
     while let Some((name, value)) = left.pop() {
         if let Value::Table(inner) = value {
-            left.extend(inner.into_iter().map(|(part, value)| (format!("{name}.{part}"), value)));
+            left.extend(
+                inner
+                    .into_iter()
+                    .map(|(part, value)| (format!("{name}.{part}"), value)),
+            );
         } else if joined.insert(name.clone(), value).is_some() {
-            return Err(Error::usage(format!("kafka.properties: {} is set twice", shortened(&name))));
+            return Err(Error::usage(format!(
+                "kafka.properties: {} is set twice",
+                shortened(&name)
+            )));
         }
     }
     *properties = joined;
@@ -299,41 +348,77 @@ mod tests {
     fn a_secret_in_a_higher_layer_overrides_every_source_in_lower_layers() {
         let file = "[postgres]\nurl = 'postgres://u@localhost/db'\npassword_file = '/no/file'\n[kafka]\nbrokers = 'b:9092'\nsasl_password_file = '/no/file'\n";
         let postgres = |env: &[(&str, &str)], flags: &Overrides| {
-            let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+            let env = env
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
             let config = parse(Some(file), "c.toml".to_owned(), env, flags).unwrap();
-            config.postgres.password().ok().flatten().map(|secret| String::from_utf8(secret).unwrap())
+            config
+                .postgres
+                .password()
+                .ok()
+                .flatten()
+                .map(|secret| String::from_utf8(secret).unwrap())
         };
         let none = Overrides::default();
-        let url = |url: &str| Overrides { url: Some(url.to_owned()), ..Overrides::default() };
+        let url = |url: &str| Overrides {
+            url: Some(url.to_owned()),
+            ..Overrides::default()
+        };
         assert_eq!(postgres(&[], &none), None);
         for (name, value) in [
             ("OUTBOX_TAILER_POSTGRES_PASSWORD", "new"),
             ("OUTBOX_TAILER_POSTGRES_URL", "postgres://u:new@h/db"),
             ("OUTBOX_TAILER_POSTGRES_URL", "host=h user=u password=new"),
-            ("OUTBOX_TAILER_DATABASE_URL", "jdbc:postgresql://h/db?user=u&password=new"),
+            (
+                "OUTBOX_TAILER_DATABASE_URL",
+                "jdbc:postgresql://h/db?user=u&password=new",
+            ),
         ] {
-            assert_eq!(postgres(&[(name, value)], &none).as_deref(), Some("new"), "{name}={value}");
+            assert_eq!(
+                postgres(&[(name, value)], &none).as_deref(),
+                Some("new"),
+                "{name}={value}"
+            );
         }
-        assert_eq!(postgres(&[], &url("postgres://u:new@h/db")).as_deref(), Some("new"));
+        assert_eq!(
+            postgres(&[], &url("postgres://u:new@h/db")).as_deref(),
+            Some("new")
+        );
         let env = [("OUTBOX_TAILER_POSTGRES_PASSWORD", "old")];
-        assert_eq!(postgres(&env, &url("postgres://u:new@h/db")).as_deref(), Some("new"));
+        assert_eq!(
+            postgres(&env, &url("postgres://u:new@h/db")).as_deref(),
+            Some("new")
+        );
         // A layer without a password keeps the password setting of the lower layers.
-        assert_eq!(postgres(&env, &url("postgres://u@h/db")).as_deref(), Some("old"));
-        for (name, value) in
-            [("OUTBOX_TAILER_POSTGRES_URL", "postgres://u@h/db"), ("OUTBOX_TAILER_POSTGRES_PASSWORD", "")]
-        {
+        assert_eq!(
+            postgres(&env, &url("postgres://u@h/db")).as_deref(),
+            Some("old")
+        );
+        for (name, value) in [
+            ("OUTBOX_TAILER_POSTGRES_URL", "postgres://u@h/db"),
+            ("OUTBOX_TAILER_POSTGRES_PASSWORD", ""),
+        ] {
             assert_eq!(postgres(&[(name, value)], &none), None, "{name}");
         }
-        let kafka = with(file, &[("OUTBOX_TAILER_KAFKA_SASL_PASSWORD", "new")]).unwrap().kafka;
+        let kafka = with(file, &[("OUTBOX_TAILER_KAFKA_SASL_PASSWORD", "new")])
+            .unwrap()
+            .kafka;
         assert_eq!(kafka.sasl_password().unwrap().unwrap().reveal(), "new");
         assert!(with(file, &[]).unwrap().kafka.sasl_password().is_err());
     }
 
     #[test]
     fn kubernetes_service_variables_are_ignored() {
-        for service in
-            ["", "KAFKA_", "KAFKA_HEADLESS_", "POSTGRES_", "POSTGRESQL_", "WORKER_", "OUTBOX_", "CONFIG_"]
-        {
+        for service in [
+            "",
+            "KAFKA_",
+            "KAFKA_HEADLESS_",
+            "POSTGRES_",
+            "POSTGRESQL_",
+            "WORKER_",
+            "OUTBOX_",
+            "CONFIG_",
+        ] {
             for (rest, value) in [
                 ("SERVICE_HOST", "10.0.0.7"),
                 ("SERVICE_PORT", "9092"),
@@ -346,14 +431,26 @@ mod tests {
                 ("PORT_53_UDP_ADDR", "10.0.0.7"),
             ] {
                 let name = format!("OUTBOX_TAILER_{service}{rest}");
-                assert!(is_kubernetes_service_variable(&name[ENV_PREFIX.len()..], value), "{name}");
+                assert!(
+                    is_kubernetes_service_variable(&name[ENV_PREFIX.len()..], value),
+                    "{name}"
+                );
                 assert!(with(BASE, &[(&name, value)]).is_ok(), "{name}");
             }
         }
         // A user might set these by analogy with other programs, so they are errors.
-        for name in ["KAFKA_PORT", "POSTGRES_PORT", "POSTGRES_HOST", "KAFKA_PORT_9092", "KAFKA_PORT_X_TCP"] {
+        for name in [
+            "KAFKA_PORT",
+            "POSTGRES_PORT",
+            "POSTGRES_HOST",
+            "KAFKA_PORT_9092",
+            "KAFKA_PORT_X_TCP",
+        ] {
             let message = error_of(BASE, &[(&format!("OUTBOX_TAILER_{name}"), "9092")]);
-            assert!(message.contains("unknown environment variable"), "{message}");
+            assert!(
+                message.contains("unknown environment variable"),
+                "{message}"
+            );
         }
     }
 
@@ -368,29 +465,64 @@ mod tests {
         ];
         let config = with(BASE, &flags).unwrap();
         assert_eq!(config.postgres.url.get_hosts().len(), 1);
-        assert_eq!(format!("{:?}", config.postgres.url.get_hosts()[0]), "Tcp(\"other\")");
-        assert_eq!((config.kafka.brokers.as_str(), config.postgres.slot.as_str()), ("other:1", "short"));
-        assert_eq!((config.postgres.publication.as_str(), config.worker.exit_on_refusal), ("short", true));
+        assert_eq!(
+            format!("{:?}", config.postgres.url.get_hosts()[0]),
+            "Tcp(\"other\")"
+        );
+        assert_eq!(
+            (config.kafka.brokers.as_str(), config.postgres.slot.as_str()),
+            ("other:1", "short")
+        );
+        assert_eq!(
+            (
+                config.postgres.publication.as_str(),
+                config.worker.exit_on_refusal
+            ),
+            ("short", true)
+        );
         for order in [[0, 1], [1, 0]] {
-            let both = [("OUTBOX_TAILER_SLOT", "short"), ("OUTBOX_TAILER_POSTGRES_SLOT", "long")];
-            assert_eq!(with(BASE, &order.map(|i| both[i])).unwrap().postgres.slot, "long");
+            let both = [
+                ("OUTBOX_TAILER_SLOT", "short"),
+                ("OUTBOX_TAILER_POSTGRES_SLOT", "long"),
+            ];
+            assert_eq!(
+                with(BASE, &order.map(|i| both[i])).unwrap().postgres.slot,
+                "long"
+            );
         }
     }
 
     #[test]
     fn a_very_long_unknown_name_is_rejected_quickly() {
         let began = std::time::Instant::now();
-        let message = error_of(BASE, &[(&format!("OUTBOX_TAILER_KAFKA_{}", "A".repeat(100_000)), "x")]);
-        assert!(message.contains("unknown environment variable OUTBOX_TAILER_KAFKA_AAA") && message.len() < 3000, "{message}");
+        let message = error_of(
+            BASE,
+            &[(&format!("OUTBOX_TAILER_KAFKA_{}", "A".repeat(100_000)), "x")],
+        );
+        assert!(
+            message.contains("unknown environment variable OUTBOX_TAILER_KAFKA_AAA")
+                && message.len() < 3000,
+            "{message}"
+        );
         let message = error_of(&format!("{BASE}{} = 1\n", "a".repeat(100_000)), &[]);
-        assert!(message.contains("unknown field `aaa") && message.len() < 3000, "{message}");
-        assert!(began.elapsed() < std::time::Duration::from_secs(1), "{:?}", began.elapsed());
+        assert!(
+            message.contains("unknown field `aaa") && message.len() < 3000,
+            "{message}"
+        );
+        assert!(
+            began.elapsed() < std::time::Duration::from_secs(1),
+            "{:?}",
+            began.elapsed()
+        );
     }
 
     #[test]
     fn a_variable_with_invalid_utf8_is_reported() {
         let message = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_PASSWORD", "p\u{fffd}")]);
-        assert_eq!(message, "environment variable OUTBOX_TAILER_POSTGRES_PASSWORD is not valid UTF-8");
+        assert_eq!(
+            message,
+            "environment variable OUTBOX_TAILER_POSTGRES_PASSWORD is not valid UTF-8"
+        );
         assert!(with(BASE, &[("OUTBOX_TAILER_THEIRS", "\u{fffd}")]).is_ok());
     }
 
@@ -401,7 +533,13 @@ mod tests {
         );
         let properties = with(&file, &[]).unwrap().kafka.properties;
         assert_eq!(properties["security.protocol"], "SSL");
-        assert_eq!((properties["linger.ms"].as_str(), properties["ssl.ca.location"].as_str()), ("5", "/ca"));
+        assert_eq!(
+            (
+                properties["linger.ms"].as_str(),
+                properties["ssl.ca.location"].as_str()
+            ),
+            ("5", "/ca")
+        );
         let twice = format!("{BASE}[kafka.properties]\nlinger.ms = 1\n'linger.ms' = 5\n");
         assert!(error_of(&twice, &[]).contains("linger.ms is set twice"));
     }

@@ -38,15 +38,22 @@ const TARGETS: &[&str] = &[
 pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
     let invalid = || {
         usage_error(
-                    format!("--log {given:?} is not a valid log filter"),
-                    "use error, warn, info, debug, trace or off, or directives such as info,outbox_tailer::worker=debug",
-                )
+            format!("--log {given:?} is not a valid log filter"),
+            "use error, warn, info, debug, trace or off, or directives such as info,outbox_tailer::worker=debug",
+        )
     };
-    let given_directives = given.split(',').map(str::trim).filter(|directive| !directive.is_empty());
+    let given_directives = given
+        .split(',')
+        .map(str::trim)
+        .filter(|directive| !directive.is_empty());
     let directives: Vec<String> = given_directives.map(directive).collect();
     let is_known = |directive: &String| {
-        let (target, has_level) = directive.split_once('=').map_or((&**directive, false), |(t, _)| (t, true));
-        let level = target.parse::<tracing::level_filters::LevelFilter>().is_ok();
+        let (target, has_level) = directive
+            .split_once('=')
+            .map_or((&**directive, false), |(t, _)| (t, true));
+        let level = target
+            .parse::<tracing::level_filters::LevelFilter>()
+            .is_ok();
         let crate_name = target.split("::").next().unwrap_or_default();
         // Square brackets introduce a span filter.
         has_level || level || target.contains('[') || TARGETS.contains(&crate_name)
@@ -59,7 +66,9 @@ pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
 
 fn directive(given: &str) -> String {
     let level = |text: &str| {
-        let known = LEVEL_ALIASES.iter().find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
+        let known = LEVEL_ALIASES
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
         known.map_or(text.trim(), |(_, level)| level).to_owned()
     };
     match given.rsplit_once('=') {
@@ -95,9 +104,19 @@ mod tests {
 
     #[test]
     fn an_invalid_filter_is_rejected_instead_of_silencing_the_log() {
-        for given in ["inof", "warn info", "info,sesion", "outbox_tailer=loud", "", ","] {
+        for given in [
+            "inof",
+            "warn info",
+            "info,sesion",
+            "outbox_tailer=loud",
+            "",
+            ",",
+        ] {
             let message = log_filter(given).expect_err(given).line();
-            assert!(message.contains("is not a valid log filter; use error, warn, info"), "{message}");
+            assert!(
+                message.contains("is not a valid log filter; use error, warn, info"),
+                "{message}"
+            );
         }
     }
 }

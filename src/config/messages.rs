@@ -17,10 +17,18 @@ pub(super) fn usage_error(problem: impl Into<String>, hint: impl AsRef<str>) -> 
 /// Translates serde's message about the value of `key` into a problem and a hint, which may be empty.
 pub(super) fn explain(key: &str, message: &str) -> (String, String) {
     let line = message.trim().replace('\n', " ");
-    let quoted: Vec<String> = line.split('`').skip(1).step_by(2).map(str::to_owned).collect();
+    let quoted: Vec<String> = line
+        .split('`')
+        .skip(1)
+        .step_by(2)
+        .map(str::to_owned)
+        .collect();
     if let (true, Some((unknown, known))) = (line.starts_with("unknown "), quoted.split_first()) {
         let kind = line.split('`').next().unwrap_or_default().trim();
-        return (format!("{kind} `{}`", shortened(unknown)), did_you_mean(unknown, known));
+        return (
+            format!("{kind} `{}`", shortened(unknown)),
+            did_you_mean(unknown, known),
+        );
     }
     if key == "outbox" && line.contains("expected a sequence") {
         let hint = "write [[outbox]] with double brackets, once for each table";
@@ -28,13 +36,22 @@ pub(super) fn explain(key: &str, message: &str) -> (String, String) {
     }
     if line.contains("RawHeader") || key.ends_with("headers") {
         let hint = "write headers = [{ name = \"eventType\", column = \"event_type\" }], with one entry for each header";
-        return ("expected a list of inline tables".to_owned(), hint.to_owned());
+        return (
+            "expected a list of inline tables".to_owned(),
+            hint.to_owned(),
+        );
     }
     if line.contains("invalid type: string") {
-        let wanted =
-            [("expected u", "a number"), ("expected i", "a number"), ("expected a boolean", "true or false")];
+        let wanted = [
+            ("expected u", "a number"),
+            ("expected i", "a number"),
+            ("expected a boolean", "true or false"),
+        ];
         if let Some((_, expected)) = wanted.iter().find(|(wanted, _)| line.contains(wanted)) {
-            return ("the value is a string".to_owned(), format!("write {expected} without quotes"));
+            return (
+                "the value is a string".to_owned(),
+                format!("write {expected} without quotes"),
+            );
         }
     }
     // Omit the value, which might be a secret under the wrong key.
@@ -55,9 +72,15 @@ pub(super) fn explain(key: &str, message: &str) -> (String, String) {
 
 /// Returns a hint if a line of invalid TOML contains typographic quotes or spaces, and an empty string otherwise.
 pub(super) fn typography_hint(line: &str) -> &'static str {
-    let typographic =
-        ['\u{a0}', '\u{202f}', '\u{3000}', '\u{2018}', '\u{2019}', '\u{201c}', '\u{201d}', '\u{201e}'];
-    if line.contains(typographic) { "replace the typographic quotes or spaces on that line with ASCII ones" } else { "" }
+    let typographic = [
+        '\u{a0}', '\u{202f}', '\u{3000}', '\u{2018}', '\u{2019}', '\u{201c}', '\u{201d}',
+        '\u{201e}',
+    ];
+    if line.contains(typographic) {
+        "replace the typographic quotes or spaces on that line with ASCII ones"
+    } else {
+        ""
+    }
 }
 
 /// Returns a hint that suggests the closest known name and lists all of them. The comparison ignores case, and treats `-`
@@ -65,10 +88,13 @@ pub(super) fn typography_hint(line: &str) -> &'static str {
 pub(super) fn did_you_mean(unknown: &str, known: &[String]) -> String {
     let plain = |name: &str| name.to_lowercase().replace('_', "-");
     let unknown = plain(unknown);
-    let near = known.iter().filter(|_| unknown.len() <= NAME_MAX).max_by(|a, b| {
-        let score = |name: &str| strsim::jaro_winkler(&unknown, &plain(name));
-        score(a).total_cmp(&score(b))
-    });
+    let near = known
+        .iter()
+        .filter(|_| unknown.len() <= NAME_MAX)
+        .max_by(|a, b| {
+            let score = |name: &str| strsim::jaro_winkler(&unknown, &plain(name));
+            score(a).total_cmp(&score(b))
+        });
     match near {
         Some(name) => format!("did you mean `{name}`? Valid names: {}", known.join(", ")),
         None if known.is_empty() => String::new(),

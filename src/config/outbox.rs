@@ -5,14 +5,14 @@ use std::ops::Deref;
 use postgres_protocol::escape::escape_identifier;
 use serde::Deserialize;
 
-use super::validation::{check_identifier, check_topic_name};
 use super::messages::usage_error;
-use crate::core::{Diagnostic, RelayError};
+use super::validation::{check_identifier, check_topic_name};
 use crate::core::convert::{Decimals, EmptyArrays, Format, Nulls, Precision, Unit};
 use crate::core::event::{Header, NullKey, OnPoison, Outbox, Time};
 use crate::core::outbox::{BindError, ColumnName};
 use crate::core::router::ID_HEADER;
 use crate::core::topics::TopicPattern;
+use crate::core::{Diagnostic, RelayError};
 use crate::error::{Error, Result, from_relay_error};
 
 /// The configuration of one outbox table: its record mapping, and the settings for reading its
@@ -23,41 +23,60 @@ pub struct TableConfig {
     /// The column that orders the stored events of a key. With `None`, the primary key orders them.
     pub order: Option<ColumnName>,
     pub decimals: Decimals,
-        preset: Preset,
+    preset: Preset,
     /// The columns that the preset supplied, each with the key that would override it.
-        pub(super) preset_columns: Vec<(&'static str, ColumnName)>,
-    }
+    pub(super) preset_columns: Vec<(&'static str, ColumnName)>,
+}
 
-    impl TableConfig {
+impl TableConfig {
     /// Adds a hint to a problem with `column` if the user did not write that column's name. The
     /// hint names the preset that
     /// supplied the column, and the keys that override it.
-        pub fn with_preset_hint(&self, column: &ColumnName, problem: impl Into<Diagnostic>) -> Diagnostic {
-            let supplied = self.preset_columns.iter().filter(|(_, supplied)| supplied == column);
-            let keys: Vec<&str> = supplied.map(|(key, _)| *key).collect();
-            if keys.is_empty() {
-                return problem.into();
-            }
-            let default = if self.preset == Preset::default() { "the default " } else { "" };
-            problem.into().with_hint(format!(
+    pub fn with_preset_hint(
+        &self,
+        column: &ColumnName,
+        problem: impl Into<Diagnostic>,
+    ) -> Diagnostic {
+        let supplied = self
+            .preset_columns
+            .iter()
+            .filter(|(_, supplied)| supplied == column);
+        let keys: Vec<&str> = supplied.map(|(key, _)| *key).collect();
+        if keys.is_empty() {
+            return problem.into();
+        }
+        let default = if self.preset == Preset::default() {
+            "the default "
+        } else {
+            ""
+        };
+        problem.into().with_hint(format!(
                 "column {column} comes from {default}preset {:?}: set {} in [[outbox]] to override it, or choose another preset",
                 self.preset.name(),
                 keys.iter().map(|key| format!("{key} = ...")).collect::<Vec<_>>().join(" and ")
             ))
-        }
     }
+}
 
 /// Converts a [`RelayError`] to an [`Error`], with the preset hint if a row in the WAL lacks a column.
 pub(crate) fn stream_error(tables: &[TableConfig], error: RelayError) -> Error {
     let missing = match &error {
-        RelayError::Columns { table: name, source: BindError::NoColumn(column), .. } => {
-            tables.iter().find(|table| table.name() == *name).map(|table| (table, column.clone()))
-        }
+        RelayError::Columns {
+            table: name,
+            source: BindError::NoColumn(column),
+            ..
+        } => tables
+            .iter()
+            .find(|table| table.name() == *name)
+            .map(|table| (table, column.clone())),
         _ => None,
     };
     let error = from_relay_error(error);
     match missing {
-        Some((table, column)) => Error::new(error.kind, table.with_preset_hint(&column, error.diagnostic())),
+        Some((table, column)) => Error::new(
+            error.kind,
+            table.with_preset_hint(&column, error.diagnostic()),
+        ),
         None => error,
     }
 }
@@ -233,22 +252,43 @@ enum RawUnit {
 
 impl RawTable {
     pub(super) fn with_order_preset(table: &str) -> Self {
-        RawTable { table: table.to_owned(), ..RawTable::default() }
+        RawTable {
+            table: table.to_owned(),
+            ..RawTable::default()
+        }
     }
-/// Returns the columns that come from the preset because their key is not set, each with that key.
+    /// Returns the columns that come from the preset because their key is not set, each with that key.
     fn preset_columns(&self) -> Vec<(&'static str, ColumnName)> {
         let (id, key, _, headers) = self.preset.columns();
-        let own = [("id", &self.id, id), ("key", &self.key, key), ("payload", &self.payload, "payload")];
+        let own = [
+            ("id", &self.id, id),
+            ("key", &self.key, key),
+            ("payload", &self.payload, "payload"),
+        ];
         let unset = own.into_iter().filter(|(_, given, _)| given.is_none());
-        let mut columns: Vec<_> = unset.map(|(key, _, column)| (key, ColumnName::new(column))).collect();
+        let mut columns: Vec<_> = unset
+            .map(|(key, _, column)| (key, ColumnName::new(column)))
+            .collect();
         if self.headers.is_none() {
-            columns.extend(headers.iter().filter_map(Header::column).map(|column| ("headers", column.clone())));
+            columns.extend(
+                headers
+                    .iter()
+                    .filter_map(Header::column)
+                    .map(|column| ("headers", column.clone())),
+            );
         }
         let topic = self.preset.topic().filter(|_| self.topic.is_none());
         if let Some(pattern) = topic.and_then(|topic| TopicPattern::parse(topic).ok()) {
-            columns.extend(pattern.columns().map(|column| ("topic", ColumnName::new(column))));
+            columns.extend(
+                pattern
+                    .columns()
+                    .map(|column| ("topic", ColumnName::new(column))),
+            );
         }
-        if self.preset == Preset::Quarkus && self.timestamp == RawTimestamp::Produce && self.timestamp_column.is_none() {
+        if self.preset == Preset::Quarkus
+            && self.timestamp == RawTimestamp::Produce
+            && self.timestamp_column.is_none()
+        {
             columns.push(("timestamp_column", ColumnName::new(QUARKUS_TIMESTAMP)));
         }
         columns
@@ -257,19 +297,41 @@ impl RawTable {
 
 impl RawFormat {
     fn to_format(self, precision: Precision, kept: &[ExpandedKeep]) -> Format {
-        let nulls = if kept.contains(&ExpandedKeep::Nulls) { Nulls::OptionalBytes } else { Nulls::Ignore };
-        let empty_arrays =
-            if kept.contains(&ExpandedKeep::EmptyArrays) { EmptyArrays::OptionalString } else { EmptyArrays::Ignore };
-        let expanded = |schema| Format::Expanded { schema, precision, nulls, empty_arrays };
+        let nulls = if kept.contains(&ExpandedKeep::Nulls) {
+            Nulls::OptionalBytes
+        } else {
+            Nulls::Ignore
+        };
+        let empty_arrays = if kept.contains(&ExpandedKeep::EmptyArrays) {
+            EmptyArrays::OptionalString
+        } else {
+            EmptyArrays::Ignore
+        };
+        let expanded = |schema| Format::Expanded {
+            schema,
+            precision,
+            nulls,
+            empty_arrays,
+        };
         match self {
             // The text format already writes a `bytea` column as raw bytes.
             RawFormat::Text | RawFormat::Bytes => Format::Text,
             RawFormat::Connect => Format::Connect(precision),
             RawFormat::Integer => Format::Integer,
-            RawFormat::Json => Format::Json { schema: false, precision },
-            RawFormat::JsonSchema => Format::Json { schema: true, precision },
+            RawFormat::Json => Format::Json {
+                schema: false,
+                precision,
+            },
+            RawFormat::JsonSchema => Format::Json {
+                schema: true,
+                precision,
+            },
             RawFormat::Java => Format::Java(precision),
-            RawFormat::ExpandedJava => Format::ExpandedJava { precision, nulls, empty_arrays },
+            RawFormat::ExpandedJava => Format::ExpandedJava {
+                precision,
+                nulls,
+                empty_arrays,
+            },
             RawFormat::Expanded => expanded(false),
             RawFormat::ExpandedSchema => expanded(true),
         }
@@ -310,17 +372,31 @@ impl Preset {
     /// Returns the preset's ID column, key column, ID header name and other headers.
     fn columns(self) -> (&'static str, &'static str, &'static str, Vec<Header>) {
         let column = |name: &str, column| Header::Column(name.to_owned(), ColumnName::new(column));
-        let constant = |name: &str, value: &str| Header::Constant(name.to_owned(), value.to_owned());
+        let constant =
+            |name: &str, value: &str| Header::Constant(name.to_owned(), value.to_owned());
         match self {
             Preset::Order => {
-                let headers = vec![column("eventType", "event_type"), column(ORDER_HEADER, "revision")];
+                let headers = vec![
+                    column("eventType", "event_type"),
+                    column(ORDER_HEADER, "revision"),
+                ];
                 ("event_id", "order_id", ID_HEADER, headers)
             }
-            Preset::Debezium => ("id", "aggregateid", ID_HEADER, vec![column("eventType", "type")]),
+            Preset::Debezium => (
+                "id",
+                "aggregateid",
+                ID_HEADER,
+                vec![column("eventType", "type")],
+            ),
             Preset::DebeziumRouter => ("id", "aggregateid", ID_HEADER, vec![]),
             Preset::Quarkus => {
                 let trace = Header::SpanContext(ColumnName::new("tracingspancontext"));
-                ("id", "aggregateid", ID_HEADER, vec![column("eventType", "type"), trace])
+                (
+                    "id",
+                    "aggregateid",
+                    ID_HEADER,
+                    vec![column("eventType", "type"), trace],
+                )
             }
             Preset::Cloudevents => {
                 let headers = vec![
@@ -348,7 +424,10 @@ impl Preset {
 
 pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
     if raw.table.is_empty() {
-        return Err(usage_error("[[outbox]]: table is missing", "write table = \"public.outbox\""));
+        return Err(usage_error(
+            "[[outbox]]: table is missing",
+            "write table = \"public.outbox\"",
+        ));
     }
     let (schema, name) = split_name(&raw.table)?;
     let context = format!("outbox table {}", raw.table);
@@ -359,25 +438,45 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
         None => Ok(ColumnName::new(default)),
     };
     let optional_column = |given: Option<ColumnNames>, key: &str| {
-        given.map(|names| column_name(names, &format!("{context}: {key}"))).transpose()
+        given
+            .map(|names| column_name(names, &format!("{context}: {key}")))
+            .transpose()
     };
     let headers = match raw.headers {
         None => headers,
-        Some(given) => given.into_iter().map(|raw| header(raw, &context)).collect::<Result<_>>()?,
+        Some(given) => given
+            .into_iter()
+            .map(|raw| header(raw, &context))
+            .collect::<Result<_>>()?,
     };
     let id_header = raw.id_header.unwrap_or_else(|| id_header.to_owned());
     let mut names = vec![id_header.as_str()];
-    for name in headers.iter().map(Header::name).filter(|name| !name.is_empty()) {
+    for name in headers
+        .iter()
+        .map(Header::name)
+        .filter(|name| !name.is_empty())
+    {
         if names.contains(&name) {
-            return Err(Error::usage(format!("{context}: header name {name:?} is already in use")));
+            return Err(Error::usage(format!(
+                "{context}: header name {name:?} is already in use"
+            )));
         }
         names.push(name);
     }
     let envelope = envelope(raw.envelope, &context)?;
-    let revision_column =
-        headers.iter().find(|header| header.name() == ORDER_HEADER).and_then(Header::column).cloned();
+    let revision_column = headers
+        .iter()
+        .find(|header| header.name() == ORDER_HEADER)
+        .and_then(Header::column)
+        .cloned();
     let timestamp_column = optional_column(raw.timestamp_column, "timestamp_column")?;
-    let timestamp = timestamp(timestamp_column, raw.timestamp_unit, raw.timestamp, raw.preset, &context)?;
+    let timestamp = timestamp(
+        timestamp_column,
+        raw.timestamp_unit,
+        raw.timestamp,
+        raw.preset,
+        &context,
+    )?;
     let topic = topic(
         raw.topic.as_deref().or(raw.preset.topic()),
         raw.topic_regex,
@@ -399,7 +498,8 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
     };
     outbox.partition = optional_column(raw.partition, "partition")?;
     outbox.tombstones = raw.empty_payload == EmptyPayload::Tombstone;
-    outbox.leaves_out_missing = raw.missing_columns == MissingColumns::Ignore || raw.preset == Preset::Quarkus;
+    outbox.leaves_out_missing =
+        raw.missing_columns == MissingColumns::Ignore || raw.preset == Preset::Quarkus;
     (outbox.id_header, outbox.headers) = (id_header, headers);
     (outbox.envelope, outbox.timestamp) = (envelope, timestamp);
     outbox.envelope_schema = raw.envelope_schema;
@@ -410,23 +510,33 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
         RawDecimals::String => Decimals::String,
         RawDecimals::Double => Decimals::Double,
     };
-    Ok(TableConfig { outbox, order, decimals, preset: raw.preset, preset_columns })
+    Ok(TableConfig {
+        outbox,
+        order,
+        decimals,
+        preset: raw.preset,
+        preset_columns,
+    })
 }
 
 fn envelope(members: Vec<RawHeader>, context: &str) -> Result<Vec<(String, ColumnName)>> {
     let mut envelope: Vec<(String, ColumnName)> = Vec::new();
     for RawHeader { name, column, .. } in members {
-        let column = column.map(|names| column_name(names, &format!("{context}: envelope"))).transpose()?;
+        let column = column
+            .map(|names| column_name(names, &format!("{context}: envelope")))
+            .transpose()?;
         match column {
             Some(_) if name == "payload" || envelope.iter().any(|(taken, _)| *taken == name) => {
-                return Err(Error::usage(format!("{context}: envelope: field name {name:?} is already in use")));
+                return Err(Error::usage(format!(
+                    "{context}: envelope: field name {name:?} is already in use"
+                )));
             }
             Some(column) if !name.is_empty() => envelope.push((name, column)),
             _ => {
                 return Err(usage_error(
-                                    format!("{context}: each envelope entry needs a name and a column"),
-                                    "write envelope = [{ name = \"eventType\", column = \"type\" }]",
-                                ));
+                    format!("{context}: each envelope entry needs a name and a column"),
+                    "write envelope = [{ name = \"eventType\", column = \"type\" }]",
+                ));
             }
         }
     }
@@ -443,9 +553,9 @@ fn timestamp(
     let unit = Unit::from(unit);
     match (column, preset, source) {
         (Some(_), _, RawTimestamp::Commit) => Err(usage_error(
-                    format!("{context}: timestamp = \"commit\" and timestamp_column are both set"),
-                    "remove one of them",
-                )),
+            format!("{context}: timestamp = \"commit\" and timestamp_column are both set"),
+            "remove one of them",
+        )),
         (Some(column), ..) => Ok(Time::Column(column, unit)),
         (None, Preset::Quarkus, RawTimestamp::Produce) => {
             Ok(Time::Column(ColumnName::new(QUARKUS_TIMESTAMP), unit))
@@ -458,7 +568,11 @@ fn timestamp(
     }
 }
 
-fn on_poison(raw: RawOnPoison, dead_letter_topic: Option<String>, context: &str) -> Result<OnPoison> {
+fn on_poison(
+    raw: RawOnPoison,
+    dead_letter_topic: Option<String>,
+    context: &str,
+) -> Result<OnPoison> {
     match (raw, dead_letter_topic) {
         (RawOnPoison::Stop, None) => Ok(OnPoison::Stop),
         (RawOnPoison::ParkKey, None) => Ok(OnPoison::ParkKey),
@@ -493,12 +607,18 @@ fn topic(
     let invalid = |key: &str, why: String| Error::usage(format!("{context}: {key}: {why}"));
     let mut pattern =
         TopicPattern::parse(text).map_err(|why| invalid("topic", format!("{text:?}: {why}")))?;
-    pattern.columns().try_for_each(|column| check_identifier(column, &format!("{context}: topic")))?;
-    let (key, constant) = replacement.as_deref().map_or(("topic", text), |text| ("topic_replacement", text));
+    pattern
+        .columns()
+        .try_for_each(|column| check_identifier(column, &format!("{context}: topic")))?;
+    let (key, constant) = replacement
+        .as_deref()
+        .map_or(("topic", text), |text| ("topic_replacement", text));
     match (regex, &replacement) {
         (None, None) => {}
         (Some(regex), Some(replacement)) => {
-            pattern = pattern.rewritten(&regex, replacement).map_err(|why| invalid("topic_regex", why))?;
+            pattern = pattern
+                .rewritten(&regex, replacement)
+                .map_err(|why| invalid("topic_regex", why))?;
         }
         _ => {
             return Err(invalid(
@@ -510,31 +630,50 @@ fn topic(
     if let Some(fixed) = pattern.fixed() {
         check_topic_name(fixed, &format!("{context}: topic"))?;
     } else {
-        pattern.check_constant_text().map_err(|why| invalid(key, format!("{constant:?}: {why}")))?;
+        pattern
+            .check_constant_text()
+            .map_err(|why| invalid(key, format!("{constant:?}: {why}")))?;
     }
     let Some(only) = only else { return Ok(pattern) };
-    only.iter().try_for_each(|topic| check_topic_name(topic, &format!("{context}: topics")))?;
-    if let Some(fixed) = pattern.fixed().filter(|fixed| !only.iter().any(|topic| topic == fixed)) {
-        return Err(invalid("topics", format!("the list does not include the configured topic {fixed}")));
+    only.iter()
+        .try_for_each(|topic| check_topic_name(topic, &format!("{context}: topics")))?;
+    if let Some(fixed) = pattern
+        .fixed()
+        .filter(|fixed| !only.iter().any(|topic| topic == fixed))
+    {
+        return Err(invalid(
+            "topics",
+            format!("the list does not include the configured topic {fixed}"),
+        ));
     }
     Ok(pattern.only(only))
 }
 
 fn header(raw: RawHeader, context: &str) -> Result<Header> {
-    let RawHeader { name, column, value, spread, span_context } = raw;
+    let RawHeader {
+        name,
+        column,
+        value,
+        spread,
+        span_context,
+    } = raw;
     if name.contains('\0') {
-        return Err(Error::usage(format!("{context}: header name {name:?} contains a NUL character")));
+        return Err(Error::usage(format!(
+            "{context}: header name {name:?} contains a NUL character"
+        )));
     }
-    let column = column.map(|names| column_name(names, &format!("{context}: header {name}"))).transpose()?;
+    let column = column
+        .map(|names| column_name(names, &format!("{context}: header {name}")))
+        .transpose()?;
     match (column, value, spread, span_context) {
         (Some(column), None, false, false) if !name.is_empty() => Ok(Header::Column(name, column)),
         (None, Some(value), false, false) if !name.is_empty() => Ok(Header::Constant(name, value)),
         (Some(column), None, true, false) if name.is_empty() => Ok(Header::Spread(column)),
         (Some(column), None, false, true) if name.is_empty() => Ok(Header::SpanContext(column)),
         _ => Err(usage_error(
-                    format!("{context}: header {name:?} has an invalid combination of keys"),
-                    "write { name, column }, { name, value }, { column, spread = true } or { column, span_context = true }",
-                )),
+            format!("{context}: header {name:?} has an invalid combination of keys"),
+            "write { name, column }, { name, value }, { column, spread = true } or { column, span_context = true }",
+        )),
     }
 }
 
@@ -544,9 +683,13 @@ fn column_name(names: ColumnNames, context: &str) -> Result<ColumnName> {
         ColumnNames::Several(names) => names,
     };
     if names.is_empty() {
-        return Err(Error::usage(format!("{context}: the list of column names is empty")));
+        return Err(Error::usage(format!(
+            "{context}: the list of column names is empty"
+        )));
     }
-    names.iter().try_for_each(|name| check_identifier(name, context))?;
+    names
+        .iter()
+        .try_for_each(|name| check_identifier(name, context))?;
     Ok(ColumnName(names))
 }
 
@@ -555,9 +698,9 @@ fn column_name(names: ColumnNames, context: &str) -> Result<ColumnName> {
 pub(crate) fn split_name(text: &str) -> Result<(String, String)> {
     let bad = || {
         usage_error(
-                    format!("invalid outbox table name {text:?}"),
-                    "write schema.table, with double quotes around a part that contains a dot",
-                )
+            format!("invalid outbox table name {text:?}"),
+            "write schema.table, with double quotes around a part that contains a dot",
+        )
     };
     let mut parts = vec![String::new()];
     let mut chars = text.chars().peekable();
@@ -583,7 +726,11 @@ pub(crate) fn split_name(text: &str) -> Result<(String, String)> {
 
 /// Returns the table's schema-qualified name, quoted for SQL.
 pub(crate) fn qualified(table: &TableConfig) -> String {
-    format!("{}.{}", escape_identifier(&table.schema), escape_identifier(&table.table))
+    format!(
+        "{}.{}",
+        escape_identifier(&table.schema),
+        escape_identifier(&table.table)
+    )
 }
 
 #[cfg(test)]
@@ -608,33 +755,73 @@ mod tests {
         };
         assert_eq!(order(""), Some(ColumnName::new("revision")));
         assert_eq!(order("order = 'seq'"), Some(ColumnName::new("seq")));
-        assert_eq!(order("headers = [{ name = 'revision', column = 'rev' }]"), Some(ColumnName::new("rev")));
+        assert_eq!(
+            order("headers = [{ name = 'revision', column = 'rev' }]"),
+            Some(ColumnName::new("rev"))
+        );
         assert_eq!(order("preset = 'debezium'"), None);
     }
 
     #[test]
-        fn the_preset_hint_names_the_keys_that_override_a_column() {
-            let hint = |table: &str, column: &str| {
-                let config = with(&format!("{BASE}[[outbox]]\ntable = 'o'\n{table}"), &[]).unwrap();
-                config.tables[0].with_preset_hint(&ColumnName::new(column), "missing").hint().map(str::to_owned)
-            };
-            for (table, column, expected) in [
-                ("", "order_id", "the default preset \"order\": set key = ... in"),
-                ("", "revision", "set headers = ... in"),
-                ("preset = 'debezium-router'", "aggregatetype", "from preset \"debezium-router\": set topic = ... in"),
-                ("preset = 'quarkus'", "timestamp", "set timestamp_column = ... in"),
-                ("preset = 'cloudevents'", "aggregateid", "set key = ... and headers = ... in"),
-            ] {
-                assert!(hint(table, column).is_some_and(|hint| hint.contains(expected)), "{table}: {column}");
-            }
-            assert_eq!(hint("key = 'order_id'", "order_id"), None);
-            assert_eq!(hint("headers = [{ name = 'revision', column = 'revision' }]", "revision"), None);
+    fn the_preset_hint_names_the_keys_that_override_a_column() {
+        let hint = |table: &str, column: &str| {
+            let config = with(&format!("{BASE}[[outbox]]\ntable = 'o'\n{table}"), &[]).unwrap();
+            config.tables[0]
+                .with_preset_hint(&ColumnName::new(column), "missing")
+                .hint()
+                .map(str::to_owned)
+        };
+        for (table, column, expected) in [
+            (
+                "",
+                "order_id",
+                "the default preset \"order\": set key = ... in",
+            ),
+            ("", "revision", "set headers = ... in"),
+            (
+                "preset = 'debezium-router'",
+                "aggregatetype",
+                "from preset \"debezium-router\": set topic = ... in",
+            ),
+            (
+                "preset = 'quarkus'",
+                "timestamp",
+                "set timestamp_column = ... in",
+            ),
+            (
+                "preset = 'cloudevents'",
+                "aggregateid",
+                "set key = ... and headers = ... in",
+            ),
+        ] {
+            assert!(
+                hint(table, column).is_some_and(|hint| hint.contains(expected)),
+                "{table}: {column}"
+            );
         }
+        assert_eq!(hint("key = 'order_id'", "order_id"), None);
+        assert_eq!(
+            hint(
+                "headers = [{ name = 'revision', column = 'revision' }]",
+                "revision"
+            ),
+            None
+        );
+    }
     #[test]
     fn table_names_may_be_quoted() {
-        assert_eq!(split_name("outbox").unwrap(), ("public".into(), "outbox".into()));
-        assert_eq!(split_name("a.\"b.c\"\"d\"").unwrap(), ("a".into(), "b.c\"d".into()));
-        assert_eq!(split_name("out\\box").unwrap(), ("public".into(), "out\\box".into()));
+        assert_eq!(
+            split_name("outbox").unwrap(),
+            ("public".into(), "outbox".into())
+        );
+        assert_eq!(
+            split_name("a.\"b.c\"\"d\"").unwrap(),
+            ("a".into(), "b.c\"d".into())
+        );
+        assert_eq!(
+            split_name("out\\box").unwrap(),
+            ("public".into(), "out\\box".into())
+        );
         assert!(split_name("a.b.c").is_err());
         assert!(split_name("a.\"b").is_err());
     }
@@ -642,7 +829,12 @@ mod tests {
     #[test]
     fn conflicting_keys_are_rejected() {
         let message = |table: &str| {
-            error_of(&format!("{BASE}[[outbox]]\ntable = 'o'\ntopic = 't'\npreset = 'debezium'\n{table}"), &[])
+            error_of(
+                &format!(
+                    "{BASE}[[outbox]]\ntable = 'o'\ntopic = 't'\npreset = 'debezium'\n{table}"
+                ),
+                &[],
+            )
         };
         let member = "envelope = [{ name = 'payload', column = 'type' }]";
         assert!(message(member).contains("\"payload\" is already in use"));
@@ -654,7 +846,8 @@ mod tests {
     fn invalid_topics_and_reserved_headers_are_rejected() {
         let file = format!("{BASE}[[outbox]]\ntable = 'o'\ntopic = 'bad topic'\n");
         assert!(error_of(&file, &[]).contains("is not a valid Kafka topic name"));
-        let file = format!("{BASE}[[outbox]]\ntable = 'o'\nheaders = [{{ name = 'id', column = 'x' }}]\n");
+        let file =
+            format!("{BASE}[[outbox]]\ntable = 'o'\nheaders = [{{ name = 'id', column = 'x' }}]\n");
         assert!(error_of(&file, &[]).contains("is already in use"));
     }
 }

@@ -51,11 +51,21 @@ const IGNORED: &[(&str, &[&str])] = &[
     ),
     (
         "the schema is part of outbox.table",
-        &["currentschema", "schema", "schema_search_path", "search_path"],
+        &[
+            "currentschema",
+            "schema",
+            "schema_search_path",
+            "search_path",
+        ],
     ),
     (
         "the worker tries the hosts in order to find the primary",
-        &["load_balance_hosts", "loadbalancehosts", "target_session_attrs", "targetservertype"],
+        &[
+            "load_balance_hosts",
+            "loadbalancehosts",
+            "target_session_attrs",
+            "targetservertype",
+        ],
     ),
     (
         "the worker always uses standard protocol and TLS negotiation",
@@ -126,7 +136,10 @@ const IGNORED: &[(&str, &[&str])] = &[
 /// The unsupported parameters, each with a hint. Ignoring them would silently drop a requirement of
 /// the user.
 const UNSUPPORTED: &[(&str, &str)] = &[
-    ("oauth_client_id", "use password or certificate authentication"),
+    (
+        "oauth_client_id",
+        "use password or certificate authentication",
+    ),
     ("oauth_issuer", "use password or certificate authentication"),
     (
         "require_auth",
@@ -135,11 +148,26 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("requirepeer", "remove it"),
     ("scram_client_key", "provide the password instead"),
     ("scram_server_key", "provide the password instead"),
-    ("service", "copy the parameters from the service file into the connection string"),
-    ("servicefile", "copy the parameters from the service file into the connection string"),
-    ("sslcertmode", "use sslcertmode=disable or sslcertmode=allow"),
-    ("sslcrl", "remove it, because certificate revocation lists are not checked"),
-    ("sslcrldir", "remove it, because certificate revocation lists are not checked"),
+    (
+        "service",
+        "copy the parameters from the service file into the connection string",
+    ),
+    (
+        "servicefile",
+        "copy the parameters from the service file into the connection string",
+    ),
+    (
+        "sslcertmode",
+        "use sslcertmode=disable or sslcertmode=allow",
+    ),
+    (
+        "sslcrl",
+        "remove it, because certificate revocation lists are not checked",
+    ),
+    (
+        "sslcrldir",
+        "remove it, because certificate revocation lists are not checked",
+    ),
 ];
 
 /// The parameter names to suggest for an unknown name.
@@ -172,7 +200,9 @@ fn invalid_with_hint(problem: impl std::fmt::Display, hint: impl std::fmt::Displ
 /// Returns whether the connection string has a password or a password file.
 pub(super) fn has_password(text: &str) -> bool {
     let given = connection::parse(text).unwrap_or_default();
-    ["password", "passfile"].iter().any(|name| given.last(name).is_some_and(|value| !value.is_empty()))
+    ["password", "passfile"]
+        .iter()
+        .any(|name| given.last(name).is_some_and(|value| !value.is_empty()))
 }
 
 /// Parses and validates a connection string. Errors name the parameter but omit its value, which
@@ -183,7 +213,9 @@ pub(super) fn parse(text: &str) -> Result<ConnectionParameters> {
     let mut ignored: Vec<(&str, Vec<&str>)> = Vec::new();
     for (i, parameter) in given.parameters.iter().enumerate() {
         let name = parameter.name.as_str();
-        let repeated = given.parameters[i + 1..].iter().any(|later| later.name == name);
+        let repeated = given.parameters[i + 1..]
+            .iter()
+            .any(|later| later.name == name);
         if repeated || (parameter.value.is_empty() && name != "sslmode") {
             continue; // the last value applies, and an empty value means unset
         }
@@ -193,14 +225,22 @@ pub(super) fn parse(text: &str) -> Result<ConnectionParameters> {
         }
         let lower = name.to_ascii_lowercase();
         let value = std::str::from_utf8(&parameter.value);
-        let shown = if parameter.is_name_printable { name } else { "..." };
-        let value = value.map_err(|_| invalid(format!("the value of {shown} is not valid UTF-8")))?;
+        let shown = if parameter.is_name_printable {
+            name
+        } else {
+            "..."
+        };
+        let value =
+            value.map_err(|_| invalid(format!("the value of {shown} is not valid UTF-8")))?;
         if connection.apply(&lower, value, given.jdbc)? {
             continue;
         }
-        let why = IGNORED.iter().find(|(_, names)| names.contains(&lower.as_str())).map(|(why, _)| *why);
-        let driver =
-            (given.jdbc && parameter.is_name_printable).then_some("only an application's driver or connection pool uses this");
+        let why = IGNORED
+            .iter()
+            .find(|(_, names)| names.contains(&lower.as_str()))
+            .map(|(why, _)| *why);
+        let driver = (given.jdbc && parameter.is_name_printable)
+            .then_some("only an application's driver or connection pool uses this");
         match why.or(driver) {
             Some(why) => match ignored.iter_mut().find(|(known, _)| *known == why) {
                 Some((_, names)) => names.push(name),
@@ -213,23 +253,33 @@ pub(super) fn parse(text: &str) -> Result<ConnectionParameters> {
         (connection.certificate_file, connection.key_file) = (None, None);
     }
     connection.apply_hosts(&given)?;
-    connection.notes = ignored.iter().map(|(why, names)| format!("{}: {why}", names.join(", "))).collect();
+    connection.notes = ignored
+        .iter()
+        .map(|(why, names)| format!("{}: {why}", names.join(", ")))
+        .collect();
     Ok(connection)
 }
 
 fn unknown(name: &str, nameable: bool) -> Error {
     if let Some((_, hint)) = UNSUPPORTED.iter().find(|(refused, _)| *refused == name) {
-            let subject = if name == "sslcertmode" { "this value of " } else { "" };
-            return invalid_with_hint(format!("{subject}parameter {name} is not supported"), hint);
+        let subject = if name == "sslcertmode" {
+            "this value of "
+        } else {
+            ""
+        };
+        return invalid_with_hint(format!("{subject}parameter {name} is not supported"), hint);
     }
     if !nameable {
         return invalid_with_hint(
-                    "unknown parameter, not shown because it might be part of a password",
-                    "percent-encode special characters in a URL's password (%26 for &, %40 for @), or put the password in quotes in key=value form",
-                );
+            "unknown parameter, not shown because it might be part of a password",
+            "percent-encode special characters in a URL's password (%26 for &, %40 for @), or put the password in quotes in key=value form",
+        );
     }
     let known: Vec<String> = SUPPORTED.iter().map(|name| (*name).to_owned()).collect();
-    invalid_with_hint(format!("unknown parameter `{name}`"), did_you_mean(name, &known))
+    invalid_with_hint(
+        format!("unknown parameter `{name}`"),
+        did_you_mean(name, &known),
+    )
 }
 
 impl ConnectionParameters {
@@ -250,7 +300,11 @@ impl ConnectionParameters {
                     "disable" => ChannelBinding::Disable,
                     "prefer" => ChannelBinding::Prefer,
                     "require" => ChannelBinding::Require,
-                    _ => return Err(invalid("channel_binding must be disable, prefer or require")),
+                    _ => {
+                        return Err(invalid(
+                            "channel_binding must be disable, prefer or require",
+                        ));
+                    }
                 });
             }
             "sslmode" => self.tls_mode = Some(tls_mode(value)?),
@@ -262,12 +316,15 @@ impl ConnectionParameters {
             "ssl_min_protocol_version" if value != "TLSv1.3" => {} // the client never uses a version older than TLS 1.2
             "ssl_min_protocol_version" => {
                 return Err(invalid_with_hint(
-                                    "ssl_min_protocol_version=TLSv1.3 is not supported, because the client cannot disable TLS 1.2",
-                                    "set ssl_min_protocol_version on the server instead",
-                                ));
+                    "ssl_min_protocol_version=TLSv1.3 is not supported, because the client cannot disable TLS 1.2",
+                    "set ssl_min_protocol_version on the server instead",
+                ));
             }
             "gssencmode" if value == "require" => {
-                return Err(invalid_with_hint("gssencmode=require is not supported", "remove it, and use TLS instead of GSSAPI"));
+                return Err(invalid_with_hint(
+                    "gssencmode=require is not supported",
+                    "remove it, and use TLS instead of GSSAPI",
+                ));
             }
             _ => return Ok(false),
         }
@@ -278,30 +335,57 @@ impl ConnectionParameters {
         let list = |name: &str| -> Result<Vec<String>> {
             let value = std::str::from_utf8(given.last(name).unwrap_or_default());
             let value = value.map_err(|_| invalid(format!("{name} is not valid UTF-8")))?;
-            Ok(if value.is_empty() { Vec::new() } else { value.split(',').map(str::to_owned).collect() })
+            Ok(if value.is_empty() {
+                Vec::new()
+            } else {
+                value.split(',').map(str::to_owned).collect()
+            })
         };
         let names = list("host")?;
         let addresses = list("hostaddr")?;
         let ports = list("port")?;
-        if addresses.iter().any(|address| address.parse::<std::net::IpAddr>().is_err()) {
-            return Err(invalid_with_hint("hostaddr must be a list of IP addresses, such as 10.1.2.3", "use host for a host name"));
+        if addresses
+            .iter()
+            .any(|address| address.parse::<std::net::IpAddr>().is_err())
+        {
+            return Err(invalid_with_hint(
+                "hostaddr must be a list of IP addresses, such as 10.1.2.3",
+                "use host for a host name",
+            ));
         }
         self.has_host_and_address = !names.is_empty() && !addresses.is_empty();
-        let hosts = if addresses.is_empty() { names } else { addresses };
+        let hosts = if addresses.is_empty() {
+            names
+        } else {
+            addresses
+        };
         if hosts.is_empty() {
             return Err(Error::usage("postgres.url does not specify a host"));
         }
-        let is_invalid = |c: char| !(c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '%' | '[' | ']'));
-        if hosts.iter().any(|host| host.is_empty() || (!host.starts_with('/') && host.contains(is_invalid))) {
+        let is_invalid = |c: char| {
+            !(c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '%' | '[' | ']'))
+        };
+        if hosts
+            .iter()
+            .any(|host| host.is_empty() || (!host.starts_with('/') && host.contains(is_invalid)))
+        {
             // Do not print the host, which might be the end of the password.
-            return Err(invalid_with_hint("invalid host name", "if the password contains @ : /, write them as %40 %3A %2F"));
+            return Err(invalid_with_hint(
+                "invalid host name",
+                "if the password contains @ : /, write them as %40 %3A %2F",
+            ));
         }
         if ports.len() > 1 && ports.len() != hosts.len() {
-            return Err(invalid("there must be either one port, or one port for each host"));
+            return Err(invalid(
+                "there must be either one port, or one port for each host",
+            ));
         }
         for port in &ports {
-            let number =
-                if port.is_empty() { Some(5432) } else { port.parse().ok().filter(|port| *port != 0) };
+            let number = if port.is_empty() {
+                Some(5432)
+            } else {
+                port.parse().ok().filter(|port| *port != 0)
+            };
             // Do not print the port: in a URL without a host, it is the password.
             self.url.port(number.ok_or_else(|| {
                 invalid_with_hint(
@@ -320,8 +404,14 @@ impl ConnectionParameters {
 /// Parses a timeout in seconds. Zero or less means no limit in libpq; here it returns `None`, so
 /// that the configured timeout applies.
 fn seconds(name: &str, value: &str) -> Result<Option<Duration>> {
-    let seconds: i64 = value.trim().parse().map_err(|_| invalid(format!("{name} must be a whole number of seconds")))?;
-    Ok(u64::try_from(seconds).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs))
+    let seconds: i64 = value
+        .trim()
+        .parse()
+        .map_err(|_| invalid(format!("{name} must be a whole number of seconds")))?;
+    Ok(u64::try_from(seconds)
+        .ok()
+        .filter(|seconds| *seconds > 0)
+        .map(Duration::from_secs))
 }
 
 /// Parses `sslmode`. It also accepts `allow`, and node-postgres's `no-verify`.
@@ -347,8 +437,14 @@ fn tls_mode(text: &str) -> Result<TlsMode> {
 /// in pgjdbc. Other drivers accept a mode name.
 fn ssl(value: &str, jdbc: bool) -> Result<TlsMode> {
     match value.to_ascii_lowercase().as_str() {
-        "true" | "1" | "on" => Ok(if jdbc { TlsMode::VerifyFull } else { TlsMode::Require }),
+        "true" | "1" | "on" => Ok(if jdbc {
+            TlsMode::VerifyFull
+        } else {
+            TlsMode::Require
+        }),
         "false" | "0" | "off" => Ok(TlsMode::Prefer),
-        _ => tls_mode(value).map_err(|_| invalid_with_hint("ssl must be true or false", "use sslmode for finer control")),
+        _ => tls_mode(value).map_err(|_| {
+            invalid_with_hint("ssl must be true or false", "use sslmode for finer control")
+        }),
     }
 }

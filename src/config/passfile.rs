@@ -22,15 +22,29 @@ pub(super) fn password(path: &Path, url: &tokio_postgres::Config) -> Result<Vec<
             Host::Tcp(name) => name.clone(),
             Host::Unix(path) => path.display().to_string(),
         };
-        let port = ports.get(i).or(ports.first()).copied().unwrap_or(5432).to_string();
-        let entry = text.lines().find_map(|line| entry(line, [&host, &port, database, user]));
+        let port = ports
+            .get(i)
+            .or(ports.first())
+            .copied()
+            .unwrap_or(5432)
+            .to_string();
+        let entry = text
+            .lines()
+            .find_map(|line| entry(line, [&host, &port, database, user]));
         found.extend(entry.filter(|password| !found.contains(password)));
     }
-    let invalid = |what: &str| Error::usage(format!("postgres.url: passfile {} has {what}", path.display()));
+    let invalid = |what: &str| {
+        Error::usage(format!(
+            "postgres.url: passfile {} has {what}",
+            path.display()
+        ))
+    };
     match found.len() {
         0 => Err(invalid("no entry for this host, port, database and user")),
         1 => Ok(found.remove(0).into_bytes()),
-        _ => Err(invalid("different passwords for the listed hosts, but the worker needs the same password for all of them")),
+        _ => Err(invalid(
+            "different passwords for the listed hosts, but the worker needs the same password for all of them",
+        )),
     }
 }
 
@@ -38,8 +52,13 @@ pub(super) fn password(path: &Path, url: &tokio_postgres::Config) -> Result<Vec<
 /// access to it.
 pub(super) fn password_from_pgpass(home: &Path, url: &tokio_postgres::Config) -> Option<Vec<u8>> {
     let path = home.join(".pgpass");
-    let is_private = std::fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 == 0);
-    if is_private { password(&path, url).ok() } else { None }
+    let is_private =
+        std::fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 == 0);
+    if is_private {
+        password(&path, url).ok()
+    } else {
+        None
+    }
 }
 
 /// Returns the password in a line, if the line matches the wanted host, port, database and user.
@@ -75,7 +94,11 @@ fn unescaped(text: &str) -> String {
     let mut chars = text.chars();
     let mut plain = String::new();
     while let Some(c) = chars.next() {
-        plain.push(if c == '\\' { chars.next().unwrap_or(c) } else { c });
+        plain.push(if c == '\\' {
+            chars.next().unwrap_or(c)
+        } else {
+            c
+        });
     }
     plain
 }
@@ -101,11 +124,24 @@ mod tests {
     #[test]
     fn a_line_applies_if_its_four_fields_match() {
         let of = |line: &str| entry(line, ["::1", "5432", "shop", "tailer"]);
-        assert_eq!(of(r"\:\:1:5432:shop:tailer:a\:b\\c:d").as_deref(), Some(r"a:b\c:d"));
+        assert_eq!(
+            of(r"\:\:1:5432:shop:tailer:a\:b\\c:d").as_deref(),
+            Some(r"a:b\c:d")
+        );
         assert_eq!(of("*:*:*:tailer:x\r").as_deref(), Some("x"));
-        for line in ["", "# a:b:c:d:e", "*:5433:*:*:x", "*:*:*:other:x", "*:*:*:*:", "*:*:*:*"] {
+        for line in [
+            "",
+            "# a:b:c:d:e",
+            "*:5433:*:*:x",
+            "*:*:*:other:x",
+            "*:*:*:*:",
+            "*:*:*:*",
+        ] {
             assert_eq!(of(line), None, "{line}");
         }
-        assert_eq!(entry("localhost:*:*:*:x", ["/run/postgresql", "1", "d", "u"]).as_deref(), Some("x"));
+        assert_eq!(
+            entry("localhost:*:*:*:x", ["/run/postgresql", "1", "d", "u"]).as_deref(),
+            Some("x")
+        );
     }
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::validation::{check_identifier, positive_ms};
 use super::messages::usage_error;
 use super::secret::{Secret, if_empty, read_secret};
+use super::validation::{check_identifier, positive_ms};
 use super::{parameters, passfile};
 use crate::config::TlsMode;
 use crate::error::{Error, Result};
@@ -37,8 +37,11 @@ impl PostgresConfig {
     /// Returns the password. Password files are reread on each call, so that a new connection picks
     /// up a rotated password.
     pub fn password(&self) -> Result<Option<Vec<u8>>> {
-        let given =
-            read_secret(self.password.as_ref(), self.password_file.as_deref(), "postgres.password_file")?;
+        let given = read_secret(
+            self.password.as_ref(),
+            self.password_file.as_deref(),
+            "postgres.password_file",
+        )?;
         match (given, self.url.get_password(), &self.passfile) {
             (Some(secret), ..) => Ok(Some(secret.0.into_bytes())),
             (None, Some(password), _) => Ok(Some(password.to_vec())),
@@ -58,7 +61,9 @@ impl PostgresConfig {
     /// Returns the configured file that the password comes from, for use in messages.
     pub fn password_file(&self) -> Option<&Path> {
         let is_given = self.password.is_some() || self.url.get_password().is_some();
-        self.password_file.as_deref().or(self.passfile.as_deref().filter(|_| !is_given))
+        self.password_file
+            .as_deref()
+            .or(self.passfile.as_deref().filter(|_| !is_given))
     }
 }
 
@@ -115,7 +120,9 @@ pub(super) fn validate(raw: RawPostgres, has_file: bool) -> Result<PostgresConfi
             "postgres.slot = {slot:?}: a replication slot name must have 1 to 63 characters from a-z, 0-9 and _"
         )));
     }
-    let publication = raw.publication.unwrap_or_else(|| "outbox_tailer".to_owned());
+    let publication = raw
+        .publication
+        .unwrap_or_else(|| "outbox_tailer".to_owned());
     check_identifier(&publication, "postgres.publication")?;
     if let (Some(mode), Some(url_mode)) = (raw.tls_mode, given.tls_mode)
         && (mode as u8) < url_mode as u8
@@ -149,7 +156,11 @@ pub(super) fn validate(raw: RawPostgres, has_file: bool) -> Result<PostgresConfi
         row_filter: raw.row_filter.unwrap_or(false),
         failover: raw.failover,
         connect_timeout,
-        silence_timeout: positive_ms(raw.silence_timeout_ms, 30_000, "postgres.silence_timeout_ms")?,
+        silence_timeout: positive_ms(
+            raw.silence_timeout_ms,
+            30_000,
+            "postgres.silence_timeout_ms",
+        )?,
         receive_buffer_bytes: raw.receive_buffer_bytes,
     })
 }
@@ -161,16 +172,21 @@ fn check_tls(tls: &TlsConfig, has_host_and_address: bool) -> Result<()> {
         ));
     }
     let verifies_host_name = matches!(tls.mode, None | Some(TlsMode::VerifyFull));
-    if tls.ca_file.as_ref().is_some_and(|file| file.as_os_str() == "system") && !verifies_host_name {
+    if tls
+        .ca_file
+        .as_ref()
+        .is_some_and(|file| file.as_os_str() == "system")
+        && !verifies_host_name
+    {
         return Err(Error::usage(
             "postgres.url: sslrootcert=system requires sslmode=verify-full, because anyone can obtain a certificate from a public CA",
         ));
     }
     if has_host_and_address && verifies_host_name {
         return Err(usage_error(
-                    "postgres.url: hostaddr together with host is not supported with sslmode=verify-full",
-                    "remove hostaddr, so that the host name is resolved",
-                ));
+            "postgres.url: hostaddr together with host is not supported with sslmode=verify-full",
+            "remove hostaddr, so that the host name is resolved",
+        ));
     }
     Ok(())
 }
@@ -194,8 +210,11 @@ mod tests {
             assert!(!text.contains("S3cr3t"), "{text}");
         }
         assert!(
-            !format!("{:?}", with(BASE, &[("OUTBOX_TAILER_POSTGRES_PASSWORD", "S3cr3t")]).unwrap())
-                .contains("S3cr3t")
+            !format!(
+                "{:?}",
+                with(BASE, &[("OUTBOX_TAILER_POSTGRES_PASSWORD", "S3cr3t")]).unwrap()
+            )
+            .contains("S3cr3t")
         );
     }
 
@@ -206,27 +225,51 @@ mod tests {
             "host=h user=u  dbname=db sslmode = verify-full sslrootcert='/ca x.pem' password='it\\'s'",
         ] {
             // `parse` does not read the CA file, so the file need not exist.
-            let flags = Overrides { url: Some(url.to_owned()), ..Overrides::default() };
-            let config = parse(Some(BASE), "c.toml".to_owned(), std::iter::empty(), &flags).unwrap();
+            let flags = Overrides {
+                url: Some(url.to_owned()),
+                ..Overrides::default()
+            };
+            let config =
+                parse(Some(BASE), "c.toml".to_owned(), std::iter::empty(), &flags).unwrap();
             assert_eq!(config.postgres.tls.mode, Some(TlsMode::VerifyFull), "{url}");
-            assert_eq!(config.postgres.tls.ca_file.as_deref(), Some(Path::new("/ca x.pem")), "{url}");
+            assert_eq!(
+                config.postgres.tls.ca_file.as_deref(),
+                Some(Path::new("/ca x.pem")),
+                "{url}"
+            );
             assert_eq!(config.postgres.url.get_dbname(), Some("db"));
         }
-        let text = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", "postgres://u@h/db?sslmode=verify_full")]);
+        let text = error_of(
+            BASE,
+            &[(
+                "OUTBOX_TAILER_POSTGRES_URL",
+                "postgres://u@h/db?sslmode=verify_full",
+            )],
+        );
         assert!(text.contains("verify_full is not one of"), "{text}");
     }
 
     #[test]
     fn passwords_with_special_characters_survive_every_form() {
         let password = "p@s:s/w#o%r$d{ü}'\"\\ x";
-        let file = std::env::temp_dir().join(format!("outbox-tailer-secret-{}", std::process::id()));
+        let file =
+            std::env::temp_dir().join(format!("outbox-tailer-secret-{}", std::process::id()));
         std::fs::write(&file, format!("{password}\n")).unwrap();
         let encoded: String = password.bytes().map(|b| format!("%{b:02X}")).collect();
         let quoted = password.replace('\\', "\\\\").replace('\'', "\\'");
         for env in [
-            vec![("OUTBOX_TAILER_POSTGRES_URL", format!("postgres://u:{encoded}@h/db"))],
-            vec![("OUTBOX_TAILER_POSTGRES_PASSWORD_FILE", file.display().to_string())],
-            vec![("OUTBOX_TAILER_POSTGRES_URL", format!("host=h user=u dbname=db password='{quoted}'"))],
+            vec![(
+                "OUTBOX_TAILER_POSTGRES_URL",
+                format!("postgres://u:{encoded}@h/db"),
+            )],
+            vec![(
+                "OUTBOX_TAILER_POSTGRES_PASSWORD_FILE",
+                file.display().to_string(),
+            )],
+            vec![(
+                "OUTBOX_TAILER_POSTGRES_URL",
+                format!("host=h user=u dbname=db password='{quoted}'"),
+            )],
         ] {
             let env: Vec<(&str, &str)> = env.iter().map(|(k, v)| (*k, v.as_str())).collect();
             let config = with(BASE, &env).unwrap();
@@ -244,9 +287,16 @@ mod tests {
 
     /// Returns the hosts, ports, user, password and database of a URL on one line.
     fn parts(url: &str) -> String {
-        let config = config_with_url(url).unwrap_or_else(|e| panic!("{url}: {}", e.line())).url;
-        let hosts: Vec<String> = config.get_hosts().iter().map(|host| format!("{host:?}")).collect();
-        let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
+        let config = config_with_url(url)
+            .unwrap_or_else(|e| panic!("{url}: {}", e.line()))
+            .url;
+        let hosts: Vec<String> = config
+            .get_hosts()
+            .iter()
+            .map(|host| format!("{host:?}"))
+            .collect();
+        let text =
+            |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
         format!(
             "{} {:?} {} {} {}",
             hosts.join(","),
@@ -280,13 +330,32 @@ mod tests {
             parts("postgres://u@a:1,b,[::1]:3/d"),
             r#"Tcp("a"),Tcp("b"),Tcp("::1") [1, 5432, 3] u  d"#
         );
-        assert_eq!(parts("postgres://u:p@localhost/d?host=/run/pg"), r#"Unix("/run/pg") [] u p d"#);
-        assert_eq!(parts("postgres:///d?user=u&host=h&port=5433"), r#"Tcp("h") [5433] u  d"#);
-        assert_eq!(parts("user=u dbname=d hostaddr=10.1.2.3"), r#"Tcp("10.1.2.3") [] u  d"#);
-        assert_eq!(parts("jdbc:postgresql://h/d?user=u&password=a+b%2B"), r#"Tcp("h") [] u a b+ d"#);
-        assert_eq!(config_with_url("postgres://u@h/d?connect_timeout=3").unwrap().connect_timeout, Duration::from_secs(3));
         assert_eq!(
-            config_with_url("postgres://u@h/d?connect_timeout=0").unwrap().connect_timeout,
+            parts("postgres://u:p@localhost/d?host=/run/pg"),
+            r#"Unix("/run/pg") [] u p d"#
+        );
+        assert_eq!(
+            parts("postgres:///d?user=u&host=h&port=5433"),
+            r#"Tcp("h") [5433] u  d"#
+        );
+        assert_eq!(
+            parts("user=u dbname=d hostaddr=10.1.2.3"),
+            r#"Tcp("10.1.2.3") [] u  d"#
+        );
+        assert_eq!(
+            parts("jdbc:postgresql://h/d?user=u&password=a+b%2B"),
+            r#"Tcp("h") [] u a b+ d"#
+        );
+        assert_eq!(
+            config_with_url("postgres://u@h/d?connect_timeout=3")
+                .unwrap()
+                .connect_timeout,
+            Duration::from_secs(3)
+        );
+        assert_eq!(
+            config_with_url("postgres://u@h/d?connect_timeout=0")
+                .unwrap()
+                .connect_timeout,
             Duration::from_secs(10)
         );
         for (parameter, mode) in [
@@ -298,12 +367,21 @@ mod tests {
             ("sslmode=allow", TlsMode::Prefer),
         ] {
             assert_eq!(
-                config_with_url(&format!("postgres://u@h/d?{parameter}")).unwrap().tls.mode,
+                config_with_url(&format!("postgres://u@h/d?{parameter}"))
+                    .unwrap()
+                    .tls
+                    .mode,
                 Some(mode),
                 "{parameter}"
             );
         }
-        assert_eq!(config_with_url("jdbc:postgresql://h/d?user=u&ssl=true").unwrap().tls.mode, Some(TlsMode::VerifyFull));
+        assert_eq!(
+            config_with_url("jdbc:postgresql://h/d?user=u&ssl=true")
+                .unwrap()
+                .tls
+                .mode,
+            Some(TlsMode::VerifyFull)
+        );
     }
 
     #[test]
@@ -313,24 +391,66 @@ mod tests {
                 "postgres://u:S3cr3t@h/d?sslrotcert=V4lue",
                 "unknown parameter `sslrotcert`; did you mean `sslrootcert`?",
             ),
-            ("host=h user=u password=S3cr3t sslcrl=V4lue", "sslcrl is not supported"),
-            ("postgres://u:S3cr3t@h:543210/d", "the port must be a number from 1 to 65535"),
-            ("postgres://u:S3cr3t", "the port must be a number from 1 to 65535"),
-            ("postgres://u:S3cr3t@h/d?connect_timeout=V4lue", "connect_timeout must be a whole number of seconds"),
-            ("postgres://u:S3cr3t@h/d?service=V4lue", "service is not supported"),
-            ("postgres://u:S3cr3t@h/d?V4lue=1", "unknown parameter, not shown"),
-            ("postgres://u:S3cr3t@h/d?V4lue", "a query parameter has no value"),
-            ("postgres://u:S3cr3t@h/d?sslrootcert=system&sslmode=require", "requires sslmode=verify-full"),
-            ("postgres://u:S3cr3t@h/d?hostaddr=10.0.0.1", "hostaddr together with host"),
+            (
+                "host=h user=u password=S3cr3t sslcrl=V4lue",
+                "sslcrl is not supported",
+            ),
+            (
+                "postgres://u:S3cr3t@h:543210/d",
+                "the port must be a number from 1 to 65535",
+            ),
+            (
+                "postgres://u:S3cr3t",
+                "the port must be a number from 1 to 65535",
+            ),
+            (
+                "postgres://u:S3cr3t@h/d?connect_timeout=V4lue",
+                "connect_timeout must be a whole number of seconds",
+            ),
+            (
+                "postgres://u:S3cr3t@h/d?service=V4lue",
+                "service is not supported",
+            ),
+            (
+                "postgres://u:S3cr3t@h/d?V4lue=1",
+                "unknown parameter, not shown",
+            ),
+            (
+                "postgres://u:S3cr3t@h/d?V4lue",
+                "a query parameter has no value",
+            ),
+            (
+                "postgres://u:S3cr3t@h/d?sslrootcert=system&sslmode=require",
+                "requires sslmode=verify-full",
+            ),
+            (
+                "postgres://u:S3cr3t@h/d?hostaddr=10.0.0.1",
+                "hostaddr together with host",
+            ),
             ("\"postgres://u:S3cr3t@h/d\"", "starts with a quote"),
-            ("jdbc:postgresql:V4lue", "write jdbc:postgresql://host:5432/database"),
+            (
+                "jdbc:postgresql:V4lue",
+                "write jdbc:postgresql://host:5432/database",
+            ),
             ("mysql://u:S3cr3t@h/d", "scheme is not a PostgreSQL one"),
-            ("Host=h;Username=u;Password=S3cr3t;Database=d", "cannot be separated by semicolons"),
-            ("u:S3cr3t@h/d", "write postgres://user:password@host:5432/database"),
+            (
+                "Host=h;Username=u;Password=S3cr3t;Database=d",
+                "cannot be separated by semicolons",
+            ),
+            (
+                "u:S3cr3t@h/d",
+                "write postgres://user:password@host:5432/database",
+            ),
         ] {
             let message = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", url)]);
-            assert!(message.starts_with("postgres.url: ") && message.contains(expected), "{url}: {message}");
-            assert!(!message.contains("S3cr3t") && !message.contains("V4lue"), "{message}");
+            assert!(
+                message.starts_with("postgres.url: ") && message.contains(expected),
+                "{url}: {message}"
+            );
+            assert!(
+                !message.contains("S3cr3t") && !message.contains("V4lue"),
+                "{message}"
+            );
         }
     }
 
@@ -356,8 +476,16 @@ mod tests {
             let url = format!("postgres://u:{password}@h/d?sslmode=prefer");
             match config_with_url(&url) {
                 Ok(settings) => {
-                    assert_eq!(settings.password().unwrap().unwrap(), password.as_bytes(), "{url}");
-                    assert_eq!(format!("{:?}", settings.url.get_hosts()), r#"[Tcp("h")]"#, "{url}");
+                    assert_eq!(
+                        settings.password().unwrap().unwrap(),
+                        password.as_bytes(),
+                        "{url}"
+                    );
+                    assert_eq!(
+                        format!("{:?}", settings.url.get_hosts()),
+                        r#"[Tcp("h")]"#,
+                        "{url}"
+                    );
                 }
                 Err(e) => {
                     let message = e.line();
@@ -366,23 +494,47 @@ mod tests {
                 }
             }
         }
-        for pairs in ["host=h user=u password=two wor=ds", "host=h user=u password=two words dbname=d"] {
+        for pairs in [
+            "host=h user=u password=two wor=ds",
+            "host=h user=u password=two words dbname=d",
+        ] {
             let message = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_URL", pairs)]);
-            assert!(message.contains("in quotes") && !message.contains("wor="), "{message}");
+            assert!(
+                message.contains("in quotes") && !message.contains("wor="),
+                "{message}"
+            );
         }
     }
 
     #[test]
     fn a_passfile_gives_the_password_of_its_line() {
-        let file = std::env::temp_dir().join(format!("outbox-tailer-passfile-{}", std::process::id()));
-        std::fs::write(&file, "# of the team\na:5432:d:u:one\nb:*:d:u:one\nc:*:*:*:two\n").unwrap();
+        let file =
+            std::env::temp_dir().join(format!("outbox-tailer-passfile-{}", std::process::id()));
+        std::fs::write(
+            &file,
+            "# of the team\na:5432:d:u:one\nb:*:d:u:one\nc:*:*:*:two\n",
+        )
+        .unwrap();
         let password = |hosts: &str| {
             let url = format!("postgres://u@{hosts}/d?passfile={}", file.display());
-            config_with_url(&url).unwrap().password().map(|secret| String::from_utf8(secret.unwrap()).unwrap())
+            config_with_url(&url)
+                .unwrap()
+                .password()
+                .map(|secret| String::from_utf8(secret.unwrap()).unwrap())
         };
         assert_eq!(password("a,b").unwrap(), "one");
         assert_eq!(password("c").unwrap(), "two");
-        assert!(password("a,c").unwrap_err().line().contains("same password for all of them"));
-        assert!(password("a:1").unwrap_err().line().contains("no entry for this host"));
+        assert!(
+            password("a,c")
+                .unwrap_err()
+                .line()
+                .contains("same password for all of them")
+        );
+        assert!(
+            password("a:1")
+                .unwrap_err()
+                .line()
+                .contains("no entry for this host")
+        );
     }
 }

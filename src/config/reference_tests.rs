@@ -16,27 +16,53 @@ struct DocumentedKey {
     variable: String,
 }
 
-const SECTIONS: [&str; 7] = ["postgres", "kafka", "outbox", "witness", "worker", "prune", "observe"];
+const SECTIONS: [&str; 7] = [
+    "postgres", "kafka", "outbox", "witness", "worker", "prune", "observe",
+];
 
 fn page() -> String {
-    std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md")).unwrap()
+    std::fs::read_to_string(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/docs/configuration.md"
+    ))
+    .unwrap()
 }
 
 fn code(cell: &str) -> Vec<String> {
-    cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+    cell.split('`')
+        .skip(1)
+        .step_by(2)
+        .map(str::to_owned)
+        .collect()
 }
 
 fn rows() -> Vec<DocumentedKey> {
     let page = page();
     let mut rows = Vec::new();
     for section in SECTIONS {
-        let heading = if section == "outbox" { "[[outbox]]".to_owned() } else { format!("[{section}]") };
-        let text = page.split(&format!("\n## `{heading}`\n")).nth(1).expect(&heading);
+        let heading = if section == "outbox" {
+            "[[outbox]]".to_owned()
+        } else {
+            format!("[{section}]")
+        };
+        let text = page
+            .split(&format!("\n## `{heading}`\n"))
+            .nth(1)
+            .expect(&heading);
         let text = text.split("\n## ").next().unwrap();
         for line in text.lines().filter(|line| line.starts_with("| `")) {
             let cells: Vec<&str> = line.trim_matches('|').split(" | ").map(str::trim).collect();
-            let variable = if section == "outbox" { String::new() } else { code(cells[2]).remove(0) };
-            rows.push(DocumentedKey { section, keys: code(cells[0]), default: cells[1].to_owned(), variable });
+            let variable = if section == "outbox" {
+                String::new()
+            } else {
+                code(cells[2]).remove(0)
+            };
+            rows.push(DocumentedKey {
+                section,
+                keys: code(cells[0]),
+                default: cells[1].to_owned(),
+                variable,
+            });
         }
     }
     rows
@@ -44,7 +70,11 @@ fn rows() -> Vec<DocumentedKey> {
 
 /// Returns the keys of a section, which serde lists in its error for an unknown key.
 fn known(section: &str) -> BTreeSet<String> {
-    let table = if section == "outbox" { "[[outbox]]".to_owned() } else { format!("[{section}]") };
+    let table = if section == "outbox" {
+        "[[outbox]]".to_owned()
+    } else {
+        format!("[{section}]")
+    };
     let file: toml::Table = format!("{table}\nno_such_key = 1").parse().unwrap();
     let error = RawConfig::deserialize(file).unwrap_err();
     let (_, expected) = error.message().split_once("expected").unwrap();
@@ -64,17 +94,29 @@ fn the_page_has_every_key_and_no_other() {
 #[test]
 fn the_page_has_every_variable_and_no_other() {
     let rows = rows();
-    let shown: BTreeSet<String> =
-        rows.iter().filter(|row| row.section != "outbox").map(|row| row.variable.clone()).collect();
+    let shown: BTreeSet<String> = rows
+        .iter()
+        .filter(|row| row.section != "outbox")
+        .map(|row| row.variable.clone())
+        .collect();
     let read = variables().filter(|(section, ..)| !section.is_empty());
-    let read: BTreeSet<String> =
-        read.map(|(section, key, _)| format!("{ENV_PREFIX}{}", env_name(section, key))).collect();
+    let read: BTreeSet<String> = read
+        .map(|(section, key, _)| format!("{ENV_PREFIX}{}", env_name(section, key)))
+        .collect();
     assert_eq!(shown, read);
     for row in rows.iter().filter(|row| row.section != "outbox") {
-        assert_eq!(row.variable, format!("{ENV_PREFIX}{}", env_name(row.section, &row.keys[0])));
+        assert_eq!(
+            row.variable,
+            format!("{ENV_PREFIX}{}", env_name(row.section, &row.keys[0]))
+        );
     }
     let text = page();
-    for name in FLAGS.iter().map(|(flag, ..)| flag).chain(COMMAND_LINE).chain(&["OUTBOX"]) {
+    for name in FLAGS
+        .iter()
+        .map(|(flag, ..)| flag)
+        .chain(COMMAND_LINE)
+        .chain(&["OUTBOX"])
+    {
         assert!(text.contains(&format!("`{ENV_PREFIX}{name}`")), "{name}");
     }
 }
@@ -84,7 +126,11 @@ fn a_key_that_is_set_to_its_default_changes_nothing() {
     let base = |section: &str, line: &str| {
         let mut file = String::new();
         for name in SECTIONS {
-            file += &if name == "outbox" { "[[outbox]]\n".to_owned() } else { format!("[{name}]\n") };
+            file += &if name == "outbox" {
+                "[[outbox]]\n".to_owned()
+            } else {
+                format!("[{name}]\n")
+            };
             file += match name {
                 "postgres" => "url = 'postgres://u@localhost/db'\n",
                 "kafka" => "brokers = 'b:9092'\n",
@@ -98,13 +144,24 @@ fn a_key_that_is_set_to_its_default_changes_nothing() {
         }
         let mut config = with(&file, &[]).unwrap_or_else(|e| panic!("{line}: {}", e.line()));
         // This list records which keys were set, and affects only the hints of errors.
-                config.tables[0].preset_columns.clear();
-                format!("{config:?}")
+        config.tables[0].preset_columns.clear();
+        format!("{config:?}")
     };
     let unset = base("", "");
     let mut compared = 0;
-    for DocumentedKey { section, keys, default, .. } in rows() {
-        let Some(value) = default.strip_prefix('`').and_then(|rest| rest.strip_suffix('`')) else { continue };
+    for DocumentedKey {
+        section,
+        keys,
+        default,
+        ..
+    } in rows()
+    {
+        let Some(value) = default
+            .strip_prefix('`')
+            .and_then(|rest| rest.strip_suffix('`'))
+        else {
+            continue;
+        };
         assert_eq!(
             base(section, &format!("{} = {value}", keys[0])),
             unset,

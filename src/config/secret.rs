@@ -18,7 +18,9 @@ impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         match toml::Value::deserialize(from)? {
             toml::Value::String(text) => Ok(Secret(text)),
-            _ => Err(serde::de::Error::custom("a password must be a quoted string")),
+            _ => Err(serde::de::Error::custom(
+                "a password must be a quoted string",
+            )),
         }
     }
 }
@@ -38,16 +40,25 @@ impl fmt::Debug for Secret {
 /// Returns the file if it can be read and is empty. That is valid, because a server may not ask for a password.
 pub(super) fn if_empty(file: Option<&Path>) -> Option<&Path> {
     file.filter(|_| {
-        read_secret(None, file, "").is_ok_and(|secret| secret.is_some_and(|secret| secret.0.is_empty()))
+        read_secret(None, file, "")
+            .is_ok_and(|secret| secret.is_some_and(|secret| secret.0.is_empty()))
     })
 }
 
 /// Returns the content of `file` if there is one, and `value` otherwise. `key` names the file in
 /// errors.
-pub(super) fn read_secret(value: Option<&Secret>, file: Option<&Path>, key: &str) -> Result<Option<Secret>> {
-    let Some(path) = file else { return Ok(value.cloned()) };
+pub(super) fn read_secret(
+    value: Option<&Secret>,
+    file: Option<&Path>,
+    key: &str,
+) -> Result<Option<Secret>> {
+    let Some(path) = file else {
+        return Ok(value.cloned());
+    };
     let text = text::read(path, key)?;
     // Editors and secret stores end a file with a line break.
-    let secret = text.strip_suffix('\n').map_or(text.as_str(), |t| t.strip_suffix('\r').unwrap_or(t));
+    let secret = text
+        .strip_suffix('\n')
+        .map_or(text.as_str(), |t| t.strip_suffix('\r').unwrap_or(t));
     Ok(Some(Secret(secret.to_owned())))
 }

@@ -45,8 +45,12 @@ mod tests {
 
     #[test]
     fn the_limit_itself_is_accepted() {
-        let read = |bytes| read_to_limit(io::repeat(b'#').take(bytes)).map(|read| read.len() as u64);
+        let read =
+            |bytes| read_to_limit(io::repeat(b'#').take(bytes)).map(|read| read.len() as u64);
         assert_eq!(read(MAX_BYTES).unwrap(), MAX_BYTES);
-        assert_eq!(read(MAX_BYTES + 1).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+        assert_eq!(
+            read(MAX_BYTES + 1).unwrap_err().kind(),
+            io::ErrorKind::FileTooLarge
+        );
     }
 }

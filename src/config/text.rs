@@ -9,8 +9,9 @@ use crate::error::{Error, Result};
 /// Reads and decodes a text file. `what` describes the file in errors.
 pub(crate) fn read(path: &Path, what: &str) -> Result<String> {
     let description = format!("{what} {}", path.display());
-    let bytes =
-        read_limited(path).map_err(|e| Error::usage(format!("could not read {}", description.trim())).with_source(e))?;
+    let bytes = read_limited(path).map_err(|e| {
+        Error::usage(format!("could not read {}", description.trim())).with_source(e)
+    })?;
     decode(&bytes).map_err(|e| Error::usage(format!("{}{e}", description.trim())))
 }
 
@@ -39,7 +40,12 @@ fn as_utf8(bytes: &[u8]) -> Result<String, String> {
         ));
     }
     let text = std::str::from_utf8(bytes).map(str::to_owned);
-    text.map_err(|e| format!(", line {}: invalid UTF-8; save the file as UTF-8", line(e.valid_up_to())))
+    text.map_err(|e| {
+        format!(
+            ", line {}: invalid UTF-8; save the file as UTF-8",
+            line(e.valid_up_to())
+        )
+    })
 }
 
 #[cfg(test)]
@@ -61,7 +67,14 @@ mod tests {
             assert_eq!(decode(&bytes).as_deref(), Ok(text), "{bytes:?}");
         }
         let latin1 = b"a = 1\nb = '\xe4'\n";
-        assert_eq!(decode(latin1).unwrap_err(), ", line 2: invalid UTF-8; save the file as UTF-8");
-        assert!(decode(&little).unwrap_err().contains("UTF-16 without a byte order mark"));
+        assert_eq!(
+            decode(latin1).unwrap_err(),
+            ", line 2: invalid UTF-8; save the file as UTF-8"
+        );
+        assert!(
+            decode(&little)
+                .unwrap_err()
+                .contains("UTF-16 without a byte order mark")
+        );
     }
 }

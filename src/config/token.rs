@@ -66,7 +66,10 @@ struct Claims {
 
 impl TokenProvider {
     pub fn new(source: TokenSource) -> Arc<Self> {
-        Arc::new(TokenProvider { source, cache: Mutex::default() })
+        Arc::new(TokenProvider {
+            source,
+            cache: Mutex::default(),
+        })
     }
 
     fn lock_cache(&self) -> MutexGuard<'_, TokenCache> {
@@ -79,9 +82,17 @@ impl TokenProvider {
         let command = match &self.source {
             TokenSource::File(path) => {
                 let bytes = read_limited(path).map_err(|e| {
-                    Error::transient(format!("kafka.oauth_token_file: could not read {}", path.display())).with_source(e)
+                    Error::transient(format!(
+                        "kafka.oauth_token_file: could not read {}",
+                        path.display()
+                    ))
+                    .with_source(e)
                 })?;
-                return Ok(BearerToken::parse(&String::from_utf8_lossy(&bytes), "kafka.oauth_token_file")?.into());
+                return Ok(BearerToken::parse(
+                    &String::from_utf8_lossy(&bytes),
+                    "kafka.oauth_token_file",
+                )?
+                .into());
             }
             TokenSource::Command(command) => command,
         };
@@ -106,7 +117,9 @@ impl TokenProvider {
     }
 
     fn renew(&self) {
-        let TokenSource::Command(command) = &self.source else { return };
+        let TokenSource::Command(command) = &self.source else {
+            return;
+        };
         let renewed = run(command);
         let mut last = self.lock_cache();
         last.renewing = false;
@@ -122,21 +135,36 @@ impl BearerToken {
         let text = text.trim().to_owned();
         // librdkafka would accept an invalid token (RFC 6750, b64token), and the broker would
         // disconnect without an error.
-        if text.is_empty() || !text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._~+/=".contains(&b)) {
+        if text.is_empty()
+            || !text
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b"-._~+/=".contains(&b))
+        {
             return Err(Error::transient(format!(
                 "{key} did not provide a valid bearer token (got {})",
-                                counted(text.len(), "byte")
+                counted(text.len(), "byte")
             )));
         }
         let claims = claims(&text);
-        let claimed_expiry = claims.as_ref().and_then(|claims| claims.exp).map(|exp| (exp * 1000.0) as i64);
-        let default_expiry = now_ms().saturating_add(i64::try_from(DEFAULT_LIFETIME.as_millis()).unwrap_or(i64::MAX));
+        let claimed_expiry = claims
+            .as_ref()
+            .and_then(|claims| claims.exp)
+            .map(|exp| (exp * 1000.0) as i64);
+        let default_expiry = now_ms()
+            .saturating_add(i64::try_from(DEFAULT_LIFETIME.as_millis()).unwrap_or(i64::MAX));
         let expires_ms = claimed_expiry.unwrap_or(default_expiry);
         if expires_ms <= now_ms() {
             return Err(Error::transient(format!("{key} provided an expired token")));
         }
-        let principal = claims.and_then(|claims| claims.sub).unwrap_or_else(|| "outbox-tailer".to_owned());
-        Ok(BearerToken { text, principal, fetched_ms: now_ms(), expires_ms })
+        let principal = claims
+            .and_then(|claims| claims.sub)
+            .unwrap_or_else(|| "outbox-tailer".to_owned());
+        Ok(BearerToken {
+            text,
+            principal,
+            fetched_ms: now_ms(),
+            expires_ms,
+        })
     }
 
     fn is_half_used(&self) -> bool {
@@ -150,12 +178,18 @@ impl BearerToken {
 
 impl From<BearerToken> for OAuthToken {
     fn from(token: BearerToken) -> Self {
-        OAuthToken { token: token.text, principal_name: token.principal, lifetime_ms: token.expires_ms }
+        OAuthToken {
+            token: token.text,
+            principal_name: token.principal,
+            lifetime_ms: token.expires_ms,
+        }
     }
 }
 
 fn now_ms() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
 }
 
@@ -187,7 +221,9 @@ fn base64url(text: &str) -> Option<Vec<u8>> {
 /// Runs the token command without a shell, and parses its standard output as the token.
 fn run(command: &[String]) -> Result<BearerToken> {
     const KEY: &str = "kafka.oauth_token_command";
-    let (program, arguments) = command.split_first().ok_or_else(|| Error::bug("the token command is empty"))?;
+    let (program, arguments) = command
+        .split_first()
+        .ok_or_else(|| Error::bug("the token command is empty"))?;
     let failed = |e| Error::transient(format!("{KEY}: could not run {program}")).with_source(e);
     let mut child = Command::new(program)
         .args(arguments)
@@ -207,17 +243,28 @@ fn run(command: &[String]) -> Result<BearerToken> {
             let _ = child.kill();
             let _ = child.wait();
             let seconds = COMMAND_TIMEOUT.as_secs();
-            return Err(Error::transient(format!("{KEY}: {program} did not exit within {seconds} s")));
+            return Err(Error::transient(format!(
+                "{KEY}: {program} did not exit within {seconds} s"
+            )));
         }
         std::thread::sleep(Duration::from_millis(10));
     };
     // Use a timeout, because a background process of the command might keep the pipes open.
     let text = |output: Option<Receiver<String>>| {
-        output.and_then(|output| output.recv_timeout(Duration::from_secs(1)).ok()).unwrap_or_default()
+        output
+            .and_then(|output| output.recv_timeout(Duration::from_secs(1)).ok())
+            .unwrap_or_default()
     };
     if !status.success() {
-        let last = text(stderr).trim().lines().last().unwrap_or_default().to_owned();
-        return Err(Error::transient(format!("{KEY}: {program} failed with {status}: {last}")));
+        let last = text(stderr)
+            .trim()
+            .lines()
+            .last()
+            .unwrap_or_default()
+            .to_owned();
+        return Err(Error::transient(format!(
+            "{KEY}: {program} failed with {status}: {last}"
+        )));
     }
     BearerToken::parse(&text(token), KEY)
 }
@@ -237,7 +284,9 @@ mod tests {
     use super::*;
 
     fn command(words: &[&str]) -> Arc<TokenProvider> {
-        TokenProvider::new(TokenSource::Command(words.iter().map(|word| (*word).to_owned()).collect()))
+        TokenProvider::new(TokenSource::Command(
+            words.iter().map(|word| (*word).to_owned()).collect(),
+        ))
     }
 
     #[test]
@@ -252,16 +301,28 @@ mod tests {
         // A token that is not a JWT gets the default lifetime.
         let token = command(&["echo", "aHR0cHM6Ly9rYWZrYQ=="]).token().unwrap();
         let left = token.lifetime_ms - now_ms();
-        assert!(token.principal_name == "outbox-tailer" && (290_000..=300_000).contains(&left), "{left}");
+        assert!(
+            token.principal_name == "outbox-tailer" && (290_000..=300_000).contains(&left),
+            "{left}"
+        );
     }
 
     #[test]
     fn failures_to_get_a_token_are_explained() {
-        let error_line = |tokens: Arc<TokenProvider>| tokens.token().map(|_| ()).unwrap_err().line();
-        assert!(error_line(command(&["/nowhere/signer"])).contains("could not run /nowhere/signer"));
-        assert!(error_line(command(&["ls", "/nowhere"])).contains("ls failed with exit status: 2: ls: "));
+        let error_line =
+            |tokens: Arc<TokenProvider>| tokens.token().map(|_| ()).unwrap_err().line();
+        assert!(
+            error_line(command(&["/nowhere/signer"])).contains("could not run /nowhere/signer")
+        );
+        assert!(
+            error_line(command(&["ls", "/nowhere"]))
+                .contains("ls failed with exit status: 2: ls: ")
+        );
         assert!(error_line(command(&["true"])).contains("valid bearer token (got 0 bytes)"));
-        assert!(error_line(command(&["echo", "not a token"])).contains("valid bearer token (got 11 bytes)"));
+        assert!(
+            error_line(command(&["echo", "not a token"]))
+                .contains("valid bearer token (got 11 bytes)")
+        );
         // {"exp":1}
         assert!(error_line(command(&["echo", "e30.eyJleHAiOjF9."])).contains("expired token"));
         let file = TokenProvider::new(TokenSource::File("/nowhere/token".into()));

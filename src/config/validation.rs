@@ -24,7 +24,9 @@ pub(super) fn check_topic_name(topic: &str, context: &str) -> Result<()> {
 pub(super) fn check_identifier(name: &str, key: &str) -> Result<()> {
     // The limit is NAMEDATALEN - 1. The server would truncate a longer name with only a notice.
     if name.is_empty() || name.len() > 63 || name.contains('\0') {
-        return Err(Error::usage(format!("{key} = {name:?}: a PostgreSQL identifier must have 1 to 63 bytes, and no NUL character")));
+        return Err(Error::usage(format!(
+            "{key} = {name:?}: a PostgreSQL identifier must have 1 to 63 bytes, and no NUL character"
+        )));
     }
     Ok(())
 }

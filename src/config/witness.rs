@@ -39,8 +39,9 @@ pub(super) enum WitnessKind {
 }
 
 pub(super) fn validate(raw: RawWitness) -> Result<WitnessConfig> {
-    let unused =
-        |key: &str, kind: &str| Error::usage(format!("witness.{key} requires witness.kind = {kind:?}"));
+    let unused = |key: &str, kind: &str| {
+        Error::usage(format!("witness.{key} requires witness.kind = {kind:?}"))
+    };
     if raw.topic.is_some() && raw.kind != WitnessKind::Kafka {
         return Err(unused("topic", "kafka"));
     }
@@ -50,10 +51,13 @@ pub(super) fn validate(raw: RawWitness) -> Result<WitnessConfig> {
     Ok(match raw.kind {
         WitnessKind::None => WitnessConfig::None,
         WitnessKind::File => WitnessConfig::File(
-            raw.file.ok_or_else(|| Error::usage("witness.kind = \"file\" requires witness.file"))?,
+            raw.file
+                .ok_or_else(|| Error::usage("witness.kind = \"file\" requires witness.file"))?,
         ),
         WitnessKind::Kafka => {
-            let topic = raw.topic.unwrap_or_else(|| "outbox-tailer.witness".to_owned());
+            let topic = raw
+                .topic
+                .unwrap_or_else(|| "outbox-tailer.witness".to_owned());
             check_topic_name(&topic, "witness.topic")?;
             WitnessConfig::Kafka { topic }
         }

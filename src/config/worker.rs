@@ -81,9 +81,17 @@ pub(super) fn validate(raw: &RawWorker) -> Result<WorkerConfig> {
     let ms = |given: Option<u64>, default: u64| Duration::from_millis(given.unwrap_or(default));
     Ok(WorkerConfig {
         instance: raw.instance.clone().unwrap_or_else(default_instance),
-        window_events: at_least(raw.window_events.unwrap_or(10_000), 1, "worker.window_events")?
-            .min(1_000_000),
-        window_bytes: at_least(raw.window_bytes.unwrap_or(16 << 20), 1, "worker.window_bytes")?,
+        window_events: at_least(
+            raw.window_events.unwrap_or(10_000),
+            1,
+            "worker.window_events",
+        )?
+        .min(1_000_000),
+        window_bytes: at_least(
+            raw.window_bytes.unwrap_or(16 << 20),
+            1,
+            "worker.window_bytes",
+        )?,
         position_interval: ms(raw.position_interval_ms, 100),
         idle_interval: ms(raw.idle_interval_ms, 10_000),
         shutdown_timeout: ms(raw.shutdown_timeout_ms, 10_000),
@@ -101,26 +109,37 @@ fn at_least(value: usize, minimum: usize, key: &str) -> Result<usize> {
     if value >= minimum {
         Ok(value)
     } else {
-        Err(Error::usage(format!("{key} = {value}: must be at least {minimum}")))
+        Err(Error::usage(format!(
+            "{key} = {value}: must be at least {minimum}"
+        )))
     }
 }
 
 pub(super) fn observe(raw: RawObserve) -> Result<ObserveConfig> {
     let listen = raw.listen.unwrap_or_else(|| "127.0.0.1:9464".to_owned());
     let port = |address: &str| {
-        address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+        address
+            .rsplit_once(':')
+            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
     };
     if listen != "off" && !port(&listen) {
-        return Err(Error::usage(format!("observe.listen = {listen:?}: must be host:port, or \"off\"")));
+        return Err(Error::usage(format!(
+            "observe.listen = {listen:?}: must be host:port, or \"off\""
+        )));
     }
-    Ok(ObserveConfig { listen: (listen != "off").then_some(listen), wal_budget_bytes: raw.wal_budget_bytes })
+    Ok(ObserveConfig {
+        listen: (listen != "off").then_some(listen),
+        wal_budget_bytes: raw.wal_budget_bytes,
+    })
 }
 
 pub(super) fn prune(raw: RawPrune) -> Result<PruneConfig> {
-    let retention = raw
-        .retention
-        .map(|text| duration(&text).map_err(|e| Error::usage(format!("prune.retention = {text:?}: {e}"))));
-    Ok(PruneConfig { retention: retention.transpose()? })
+    let retention = raw.retention.map(|text| {
+        duration(&text).map_err(|e| Error::usage(format!("prune.retention = {text:?}: {e}")))
+    });
+    Ok(PruneConfig {
+        retention: retention.transpose()?,
+    })
 }
 
 /// Parses a duration such as `90s`, `45min`, `12h` or `7d`. The error describes the expected
@@ -135,13 +154,19 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
         _ => None,
     };
     // The cap of about a thousand years keeps the result within PostgreSQL's timestamp range.
-    let number = text[..digits].parse::<u64>().ok().filter(|number| *number <= 365_000);
-    let whole = seconds.zip(number).map(|(seconds, number)| Duration::from_secs(seconds * number));
+    let number = text[..digits]
+        .parse::<u64>()
+        .ok()
+        .filter(|number| *number <= 365_000);
+    let whole = seconds
+        .zip(number)
+        .map(|(seconds, number)| Duration::from_secs(seconds * number));
     whole.ok_or_else(|| "expected a number and a unit, such as 90s, 45min, 12h or 7d".to_owned())
 }
 
 fn default_instance() -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_else(|_| "worker".to_owned());
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .unwrap_or_else(|_| "worker".to_owned());
     format!("{}:{}", host.trim(), std::process::id())
 }
 
@@ -153,13 +178,29 @@ mod tests {
     #[test]
     fn durations_have_a_number_and_a_unit() {
         let seconds = |text| duration(text).map(|d| d.as_secs());
-        assert_eq!(["0s", "90s", "45min", "12h", "7d"].map(seconds), [0, 90, 2700, 43200, 604_800].map(Ok));
-        for text in ["", "7", "d", "-7d", "7 d", "1.5h", "7w", "99999999999999999999d", "7\u{fc}"] {
+        assert_eq!(
+            ["0s", "90s", "45min", "12h", "7d"].map(seconds),
+            [0, 90, 2700, 43200, 604_800].map(Ok)
+        );
+        for text in [
+            "",
+            "7",
+            "d",
+            "-7d",
+            "7 d",
+            "1.5h",
+            "7w",
+            "99999999999999999999d",
+            "7\u{fc}",
+        ] {
             assert!(seconds(text).is_err(), "{text:?}");
         }
         let config = with(&format!("{BASE}[prune]\nretention = '7d'\n"), &[]).unwrap();
         assert_eq!(config.prune.retention, Some(Duration::from_secs(604_800)));
         let message = error_of(BASE, &[("OUTBOX_TAILER_PRUNE_RETENTION", "7 days")]);
-        assert!(message.contains("prune.retention = \"7 days\": expected a number and a unit"), "{message}");
+        assert!(
+            message.contains("prune.retention = \"7 days\": expected a number and a unit"),
+            "{message}"
+        );
     }
 }

@@ -138,7 +138,11 @@ impl<T, B: Default> Batches<T, B> {
 
     /// Returns the next batch that may be sent now. It is unresolved until its last record is acknowledged.
     pub fn next_batch(&mut self, now: Duration) -> Option<PartitionBatch<T>> {
-        if self.is_saturated(now) { None } else { self.next_batch_of_burst(now) }
+        if self.is_saturated(now) {
+            None
+        } else {
+            self.next_batch_of_burst(now)
+        }
     }
 
     /// Returns the next batch like [`Batches::next_batch`], but ignores [`BatchLimits::in_flight`].
@@ -152,7 +156,11 @@ impl<T, B: Default> Batches<T, B> {
         let index = self.ready.pop_front()?;
         let queue = &mut self.queues[index];
         let topic = &self.topics[queue.topic];
-        let max_records = if queue.was_acknowledged { self.limits.records } else { 1 };
+        let max_records = if queue.was_acknowledged {
+            self.limits.records
+        } else {
+            1
+        };
         let mut bytes = 0;
         let fitting = queue.records.iter().take(max_records).take_while(|record| {
             bytes += record.bytes;
@@ -165,7 +173,11 @@ impl<T, B: Default> Batches<T, B> {
         queue.records.shrink_to(2 * (queue.records.len() + count));
         queue.has_unresolved = true;
         self.unresolved.insert(records[count - 1].seq, (index, now));
-        Some(PartitionBatch { topic: topic.name.clone(), partition: queue.partition, records })
+        Some(PartitionBatch {
+            topic: topic.name.clone(),
+            partition: queue.partition,
+            records,
+        })
     }
 
     /// Returns the time at which the next batch's linger ends, or `None` if every queue is empty or
@@ -175,13 +187,19 @@ impl<T, B: Default> Batches<T, B> {
         let is_full = !queue.was_acknowledged
             || queue.records.len() >= self.limits.records
             || queue.bytes >= self.topics[queue.topic].batch_bytes;
-        Some(if is_full { Duration::ZERO } else { queue.records.front()?.since + self.limits.linger })
+        Some(if is_full {
+            Duration::ZERO
+        } else {
+            queue.records.front()?.since + self.limits.linger
+        })
     }
 
     /// Notes the broker's acknowledgement of a record. The last record of a batch unblocks its
     /// partition, because a broker appends a batch whole or not at all.
     pub fn acknowledged(&mut self, seq: Seq) {
-        let Some((index, _)) = self.unresolved.remove(&seq) else { return };
+        let Some((index, _)) = self.unresolved.remove(&seq) else {
+            return;
+        };
         let queue = &mut self.queues[index];
         (queue.has_unresolved, queue.was_acknowledged) = (false, true);
         if queue.records.is_empty() {
@@ -193,22 +211,33 @@ impl<T, B: Default> Batches<T, B> {
     }
 
     pub fn has_unresolved(&self, topic: &str) -> bool {
-        self.unresolved.values().any(|(queue, _)| self.topics[self.queues[*queue].topic].name == topic)
+        self.unresolved
+            .values()
+            .any(|(queue, _)| self.topics[self.queues[*queue].topic].name == topic)
     }
 
     /// Limits the next batch of every partition to one record, as if the partition had never been
     /// acknowledged.
     pub fn forget_acknowledgements(&mut self) {
-        self.queues.iter_mut().for_each(|queue| queue.was_acknowledged = false);
+        self.queues
+            .iter_mut()
+            .for_each(|queue| queue.was_acknowledged = false);
     }
 
     /// Drops every queued record and accepts no more. Nothing may be sent after a failed delivery.
     pub fn close(&mut self) {
-        *self = Batches { closed: true, ..Batches::new(self.limits) };
+        *self = Batches {
+            closed: true,
+            ..Batches::new(self.limits)
+        };
     }
 
     fn is_saturated(&self, now: Duration) -> bool {
-        let recent = self.unresolved.values().rev().filter(|(_, sent)| now < *sent + STALLED_AFTER);
+        let recent = self
+            .unresolved
+            .values()
+            .rev()
+            .filter(|(_, sent)| now < *sent + STALLED_AFTER);
         recent.take(self.limits.in_flight).count() >= self.limits.in_flight
     }
 
@@ -228,11 +257,20 @@ impl<T, B: Default> Batches<T, B> {
     }
 
     fn topic(&mut self, name: &str) -> usize {
-        if self.topics.get(self.last_topic).is_none_or(|topic| topic.name != name) {
+        if self
+            .topics
+            .get(self.last_topic)
+            .is_none_or(|topic| topic.name != name)
+        {
             self.last_topic = self.topic_indexes.get(name).copied().unwrap_or_else(|| {
-                self.topic_indexes.insert(name.to_owned(), self.topics.len());
+                self.topic_indexes
+                    .insert(name.to_owned(), self.topics.len());
                 let batch_bytes = self.limits.bytes;
-                self.topics.push(TopicQueues { name: name.to_owned(), batch_bytes, queues: Vec::new() });
+                self.topics.push(TopicQueues {
+                    name: name.to_owned(),
+                    batch_bytes,
+                    queues: Vec::new(),
+                });
                 self.topics.len() - 1
             });
         }
@@ -270,8 +308,12 @@ mod tests {
 
     /// Returns queues whose partitions 0 to 3 of topic `t` have each had an acknowledgement.
     fn warmed_up(in_flight: usize) -> Batches<()> {
-        let mut batches =
-            Batches::new(BatchLimits { records: 4, bytes: 100, in_flight, linger: Duration::ZERO });
+        let mut batches = Batches::new(BatchLimits {
+            records: 4,
+            bytes: 100,
+            in_flight,
+            linger: Duration::ZERO,
+        });
         for partition in 0..4 {
             push(&mut batches, partition, [0], 1);
             assert_eq!(sent(&mut batches, START), [[0]]);
@@ -280,15 +322,31 @@ mod tests {
         batches
     }
 
-    fn push(batches: &mut Batches<()>, partition: i32, seqs: impl IntoIterator<Item = Seq>, bytes: usize) {
+    fn push(
+        batches: &mut Batches<()>,
+        partition: i32,
+        seqs: impl IntoIterator<Item = Seq>,
+        bytes: usize,
+    ) {
         for seq in seqs {
-            batches.push("t", partition, Queued { seq, bytes, since: START, record: () }, bytes > 100);
+            batches.push(
+                "t",
+                partition,
+                Queued {
+                    seq,
+                    bytes,
+                    since: START,
+                    record: (),
+                },
+                bytes > 100,
+            );
         }
     }
 
     fn sent(batches: &mut Batches<()>, now: Duration) -> Vec<Vec<Seq>> {
         let all = std::iter::from_fn(|| batches.next_batch(now));
-        all.map(|batch| batch.records.iter().map(|record| record.seq).collect()).collect()
+        all.map(|batch| batch.records.iter().map(|record| record.seq).collect())
+            .collect()
     }
 
     #[test]
@@ -297,7 +355,9 @@ mod tests {
         push(&mut batches, 0, 1..=6, 1);
         push(&mut batches, 1, [7], 1);
         assert_eq!(sent(&mut batches, START), [vec![1, 2, 3, 4], vec![7]]);
-        [1, 2, 3, 7].into_iter().for_each(|seq| batches.acknowledged(seq));
+        [1, 2, 3, 7]
+            .into_iter()
+            .for_each(|seq| batches.acknowledged(seq));
         assert!(sent(&mut batches, STALLED_AFTER * 100_000).is_empty());
         batches.acknowledged(4);
         assert_eq!(sent(&mut batches, START), [[5, 6]]);

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::convert::{self, Column, ConvertError, Format, Written};
-use crate::core::event::{Header, ColumnLayout, Outbox};
+use crate::core::event::{ColumnLayout, Header, Outbox};
 use crate::core::outbox::OutboxEvent;
 use crate::core::router::Unpublishable;
 
@@ -52,7 +52,11 @@ enum HeaderName<'a> {
 }
 
 /// The key, value and headers of a record, as byte slices.
-pub(super) type Composed<'a> = (Option<&'a [u8]>, Option<&'a [u8]>, Vec<(&'a str, Option<&'a [u8]>)>);
+pub(super) type Composed<'a> = (
+    Option<&'a [u8]>,
+    Option<&'a [u8]>,
+    Vec<(&'a str, Option<&'a [u8]>)>,
+);
 
 impl<'a> RecordComposer<'_, 'a> {
     /// Converts the event and appends the converted bytes to `buffer`. Fails at the first part that
@@ -70,12 +74,19 @@ impl<'a> RecordComposer<'_, 'a> {
             let header = name.to_owned();
             move |source| Unpublishable::Header { header, source }
         };
-        let id = part(outbox.header_form, id, event.id, buffer).map_err(failed(&outbox.id_header))?;
+        let id =
+            part(outbox.header_form, id, event.id, buffer).map_err(failed(&outbox.id_header))?;
         let mut headers = vec![(HeaderName::Configured(&outbox.id_header), id)];
         self.headers(&mut headers, buffer)?;
         let key = part(outbox.key_form, key, event.key, buffer).map_err(failed("key"))?;
-        let value = self.value(payload, buffer, unexpanded).map_err(Unpublishable::Payload)?;
-        Ok(RecordParts { key, value, headers })
+        let value = self
+            .value(payload, buffer, unexpanded)
+            .map_err(Unpublishable::Payload)?;
+        Ok(RecordParts {
+            key,
+            value,
+            headers,
+        })
     }
 
     fn headers(
@@ -85,26 +96,39 @@ impl<'a> RecordComposer<'_, 'a> {
     ) -> Result<(), Unpublishable> {
         let mut indexes = self.layout.headers.clone();
         for header in &self.outbox.headers {
-            let failed = |source| Unpublishable::Header { header: header.name().to_owned(), source };
+            let failed = |source| Unpublishable::Header {
+                header: header.name().to_owned(),
+                source,
+            };
             let (column, value) = match header.column().and_then(|_| indexes.next()) {
                 Some(at) => self.extra_column(at),
                 None => (None, None),
             };
             let mut each = |name: &str, value: Option<&[u8]>| {
                 let name = HeaderName::Buffered(append(buffer, name.as_bytes()));
-                headers
-                    .push((name, value.map_or(RecordPart::Borrowed(None), |value| RecordPart::Buffered(append(buffer, value)))));
+                headers.push((
+                    name,
+                    value.map_or(RecordPart::Borrowed(None), |value| {
+                        RecordPart::Buffered(append(buffer, value))
+                    }),
+                ));
             };
             match header {
                 Header::Constant(name, value) => {
-                    headers.push((HeaderName::Configured(name), RecordPart::Borrowed(Some(value.as_bytes()))));
+                    headers.push((
+                        HeaderName::Configured(name),
+                        RecordPart::Borrowed(Some(value.as_bytes())),
+                    ));
                 }
                 Header::Column(name, _) => {
                     let Some(column) = column else { continue };
-                    let part = part(self.outbox.header_form, column, value, buffer).map_err(failed)?;
+                    let part =
+                        part(self.outbox.header_form, column, value, buffer).map_err(failed)?;
                     headers.push((HeaderName::Configured(name), part));
                 }
-                Header::Spread(_) => convert::spread(value.unwrap_or(b"{}"), each).map_err(failed)?,
+                Header::Spread(_) => {
+                    convert::spread(value.unwrap_or(b"{}"), each).map_err(failed)?
+                }
                 Header::SpanContext(_) => {
                     convert::span_context(value.unwrap_or_default(), &mut each).map_err(failed)?;
                 }
@@ -129,17 +153,33 @@ impl<'a> RecordComposer<'_, 'a> {
             let written = convert::write_payload(format, column, payload, buffer, unexpanded)?;
             return Ok(RecordPart::new(written, payload, from..buffer.len()));
         }
-        let fields = self.outbox.envelope.iter().zip(self.layout.envelope.clone());
+        let fields = self
+            .outbox
+            .envelope
+            .iter()
+            .zip(self.layout.envelope.clone());
         let fields = fields.filter_map(|((name, _), at)| {
             let (column, value) = self.extra_column(at);
             Some((name.as_str(), column?, value))
         });
         let fields: Vec<_> = fields.collect();
-        let routed = self.layout.topic.clone().next().and_then(|at| self.extra_column(at).1);
+        let routed = self
+            .layout
+            .topic
+            .clone()
+            .next()
+            .and_then(|at| self.extra_column(at).1);
         let routed = routed.map(String::from_utf8_lossy).unwrap_or_default();
         let name = format!("{}.{routed}.Value", self.outbox.envelope_schema);
         let from = buffer.len();
-        convert::write_payload_envelope(format, &name, (column, payload), &fields, buffer, unexpanded)?;
+        convert::write_payload_envelope(
+            format,
+            &name,
+            (column, payload),
+            &fields,
+            buffer,
+            unexpanded,
+        )?;
         Ok(RecordPart::Buffered(from..buffer.len()))
     }
 
@@ -159,7 +199,11 @@ impl<'a> RecordParts<'a> {
             HeaderName::Configured(name) => name,
             HeaderName::Buffered(range) => std::str::from_utf8(&buffer[range]).unwrap_or_default(),
         };
-        let headers = self.headers.into_iter().map(|(of, part)| (name(of), bytes(part))).collect();
+        let headers = self
+            .headers
+            .into_iter()
+            .map(|(of, part)| (name(of), bytes(part)))
+            .collect();
         (bytes(self.key), bytes(self.value), headers)
     }
 }

@@ -1,11 +1,11 @@
 //! Builds the dead letter for an unpublishable event: the row's raw bytes, with headers that
 //! identify the event and give the reason.
 
-use crate::core::quarantine::QuarantinedEvent;
 use crate::core::convert::{Format, Written, write};
 use crate::core::outbox::OutboxEvent;
 use crate::core::pgoutput::texts::unmarked;
 use crate::core::plan::{BoundColumns, TablePlan};
+use crate::core::quarantine::QuarantinedEvent;
 use crate::core::router::{Placement, Record, TopicMetadata, partition, record};
 
 /// The dead-letter header that says why the event could not be published.
@@ -42,7 +42,11 @@ pub(super) fn build_dead_letter<'a>(
     bound: &BoundColumns,
     topic: &'a TopicMetadata,
     event: &OutboxEvent<'a>,
-    DeadLetterContents { aside, topic: intended, payload: may_have_payload }: &DeadLetterContents<'_>,
+    DeadLetterContents {
+        aside,
+        topic: intended,
+        payload: may_have_payload,
+    }: &DeadLetterContents<'_>,
     buffer: &'a mut Vec<u8>,
 ) -> Option<DeadLetter<'a>> {
     buffer.clear();
@@ -63,23 +67,48 @@ pub(super) fn build_dead_letter<'a>(
     ];
     let kept = append(b"outbox_tailer.set_aside");
     let from = buffer.len();
-    let is_converted = bound
-        .payload()
-        .is_some_and(|column| matches!(write(Format::Text, column, payload, buffer), Ok(Written::Appended)));
+    let is_converted = bound.payload().is_some_and(|column| {
+        matches!(
+            write(Format::Text, column, payload, buffer),
+            Ok(Written::Appended)
+        )
+    });
     let buffer: &'a [u8] = buffer;
-    let payload = if is_converted { Some(&buffer[from..]) } else { payload };
+    let payload = if is_converted {
+        Some(&buffer[from..])
+    } else {
+        payload
+    };
     let build = |is_whole: bool| {
         let mut headers = vec![(plan.id_header(), Some(&buffer[id.clone()]))];
-        headers.extend(details.iter().filter_map(|(name, at)| Some((*name, Some(&buffer[at.clone()?])))));
+        headers.extend(
+            details
+                .iter()
+                .filter_map(|(name, at)| Some((*name, Some(&buffer[at.clone()?])))),
+        );
         if is_whole {
-            headers.extend(plan.column_headers(event).map(|(name, value)| (name, value.map(unmarked))));
+            headers.extend(
+                plan.column_headers(event)
+                    .map(|(name, value)| (name, value.map(unmarked))),
+            );
         } else {
             headers.push((KEPT, Some(&buffer[kept.clone()])));
         }
         let partition = partition(key.unwrap_or(&buffer[id.clone()]), topic.partitions);
-        let placement = Placement { topic, partition, timestamp_ms: None };
+        let placement = Placement {
+            topic,
+            partition,
+            timestamp_ms: None,
+        };
         let (record, bytes) = record(placement, key, payload.filter(|_| is_whole), headers).ok()?;
-        Some(DeadLetter { record, bytes, has_payload: is_whole })
+        Some(DeadLetter {
+            record,
+            bytes,
+            has_payload: is_whole,
+        })
     };
-    may_have_payload.then(|| build(true)).flatten().or_else(|| build(false))
+    may_have_payload
+        .then(|| build(true))
+        .flatten()
+        .or_else(|| build(false))
 }

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use super::quote::{self, Command};
 use super::explanation::Explanation;
+use super::quote::{self, Command};
 
 /// Describes a problem in the three parts of PostgreSQL's error style guide.
 ///
@@ -17,7 +17,11 @@ use super::explanation::Explanation;
 /// assert_eq!(diagnostic.to_string(), "slot s is lost: its WAL was removed; run `outbox-tailer recover`");
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "worker", derive(serde::Serialize, serde::Deserialize), serde(default))]
+#[cfg_attr(
+    feature = "worker",
+    derive(serde::Serialize, serde::Deserialize),
+    serde(default)
+)]
 #[must_use]
 pub struct Diagnostic {
     /// The whole line. Earlier releases send only this field, under this name.
@@ -31,7 +35,11 @@ pub struct Diagnostic {
 impl Diagnostic {
     pub fn new(message: impl Into<String>) -> Self {
         let message = message.into();
-        Diagnostic { reason: message.clone(), message, ..Diagnostic::default() }
+        Diagnostic {
+            reason: message.clone(),
+            message,
+            ..Diagnostic::default()
+        }
     }
 
     /// Adds a detail, which follows a colon in the line.
@@ -41,8 +49,9 @@ impl Diagnostic {
 
     pub fn with_detail_after(mut self, separator: &str, detail: impl fmt::Display) -> Self {
         self.reason += &format!("{separator}{detail}");
-        self.detail =
-            Some(self.detail.map_or(String::new(), |first| first + separator) + &detail.to_string());
+        self.detail = Some(
+            self.detail.map_or(String::new(), |first| first + separator) + &detail.to_string(),
+        );
         self
     }
 
@@ -72,16 +81,22 @@ impl Diagnostic {
 
     /// Adds the hint to run `command`.
     pub fn run(self, command: Command) -> Self {
-        self.with_hint(format!("run `{command}`")).suggesting(command)
+        self.with_hint(format!("run `{command}`"))
+            .suggesting(command)
     }
 
     /// Adds the hint that `command` fixes what the line has said so far.
     pub fn fixed_by(self, command: Command) -> Self {
-        self.with_hint_in_parentheses(format!("run `{command}` to fix this")).suggesting(command)
+        self.with_hint_in_parentheses(format!("run `{command}` to fix this"))
+            .suggesting(command)
     }
 
     pub fn message(&self) -> &str {
-        if self.message.is_empty() { &self.reason } else { &self.message }
+        if self.message.is_empty() {
+            &self.reason
+        } else {
+            &self.message
+        }
     }
 
     pub fn detail(&self) -> Option<&str> {
@@ -98,15 +113,24 @@ impl Diagnostic {
 
     /// Returns the message and the detail, without the hint.
     pub fn cause(&self) -> String {
-        self.detail().map_or(self.message().to_owned(), |detail| format!("{}: {detail}", self.message()))
+        self.detail().map_or(self.message().to_owned(), |detail| {
+            format!("{}: {detail}", self.message())
+        })
     }
 
     /// Removes the line breaks, and escapes the other control characters, that came from servers and files.
     pub fn printable(mut self) -> Self {
         let optional = self.detail.iter_mut().chain(&mut self.hint);
-        for text in [&mut self.reason, &mut self.message].into_iter().chain(optional) {
-            let lines = text.split(['\n', '\r']).map(str::trim).filter(|line| !line.is_empty());
-            *text = quote::visible(&lines.collect::<Vec<_>>().join("; ").replace('\t', " ")).into_owned();
+        for text in [&mut self.reason, &mut self.message]
+            .into_iter()
+            .chain(optional)
+        {
+            let lines = text
+                .split(['\n', '\r'])
+                .map(str::trim)
+                .filter(|line| !line.is_empty());
+            *text = quote::visible(&lines.collect::<Vec<_>>().join("; ").replace('\t', " "))
+                .into_owned();
         }
         self
     }
@@ -121,7 +145,11 @@ impl<T: Into<String>> From<T> for Diagnostic {
 impl From<Explanation> for Diagnostic {
     fn from(why: Explanation) -> Self {
         let hint = why.hint().map(str::to_owned);
-        Diagnostic { reason: why.to_string(), hint, ..Diagnostic::new(why.cause()) }
+        Diagnostic {
+            reason: why.to_string(),
+            hint,
+            ..Diagnostic::new(why.cause())
+        }
     }
 }
 

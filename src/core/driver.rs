@@ -14,13 +14,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::core::quarantine::{QuarantinedEvent, Quarantine};
 use crate::core::convert::unexpanded::Unexpanded;
 use crate::core::event::OnPoison;
 use crate::core::event_position::EventPosition;
 use crate::core::progress::{Progress, Seq};
+use crate::core::quarantine::{Quarantine, QuarantinedEvent};
 use crate::core::router::{Record, Unpublishable};
-use crate::core::routing::{RoutingDecision, Partition, UnpublishableEvent, Router, Scratch};
+use crate::core::routing::{Partition, Router, RoutingDecision, Scratch, UnpublishableEvent};
 use crate::core::row::Event;
 use crate::core::window::{Window, WindowLimits};
 
@@ -84,7 +84,11 @@ pub enum DeliveryError {
         reason: String,
     },
     /// The record exceeds the client's size limit, and was not sent.
-    TooLarge { event_id: String, key: String, bytes: usize },
+    TooLarge {
+        event_id: String,
+        key: String,
+        bytes: usize,
+    },
     /// The broker has rejected the record for a lasting reason that is not the event's fault: a missing ACL, the topic's
     /// settings, a wrong clock, or the age of another event in the batch.
     Untaken(String),
@@ -223,12 +227,14 @@ impl Driver {
 
     /// Returns whether the event that was [`Outcome::Blocked`] still is.
     pub(crate) fn is_blocked(&self) -> bool {
-        self.blocked_on.is_some_and(|partition| self.window.blocked.contains(&partition))
+        self.blocked_on
+            .is_some_and(|partition| self.window.blocked.contains(&partition))
     }
 
     /// Routes an event without acting on the decision.
     pub fn preview<'a>(&'a mut self, event: &Event<'a>) -> RoutingDecision<'a> {
-        self.router.route(event, &self.quarantine, &[].into(), &mut self.scratch)
+        self.router
+            .route(event, &self.quarantine, &[].into(), &mut self.scratch)
     }
 
     /// Routes an event and acts on the decision.
@@ -237,42 +243,67 @@ impl Driver {
     /// After a failed delivery.
     #[inline(always)] // saves copying the record
     pub fn submit<'a>(&'a mut self, event: &Event<'a>, now: Duration) -> Outcome<'a> {
-        assert!(!self.has_failed, "an event is submitted after a failed delivery");
-        let Driver { router, window, quarantine: asides, .. } = self;
+        assert!(
+            !self.has_failed,
+            "an event is submitted after a failed delivery"
+        );
+        let Driver {
+            router,
+            window,
+            quarantine: asides,
+            ..
+        } = self;
         let router = &*router;
         let decision = router.route(event, asides, &window.blocked, &mut self.scratch);
         self.blocked_on = None;
         let (quarantined, dead_letter) = match decision {
             RoutingDecision::Publish(routed) => {
                 if let Some(reason) = routed.unexpanded {
-                    self.unexpanded.record(reason, router.table_name(event.format.table), event.name());
+                    self.unexpanded.record(
+                        reason,
+                        router.table_name(event.format.table),
+                        event.name(),
+                    );
                 }
                 return Outcome::Publish {
                     seq: window.add(event, &routed, router, now),
                     record: routed.record,
                 };
             }
-            RoutingDecision::Skip => return Outcome::Ignored(IgnoreReason::Skipped(event.origin.place)),
+            RoutingDecision::Skip => {
+                return Outcome::Ignored(IgnoreReason::Skipped(event.origin.place));
+            }
             RoutingDecision::NeedsTopic(topic) => return Outcome::NeedsTopic(topic),
             RoutingDecision::Blocked((topic, partition)) => {
                 self.blocked_on = Some((topic, partition));
-                return Outcome::Blocked { topic: &router.topics.get(topic).name, partition };
+                return Outcome::Blocked {
+                    topic: &router.topics.get(topic).name,
+                    partition,
+                };
             }
             RoutingDecision::Unpublishable(poison) => return Outcome::Unpublishable(poison),
             RoutingDecision::Park(aside) => (aside, None),
             RoutingDecision::DeadLetter(routed, aside) => (aside, Some(routed)),
         };
         if let Err(full) = asides.check_capacity(&quarantined) {
-            return Outcome::Unpublishable(router.unpublishable_event(event, Unpublishable::Refused(full.to_string())));
+            return Outcome::Unpublishable(
+                router.unpublishable_event(event, Unpublishable::Refused(full.to_string())),
+            );
         }
         let quarantined: Arc<QuarantinedEvent> = quarantined.into();
         asides.add(Arc::clone(&quarantined));
         match dead_letter {
             None => Outcome::Parked(quarantined),
-            Some(_) if event.origin.has_dead_letter => Outcome::Ignored(IgnoreReason::AlreadyPublished),
+            Some(_) if event.origin.has_dead_letter => {
+                Outcome::Ignored(IgnoreReason::AlreadyPublished)
+            }
             Some(routed) => {
                 // If the broker rejects this record, it has rejected the dead letter and not the event.
-                if let Some(why) = quarantined.why.clone().filter(|_| !asides.is_rejected(quarantined.place)) {
+                if let Some(why) = quarantined
+                    .why
+                    .clone()
+                    .filter(|_| !asides.is_rejected(quarantined.place))
+                {
                     asides.record_rejection(quarantined.place, quarantined.event_id.clone(), why);
                 }
                 Outcome::DeadLetter {
@@ -307,14 +338,30 @@ impl Driver {
             // A batch fails as a whole, so only an event that was alone in it is known to be at fault.
             DeliveryError::Rejected { size, reason, .. } if !self.window.was_alone(seq) => {
                 // If a readable size limit was lowered, the next producer reads it.
-                let knows_limits = self.window.limits.is_some_and(|limits| limits.knows_topic_limits);
+                let knows_limits = self
+                    .window
+                    .limits
+                    .is_some_and(|limits| limits.knows_topic_limits);
                 self.suspects_batch |= !(size && knows_limits);
                 return DeliveryFault::Batch(reason);
             }
-            DeliveryError::Rejected { event_id, key, bytes, reason, .. } => (event_id, key, bytes, reason),
-            DeliveryError::TooLarge { event_id, key, bytes } => {
-                (event_id, Some(key), bytes, "larger than message.max.bytes".to_owned())
-            }
+            DeliveryError::Rejected {
+                event_id,
+                key,
+                bytes,
+                reason,
+                ..
+            } => (event_id, key, bytes, reason),
+            DeliveryError::TooLarge {
+                event_id,
+                key,
+                bytes,
+            } => (
+                event_id,
+                Some(key),
+                bytes,
+                "larger than message.max.bytes".to_owned(),
+            ),
             DeliveryError::Untaken(why) => {
                 // One by one, the earlier events are delivered and confirmed, and not duplicated by every new attempt.
                 self.suspects_batch = true;
@@ -322,8 +369,15 @@ impl Driver {
             }
             DeliveryError::Other(why) => return DeliveryFault::Delivery(why),
         };
-        match self.poison(seq, &event_id, key, Unpublishable::Rejected { bytes, reason }) {
-            Some(poison) if self.quarantines(&poison) => DeliveryFault::ToSetAside(Box::new(poison)),
+        match self.poison(
+            seq,
+            &event_id,
+            key,
+            Unpublishable::Rejected { bytes, reason },
+        ) {
+            Some(poison) if self.quarantines(&poison) => {
+                DeliveryFault::ToSetAside(Box::new(poison))
+            }
             Some(poison) => DeliveryFault::Event(Box::new(poison)),
             None => DeliveryFault::Unknown(seq),
         }
@@ -341,22 +395,39 @@ impl Driver {
         let plan = &self.router.tables[usize::from(event.table)];
         let event_id = plan.decode_id(id_header);
         let why = match self.quarantine.rejection(event.place, &event_id) {
-            Some(first) => {
-                Unpublishable::Refused(format!("{}; its dead letter was also rejected: {why}", first.why))
-            }
+            Some(first) => Unpublishable::Refused(format!(
+                "{}; its dead letter was also rejected: {why}",
+                first.why
+            )),
             None => why,
         };
-        Some(UnpublishableEvent { table: plan.name(), event_id, key, place: event.place, why })
+        Some(UnpublishableEvent {
+            table: plan.name(),
+            event_id,
+            key,
+            place: event.place,
+            why,
+        })
     }
 
     /// Returns whether `on_poison` has something left to try for a rejected event. A rejected dead letter is tried once
     /// more, without the payload.
     pub(crate) fn quarantines(&self, unpublishable: &UnpublishableEvent) -> bool {
-        let table = self.router.tables.iter().find(|table| table.name() == unpublishable.table);
-        match (table.map(|table| table.on_poison()), self.quarantine.rejection(unpublishable.place, &unpublishable.event_id)) {
+        let table = self
+            .router
+            .tables
+            .iter()
+            .find(|table| table.name() == unpublishable.table);
+        match (
+            table.map(|table| table.on_poison()),
+            self.quarantine
+                .rejection(unpublishable.place, &unpublishable.event_id),
+        ) {
             (None | Some(OnPoison::Stop), _) => false,
             (_, None) => true,
-            (Some(on_poison), Some(refused)) => *on_poison != OnPoison::ParkKey && !refused.dead_letter_rejected,
+            (Some(on_poison), Some(refused)) => {
+                *on_poison != OnPoison::ParkKey && !refused.dead_letter_rejected
+            }
         }
     }
 
@@ -382,7 +453,14 @@ impl Driver {
             Goal::RoomWithoutCommit => self.has_capacity(),
             Goal::Drained => is_drained,
         };
-        assert!(is_reached || self.window.unacknowledged().0 > 0, "no delivery report can lead to {goal:?}");
-        if is_reached { NextStep::Done } else { NextStep::AwaitReport }
+        assert!(
+            is_reached || self.window.unacknowledged().0 > 0,
+            "no delivery report can lead to {goal:?}"
+        );
+        if is_reached {
+            NextStep::Done
+        } else {
+            NextStep::AwaitReport
+        }
     }
 }

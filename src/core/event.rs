@@ -135,8 +135,15 @@ impl Outbox {
     /// Java format, which shows only the length. `columns` are the table's columns from the
     /// catalog.
     pub fn has_ids(&self, columns: &[Column]) -> bool {
-        let id = self.id.0.iter().find_map(|name| columns.iter().find(|column| column.name == *name));
-        let is_java = matches!(self.header_form, Format::Java(_) | Format::ExpandedJava { .. });
+        let id = self
+            .id
+            .0
+            .iter()
+            .find_map(|name| columns.iter().find(|column| column.name == *name));
+        let is_java = matches!(
+            self.header_form,
+            Format::Java(_) | Format::ExpandedJava { .. }
+        );
         !(is_java && id.is_some_and(|id| id.type_oid == BYTEA_OID))
     }
 
@@ -149,7 +156,8 @@ impl Outbox {
     /// Returns every column that publishing reads, each with whether it is optional.
     pub fn columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
         let own = [&self.id, &self.key, &self.payload].into_iter().cloned();
-        own.map(|column| (column, false)).chain(self.extra_columns())
+        own.map(|column| (column, false))
+            .chain(self.extra_columns())
     }
 
     /// Returns the columns other than id, key and payload, each with whether it is optional.
@@ -209,7 +217,9 @@ impl Header {
 
     pub fn column(&self) -> Option<&ColumnName> {
         match self {
-            Header::Column(_, column) | Header::Spread(column) | Header::SpanContext(column) => Some(column),
+            Header::Column(_, column) | Header::Spread(column) | Header::SpanContext(column) => {
+                Some(column)
+            }
             Header::Constant(..) => None,
         }
     }
@@ -221,7 +231,9 @@ fn plain(format: Format, written: &[u8]) -> Cow<'_, [u8]> {
     let (object, member) = match format {
         Format::Integer if matches!(written.len(), 2 | 4 | 8) => {
             let sign = if written[0] < 0x80 { 0 } else { -1 };
-            let number = written.iter().fold(sign, |number: i64, byte| number << 8 | i64::from(*byte));
+            let number = written
+                .iter()
+                .fold(sign, |number: i64, byte| number << 8 | i64::from(*byte));
             return Cow::Owned(number.to_string().into_bytes());
         }
         Format::Json { schema: true, .. } | Format::Expanded { schema: true, .. } => {
@@ -238,7 +250,8 @@ fn plain(format: Format, written: &[u8]) -> Cow<'_, [u8]> {
             text = Some(value.unwrap_or_default().to_vec());
         }
     });
-    text.filter(|_| found.is_ok()).map_or(Cow::Borrowed(written), Cow::Owned)
+    text.filter(|_| found.is_ok())
+        .map_or(Cow::Borrowed(written), Cow::Owned)
 }
 
 #[cfg(test)]
@@ -247,14 +260,26 @@ mod tests {
 
     #[test]
     fn a_key_is_decoded_from_every_format() {
-        let json = |schema| Format::Json { schema, precision: convert::Precision::default() };
-        let text = |form, written: &str| String::from_utf8(plain(form, written.as_bytes()).into()).unwrap();
+        let json = |schema| Format::Json {
+            schema,
+            precision: convert::Precision::default(),
+        };
+        let text = |form, written: &str| {
+            String::from_utf8(plain(form, written.as_bytes()).into()).unwrap()
+        };
         assert_eq!(text(Format::Text, "\"a\""), "\"a\"");
         assert_eq!(text(json(false), r#""R-\"x\"""#), "R-\"x\"");
         assert_eq!(text(json(false), "42"), "42");
-        assert_eq!(text(json(true), r#"{"schema":{"type":"int64","optional":false},"payload":-1}"#), "-1");
+        assert_eq!(
+            text(
+                json(true),
+                r#"{"schema":{"type":"int64","optional":false},"payload":-1}"#
+            ),
+            "-1"
+        );
         assert_eq!(text(json(true), "no json"), "no json");
-        let number = |written: &[u8]| String::from_utf8(plain(Format::Integer, written).into()).unwrap();
+        let number =
+            |written: &[u8]| String::from_utf8(plain(Format::Integer, written).into()).unwrap();
         assert_eq!(number(&(-42_i64).to_be_bytes()), "-42");
         assert_eq!(number(&258_i32.to_be_bytes()), "258");
     }

@@ -14,7 +14,10 @@ impl Explanation {
     /// Joins a cause and a hint. The hint includes its leading separator, as in `; run this`.
     pub fn new(cause: impl Into<String>, remedy: &str) -> Self {
         let cause = cause.into();
-        Explanation { at: cause.len(), text: cause + remedy }
+        Explanation {
+            at: cause.len(),
+            text: cause + remedy,
+        }
     }
 
     pub fn cause(&self) -> &str {

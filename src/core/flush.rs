@@ -31,7 +31,12 @@ struct WriteState {
 
 impl WriteState {
     fn at(lsn: Lsn) -> Self {
-        WriteState { done: lsn, requested: lsn, previous_requested: lsn, writing: false }
+        WriteState {
+            done: lsn,
+            requested: lsn,
+            previous_requested: lsn,
+            writing: false,
+        }
     }
 
     fn begin(&mut self, lsn: Lsn) -> Lsn {
@@ -41,7 +46,10 @@ impl WriteState {
     }
 
     fn end(&mut self, lsn: Lsn) {
-        assert!(self.writing && lsn <= self.requested, "a write of position {lsn} completed without having been requested");
+        assert!(
+            self.writing && lsn <= self.requested,
+            "a write of position {lsn} completed without having been requested"
+        );
         self.writing = false;
         if lsn == self.done {
             self.requested = self.previous_requested; // the write changed nothing
@@ -55,7 +63,10 @@ impl Flush {
     /// witness record. After a crash, `witnessed` may lag behind `persisted`. It is `None` if there
     /// is no witness topic.
     pub fn new(persisted: Lsn, witnessed: Option<Lsn>) -> Self {
-        Flush { persisted: WriteState::at(persisted), witnessed: witnessed.map(|lsn| WriteState::at(lsn.min(persisted))) }
+        Flush {
+            persisted: WriteState::at(persisted),
+            witnessed: witnessed.map(|lsn| WriteState::at(lsn.min(persisted))),
+        }
     }
 
     /// Returns whether `acknowledged` is ahead of the position row and no position write is in
@@ -83,7 +94,10 @@ impl Flush {
     /// Starts a witness write and returns its LSN. Returns `None` if the witness record is up to
     /// date or is being written.
     pub fn witness(&mut self) -> Option<Lsn> {
-        let step = self.witnessed.as_mut().filter(|step| !step.writing && step.done < self.persisted.done)?;
+        let step = self
+            .witnessed
+            .as_mut()
+            .filter(|step| !step.writing && step.done < self.persisted.done)?;
         Some(step.begin(self.persisted.done))
     }
 
@@ -97,7 +111,8 @@ impl Flush {
     /// Returns whether the position row is ahead of the witness record and no witness write is in
     /// progress.
     pub fn wants_witness(&self) -> bool {
-        self.witnessed.is_some_and(|step| !step.writing && step.done < self.persisted.done)
+        self.witnessed
+            .is_some_and(|step| !step.writing && step.done < self.persisted.done)
     }
 
     /// Notes that a committed Kafka transaction contained a witness record for `position`, which
@@ -110,7 +125,9 @@ impl Flush {
 
     /// Returns the highest LSN that may be confirmed to the replication slot as flushed.
     pub fn confirmed_flush_lsn(&self) -> Lsn {
-        self.witnessed.map_or(self.persisted.done, |step| step.done.min(self.persisted.done))
+        self.witnessed.map_or(self.persisted.done, |step| {
+            step.done.min(self.persisted.done)
+        })
     }
 
     /// Returns the last position that is known to be committed in the position row.
@@ -145,13 +162,21 @@ mod tests {
     }
 
     fn position(n: u64) -> Position {
-        Position { lsn: lsn(n), events_end: lsn(n), commit_time_micros: None }
+        Position {
+            lsn: lsn(n),
+            events_end: lsn(n),
+            commit_time_micros: None,
+        }
     }
 
     #[test]
     fn only_a_persisted_and_witnessed_lsn_is_confirmed() {
         let mut flush = Flush::new(lsn(10), Some(lsn(5)));
-        assert_eq!(flush.confirmed_flush_lsn(), lsn(5), "the witness lags after a crash");
+        assert_eq!(
+            flush.confirmed_flush_lsn(),
+            lsn(5),
+            "the witness lags after a crash"
+        );
         assert_eq!(flush.witness(), Some(lsn(10)));
         flush.witnessed(lsn(10));
         assert_eq!(flush.confirmed_flush_lsn(), lsn(10));
@@ -159,7 +184,10 @@ mod tests {
         assert!(flush.may_persist(position(20)));
         flush.persist(position(20));
         assert!(!flush.may_persist(position(30)), "one write at a time");
-        assert_eq!((flush.confirmed_flush_lsn(), flush.witness()), (lsn(10), None));
+        assert_eq!(
+            (flush.confirmed_flush_lsn(), flush.witness()),
+            (lsn(10), None)
+        );
         flush.persisted(lsn(20));
         assert_eq!(flush.confirmed_flush_lsn(), lsn(10));
         assert_eq!(flush.witness(), Some(lsn(20)));
@@ -174,14 +202,23 @@ mod tests {
         let mut flush = Flush::new(lsn(10), None);
         flush.persist(position(20));
         flush.not_persisted();
-        assert_eq!((flush.confirmed_flush_lsn(), flush.requested()), (lsn(10), lsn(20)));
+        assert_eq!(
+            (flush.confirmed_flush_lsn(), flush.requested()),
+            (lsn(10), lsn(20))
+        );
         flush.persist(position(20));
         flush.persisted(lsn(20));
-        assert_eq!((flush.confirmed_flush_lsn(), flush.witness()), (lsn(20), None));
+        assert_eq!(
+            (flush.confirmed_flush_lsn(), flush.witness()),
+            (lsn(20), None)
+        );
     }
 
     #[test]
     fn a_witness_ahead_of_the_position_is_not_confirmed() {
-        assert_eq!(Flush::new(lsn(10), Some(lsn(50))).confirmed_flush_lsn(), lsn(10));
+        assert_eq!(
+            Flush::new(lsn(10), Some(lsn(50))).confirmed_flush_lsn(),
+            lsn(10)
+        );
     }
 }

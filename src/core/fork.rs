@@ -58,7 +58,9 @@ pub struct RecordOrigin<'a> {
 
 /// Returns whether a record with the topic, key and id of a row proves that this row was published.
 pub fn proves(forks: &[Fork], row: RowOrigin, record: RecordOrigin<'_>) -> bool {
-    forks.iter().all(|fork| !fork.affects(row) || fork.precedes(record) || fork.follows(row, record))
+    forks
+        .iter()
+        .all(|fork| !fork.affects(row) || fork.precedes(record) || fork.follows(row, record))
 }
 
 impl Fork {
@@ -73,7 +75,10 @@ impl Fork {
     pub fn precedes(&self, record: RecordOrigin<'_>) -> bool {
         let partition = usize::try_from(record.partition).unwrap_or(0);
         // A partition without an end offset did not exist yet.
-        let end = self.end_offsets.get(record.topic).map(|ends| ends.get(partition).copied().unwrap_or(0));
+        let end = self
+            .end_offsets
+            .get(record.topic)
+            .map(|ends| ends.get(partition).copied().unwrap_or(0));
         end.is_some_and(|end| record.offset >= end)
             || record.timestamp_ms.is_some_and(|at| at > self.settled_ms)
     }
@@ -84,7 +89,10 @@ impl Fork {
     /// branched off before the update reissues the ids of older rows. After a known loss, a record of unknown age is in doubt.
     fn follows(&self, row: RowOrigin, record: RecordOrigin<'_>) -> bool {
         self.last_update.is_some_and(|update| {
-            row.xid < update.xid && record.timestamp_ms.map_or(!self.is_certain, |at| at <= update.at_ms)
+            row.xid < update.xid
+                && record
+                    .timestamp_ms
+                    .map_or(!self.is_certain, |at| at <= update.at_ms)
         })
     }
 }
@@ -132,12 +140,23 @@ impl LossEvidence<'_> {
         let timeline = self.server.system.timeline;
         let row_timeline = self.row.map_or(timeline, |row| row.timeline);
         // A witness on an older timeline than the row says nothing about what happened since the row was written.
-        let witness = self.witness.filter(|checkpoint| self.row.is_none() || checkpoint.timeline >= row_timeline);
+        let witness = self
+            .witness
+            .filter(|checkpoint| self.row.is_none() || checkpoint.timeline >= row_timeline);
         if let Some(checkpoint) = witness.filter(|_| !self.is_logical_copy) {
-            let published = checkpoint.published.as_ref().filter(|published| published.timeline == checkpoint.timeline);
-            let is_within =
-                |end: Lsn| checkpoint.reached() <= end && published.is_none_or(|last| last.at.commit_lsn < end);
-            match self.server.history.iter().find(|(left, _)| *left == checkpoint.timeline) {
+            let published = checkpoint
+                .published
+                .as_ref()
+                .filter(|published| published.timeline == checkpoint.timeline);
+            let is_within = |end: Lsn| {
+                checkpoint.reached() <= end && published.is_none_or(|last| last.at.commit_lsn < end)
+            };
+            match self
+                .server
+                .history
+                .iter()
+                .find(|(left, _)| *left == checkpoint.timeline)
+            {
                 Some((_, switch)) if !is_within(*switch) => return HistoryLoss::Certain,
                 Some(_) if self.is_witness_exact => return HistoryLoss::RuledOut,
                 None if self.is_witness_exact
@@ -168,18 +187,29 @@ mod tests {
         Fork {
             is_certain: true,
             shared_below_xid: 100,
-            last_update: Some(PositionUpdate { xid: 200, at_ms: 1000 }),
+            last_update: Some(PositionUpdate {
+                xid: 200,
+                at_ms: 1000,
+            }),
             end_offsets: [("t".to_owned(), vec![50])].into(),
             settled_ms: 9000,
         }
     }
 
     fn row(xid: i64) -> RowOrigin {
-        RowOrigin { xid, has_random_id: false }
+        RowOrigin {
+            xid,
+            has_random_id: false,
+        }
     }
 
     fn record(offset: i64, timestamp_ms: Option<i64>) -> RecordOrigin<'static> {
-        RecordOrigin { topic: "t", partition: 0, offset, timestamp_ms }
+        RecordOrigin {
+            topic: "t",
+            partition: 0,
+            offset,
+            timestamp_ms,
+        }
     }
 
     #[test]
@@ -192,40 +222,91 @@ mod tests {
         assert!(!proves(&forks, row(100), lost));
         assert!(proves(&forks, row(199), record(49, Some(1000))));
         assert!(!proves(&forks, row(199), record(49, None)));
-        assert!(proves(&[Fork { is_certain: false, ..fork() }], row(199), record(49, None)));
+        assert!(proves(
+            &[Fork {
+                is_certain: false,
+                ..fork()
+            }],
+            row(199),
+            record(49, None)
+        ));
         assert!(!proves(&forks, row(200), record(49, Some(1000))));
         assert!(proves(&forks, row(300), record(50, None)));
         assert!(proves(&forks, row(300), record(0, Some(9001))));
-        assert!(proves(&forks, row(300), RecordOrigin { partition: 1, ..lost }));
-        assert!(!proves(&forks, row(300), RecordOrigin { topic: "other", ..record(99, None) }));
-        let second = Fork { end_offsets: [("t".to_owned(), vec![80])].into(), ..fork() };
+        assert!(proves(
+            &forks,
+            row(300),
+            RecordOrigin {
+                partition: 1,
+                ..lost
+            }
+        ));
+        assert!(!proves(
+            &forks,
+            row(300),
+            RecordOrigin {
+                topic: "other",
+                ..record(99, None)
+            }
+        ));
+        let second = Fork {
+            end_offsets: [("t".to_owned(), vec![80])].into(),
+            ..fork()
+        };
         assert!(!proves(&[fork(), second], row(300), record(60, None)));
     }
 
     #[test]
     fn a_random_id_is_doubted_only_after_a_known_loss() {
-        let random = RowOrigin { xid: 300, has_random_id: true };
+        let random = RowOrigin {
+            xid: 300,
+            has_random_id: true,
+        };
         assert!(!proves(&[fork()], random, record(0, None)));
-        assert!(proves(&[Fork { is_certain: false, ..fork() }], random, record(0, None)));
+        assert!(proves(
+            &[Fork {
+                is_certain: false,
+                ..fork()
+            }],
+            random,
+            record(0, None)
+        ));
         assert!(is_random_id(b"919108f7-52d1-4320-9bac-f847db4148a8"));
         assert!(is_random_id(b"017F22E2-79B0-7CC3-98C4-DC0C0C07398F"));
-        for derived in
-            ["2ed6657d-e927-568b-95e1-2665a8aea6a2", "00000000-0000-4000-0000-000000000001", "17", ""]
-        {
+        for derived in [
+            "2ed6657d-e927-568b-95e1-2665a8aea6a2",
+            "00000000-0000-4000-0000-000000000001",
+            "17",
+            "",
+        ] {
             assert!(!is_random_id(derived.as_bytes()), "{derived}");
         }
     }
 
     /// Classifies a position row at 100 on timeline 1. `witness` is the witness record's position
     /// and, if the witness is exact, the commit LSN of its last event.
-    fn loss(switch: Option<u64>, witness: Option<(u64, Option<u64>)>, was_restarted: bool) -> HistoryLoss {
+    fn loss(
+        switch: Option<u64>,
+        witness: Option<(u64, Option<u64>)>,
+        was_restarted: bool,
+    ) -> HistoryLoss {
         let timeline = 1 + u32::from(switch.is_some());
-        let system = System { identifier: "7".into(), timeline, wal_end: Lsn::from(900) };
-        let server =
-            Server::new("db".into(), system, switch.map(|at| (1, Lsn::from(at))).into_iter().collect());
+        let system = System {
+            identifier: "7".into(),
+            timeline,
+            wal_end: Lsn::from(900),
+        };
+        let server = Server::new(
+            "db".into(),
+            system,
+            switch.map(|at| (1, Lsn::from(at))).into_iter().collect(),
+        );
         let published = |commit: u64| LastPublished {
             timeline: 1,
-            at: RowPosition { commit_lsn: Lsn::from(commit), row: 0 },
+            at: RowPosition {
+                commit_lsn: Lsn::from(commit),
+                row: 0,
+            },
             xid: 0,
             commit_time_micros: 0,
             event_id: String::new(),
@@ -242,7 +323,13 @@ mod tests {
         let position = Lsn::from(100);
         let evidence = LossEvidence {
             server: &server,
-            row: Some(Persisted { system_identifier: "7", timeline: 1, position, epoch: 1, instance: "a" }),
+            row: Some(Persisted {
+                system_identifier: "7",
+                timeline: 1,
+                position,
+                epoch: 1,
+                instance: "a",
+            }),
             witness: checkpoint.as_ref(),
             is_witness_exact: witness.is_some_and(|(_, last)| last.is_some()),
             was_restarted,
@@ -256,12 +343,30 @@ mod tests {
         assert_eq!(loss(None, None, false), HistoryLoss::RuledOut);
         assert_eq!(loss(None, None, true), HistoryLoss::Possible);
         assert_eq!(loss(None, Some((100, None)), true), HistoryLoss::Possible);
-        assert_eq!(loss(None, Some((100, Some(90))), true), HistoryLoss::RuledOut);
-        assert_eq!(loss(None, Some((100, Some(100))), true), HistoryLoss::Possible);
+        assert_eq!(
+            loss(None, Some((100, Some(90))), true),
+            HistoryLoss::RuledOut
+        );
+        assert_eq!(
+            loss(None, Some((100, Some(100))), true),
+            HistoryLoss::Possible
+        );
         assert_eq!(loss(Some(150), None, false), HistoryLoss::Possible);
-        assert_eq!(loss(Some(150), Some((150, None)), false), HistoryLoss::Possible);
-        assert_eq!(loss(Some(150), Some((151, None)), false), HistoryLoss::Certain);
-        assert_eq!(loss(Some(150), Some((100, Some(149))), true), HistoryLoss::RuledOut);
-        assert_eq!(loss(Some(150), Some((100, Some(150))), false), HistoryLoss::Certain);
+        assert_eq!(
+            loss(Some(150), Some((150, None)), false),
+            HistoryLoss::Possible
+        );
+        assert_eq!(
+            loss(Some(150), Some((151, None)), false),
+            HistoryLoss::Certain
+        );
+        assert_eq!(
+            loss(Some(150), Some((100, Some(149))), true),
+            HistoryLoss::RuledOut
+        );
+        assert_eq!(
+            loss(Some(150), Some((100, Some(150))), false),
+            HistoryLoss::Certain
+        );
     }
 }

@@ -3,8 +3,8 @@
 //! A table is identified by its OID. A column is identified by its name in the latest Relation
 //! message, because column indexes shift when a column is dropped.
 
-use crate::core::pgoutput::{Relation, Tuple, Value};
 use crate::core::event_position::Lsn;
+use crate::core::pgoutput::{Relation, Tuple, Value};
 
 #[allow(deprecated)]
 pub use crate::compat::names::{HELD, OURS, Shared};
@@ -67,7 +67,10 @@ impl ColumnName {
 impl std::fmt::Display for ColumnName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?}", self.0.first().map_or("", String::as_str))?;
-        self.0.iter().skip(1).try_for_each(|name| write!(f, " or {name:?}"))
+        self.0
+            .iter()
+            .skip(1)
+            .try_for_each(|name| write!(f, " or {name:?}"))
     }
 }
 
@@ -86,11 +89,20 @@ impl OutboxEvent<'_> {
     /// Returns the first column whose value is not valid UTF-8. `mapping` must be the one that the
     /// event was extracted with.
     pub fn first_non_utf8_column<'a>(&self, mapping: &'a Mapping) -> Option<&'a ColumnName> {
-        let fixed = [(&mapping.id, self.id), (&mapping.key, self.key), (&mapping.payload, self.payload)];
+        let fixed = [
+            (&mapping.id, self.id),
+            (&mapping.key, self.key),
+            (&mapping.payload, self.payload),
+        ];
         let headers = mapping.headers.iter().zip(&self.headers);
         let headers = headers.map(|((_, column), (_, value))| (column, *value));
-        let is_text = |value: Option<&[u8]>| value.is_none_or(|value| std::str::from_utf8(value).is_ok());
-        fixed.into_iter().chain(headers).find(|(_, value)| !is_text(*value)).map(|(column, _)| column)
+        let is_text =
+            |value: Option<&[u8]>| value.is_none_or(|value| std::str::from_utf8(value).is_ok());
+        fixed
+            .into_iter()
+            .chain(headers)
+            .find(|(_, value)| !is_text(*value))
+            .map(|(column, _)| column)
     }
 }
 
@@ -111,7 +123,9 @@ pub struct Binding {
 pub enum BindError {
     #[error("the table has no column {0}")]
     NoColumn(ColumnName),
-    #[error("the ownership column {0:?}, which marks each row as poller-owned or stream-owned, does not exist")]
+    #[error(
+        "the ownership column {0:?}, which marks each row as poller-owned or stream-owned, does not exist"
+    )]
     NoOwner(String),
     #[error("column {0:?} has type bytea, which cannot be published as text")]
     Bytea(String),
@@ -129,7 +143,10 @@ impl Binding {
         let is_used = |at: &usize| {
             [binding.id, binding.key, binding.payload].contains(at) || binding.headers.contains(at)
         };
-        match (0..binding.column_count).filter(is_used).find(|at| relation.columns[*at].type_oid == BYTEA_OID) {
+        match (0..binding.column_count)
+            .filter(is_used)
+            .find(|at| relation.columns[*at].type_oid == BYTEA_OID)
+        {
             Some(at) => Err(BindError::Bytea(relation.columns[at].name.clone())),
             None => Ok(binding),
         }
@@ -144,7 +161,11 @@ impl Binding {
     ) -> Result<Self, BindError> {
         let find = |column: &ColumnName| {
             let position = |name: &String| relation.columns.iter().position(|c| c.name == *name);
-            column.0.iter().find_map(position).ok_or_else(|| BindError::NoColumn(column.clone()))
+            column
+                .0
+                .iter()
+                .find_map(position)
+                .ok_or_else(|| BindError::NoColumn(column.clone()))
         };
         let id = find(&mapping.id)?;
         let key = find(&mapping.key)?;
@@ -153,18 +174,32 @@ impl Binding {
             Err(_) if may_miss.get(at) == Some(&true) => Ok(MISSING),
             found => found,
         };
-        let headers = mapping.headers.iter().enumerate().map(header).collect::<Result<_, _>>()?;
+        let headers = mapping
+            .headers
+            .iter()
+            .enumerate()
+            .map(header)
+            .collect::<Result<_, _>>()?;
         let owner = |SharedOwnership { column, .. }: &SharedOwnership| {
             let at = relation.columns.iter().position(|c| c.name == *column);
             at.ok_or_else(|| BindError::NoOwner(column.clone()))
         };
         let shared = mapping.shared.as_ref().map(owner).transpose()?;
-        Ok(Binding { column_count: relation.columns.len(), id, key, payload, headers, shared })
+        Ok(Binding {
+            column_count: relation.columns.len(),
+            id,
+            key,
+            payload,
+            headers,
+            shared,
+        })
     }
 
     /// Returns whether the stream or the pollers deliver a row, according to its ownership column.
     pub fn owner(&self, tuple: &Tuple<'_>) -> Owner {
-        let Some(at) = self.shared else { return Owner::Us };
+        let Some(at) = self.shared else {
+            return Owner::Us;
+        };
         match tuple.values().nth(at) {
             Some(Value::Text(day)) if day.starts_with(STREAM_OWNED.as_bytes()) => Owner::Us,
             Some(Value::Text(day)) if day.starts_with(HELD_FOR_POLLERS.as_bytes()) => Owner::Held,
@@ -175,7 +210,8 @@ impl Binding {
     /// Extracts the event from a row. `mapping` must be the one that this binding was created from.
     /// Returns `None` if the row's column count differs from the Relation message's.
     pub fn event<'a>(&self, mapping: &'a Mapping, tuple: &Tuple<'a>) -> Option<OutboxEvent<'a>> {
-        (tuple.len() == self.column_count).then(|| self.extract(mapping, tuple.values().map(Value::text)))
+        (tuple.len() == self.column_count)
+            .then(|| self.extract(mapping, tuple.values().map(Value::text)))
     }
 
     /// Extracts the event from a row's values, of which there must be one for each column.
@@ -186,8 +222,18 @@ impl Binding {
         values: impl Iterator<Item = Option<&'a [u8]>>,
     ) -> OutboxEvent<'a> {
         let mut headers = Vec::with_capacity(mapping.headers.len() + 1);
-        headers.extend(mapping.headers.iter().map(|(name, _)| (name.as_str(), None)));
-        let mut event = OutboxEvent { id: None, key: None, payload: None, headers };
+        headers.extend(
+            mapping
+                .headers
+                .iter()
+                .map(|(name, _)| (name.as_str(), None)),
+        );
+        let mut event = OutboxEvent {
+            id: None,
+            key: None,
+            payload: None,
+            headers,
+        };
         for (at, value) in values.enumerate() {
             let Some(text) = value else { continue };
             if at == self.id {

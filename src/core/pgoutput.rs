@@ -8,8 +8,8 @@
 pub mod encode;
 pub mod texts;
 
-use crate::core::plural::counted;
 use crate::core::event_position::Lsn;
+use crate::core::plural::counted;
 
 /// One pgoutput message of protocol version 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,10 +123,18 @@ pub enum DecodeError {
 pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
     let mut r = Cursor(bytes);
     let message = match r.u8()? {
-        b'B' => Message::Begin(Begin { commit_lsn: r.lsn()?, commit_time_micros: r.i64()?, xid: r.u32()? }),
+        b'B' => Message::Begin(Begin {
+            commit_lsn: r.lsn()?,
+            commit_time_micros: r.i64()?,
+            xid: r.u32()?,
+        }),
         b'C' => {
             r.u8()?; // flags, unused
-            Message::Commit(Commit { commit_lsn: r.lsn()?, end_lsn: r.lsn()?, commit_time_micros: r.i64()? })
+            Message::Commit(Commit {
+                commit_lsn: r.lsn()?,
+                end_lsn: r.lsn()?,
+                commit_time_micros: r.i64()?,
+            })
         }
         b'O' => {
             r.lsn()?;
@@ -201,12 +209,21 @@ fn relation(r: &mut Cursor<'_>) -> Result<Relation, DecodeError> {
         r.u32()?; // type modifier
         columns.push(Column { name, type_oid });
     }
-    Ok(Relation { oid, schema: schema.to_owned(), name, columns })
+    Ok(Relation {
+        oid,
+        schema: schema.to_owned(),
+        name,
+        columns,
+    })
 }
 
 fn expect_tuple(r: &mut Cursor<'_>, allowed: &[u8]) -> Result<u8, DecodeError> {
     let marker = r.u8()?;
-    if allowed.contains(&marker) { Ok(marker) } else { Err(DecodeError::UnknownTuple(marker)) }
+    if allowed.contains(&marker) {
+        Ok(marker)
+    } else {
+        Err(DecodeError::UnknownTuple(marker))
+    }
 }
 
 /// Whether a tuple may omit an unchanged TOAST value. An insert may not, because it always carries
@@ -234,7 +251,10 @@ fn tuple<'a>(r: &mut Cursor<'a>, unchanged: Unchanged) -> Result<Tuple<'a>, Deco
             other => return Err(DecodeError::UnknownColumnKind(other)),
         }
     }
-    Ok(Tuple { columns, bytes: &start[..start.len() - r.0.len()] })
+    Ok(Tuple {
+        columns,
+        bytes: &start[..start.len() - r.0.len()],
+    })
 }
 
 impl<'a> Tuple<'a> {
@@ -274,7 +294,9 @@ impl<'a> Cursor<'a> {
                 self.0 = rest;
                 Ok(taken)
             }
-            None => Err(DecodeError::Truncated { missing: len - self.0.len() }),
+            None => Err(DecodeError::Truncated {
+                missing: len - self.0.len(),
+            }),
         }
     }
 
@@ -304,7 +326,11 @@ impl<'a> Cursor<'a> {
 
     /// Reads a NUL-terminated UTF-8 string.
     fn string(&mut self) -> Result<&'a str, DecodeError> {
-        let end = self.0.iter().position(|&b| b == 0).ok_or(DecodeError::UnterminatedString)?;
+        let end = self
+            .0
+            .iter()
+            .position(|&b| b == 0)
+            .ok_or(DecodeError::UnterminatedString)?;
         let text = std::str::from_utf8(&self.0[..end]).map_err(|_| DecodeError::NotUtf8)?;
         self.0 = &self.0[end + 1..];
         Ok(text)
@@ -317,7 +343,14 @@ mod tests {
     use proptest::prelude::*;
 
     fn insert(columns: &[u8], count: u16) -> Vec<u8> {
-        [&b"I"[..], &7u32.to_be_bytes(), b"N", &count.to_be_bytes(), columns].concat()
+        [
+            &b"I"[..],
+            &7u32.to_be_bytes(),
+            b"N",
+            &count.to_be_bytes(),
+            columns,
+        ]
+        .concat()
     }
 
     fn check(bytes: &[u8], expected: Result<Message<'_>, DecodeError>) {
@@ -327,7 +360,9 @@ mod tests {
     #[test]
     fn an_insert_gives_null_empty_and_text_values() {
         let bytes = insert(b"nt\0\0\0\0t\0\0\0\x02ab", 3);
-        let Ok(Message::Insert { relation: 7, new }) = decode(&bytes) else { panic!() };
+        let Ok(Message::Insert { relation: 7, new }) = decode(&bytes) else {
+            panic!()
+        };
         let values: Vec<_> = new.values().collect();
         assert_eq!(values, [Value::Null, Value::Text(b""), Value::Text(b"ab")]);
     }
@@ -335,9 +370,17 @@ mod tests {
     #[test]
     fn a_length_beyond_the_message_is_an_error_and_allocates_nothing() {
         let bytes = insert(b"t\xff\xff\xff\xffab", 1);
-        check(&bytes, Err(DecodeError::Truncated { missing: 0xffff_ffff - 2 }));
+        check(
+            &bytes,
+            Err(DecodeError::Truncated {
+                missing: 0xffff_ffff - 2,
+            }),
+        );
         let truncate = [&b"T"[..], &u32::MAX.to_be_bytes(), b"\0"].concat();
-        assert!(matches!(decode(&truncate), Err(DecodeError::Truncated { .. })));
+        assert!(matches!(
+            decode(&truncate),
+            Err(DecodeError::Truncated { .. })
+        ));
     }
 
     #[test]

@@ -4,10 +4,12 @@
 use crate::core::compose::RecordComposer;
 use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::convert::{self, Column, Format};
-use crate::core::event::{Header, ColumnLayout, NullKey, OnPoison, Outbox, Time};
+use crate::core::event::{ColumnLayout, Header, NullKey, OnPoison, Outbox, Time};
 use crate::core::outbox::{BYTEA_OID, BindError, Binding, Mapping, OutboxEvent, SharedOwnership};
 use crate::core::pgoutput::Relation;
-use crate::core::router::{Placement, Record, TopicMetadata, Unpublishable, partition, record, unix_ms};
+use crate::core::router::{
+    Placement, Record, TopicMetadata, Unpublishable, partition, record, unix_ms,
+};
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
 
 /// A table that the relay publishes.
@@ -27,7 +29,12 @@ pub struct Source {
 
 impl Source {
     pub fn new(outbox: Outbox, oid: u32) -> Self {
-        Source { outbox, oid, shared: None, columns: Vec::new() }
+        Source {
+            outbox,
+            oid,
+            shared: None,
+            columns: Vec::new(),
+        }
     }
 }
 
@@ -91,8 +98,17 @@ pub(super) enum TopicLookup {
 
 impl TablePlan {
     pub(crate) fn new(source: Source, topics: &Topics) -> Self {
-        let Source { outbox, oid, shared, columns } = source;
-        let headers = outbox.headers.iter().filter(|header| header.column().is_some()).map(Header::name);
+        let Source {
+            outbox,
+            oid,
+            shared,
+            columns,
+        } = source;
+        let headers = outbox
+            .headers
+            .iter()
+            .filter(|header| header.column().is_some())
+            .map(Header::name);
         let envelope = outbox.envelope.iter().map(|(name, _)| name.as_str());
         // The topic, partition and timestamp columns do not appear in the record, so they have no
         // name.
@@ -120,10 +136,17 @@ impl TablePlan {
 
     /// Finds the configured columns in `relation`. Fails if a required column is missing.
     pub(crate) fn bind(&self, relation: &Relation) -> Result<BoundColumns, BindError> {
-        let may_miss = self.outbox.extra_columns().map(|(_, may_miss)| may_miss).collect::<Vec<_>>();
+        let may_miss = self
+            .outbox
+            .extra_columns()
+            .map(|(_, may_miss)| may_miss)
+            .collect::<Vec<_>>();
         let binding = Binding::with_missing(&self.mapping, relation, &may_miss)?;
         let column = |names: &crate::core::outbox::ColumnName| {
-            let found = names.0.iter().find_map(|name| relation.columns.iter().find(|c| c.name == *name));
+            let found = names
+                .0
+                .iter()
+                .find_map(|name| relation.columns.iter().find(|c| c.name == *name));
             let found = found?;
             let known = self.catalog.iter().find(|known| known.name == found.name);
             Some(known.cloned().unwrap_or_else(|| Column {
@@ -134,7 +157,13 @@ impl TablePlan {
                 ..Column::default()
             }))
         };
-        let Mapping { id, key, payload, headers, .. } = &self.mapping;
+        let Mapping {
+            id,
+            key,
+            payload,
+            headers,
+            ..
+        } = &self.mapping;
         let columns: Vec<Option<Column>> = [id, key, payload]
             .into_iter()
             .chain(headers.iter().map(|(_, column)| column))
@@ -142,8 +171,16 @@ impl TablePlan {
             .collect();
         let shown = &columns[..3 + self.layout.headers.end];
         let converts = self.outbox.converts()
-            || shown.iter().any(|column| column.as_ref().is_none_or(|column| column.type_oid == BYTEA_OID));
-        Ok(BoundColumns { binding, columns, converts })
+            || shown.iter().any(|column| {
+                column
+                    .as_ref()
+                    .is_none_or(|column| column.type_oid == BYTEA_OID)
+            });
+        Ok(BoundColumns {
+            binding,
+            columns,
+            converts,
+        })
     }
 
     /// Returns the event's topic, or an error if its columns do not give an allowed topic name.
@@ -161,9 +198,12 @@ impl TablePlan {
         }
         let text = &mut cache.text;
         text.clear();
-        self.outbox
-            .topic
-            .write(event.headers[self.layout.topic.clone()].iter().map(|(_, value)| *value), text)?;
+        self.outbox.topic.write(
+            event.headers[self.layout.topic.clone()]
+                .iter()
+                .map(|(_, value)| *value),
+            text,
+        )?;
         if let Some(at) = cache.get(table) {
             return Ok(TopicLookup::Known(at));
         }
@@ -192,27 +232,42 @@ impl TablePlan {
         buffer: &'a mut Vec<u8>,
         unexpanded: &mut Option<UnexpandedReason>,
     ) -> Result<(Record<'a>, usize), Unpublishable> {
-        let Some(id) = event.id else { return Err(Unpublishable::NullId) };
+        let Some(id) = event.id else {
+            return Err(Unpublishable::NullId);
+        };
         if event.key.is_none() && self.outbox.null_key == NullKey::Refuse {
             return Err(Unpublishable::NullKey);
         }
         let timestamp_ms = self.time(bound, &event, commit_time_micros);
         // If the partition column is NULL or not configured, the key determines the partition.
         let explicit = self.layout.partition.and_then(|at| event.headers[at].1);
-        let explicit = explicit.map(|value| parse_partition(value, topic)).transpose()?;
+        let explicit = explicit
+            .map(|value| parse_partition(value, topic))
+            .transpose()?;
         let (key, value, headers) = if bound.converts {
             let TablePlan { outbox, layout, .. } = self;
             buffer.clear();
-            let parts =
-                RecordComposer { outbox, layout, columns: &bound.columns, event: &event }.compose(buffer, unexpanded)?;
+            let parts = RecordComposer {
+                outbox,
+                layout,
+                columns: &bound.columns,
+                event: &event,
+            }
+            .compose(buffer, unexpanded)?;
             parts.read(buffer)
         } else {
             event.headers.truncate(self.layout.headers.end);
-            event.headers.insert(0, (self.outbox.id_header.as_str(), Some(id)));
+            event
+                .headers
+                .insert(0, (self.outbox.id_header.as_str(), Some(id)));
             (event.key, event.payload, event.headers)
         };
         let spread = || partition(key.unwrap_or(id), topic.partitions);
-        let placement = Placement { topic, partition: explicit.unwrap_or_else(spread), timestamp_ms };
+        let placement = Placement {
+            topic,
+            partition: explicit.unwrap_or_else(spread),
+            timestamp_ms,
+        };
         record(placement, key, value, headers)
     }
 
@@ -238,7 +293,10 @@ impl TablePlan {
         &self,
         event: &OutboxEvent<'a>,
     ) -> impl Iterator<Item = (&'a str, Option<&'a [u8]>)> {
-        event.headers[..self.layout.headers.end].iter().filter(|(name, _)| !name.is_empty()).copied()
+        event.headers[..self.layout.headers.end]
+            .iter()
+            .filter(|(name, _)| !name.is_empty())
+            .copied()
     }
 
     /// Decodes the value of the id header back to the text of the id column.
@@ -246,13 +304,19 @@ impl TablePlan {
         String::from_utf8_lossy(&self.outbox.plain_header(header.as_bytes())).into_owned()
     }
 
-    fn time(&self, bound: &BoundColumns, event: &OutboxEvent<'_>, commit_time_micros: i64) -> Option<i64> {
+    fn time(
+        &self,
+        bound: &BoundColumns,
+        event: &OutboxEvent<'_>,
+        commit_time_micros: i64,
+    ) -> Option<i64> {
         let committed = || Some(unix_ms(commit_time_micros));
         match (&self.outbox.timestamp, self.layout.time) {
             (Time::Produce, _) => None,
             (Time::Column(_, unit), Some(at)) => {
                 let time = bound.columns[3 + at].as_ref().zip(event.headers[at].1);
-                let time = time.and_then(|(column, value)| convert::time_ms(column, *unit, value).ok());
+                let time =
+                    time.and_then(|(column, value)| convert::time_ms(column, *unit, value).ok());
                 // Kafka does not accept timestamps before 1970.
                 time.filter(|ms| *ms >= 0).or_else(committed)
             }
@@ -268,13 +332,19 @@ impl Outbox {
         self.tombstones
             || !self.envelope.is_empty()
             || forms.iter().any(|format| *format != Format::Text)
-            || self.headers.iter().any(|header| !matches!(header, Header::Column(..)))
+            || self
+                .headers
+                .iter()
+                .any(|header| !matches!(header, Header::Column(..)))
     }
 }
 
 fn parse_partition(value: &[u8], topic: &TopicMetadata) -> Result<i32, Unpublishable> {
     let text = String::from_utf8_lossy(value);
-    let number = text.parse().ok().filter(|number| (0..topic.partitions).contains(number));
+    let number = text
+        .parse()
+        .ok()
+        .filter(|number| (0..topic.partitions).contains(number));
     number.ok_or_else(|| Unpublishable::Partition {
         partition: text.into_owned(),
         topic: topic.name.clone(),

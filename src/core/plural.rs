@@ -19,7 +19,10 @@ mod tests {
 
     #[test]
     fn only_one_takes_the_singular() {
-        assert_eq!([0, 1, 11].map(|count| counted(count, "row")), ["0 rows", "1 row", "11 rows"]);
+        assert_eq!(
+            [0, 1, 11].map(|count| counted(count, "row")),
+            ["0 rows", "1 row", "11 rows"]
+        );
         assert_eq!(counted_as(1, "entry is", "entries are"), "1 entry is");
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::core::event_position::{Lsn, EventPosition};
+use crate::core::event_position::{EventPosition, Lsn};
 
 /// The sequence number of an event within one streaming session. It is never reused, and has no
 /// meaning in another session.
@@ -97,7 +97,10 @@ impl Progress {
     #[inline]
     pub fn publish(&mut self, event: InFlight) -> Seq {
         let seq = self.front + self.queue.len() as Seq;
-        self.queue.push_back(QueueEntry::Event { acked: false, event });
+        self.queue.push_back(QueueEntry::Event {
+            acked: false,
+            event,
+        });
         self.in_flight_events += 1;
         self.in_flight_bytes += event.bytes as usize;
         seq
@@ -106,7 +109,10 @@ impl Progress {
     /// Returns the event with sequence number `seq`, unless it is already acknowledged.
     pub fn in_flight(&self, seq: Seq) -> Option<InFlight> {
         match self.queue.get(self.index(seq)?)? {
-            QueueEntry::Event { acked: false, event } => Some(*event),
+            QueueEntry::Event {
+                acked: false,
+                event,
+            } => Some(*event),
             _ => None,
         }
     }
@@ -114,7 +120,10 @@ impl Progress {
     /// Returns all unacknowledged events, oldest first.
     pub fn all_in_flight(&self) -> impl Iterator<Item = InFlight> {
         self.queue.iter().filter_map(|entry| match entry {
-            QueueEntry::Event { acked: false, event } => Some(*event),
+            QueueEntry::Event {
+                acked: false,
+                event,
+            } => Some(*event),
             _ => None,
         })
     }
@@ -130,7 +139,11 @@ impl Progress {
             Some(QueueEntry::Event { .. }) => None,
             None => self.confirmable,
         };
-        assert!(last.is_none_or(|last| position.lsn >= last.lsn), "position {} was queued after the later position {last:?}", position.lsn);
+        assert!(
+            last.is_none_or(|last| position.lsn >= last.lsn),
+            "position {} was queued after the later position {last:?}",
+            position.lsn
+        );
         match self.queue.back_mut() {
             None => self.confirmable = Some(position),
             Some(QueueEntry::Position(last)) => *last = position,
@@ -145,14 +158,19 @@ impl Progress {
     /// event that was never delivered.
     pub fn acked(&mut self, seq: Seq) {
         match self.index(seq).and_then(|i| self.queue.get_mut(i)) {
-            Some(QueueEntry::Event { acked: acked @ false, event }) => {
+            Some(QueueEntry::Event {
+                acked: acked @ false,
+                event,
+            }) => {
                 *acked = true;
                 self.in_flight_events -= 1;
                 self.in_flight_bytes -= event.bytes as usize;
             }
             _ => panic!("acknowledgement of event {seq}, which is not in flight"),
         }
-        while let Some(QueueEntry::Event { acked: true, .. } | QueueEntry::Position(_)) = self.queue.front() {
+        while let Some(QueueEntry::Event { acked: true, .. } | QueueEntry::Position(_)) =
+            self.queue.front()
+        {
             if let Some(QueueEntry::Position(position)) = self.queue.pop_front() {
                 self.confirmable = Some(position);
             }
@@ -230,13 +248,20 @@ mod tests {
     use proptest::prelude::*;
 
     fn at(lsn: u64) -> Position {
-        Position { lsn: Lsn::from(lsn), events_end: Lsn::from(0), commit_time_micros: None }
+        Position {
+            lsn: Lsn::from(lsn),
+            events_end: Lsn::from(0),
+            commit_time_micros: None,
+        }
     }
 
     fn event(bytes: u32) -> InFlight {
         InFlight {
             bytes,
-            place: EventPosition { commit_lsn: Lsn::from(0), ordinal: 0 },
+            place: EventPosition {
+                commit_lsn: Lsn::from(0),
+                ordinal: 0,
+            },
             table: 0,
             commit_time_micros: 0,
         }
@@ -271,7 +296,10 @@ mod tests {
             p.position(at(lsn));
             p.acked(seq);
         }
-        assert_eq!((p.in_flight_events(), p.queued(), p.oldest()), (1, 19, oldest));
+        assert_eq!(
+            (p.in_flight_events(), p.queued(), p.oldest()),
+            (1, 19, oldest)
+        );
         p.acked(oldest);
         assert_eq!((p.queued(), p.confirmable()), (0, Some(at(9))));
     }

@@ -6,8 +6,8 @@
 //! that event therefore skips the events that are already published, and confirms nothing until the
 //! stream delivers that exact event.
 
-use crate::core::quarantine::Disposition;
 use crate::core::event_position::{Lsn, RowPosition};
+use crate::core::quarantine::Disposition;
 
 #[allow(deprecated)]
 pub use crate::compat::names::{Passing, Published};
@@ -57,6 +57,8 @@ impl ReplayFilter {
     /// Notes that the replay has quarantined or published `row`, so that later witness records need
     /// not list it from here.
     pub fn mark_handled(&mut self, row: RowPosition) {
-        self.published.set_aside.retain(|(set_aside, _)| *set_aside != row);
+        self.published
+            .set_aside
+            .retain(|(set_aside, _)| *set_aside != row);
     }
 }

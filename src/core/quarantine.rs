@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
+use crate::core::event_position::{EventPosition, Lsn, RowPosition};
 use crate::core::plural::counted;
-use crate::core::event_position::{Lsn, EventPosition, RowPosition};
 
 /// An event that was parked or dead-lettered instead of being published.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,7 +94,10 @@ impl std::ops::Add for Counts {
     type Output = Counts;
 
     fn add(self, other: Counts) -> Counts {
-        Counts { parked: self.parked + other.parked, dead_letters: self.dead_letters + other.dead_letters }
+        Counts {
+            parked: self.parked + other.parked,
+            dead_letters: self.dead_letters + other.dead_letters,
+        }
     }
 }
 
@@ -164,11 +167,13 @@ impl Quarantine {
     /// reaches it. A second call for the same event means that its dead letter was rejected too.
     pub fn record_rejection(&mut self, place: EventPosition, event_id: String, why: String) {
         let known = self.rejected.entry(place);
-        known.and_modify(|refused| refused.dead_letter_rejected = true).or_insert(RejectedEvent {
-            event_id,
-            why,
-            dead_letter_rejected: false,
-        });
+        known
+            .and_modify(|refused| refused.dead_letter_rejected = true)
+            .or_insert(RejectedEvent {
+                event_id,
+                why,
+                dead_letter_rejected: false,
+            });
     }
 
     /// Returns whether no key is parked and no event is marked as unpublishable.
@@ -187,24 +192,41 @@ impl Quarantine {
     }
 
     pub(super) fn rejection(&self, place: EventPosition, event_id: &str) -> Option<&RejectedEvent> {
-        self.rejected.get(&place).filter(|refused| refused.event_id == event_id)
+        self.rejected
+            .get(&place)
+            .filter(|refused| refused.event_id == event_id)
     }
 
     /// Checks that quarantining one more event stays within the limit.
-    pub(super) fn check_capacity(&mut self, event: &QuarantinedEvent) -> Result<(), QuarantineFull> {
+    pub(super) fn check_capacity(
+        &mut self,
+        event: &QuarantinedEvent,
+    ) -> Result<(), QuarantineFull> {
         let old = event.commit_time_micros - DEAD_LETTER_WINDOW_MICROS;
         while self.dead_letters.front().is_some_and(|(at, _)| *at < old) {
             self.dead_letters.pop_front();
         }
         let (events, bytes) = match event.way {
             Disposition::Parked => self.parked_totals,
-            Disposition::DeadLetter => (self.dead_letters.len() as u64, self.dead_letters.iter().map(|(_, bytes)| bytes).sum()),
+            Disposition::DeadLetter => (
+                self.dead_letters.len() as u64,
+                self.dead_letters.iter().map(|(_, bytes)| bytes).sum(),
+            ),
         };
         if events < self.limit.events && bytes + event.bytes <= self.limit.bytes {
             return Ok(());
         }
-        let why = event.why.clone().unwrap_or_else(|| "an earlier event with the same key is parked".to_owned());
-        Err(QuarantineFull { why, way: event.way, events, bytes, limit: self.limit })
+        let why = event
+            .why
+            .clone()
+            .unwrap_or_else(|| "an earlier event with the same key is parked".to_owned());
+        Err(QuarantineFull {
+            why,
+            way: event.way,
+            events,
+            bytes,
+            limit: self.limit,
+        })
     }
 
     pub(super) fn add(&mut self, event: Arc<QuarantinedEvent>) {
@@ -214,7 +236,8 @@ impl Quarantine {
                 self.counts.parked += 1;
             }
             Disposition::DeadLetter => {
-                self.dead_letters.push_back((event.commit_time_micros, event.bytes));
+                self.dead_letters
+                    .push_back((event.commit_time_micros, event.bytes));
                 self.counts.dead_letters += 1;
             }
         }
@@ -231,14 +254,21 @@ impl Quarantine {
     /// Returns the events that are not staged in the database yet, oldest first.
     #[doc(hidden)]
     pub fn to_stage(&self) -> Vec<Arc<QuarantinedEvent>> {
-        self.unpersisted.range(self.unpersisted.len() - self.unstaged.0..).cloned().collect()
+        self.unpersisted
+            .range(self.unpersisted.len() - self.unstaged.0..)
+            .cloned()
+            .collect()
     }
 
     /// Frees the copies of the events up to `last`, which the database has staged. Their messages are empty from now on.
     #[doc(hidden)]
     pub fn mark_staged(&mut self, last: EventPosition) {
         let first = self.unpersisted.len() - self.unstaged.0;
-        for event in self.unpersisted.range_mut(first..).take_while(|event| event.place <= last) {
+        for event in self
+            .unpersisted
+            .range_mut(first..)
+            .take_while(|event| event.place <= last)
+        {
             self.unstaged = (self.unstaged.0 - 1, self.unstaged.1 - event.bytes);
             if event.messages.is_some() {
                 Arc::make_mut(event).messages = Some(Default::default());
@@ -248,33 +278,53 @@ impl Quarantine {
 
     /// Returns the quarantined events that must be committed together with `position`.
     pub fn events_before(&self, position: Lsn) -> Vec<Arc<QuarantinedEvent>> {
-        self.unpersisted.iter().take_while(|event| event.place.commit_lsn < position).cloned().collect()
+        self.unpersisted
+            .iter()
+            .take_while(|event| event.place.commit_lsn < position)
+            .cloned()
+            .collect()
     }
 
     /// Returns the position and disposition of each event that is not committed to the database
     /// yet.
     pub(super) fn unpersisted(&self) -> Vec<(RowPosition, Disposition)> {
-        let at =
-            |event: &Arc<QuarantinedEvent>| (RowPosition { commit_lsn: event.place.commit_lsn, row: event.row }, event.way);
+        let at = |event: &Arc<QuarantinedEvent>| {
+            (
+                RowPosition {
+                    commit_lsn: event.place.commit_lsn,
+                    row: event.row,
+                },
+                event.way,
+            )
+        };
         self.unpersisted.iter().map(at).collect()
     }
 
     /// Returns what [`Quarantine::last_persisted_lsn`] will be once `position` is committed.
     pub fn last_lsn_to_persist(&self, position: Lsn) -> Option<Lsn> {
         let new = self.unpersisted.iter().rev();
-        let new =
-            new.filter(|event| event.place.commit_lsn < position).find(|event| event.messages.is_some());
-        new.map(|event| event.place.commit_lsn).or(self.last_persisted)
+        let new = new
+            .filter(|event| event.place.commit_lsn < position)
+            .find(|event| event.messages.is_some());
+        new.map(|event| event.place.commit_lsn)
+            .or(self.last_persisted)
     }
 
     /// Drops the in-memory state of the events before `position`, which is now committed.
     pub(super) fn persisted(&mut self, position: Lsn) {
-        self.rejected.retain(|place, _| place.commit_lsn >= position);
-        let passed = self.unpersisted.partition_point(|event| event.place.commit_lsn < position);
+        self.rejected
+            .retain(|place, _| place.commit_lsn >= position);
+        let passed = self
+            .unpersisted
+            .partition_point(|event| event.place.commit_lsn < position);
         if let Some(last) = passed.checked_sub(1) {
             self.mark_staged(self.unpersisted[last].place);
         }
-        for event in self.unpersisted.drain(..passed).filter(|event| event.messages.is_some()) {
+        for event in self
+            .unpersisted
+            .drain(..passed)
+            .filter(|event| event.messages.is_some())
+        {
             self.last_persisted = Some(event.place.commit_lsn);
         }
     }
@@ -298,7 +348,10 @@ impl Quarantine {
 
 impl Default for Quarantine {
     fn default() -> Self {
-        Quarantine::new(Limit { events: 10_000, bytes: 64 << 20 })
+        Quarantine::new(Limit {
+            events: 10_000,
+            bytes: 64 << 20,
+        })
     }
 }
 
@@ -313,13 +366,17 @@ impl Disposition {
     fn describe_count(self, events: u64) -> String {
         match self {
             Disposition::Parked => counted(events, "parked event"),
-            Disposition::DeadLetter => format!("{} in the last 24 hours", counted(events, "dead letter")),
+            Disposition::DeadLetter => {
+                format!("{} in the last 24 hours", counted(events, "dead letter"))
+            }
         }
     }
 
     fn limit_hint(self) -> &'static str {
         match self {
-            Disposition::Parked => "publish the parked events with `outbox-tailer parked --retry`, or raise the limit and restart the worker",
+            Disposition::Parked => {
+                "publish the parked events with `outbox-tailer parked --retry`, or raise the limit and restart the worker"
+            }
             Disposition::DeadLetter => "raise the limit and restart the worker",
         }
     }

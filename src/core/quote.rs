@@ -113,14 +113,20 @@ impl serde::Serialize for Command {
 #[cfg(feature = "worker")]
 impl<'de> serde::Deserialize<'de> for Command {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Command { line: text(&String::deserialize(deserializer)?).into_owned(), operands: Vec::new() })
+        Ok(Command {
+            line: text(&String::deserialize(deserializer)?).into_owned(),
+            operands: Vec::new(),
+        })
     }
 }
 
 impl Command {
     /// Starts a command with constant words, such as `kafka-topics.sh --alter`.
     pub fn new(program: &'static str) -> Self {
-        Command { line: program.to_owned(), operands: Vec::new() }
+        Command {
+            line: program.to_owned(),
+            operands: Vec::new(),
+        }
     }
 
     /// Starts a command of this program, such as `recover --accept-identity`.
@@ -130,7 +136,10 @@ impl Command {
 
     /// Wraps an SQL statement whose names and values are already quoted.
     pub fn sql(statement: &str) -> Self {
-        Command { line: sql(statement), operands: Vec::new() }
+        Command {
+            line: sql(statement),
+            operands: Vec::new(),
+        }
     }
 
     /// Appends constant words, unquoted.
@@ -168,14 +177,20 @@ impl fmt::Display for Command {
         if self.operands.iter().any(|operand| operand.starts_with('-')) {
             f.write_str(" --")?;
         }
-        self.operands.iter().try_for_each(|operand| write!(f, " {}", shell(operand)))
+        self.operands
+            .iter()
+            .try_for_each(|operand| write!(f, " {}", shell(operand)))
     }
 }
 
 /// Returns `--name value`, or `--name=value` if the value could be mistaken for an option.
 pub fn option(name: &'static str, value: impl fmt::Display) -> String {
     let value = value.to_string();
-    let separator = if value.starts_with('-') && name.starts_with("--") { '=' } else { ' ' };
+    let separator = if value.starts_with('-') && name.starts_with("--") {
+        '='
+    } else {
+        ' '
+    };
     format!("{name}{separator}{}", shell(&value))
 }
 
@@ -234,9 +249,15 @@ const KEY_WORDS: &str = "all analyse analyze and any array as asc asymmetric aut
 /// Quotes one SQL identifier if it needs quotes, as `quote_ident` does. Quote a schema and a table separately.
 pub fn identifier(name: &str) -> Cow<'_, str> {
     let plain = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
-        && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
+        && name
+            .chars()
+            .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
         && !KEY_WORDS.split(' ').any(|word| word == name);
-    if plain { Cow::Borrowed(name) } else { Cow::Owned(delimited(name, '"')) }
+    if plain {
+        Cow::Borrowed(name)
+    } else {
+        Cow::Owned(delimited(name, '"'))
+    }
 }
 
 /// Quotes one SQL identifier, whether it needs quotes or not.
@@ -258,7 +279,11 @@ pub fn comment(data: &str) -> String {
 fn delimited(content: &str, quote: char) -> String {
     let is_literal = quote == '\'';
     let escapes = content.contains(needs_escape) || (is_literal && content.contains('\\'));
-    let (prefix, unicode) = if is_literal { ("E", r"\u") } else { ("U&", r"\") };
+    let (prefix, unicode) = if is_literal {
+        ("E", r"\u")
+    } else {
+        ("U&", r"\")
+    };
     let mut out = String::from(if escapes { prefix } else { "" });
     out.push(quote);
     for c in content.chars() {
@@ -312,7 +337,8 @@ fn rewrite_sql(mut rest: &str, keeps_newlines: bool) -> String {
             out.push_str(&unquoted(token));
             continue;
         }
-        let mut content = token[1..length - 1].replace(&format!("{first}{first}"), &first.to_string());
+        let mut content =
+            token[1..length - 1].replace(&format!("{first}{first}"), &first.to_string());
         // `quote_literal` writes a string with backslashes as `E'...'`, and uses no escape but `\\` in it.
         if first == '\'' && out.ends_with('E') {
             out.pop();
@@ -341,7 +367,10 @@ mod tests {
     fn text_has_no_controls_and_no_backticks() {
         assert_eq!(text("é 😀 a\\b"), "é 😀 a\\b");
         let escaped = text("`id`\x1b[2J\r\n\u{9b}\u{202e}\u{61c}\u{2028}");
-        assert_eq!(escaped, r"\u{60}id\u{60}\u{1b}[2J\r\n\u{9b}\u{202e}\u{61c}\u{2028}");
+        assert_eq!(
+            escaped,
+            r"\u{60}id\u{60}\u{1b}[2J\r\n\u{9b}\u{202e}\u{61c}\u{2028}"
+        );
         assert_eq!(text(&escaped), escaped);
         assert_eq!(visible("run `x`\n"), r"run `x`\n");
         assert_eq!(lines("\"\u{202e}\u{9b}\"\n"), "\"\\u202e\\u009b\"\n");
@@ -350,22 +379,55 @@ mod tests {
 
     #[test]
     fn arguments_are_quoted_and_never_become_options() {
-        let skip = |id| Command::tailer("skip").operand(id).option("--reason", id).to_string();
+        let skip = |id| {
+            Command::tailer("skip")
+                .operand(id)
+                .option("--reason", id)
+                .to_string()
+        };
         assert_eq!(skip("7"), "outbox-tailer skip --reason 7 7");
         assert_eq!(skip("-5"), "outbox-tailer skip --reason=-5 -- -5");
         let words = ["", "x; echo y", "it's", "=ls", r"a\", "a\n'`"].map(shell);
-        assert_eq!(words, ["''", "'x; echo y'", r"'it'\''s'", "'=ls'", r"'a'\\''", r"$'a\012\047\140'"]);
+        assert_eq!(
+            words,
+            [
+                "''",
+                "'x; echo y'",
+                r"'it'\''s'",
+                "'=ls'",
+                r"'a'\\''",
+                r"$'a\012\047\140'"
+            ]
+        );
     }
 
     #[test]
     fn sql_names_and_values_are_quoted() {
         let names = ["outbox", "user", "Out\"box", "1a", "a\\b", "a\\\n`"].map(identifier);
-        let expected =
-            ["outbox", r#""user""#, r#""Out""box""#, r#""1a""#, r#""a\b""#, r#"U&"a\\\000A\0060""#];
+        let expected = [
+            "outbox",
+            r#""user""#,
+            r#""Out""box""#,
+            r#""1a""#,
+            r#""a\b""#,
+            r#"U&"a\\\000A\0060""#,
+        ];
         assert_eq!(names, expected);
-        assert_eq!(["it's", "a\\", "a\n"].map(literal), ["'it''s'", r"E'a\\'", r"E'a\u000A'"]);
-        assert_eq!(sql("GRANT '\"' ON \"A\".\"b\"\"\n\" TO x"), r#"GRANT '"' ON "A".U&"b""\000A" TO x"#);
-        assert_eq!(sql("f('a''\n', E'\\\\\n')"), r"f(E'a''\u000A', E'\\\u000A')");
-        assert_eq!(sql_script("-- it's\nf('\n', \"\n\");"), "-- it's\nf('\n', U&\"\\000A\");");
+        assert_eq!(
+            ["it's", "a\\", "a\n"].map(literal),
+            ["'it''s'", r"E'a\\'", r"E'a\u000A'"]
+        );
+        assert_eq!(
+            sql("GRANT '\"' ON \"A\".\"b\"\"\n\" TO x"),
+            r#"GRANT '"' ON "A".U&"b""\000A" TO x"#
+        );
+        assert_eq!(
+            sql("f('a''\n', E'\\\\\n')"),
+            r"f(E'a''\u000A', E'\\\u000A')"
+        );
+        assert_eq!(
+            sql_script("-- it's\nf('\n', \"\n\");"),
+            "-- it's\nf('\n', U&\"\\000A\");"
+        );
     }
 }

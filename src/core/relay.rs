@@ -17,17 +17,17 @@ use replay::{EarlierOutcome, ReplayState};
 
 pub use crate::compat::handle::{Checks, Input, Output};
 pub use crate::compat::route::Table;
-use crate::core::quarantine::Quarantine;
 use crate::core::driver::{Driver, IgnoreReason, Outcome};
+use crate::core::event_position::{EventPosition, Lsn};
 use crate::core::outbox::Owner;
 use crate::core::pgoutput::{self, Begin, Commit, Message, Tuple};
-use crate::core::event_position::{Lsn, EventPosition};
 use crate::core::plan::Sources;
 use crate::core::progress::Position;
-use crate::core::published::{ReplayFilter, LastPublished};
+use crate::core::published::{LastPublished, ReplayFilter};
+use crate::core::quarantine::Quarantine;
 use crate::core::router::Unpublishable;
 pub use crate::core::routing::UnpublishableEvent;
-use crate::core::routing::{RouterOptions, Router};
+use crate::core::routing::{Router, RouterOptions};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 
 #[allow(deprecated)]
@@ -180,7 +180,11 @@ impl Relay {
             replay: ReplayState::default(),
             transaction: None,
             pending: None,
-            position: Position { lsn: 0.into(), events_end: 0.into(), commit_time_micros: None },
+            position: Position {
+                lsn: 0.into(),
+                events_end: 0.into(),
+                commit_time_micros: None,
+            },
             ignored: Ignored::default(),
         }
     }
@@ -220,13 +224,16 @@ impl Relay {
 
     /// Returns the last published event, for the witness record of a Kafka transaction that ends now.
     pub fn last_published(&self) -> Option<LastPublished> {
-        self.replay.last_published(self.quarantine(), self.published())
+        self.replay
+            .last_published(self.quarantine(), self.published())
     }
 
     /// Returns the position that [`Relay::last_published`] reaches, or 0 if that event is from an
     /// earlier timeline.
     pub fn last_reached(&self) -> Lsn {
-        let published = self.last_published().filter(|last| Some(last.timeline) == self.replay.timeline());
+        let published = self
+            .last_published()
+            .filter(|last| Some(last.timeline) == self.replay.timeline());
         published.map_or(Lsn::from(0), |published| published.through)
     }
 
@@ -241,7 +248,9 @@ impl Relay {
 
     /// Returns whether the stream is inside a transaction that has events.
     pub fn is_mid_transaction(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.events > 0)
+        self.transaction
+            .as_ref()
+            .is_some_and(|transaction| transaction.events > 0)
     }
 
     /// Returns what the pending event is waiting for, or `None` if no event is waiting.
@@ -255,10 +264,24 @@ impl Relay {
     /// Describes the event that is waiting for its topic, if any, so that an operator can skip it.
     #[doc(hidden)]
     pub fn event_without_topic(&self) -> Option<Box<UnpublishableEvent>> {
-        let Wait::Topic(topic) = self.waiting_for()? else { return None };
-        let PendingEvent { format, origin, message, .. } = self.pending.as_ref()?;
-        let why = Unpublishable::Topic { topic: topic.clone(), why: "is not available" };
-        Some(self.driver.router.unpublishable_event(&pending_event(format, message, *origin), why))
+        let Wait::Topic(topic) = self.waiting_for()? else {
+            return None;
+        };
+        let PendingEvent {
+            format,
+            origin,
+            message,
+            ..
+        } = self.pending.as_ref()?;
+        let why = Unpublishable::Topic {
+            topic: topic.clone(),
+            why: "is not available",
+        };
+        Some(
+            self.driver
+                .router
+                .unpublishable_event(&pending_event(format, message, *origin), why),
+        )
     }
 
     /// Processes the payload of one XLogData message. Returns the outcome of an insert, and `None`
@@ -268,13 +291,31 @@ impl Relay {
     /// Panics if an earlier event is still pending or was unpublishable, because the stream would
     /// skip it. Also panics on an event that follows a failed delivery.
     #[doc(hidden)]
-    pub fn read<'a>(&'a mut self, bytes: &'a [u8], now: Duration) -> Result<Option<Outcome<'a>>, RelayError> {
+    pub fn read<'a>(
+        &'a mut self,
+        bytes: &'a [u8],
+        now: Duration,
+    ) -> Result<Option<Outcome<'a>>, RelayError> {
         self.assert_settled();
-        let at = || self.transaction.as_ref().map_or(self.position.lsn, |open| open.begin.commit_lsn);
+        let at = || {
+            self.transaction
+                .as_ref()
+                .map_or(self.position.lsn, |open| open.begin.commit_lsn)
+        };
         match pgoutput::decode(bytes).map_err(|source| RelayError::Decode { at: at(), source })? {
-            Message::Insert { relation, new } => return self.insert(relation, new, bytes, now).map(Some),
+            Message::Insert { relation, new } => {
+                return self.insert(relation, new, bytes, now).map(Some);
+            }
             Message::Begin(begin) => {
-                if self.transaction.replace(WalTransaction { begin, events: 0, rows: 0 }).is_some() {
+                if self
+                    .transaction
+                    .replace(WalTransaction {
+                        begin,
+                        events: 0,
+                        rows: 0,
+                    })
+                    .is_some()
+                {
                     return Err(protocol("Begin message inside a transaction"));
                 }
                 self.replay.reach(begin.commit_lsn)?;
@@ -296,9 +337,21 @@ impl Relay {
     /// Panics if no event is pending.
     #[doc(hidden)]
     pub fn resume(&mut self, now: Duration) -> Outcome<'_> {
-        let pending = self.pending.as_mut().filter(|pending| pending.state != PendingState::Settled);
-        let PendingEvent { format, origin, message, state } = pending.expect("an event is pending");
-        let begin = self.transaction.as_ref().expect("a pending event is in a transaction").begin;
+        let pending = self
+            .pending
+            .as_mut()
+            .filter(|pending| pending.state != PendingState::Settled);
+        let PendingEvent {
+            format,
+            origin,
+            message,
+            state,
+        } = pending.expect("an event is pending");
+        let begin = self
+            .transaction
+            .as_ref()
+            .expect("a pending event is in a transaction")
+            .begin;
         let event = pending_event(format, message, *origin);
         let outcome = self.driver.submit(&event, now);
         *state = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored)
@@ -337,14 +390,25 @@ impl Relay {
         message: &[u8],
         now: Duration,
     ) -> Result<Outcome<'a>, RelayError> {
-        let transaction =
-            self.transaction.as_mut().ok_or_else(|| protocol("Insert message outside a transaction"))?;
-        let described = self.relations.get(relation).ok_or_else(|| protocol("Insert message before the Relation message of its table"))?;
+        let transaction = self
+            .transaction
+            .as_mut()
+            .ok_or_else(|| protocol("Insert message outside a transaction"))?;
+        let described = self
+            .relations
+            .get(relation)
+            .ok_or_else(|| protocol("Insert message before the Relation message of its table"))?;
         let begin = transaction.begin;
-        let is_outbox = matches!(described, RelationState::Outbox(_) | RelationState::Unbound { .. });
+        let is_outbox = matches!(
+            described,
+            RelationState::Outbox(_) | RelationState::Unbound { .. }
+        );
         transaction.rows += 1;
         let mut origin = EventOrigin {
-            place: EventPosition { commit_lsn: begin.commit_lsn, ordinal: transaction.events },
+            place: EventPosition {
+                commit_lsn: begin.commit_lsn,
+                ordinal: transaction.events,
+            },
             row: transaction.rows,
             commit_time_micros: begin.commit_time_micros,
             has_dead_letter: false,
@@ -388,17 +452,30 @@ impl Relay {
         }
         let outcome = self.driver.submit(&event, now);
         if let Some(state) = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored) {
-            let message = if state == PendingState::Unpublishable { Vec::new() } else { message.to_vec() };
-            self.pending = Some(PendingEvent { format: Arc::clone(format), origin, message, state });
+            let message = if state == PendingState::Unpublishable {
+                Vec::new()
+            } else {
+                message.to_vec()
+            };
+            self.pending = Some(PendingEvent {
+                format: Arc::clone(format),
+                origin,
+                message,
+                state,
+            });
         }
         Ok(outcome)
     }
 
     fn commit(&mut self, commit: Commit) -> Result<(), RelayError> {
-        let WalTransaction { begin, events, .. } =
-            self.transaction.take().ok_or_else(|| protocol("Commit message without a Begin message"))?;
+        let WalTransaction { begin, events, .. } = self
+            .transaction
+            .take()
+            .ok_or_else(|| protocol("Commit message without a Begin message"))?;
         if begin.commit_lsn != commit.commit_lsn || commit.end_lsn < commit.commit_lsn {
-            return Err(protocol("the LSNs of a Commit message do not match its Begin message"));
+            return Err(protocol(
+                "the LSNs of a Commit message do not match its Begin message",
+            ));
         }
         if events > 0 {
             self.position.events_end = commit.end_lsn;

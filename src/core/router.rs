@@ -82,11 +82,21 @@ pub enum Unpublishable {
         quote::value(partition),
         counted(partitions, "partition")
     )]
-    Partition { partition: String, topic: String, partitions: i32 },
+    Partition {
+        partition: String,
+        topic: String,
+        partitions: i32,
+    },
     #[error("the payload cannot be converted to the configured payload_format: {0}")]
     Payload(ConvertError),
-    #[error("{} cannot be converted to the configured format: {source}", describe_header(header))]
-    Header { header: String, source: ConvertError },
+    #[error(
+        "{} cannot be converted to the configured format: {source}",
+        describe_header(header)
+    )]
+    Header {
+        header: String,
+        source: ConvertError,
+    },
     #[error("the record is too large ({bytes} bytes): {limits}")]
     TooLarge { bytes: usize, limits: Limits },
     #[error(
@@ -128,7 +138,11 @@ pub(crate) fn record<'a>(
     value: Option<&'a [u8]>,
     headers: Vec<(&'a str, Option<&'a [u8]>)>,
 ) -> Result<(Record<'a>, usize), Unpublishable> {
-    let Placement { topic, partition, timestamp_ms } = placement;
+    let Placement {
+        topic,
+        partition,
+        timestamp_ms,
+    } = placement;
     let mut record = Record {
         topic: &topic.name,
         partition,
@@ -172,7 +186,10 @@ impl Record<'_> {
     /// Returns the total size of key, value and headers, which counts against the in-flight window.
     #[inline]
     pub fn payload_bytes(&self) -> usize {
-        let headers = self.headers.iter().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len));
+        let headers = self
+            .headers
+            .iter()
+            .map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len));
         self.key.len() + self.value.map_or(0, <[u8]>::len) + headers.sum::<usize>()
     }
 }
@@ -186,7 +203,9 @@ fn varint_bytes(value: i64) -> usize {
 /// Converts microseconds since 2000-01-01 to milliseconds since 1970-01-01, rounding down.
 pub fn unix_ms(postgres_micros: i64) -> i64 {
     const POSTGRES_EPOCH_UNIX_MS: i64 = 946_684_800_000;
-    postgres_micros.div_euclid(1000).saturating_add(POSTGRES_EPOCH_UNIX_MS)
+    postgres_micros
+        .div_euclid(1000)
+        .saturating_add(POSTGRES_EPOCH_UNIX_MS)
 }
 
 /// Returns the partition that the Java client's default partitioner, and therefore Debezium,
@@ -208,7 +227,10 @@ pub fn murmur2(data: &[u8]) -> i32 {
     }
     let rest = chunks.remainder();
     if !rest.is_empty() {
-        let tail = rest.iter().rev().fold(0, |tail, &b| tail << 8 | u32::from(b));
+        let tail = rest
+            .iter()
+            .rev()
+            .fold(0, |tail, &b| tail << 8 | u32::from(b));
         h = (h ^ tail).wrapping_mul(M);
     }
     h ^= h >> 13;
@@ -224,12 +246,22 @@ mod tests {
     fn partitions_are_those_of_the_java_client() {
         let golden = include_str!("../../tests/golden/murmur2.txt");
         let mut checked = 0;
-        for line in golden.lines().filter(|l| !l.starts_with('#') && !l.is_empty()) {
+        for line in golden
+            .lines()
+            .filter(|l| !l.starts_with('#') && !l.is_empty())
+        {
             let fields: Vec<&str> = line.split(' ').collect();
             let hex = fields[0].trim_matches('-');
-            let key: Vec<u8> =
-                (0..hex.len()).step_by(2).map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap()).collect();
-            assert_eq!(murmur2(&key).to_string(), fields[1], "murmur2 of {}", fields[0]);
+            let key: Vec<u8> = (0..hex.len())
+                .step_by(2)
+                .map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap())
+                .collect();
+            assert_eq!(
+                murmur2(&key).to_string(),
+                fields[1],
+                "murmur2 of {}",
+                fields[0]
+            );
             for (partitions, expected) in [1, 3, 6, 12, 97].into_iter().zip(&fields[2..]) {
                 assert_eq!(
                     partition(&key, partitions).to_string(),

@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::core::quarantine::{QuarantinedEvent, Quarantine, Disposition};
 use crate::core::convert::unexpanded::UnexpandedReason;
+use crate::core::dead_letter::{DeadLetter, DeadLetterContents, build_dead_letter};
 use crate::core::event::OnPoison;
-use crate::core::dead_letter::{DeadLetterContents, DeadLetter, build_dead_letter};
+use crate::core::event_position::EventPosition;
 use crate::core::outbox::{BindError, OutboxEvent};
 use crate::core::pgoutput::{Relation, texts};
-use crate::core::event_position::EventPosition;
-use crate::core::plan::{TopicLookup, TablePlan, Sources};
+use crate::core::plan::{Sources, TablePlan, TopicLookup};
+use crate::core::quarantine::{Disposition, Quarantine, QuarantinedEvent};
 use crate::core::router::{Record, TopicMetadata, Unpublishable};
 use crate::core::row::{Event, RowFormat};
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
@@ -92,14 +92,29 @@ impl Router {
         for topic in sources.topics {
             topics.add(topic);
         }
-        let tables = sources.tables.into_iter().map(|source| TablePlan::new(source, &topics)).collect();
-        Router { tables, topics, rejected_topics: BTreeMap::new(), options }
+        let tables = sources
+            .tables
+            .into_iter()
+            .map(|source| TablePlan::new(source, &topics))
+            .collect();
+        Router {
+            tables,
+            topics,
+            rejected_topics: BTreeMap::new(),
+            options,
+        }
     }
 
     /// Binds the columns of a relation to the outbox table with its OID. Returns `None` if there is no such table.
     pub fn bind(&self, relation: Relation) -> Option<Result<RowFormat, BindError>> {
-        let (table, plan) = (0..).zip(&self.tables).find(|(_, plan)| plan.mapping.oid == relation.oid)?;
-        Some(plan.bind(&relation).map(|bound| RowFormat { table, bound, relation }))
+        let (table, plan) = (0..)
+            .zip(&self.tables)
+            .find(|(_, plan)| plan.mapping.oid == relation.oid)?;
+        Some(plan.bind(&relation).map(|bound| RowFormat {
+            table,
+            bound,
+            relation,
+        }))
     }
 
     pub fn add_topic(&mut self, topic: TopicMetadata) {
@@ -131,12 +146,21 @@ impl Router {
         blocked: &BTreeSet<Partition>,
         scratch: &'a mut Scratch,
     ) -> RoutingDecision<'a> {
-        let Scratch { topics, record, letter } = scratch;
+        let Scratch {
+            topics,
+            record,
+            letter,
+        } = scratch;
         let plan = &self.tables[usize::from(event.format.table)];
         let fields = event.fields(&plan.mapping);
         let place = event.origin.place;
         let skips = &self.options.skips;
-        let rejected = || quarantine.is_rejected(place).then(|| quarantine.rejection(place, &event.name())).flatten();
+        let rejected = || {
+            quarantine
+                .is_rejected(place)
+                .then(|| quarantine.rejection(place, &event.name()))
+                .flatten()
+        };
 
         // The reason is `None` for an event that is only parked behind an earlier event of its key.
         let reason = if event.origin.has_dead_letter {
@@ -155,7 +179,9 @@ impl Router {
                 Err(why) if self.options.apply_on_poison && *plan.on_poison() != OnPoison::Stop => {
                     Some(why.to_string())
                 }
-                Err(why) => return RoutingDecision::Unpublishable(self.unpublishable_event(event, why)),
+                Err(why) => {
+                    return RoutingDecision::Unpublishable(self.unpublishable_event(event, why));
+                }
             }
         };
         let quarantined = quarantined_event(plan, event, reason);
@@ -163,11 +189,15 @@ impl Router {
             OnPoison::DeadLetter(topic) if quarantined.why.is_some() => {
                 let with_payload = rejected().is_none_or(|rejected| !rejected.dead_letter_rejected);
                 match self.dead_letter(event, quarantined, topic, with_payload, topics, letter) {
-                    Ok(RoutingDecision::DeadLetter(routed, _)) if blocked.contains(&routed.partition()) => {
+                    Ok(RoutingDecision::DeadLetter(routed, _))
+                        if blocked.contains(&routed.partition()) =>
+                    {
                         RoutingDecision::Blocked(routed.partition())
                     }
                     Ok(decision) => decision,
-                    Err(why) => RoutingDecision::Unpublishable(self.unpublishable_event(event, why)),
+                    Err(why) => {
+                        RoutingDecision::Unpublishable(self.unpublishable_event(event, why))
+                    }
                 }
             }
             _ => RoutingDecision::Park(quarantined),
@@ -187,7 +217,9 @@ impl Router {
         if self.options.check_text
             && let Some(column) = fields.first_non_utf8_column(&plan.mapping)
         {
-            return Err(Unpublishable::NoText { column: column.clone() });
+            return Err(Unpublishable::NoText {
+                column: column.clone(),
+            });
         }
         let topic = match plan.topic(event.format.table, &fields, &self.topics, cache)? {
             TopicLookup::Known(topic) => topic,
@@ -195,12 +227,23 @@ impl Router {
         };
         let mut unexpanded = None;
         let time = event.origin.commit_time_micros;
-        let (record, bytes) =
-            plan.record(&event.format.bound, self.topics.get(topic), fields, time, buffer, &mut unexpanded)?;
+        let (record, bytes) = plan.record(
+            &event.format.bound,
+            self.topics.get(topic),
+            fields,
+            time,
+            buffer,
+            &mut unexpanded,
+        )?;
         if !blocked.is_empty() && blocked.contains(&(topic, record.partition)) {
             return Ok(RoutingDecision::Blocked((topic, record.partition)));
         }
-        Ok(RoutingDecision::Publish(Routed { record, topic, bytes, unexpanded }))
+        Ok(RoutingDecision::Publish(Routed {
+            record,
+            topic,
+            bytes,
+            unexpanded,
+        }))
     }
 
     #[cold]
@@ -213,20 +256,52 @@ impl Router {
         cache: &mut TopicCache,
         buffer: &'a mut Vec<u8>,
     ) -> Result<RoutingDecision<'a>, Unpublishable> {
-        let Some(topic) = self.topics.find(topic) else { return self.needs_topic(topic.to_owned()) };
+        let Some(topic) = self.topics.find(topic) else {
+            return self.needs_topic(topic.to_owned());
+        };
         let plan = &self.tables[usize::from(event.format.table)];
         let fields = event.fields(&plan.mapping);
-        let intended = plan.topic(event.format.table, &fields, &self.topics, cache).ok();
-        let intended = intended.as_ref().map(|intended| intended.name(&self.topics));
-        let contents = DeadLetterContents { aside: &aside, topic: intended, payload };
-        let dead_letter = build_dead_letter(plan, &event.format.bound, self.topics.get(topic), &fields, &contents, buffer);
-        let Some(DeadLetter { record, bytes, has_payload: is_whole }) = dead_letter else {
+        let intended = plan
+            .topic(event.format.table, &fields, &self.topics, cache)
+            .ok();
+        let intended = intended
+            .as_ref()
+            .map(|intended| intended.name(&self.topics));
+        let contents = DeadLetterContents {
+            aside: &aside,
+            topic: intended,
+            payload,
+        };
+        let dead_letter = build_dead_letter(
+            plan,
+            &event.format.bound,
+            self.topics.get(topic),
+            &fields,
+            &contents,
+            buffer,
+        );
+        let Some(DeadLetter {
+            record,
+            bytes,
+            has_payload: is_whole,
+        }) = dead_letter
+        else {
             let why = aside.why.unwrap_or_default();
-            return Err(Unpublishable::Refused(format!("{why}; the event's dead letter is too large as well, even without the payload")));
+            return Err(Unpublishable::Refused(format!(
+                "{why}; the event's dead letter is too large as well, even without the payload"
+            )));
         };
         aside.way = Disposition::DeadLetter;
         aside.messages.take_if(|_| is_whole);
-        Ok(RoutingDecision::DeadLetter(Routed { record, topic, bytes, unexpanded: None }, aside))
+        Ok(RoutingDecision::DeadLetter(
+            Routed {
+                record,
+                topic,
+                bytes,
+                unexpanded: None,
+            },
+            aside,
+        ))
     }
 
     #[cold]
@@ -238,7 +313,11 @@ impl Router {
     }
 
     #[cold]
-    pub(super) fn unpublishable_event(&self, event: &Event<'_>, why: Unpublishable) -> Box<UnpublishableEvent> {
+    pub(super) fn unpublishable_event(
+        &self,
+        event: &Event<'_>,
+        why: Unpublishable,
+    ) -> Box<UnpublishableEvent> {
         Box::new(UnpublishableEvent {
             table: self.table_name(event.format.table),
             event_id: event.name(),
@@ -256,7 +335,11 @@ impl Routed<'_> {
 }
 
 #[cold]
-fn quarantined_event(plan: &TablePlan, event: &Event<'_>, why: Option<String>) -> Box<QuarantinedEvent> {
+fn quarantined_event(
+    plan: &TablePlan,
+    event: &Event<'_>,
+    why: Option<String>,
+) -> Box<QuarantinedEvent> {
     let (relation, insert) = event.encode();
     Box::new(QuarantinedEvent {
         table: plan.mapping.oid,

@@ -1,9 +1,9 @@
 //! The form in which every source passes an event to the driver: the WAL, a table scan, or a parked
 //! event's stored copy.
 
+use crate::core::event_position::EventPosition;
 use crate::core::outbox::{Mapping, OutboxEvent};
 use crate::core::pgoutput::{Relation, Tuple, Value, encode, texts};
-use crate::core::event_position::EventPosition;
 use crate::core::plan::BoundColumns;
 
 /// The columns of an outbox table's rows, bound to its configuration by [`super::routing::Router::bind`].
@@ -39,8 +39,16 @@ impl EventOrigin {
     /// Returns the origin of a row that was read by a table scan. Such a row has no LSN, so its
     /// number in the scan is used instead.
     pub fn stored(number: u64, commit_time_micros: i64) -> Self {
-        let place = EventPosition { commit_lsn: number.into(), ordinal: 0 };
-        EventOrigin { place, row: 0, commit_time_micros, has_dead_letter: false }
+        let place = EventPosition {
+            commit_lsn: number.into(),
+            ordinal: 0,
+        };
+        EventOrigin {
+            place,
+            row: 0,
+            commit_time_micros,
+            has_dead_letter: false,
+        }
     }
 }
 
@@ -60,7 +68,11 @@ impl<'a> Event<'a> {
             RawRow::Tuple(tuple) => tuple.len(),
             RawRow::Values(values) => values.len(),
         };
-        (columns == format.relation.columns.len()).then_some(Event { format, row, origin })
+        (columns == format.relation.columns.len()).then_some(Event {
+            format,
+            row,
+            origin,
+        })
     }
 
     /// Extracts the columns that the table's mapping names.
@@ -84,7 +96,10 @@ impl<'a> Event<'a> {
     /// Returns the id that identifies the event in messages and to `outbox-tailer skip`. If the id
     /// is NULL, returns the event's WAL position instead.
     pub(super) fn name(&self) -> String {
-        self.id().map_or_else(|| self.origin.place.to_string(), |id| texts::display(id).into_owned())
+        self.id().map_or_else(
+            || self.origin.place.to_string(),
+            |id| texts::display(id).into_owned(),
+        )
     }
 
     /// Returns pgoutput's Relation and Insert messages for the row, the format in which a parked
@@ -93,8 +108,12 @@ impl<'a> Event<'a> {
         let relation = &self.format.relation;
         let mut insert = Vec::new();
         match self.row {
-            RawRow::Tuple(tuple) => encode::insert(relation.oid, tuple.values().map(Value::text), &mut insert),
-            RawRow::Values(values) => encode::insert(relation.oid, values.iter().copied(), &mut insert),
+            RawRow::Tuple(tuple) => {
+                encode::insert(relation.oid, tuple.values().map(Value::text), &mut insert)
+            }
+            RawRow::Values(values) => {
+                encode::insert(relation.oid, values.iter().copied(), &mut insert)
+            }
         }
         insert.shrink_to_fit();
         (relation.encode(), insert)

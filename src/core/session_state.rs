@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::core::driver::Outcome;
 pub use crate::core::driver::{DeliveryError, DeliveryFault, Report};
-use crate::core::flush::Flush;
 use crate::core::event_position::Lsn;
+use crate::core::flush::Flush;
 use crate::core::progress::{Position, Progress, Seq};
 use crate::core::relay::{Relay, RelayError};
 use crate::core::start_check::Checkpoint;
@@ -108,7 +108,10 @@ pub enum SessionAction {
     /// Send this standby status update to PostgreSQL.
     Tell(StatusUpdate),
     /// Wait for any input, or until `until`. Read the replication stream only if `reads` is set.
-    Wait { reads: bool, until: Option<Duration> },
+    Wait {
+        reads: bool,
+        until: Option<Duration>,
+    },
     /// End the session.
     End,
 }
@@ -284,15 +287,22 @@ impl SessionState {
             return SessionAction::Tell(status);
         }
         if !self.is_over(now) {
-            return SessionAction::Wait { reads: self.reads(now), until };
+            return SessionAction::Wait {
+                reads: self.reads(now),
+                until,
+            };
         }
         self.over = true;
-        self.status(now, false).map_or(SessionAction::End, SessionAction::Tell)
+        self.status(now, false)
+            .map_or(SessionAction::End, SessionAction::Tell)
     }
 
     fn record_of(&mut self, lsn: Lsn) -> Box<Checkpoint> {
         self.record.lsn = lsn;
-        self.record.set_aside = self.record.set_aside.max(self.relay.quarantine().last_persisted_lsn());
+        self.record.set_aside = self
+            .record
+            .set_aside
+            .max(self.relay.quarantine().last_persisted_lsn());
         Box::new(self.record.clone())
     }
 
@@ -302,7 +312,9 @@ impl SessionState {
         let relay = &self.relay;
         let record = &mut self.record;
         record.lsn = self.flush.position();
-        record.set_aside = record.set_aside.max(relay.quarantine().last_lsn_to_persist(relay.published()));
+        record.set_aside = record
+            .set_aside
+            .max(relay.quarantine().last_lsn_to_persist(relay.published()));
         record.published = relay.last_published().or(record.published.take());
         Box::new(record.clone())
     }
@@ -320,14 +332,18 @@ impl SessionState {
 
     /// Closes the Kafka transaction. Nothing more is sent until [`SessionState::committed`].
     pub fn commit(&mut self) {
-        self.committing =
-            self.window().is_transactional().then(|| self.relay.last_reached().max(self.flush.position()));
+        self.committing = self
+            .window()
+            .is_transactional()
+            .then(|| self.relay.last_reached().max(self.flush.position()));
         self.relay.driver.window.close();
     }
 
     /// Notes that the Kafka transaction is committed, and with it every event that was in flight.
     pub fn committed(&mut self) {
-        let Some(position) = self.committing.take() else { return };
+        let Some(position) = self.committing.take() else {
+            return;
+        };
         self.relay.driver.window.committed();
         self.flush.committed(position);
         self.status_due = true;
@@ -398,9 +414,11 @@ impl SessionState {
     /// Handles a delivery report. The first failed delivery is returned as an error; the session
     /// then ends, and the caller must purge the producer.
     pub fn report(&mut self, report: Report, now: Duration) -> Result<(), DeliveryFault> {
-        self.untaken |=
-            matches!(&report, Report::Failed { why, .. } if matches!(**why, DeliveryError::Untaken(_)));
-        self.relay.driver.report(report).inspect_err(|_| self.end(now, false))
+        self.untaken |= matches!(&report, Report::Failed { why, .. } if matches!(**why, DeliveryError::Untaken(_)));
+        self.relay
+            .driver
+            .report(report)
+            .inspect_err(|_| self.end(now, false))
     }
 
     /// Stops reading and starts the shutdown timeout. Until then the position may advance, and, if
@@ -408,9 +426,18 @@ impl SessionState {
     pub fn end(&mut self, now: Duration, in_flight: bool) {
         let deadline = now + self.limits.shutdown_timeout;
         let in_flight = in_flight && !self.relay.driver.has_failed();
-        let new = Ending { deadline, in_flight, finish_transaction_until: now, position: true };
+        let new = Ending {
+            deadline,
+            in_flight,
+            finish_transaction_until: now,
+            position: true,
+        };
         self.ending = Some(match &self.ending {
-            Some(before) => Ending { deadline: before.deadline, position: before.position, ..new },
+            Some(before) => Ending {
+                deadline: before.deadline,
+                position: before.position,
+                ..new
+            },
             None => new,
         });
     }
@@ -435,7 +462,10 @@ impl SessionState {
     }
 
     fn is_finishing(&self, now: Duration) -> bool {
-        self.ending.as_ref().is_some_and(|ending| now < ending.finish_transaction_until) && self.relay.is_mid_transaction()
+        self.ending
+            .as_ref()
+            .is_some_and(|ending| now < ending.finish_transaction_until)
+            && self.relay.is_mid_transaction()
     }
 
     /// Returns whether the session may still update the position row.
@@ -450,34 +480,48 @@ impl SessionState {
     /// Returns whether an ending session has finished its work or reached its shutdown timeout.
     pub fn is_over(&self, now: Duration) -> bool {
         self.ending.as_ref().is_some_and(|ending| {
-            let waits =
-                (ending.in_flight && self.progress().in_flight_events() > 0) || self.is_finishing(now);
+            let waits = (ending.in_flight && self.progress().in_flight_events() > 0)
+                || self.is_finishing(now);
             // A producer that has failed commits nothing more, so the witness cannot follow the row.
-            let without_witness = self.relay.driver.has_failed() && self.window().is_transactional();
-            let is_settled = if without_witness { Flush::is_persisted } else { Flush::is_settled };
-            let drained =
-                !waits && (!ending.position || is_settled(&self.flush, self.progress().confirmable()));
+            let without_witness =
+                self.relay.driver.has_failed() && self.window().is_transactional();
+            let is_settled = if without_witness {
+                Flush::is_persisted
+            } else {
+                Flush::is_settled
+            };
+            let drained = !waits
+                && (!ending.position || is_settled(&self.flush, self.progress().confirmable()));
             drained || now >= ending.deadline
         })
     }
 
     /// Returns whether the position row is due for an update, and to which position.
     pub fn write(&mut self, now: Duration) -> PositionWrite {
-        let Some(position) = self.progress().confirmable() else { return PositionWrite::Nothing };
+        let Some(position) = self.progress().confirmable() else {
+            return PositionWrite::Nothing;
+        };
         if !self.moves_position() || !self.flush.may_persist(position) {
             return PositionWrite::Nothing;
         }
         let persisted = self.flush.position();
         let ahead = u64::from(position.lsn) - u64::from(persisted);
         let (due, if_awaited) = if self.ending.is_some() {
-            (self.last_write + self.limits.position_interval.min(FINAL_WRITE_INTERVAL), false)
+            (
+                self.last_write + self.limits.position_interval.min(FINAL_WRITE_INTERVAL),
+                false,
+            )
         } else if position.events_end > persisted {
             (self.last_write + self.limits.position_interval, false)
         } else {
             let follow = self.last_write + self.limits.idle_interval;
             let offer = self.next_offer(position.lsn);
             let follows = ahead >= IDLE_ADVANCE_BYTES && follow <= offer.max(now);
-            if follows { (follow, false) } else { (offer, true) }
+            if follows {
+                (follow, false)
+            } else {
+                (offer, true)
+            }
         };
         if now < due {
             return PositionWrite::At(due);
@@ -485,12 +529,19 @@ impl SessionState {
         if if_awaited {
             self.last_offer = (now, position.lsn);
         }
-        PositionWrite::Now(Advance { position: self.flush.persist(position), if_awaited })
+        PositionWrite::Now(Advance {
+            position: self.flush.persist(position),
+            if_awaited,
+        })
     }
 
     fn next_offer(&self, lsn: Lsn) -> Duration {
         let (at, offered) = self.last_offer;
-        let pause = if lsn > offered { Duration::ZERO } else { RECHECK_WAITERS_INTERVAL };
+        let pause = if lsn > offered {
+            Duration::ZERO
+        } else {
+            RECHECK_WAITERS_INTERVAL
+        };
         at + pause.max(self.limits.position_interval)
     }
 
@@ -519,7 +570,11 @@ impl SessionState {
 
     /// Returns the standby status update to send, if one is due.
     pub fn due_status(&mut self, now: Duration) -> Option<StatusUpdate> {
-        if self.status_due { self.status(now, false) } else { None }
+        if self.status_due {
+            self.status(now, false)
+        } else {
+            None
+        }
     }
 
     /// Returns a standby status update, unless an identical one was just sent; it then stays due.
@@ -531,7 +586,11 @@ impl SessionState {
         }
         self.status_due = false;
         self.last_status = (now, flushed);
-        Some(StatusUpdate { received: self.received, flushed, ask_reply })
+        Some(StatusUpdate {
+            received: self.received,
+            flushed,
+            ask_reply,
+        })
     }
 
     /// Checks the timeouts, and returns a status update if the interval has passed or the server is
@@ -540,7 +599,9 @@ impl SessionState {
         let silent = now - self.last_heard;
         let ask = silent >= self.limits.silence_timeout / 2;
         // Time the reply from the request: if this process was suspended, a reply might be unread.
-        if ask && now - *self.reply_requested_at.get_or_insert(now) >= self.limits.silence_timeout / 2 {
+        if ask
+            && now - *self.reply_requested_at.get_or_insert(now) >= self.limits.silence_timeout / 2
+        {
             return Err(SessionTimeout::Silent(silent));
         }
         let oldest = self.progress().oldest();

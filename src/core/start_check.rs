@@ -10,9 +10,9 @@
 pub mod consistent_point;
 
 use crate::core::event_position::Lsn;
-use crate::core::published::{ReplayFilter, LastPublished};
-use crate::core::quote;
 use crate::core::explanation::Explanation;
+use crate::core::published::{LastPublished, ReplayFilter};
+use crate::core::quote;
 
 #[allow(deprecated)]
 pub use crate::compat::names::{Held, NoStart, judge};
@@ -43,7 +43,11 @@ pub struct Server {
 
 impl Server {
     pub fn new(database: String, system: System, history: Vec<(u32, Lsn)>) -> Self {
-        Server { database, system, history }
+        Server {
+            database,
+            system,
+            history,
+        }
     }
 
     /// Runs the start check ([`check_start`]) against this server.
@@ -54,8 +58,20 @@ impl Server {
         row: Option<Persisted<'_>>,
         checkpoint: &[Checkpoint],
     ) -> Result<Start, StartError> {
-        let Server { database, system, history } = self;
-        check_start(&Facts { slot_name, database, system, history, slot, row, checkpoint })
+        let Server {
+            database,
+            system,
+            history,
+        } = self;
+        check_start(&Facts {
+            slot_name,
+            database,
+            system,
+            history,
+            slot,
+            row,
+            checkpoint,
+        })
     }
 }
 
@@ -101,18 +117,22 @@ impl Checkpoint {
     /// Returns the position that the position row held or was about to receive. The slot may be
     /// confirmed up to this LSN.
     pub fn reached(&self) -> Lsn {
-        self.published_here().map_or(self.lsn, |published| published.through.max(self.lsn))
+        self.published_here()
+            .map_or(self.lsn, |published| published.through.max(self.lsn))
     }
 
     /// Returns an LSN that no event known to be published is beyond.
     fn end(&self) -> Lsn {
-        self.published_here().map_or(self.lsn, |published| published.end().max(self.lsn))
+        self.published_here()
+            .map_or(self.lsn, |published| published.end().max(self.lsn))
     }
 
     /// Returns the last published event if it is on this checkpoint's timeline. An LSN of an older
     /// timeline may be beyond the switch point, so it is not comparable.
     fn published_here(&self) -> Option<&LastPublished> {
-        self.published.as_ref().filter(|published| published.timeline == self.timeline)
+        self.published
+            .as_ref()
+            .filter(|published| published.timeline == self.timeline)
     }
 
     /// Returns the key by which witness records are ordered: the greatest is current. Topic order
@@ -220,7 +240,9 @@ pub(crate) fn check_history(facts: &Facts<'_>) -> Result<Start, StartError> {
 
 fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
     let name = facts.slot_name;
-    let (slot, row) = facts.slot_and_row().map_err(|problem| facts.prefer_identity_error(problem))?;
+    let (slot, row) = facts
+        .slot_and_row()
+        .map_err(|problem| facts.prefer_identity_error(problem))?;
     if let Some(problem) = slot.unsuitable(name, facts.database) {
         return Err(facts.prefer_identity_error(problem));
     }
@@ -240,7 +262,11 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
         proven = proven.max(Some(survives));
     }
     let position = row.position;
-    let confirmed = slot.confirmed.ok_or_else(|| StartError::NotYet(format!("replication slot {name} is not ready yet: it has no confirmed_flush_lsn")))?;
+    let confirmed = slot.confirmed.ok_or_else(|| {
+        StartError::NotYet(format!(
+            "replication slot {name} is not ready yet: it has no confirmed_flush_lsn"
+        ))
+    })?;
     // After a failover, the synchronized slot can be ahead of the replicated position row. That is
     // safe if a checkpoint proves that a worker confirmed this LSN.
     if confirmed > position && proven.is_none_or(|proven| proven < confirmed) {
@@ -251,7 +277,11 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
     }
     // A quarantined event is committed with the position row and exists nowhere else, so it is lost
     // with that update.
-    let set_aside = facts.checkpoint.iter().filter_map(|checkpoint| checkpoint.set_aside).max();
+    let set_aside = facts
+        .checkpoint
+        .iter()
+        .filter_map(|checkpoint| checkpoint.set_aside)
+        .max();
     if let Some(last) = set_aside.filter(|last| confirmed > position && *last >= position) {
         let cause = format!(
             "replication slot {name} was synchronized up to {confirmed}, ahead of the stored position {position}: events that were parked or dead-lettered in between, the last one at {last}, might have been lost with the old primary"
@@ -259,9 +289,17 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
         return Err(StartError::Gap(Explanation::new(cause, RECOVER)));
     }
     let from = position.max(confirmed);
-    let passing =
-        facts.checkpoint.iter().filter_map(|checkpoint| facts.replay_filter(checkpoint, from).transpose()).next_back().transpose()?;
-    Ok(Start { from, phantom, passing })
+    let passing = facts
+        .checkpoint
+        .iter()
+        .filter_map(|checkpoint| facts.replay_filter(checkpoint, from).transpose())
+        .next_back()
+        .transpose()?;
+    Ok(Start {
+        from,
+        phantom,
+        passing,
+    })
 }
 
 fn identity<T>(what: String) -> Result<T, StartError> {
@@ -275,9 +313,14 @@ impl<'a> Facts<'a> {
         match (self.slot, self.row) {
             (Some(slot), Some(row)) => Ok((slot, row)),
             (None, None) => {
-                let cause =
-                    format!("neither replication slot {name} nor its position row exists in database {}", self.database);
-                Err(StartError::NotSetUp(Explanation::new(cause, "; run `outbox-tailer init`")))
+                let cause = format!(
+                    "neither replication slot {name} nor its position row exists in database {}",
+                    self.database
+                );
+                Err(StartError::NotSetUp(Explanation::new(
+                    cause,
+                    "; run `outbox-tailer init`",
+                )))
             }
             (Some(_), None) => {
                 let cause = format!(
@@ -301,19 +344,29 @@ impl<'a> Facts<'a> {
     /// Returns an identity error instead of `problem` if the server is a copy. A copy may lack its
     /// slots, and running `recover` on it would publish alongside the original.
     fn prefer_identity_error(&self, problem: StartError) -> StartError {
-        let Some(row) = self.row.filter(|row| row.system_identifier == self.system.identifier) else {
+        let Some(row) = self
+            .row
+            .filter(|row| row.system_identifier == self.system.identifier)
+        else {
             return problem;
         };
-        let checked = self.checkpoint.iter().try_for_each(|checkpoint| self.surviving_history(&row, checkpoint).map(drop));
+        let checked = self
+            .checkpoint
+            .iter()
+            .try_for_each(|checkpoint| self.surviving_history(&row, checkpoint).map(drop));
         checked.err().unwrap_or(problem)
     }
 
     fn check_slot_is_free(&self, slot: &Slot, row: &Persisted<'_>) -> Result<(), StartError> {
-        let Some(pid) = slot.active_pid else { return Ok(()) };
+        let Some(pid) = slot.active_pid else {
+            return Ok(());
+        };
         let name = self.slot_name;
         let last = row.instance;
-        let is_own =
-            |checkpoint: &Checkpoint| checkpoint.requested.is_some() && (checkpoint.epoch, &*checkpoint.instance) == (row.epoch, last);
+        let is_own = |checkpoint: &Checkpoint| {
+            checkpoint.requested.is_some()
+                && (checkpoint.epoch, &*checkpoint.instance) == (row.epoch, last)
+        };
         Err(match slot.holder.as_deref() {
             _ if self.checkpoint.iter().any(is_own) => StartError::NotYet(format!(
                 "replication slot {name} is in use by this worker's previous connection, which the server has not closed yet (active for PID {pid})"
@@ -357,12 +410,19 @@ impl<'a> Facts<'a> {
         StartError::ByHand(Explanation::new(cause, RECOVER))
     }
 
-    fn check_not_modified(&self, row: &Persisted<'_>, checkpoint: &Checkpoint) -> Result<(), StartError> {
+    fn check_not_modified(
+        &self,
+        row: &Persisted<'_>,
+        checkpoint: &Checkpoint,
+    ) -> Result<(), StartError> {
         if let Some(requested) = checkpoint.requested
             && (checkpoint.epoch, &*checkpoint.instance) == (row.epoch, row.instance)
             && row.position > requested
         {
-            return Err(self.modified_externally(row, &format!("is beyond the last position that this worker wrote ({requested})")));
+            return Err(self.modified_externally(
+                row,
+                &format!("is beyond the last position that this worker wrote ({requested})"),
+            ));
         }
         Ok(())
     }
@@ -370,7 +430,11 @@ impl<'a> Facts<'a> {
     /// Compares a checkpoint with this server's history. Returns the LSN up to which the published
     /// WAL is part of that history, and the published range that was lost with the old primary, if
     /// any.
-    fn surviving_history(&self, row: &Persisted<'_>, checkpoint: &Checkpoint) -> Result<(Lsn, Option<(Lsn, Lsn)>), StartError> {
+    fn surviving_history(
+        &self,
+        row: &Persisted<'_>,
+        checkpoint: &Checkpoint,
+    ) -> Result<(Lsn, Option<(Lsn, Lsn)>), StartError> {
         let system = self.system;
         let history = self.history;
         if checkpoint.system_identifier != system.identifier {
@@ -388,31 +452,55 @@ impl<'a> Facts<'a> {
         // Two standby servers can both be promoted to timeline 2, so the switch points must match
         // too.
         let left = |(timeline, _): &&(u32, Lsn)| history.iter().find(|(t, _)| t == timeline);
-        if let Some((timeline, was)) = checkpoint.history.iter().find(|h| left(h).is_some_and(|now| now.1 != h.1)) {
+        if let Some((timeline, was)) = checkpoint
+            .history
+            .iter()
+            .find(|h| left(h).is_some_and(|now| now.1 != h.1))
+        {
             return identity(format!(
                 "this server did not branch off timeline {timeline} at {was}, as did the server that events were published from: a different standby server was promoted"
             ));
         }
         if checkpoint.timeline == system.timeline {
-            return self.check_not_a_copy(row, checkpoint).map(|()| (checkpoint.reached(), None));
+            return self
+                .check_not_a_copy(row, checkpoint)
+                .map(|()| (checkpoint.reached(), None));
         }
-        let Some((_, switch)) = history.iter().find(|(timeline, _)| *timeline == checkpoint.timeline) else {
+        let Some((_, switch)) = history
+            .iter()
+            .find(|(timeline, _)| *timeline == checkpoint.timeline)
+        else {
             return identity(format!(
                 "this server's timeline {} does not descend from timeline {}, from which events were published",
                 system.timeline, checkpoint.timeline
             ));
         };
         let lost = (*switch < checkpoint.end()).then_some((*switch, checkpoint.end()));
-        let left = history.iter().filter(|(timeline, _)| *timeline >= checkpoint.timeline).map(|(_, lsn)| *lsn);
+        let left = history
+            .iter()
+            .filter(|(timeline, _)| *timeline >= checkpoint.timeline)
+            .map(|(_, lsn)| *lsn);
         Ok((left.fold(checkpoint.reached(), Lsn::min), lost))
     }
 
     /// Returns the filter for already published events that a stream starting at `from` would
     /// deliver again.
-    fn replay_filter(&self, checkpoint: &Checkpoint, from: Lsn) -> Result<Option<ReplayFilter>, StartError> {
-        let published = checkpoint.published.as_ref().filter(|published| published.at.commit_lsn >= from);
-        let Some(published) = published.cloned() else { return Ok(None) };
-        let left = self.history.iter().filter(|(timeline, _)| *timeline >= published.timeline);
+    fn replay_filter(
+        &self,
+        checkpoint: &Checkpoint,
+        from: Lsn,
+    ) -> Result<Option<ReplayFilter>, StartError> {
+        let published = checkpoint
+            .published
+            .as_ref()
+            .filter(|published| published.at.commit_lsn >= from);
+        let Some(published) = published.cloned() else {
+            return Ok(None);
+        };
+        let left = self
+            .history
+            .iter()
+            .filter(|(timeline, _)| *timeline >= published.timeline);
         let left = left.map(|(_, lsn)| *lsn).min();
         let at = published.at.commit_lsn;
         let left = left.filter(|left| at >= *left);
@@ -431,18 +519,28 @@ impl<'a> Facts<'a> {
                 self.system.wal_end, published.event_id
             ));
         }
-        Ok(Some(ReplayFilter { published, left, is_met: false }))
+        Ok(Some(ReplayFilter {
+            published,
+            left,
+            is_met: false,
+        }))
     }
 
     /// Checks that a server on the checkpoint's own timeline is not an older copy or a clone.
-    fn check_not_a_copy(&self, row: &Persisted<'_>, checkpoint: &Checkpoint) -> Result<(), StartError> {
+    fn check_not_a_copy(
+        &self,
+        row: &Persisted<'_>,
+        checkpoint: &Checkpoint,
+    ) -> Result<(), StartError> {
         if row.position < checkpoint.lsn {
             return identity(format!(
                 "the stored position is {}, but events were already published up to {}: the database is a restored or older copy",
                 row.position, checkpoint.lsn
             ));
         }
-        if row.epoch < checkpoint.epoch || (row.epoch == checkpoint.epoch && row.instance != checkpoint.instance) {
+        if row.epoch < checkpoint.epoch
+            || (row.epoch == checkpoint.epoch && row.instance != checkpoint.instance)
+        {
             return identity(format!(
                 "epoch {} was claimed by worker {} on a copy of this database: this server is the original or another clone, and only one of them may publish",
                 checkpoint.epoch, checkpoint.instance
@@ -476,7 +574,10 @@ impl Slot {
     /// Returns why the worker cannot use this kind of slot, or `None` if it can.
     pub fn kind_mismatch(&self, name: &str, database: &str) -> Option<String> {
         if self.slot_type != "logical" {
-            return Some(format!("replication slot {name} is a {} slot, but a logical slot is required", self.slot_type));
+            return Some(format!(
+                "replication slot {name} is a {} slot, but a logical slot is required",
+                self.slot_type
+            ));
         }
         if self.plugin.as_deref() != Some("pgoutput") {
             return Some(format!(
@@ -491,7 +592,9 @@ impl Slot {
             ));
         }
         if self.temporary {
-            return Some(format!("replication slot {name} is a temporary slot of another session"));
+            return Some(format!(
+                "replication slot {name} is a temporary slot of another session"
+            ));
         }
         if self.two_phase {
             return Some(format!(
@@ -536,7 +639,11 @@ mod tests {
     /// the WAL ends at 200.
     fn world() -> World {
         World {
-            system: System { identifier: "7".into(), timeline: 1, wal_end: lsn(200) },
+            system: System {
+                identifier: "7".into(),
+                timeline: 1,
+                wal_end: lsn(200),
+            },
             history: vec![],
             slot: Some(Slot {
                 plugin: Some("pgoutput".into()),
@@ -594,13 +701,30 @@ mod tests {
     fn starts(edit: impl FnOnce(&mut World), from: u64, phantom: Option<(u64, u64)>) {
         let start = checked(edit).expect("should start");
         let phantom = phantom.map(|(a, b)| (lsn(a), lsn(b)));
-        assert_eq!(start, Start { from: lsn(from), phantom, passing: None });
+        assert_eq!(
+            start,
+            Start {
+                from: lsn(from),
+                phantom,
+                passing: None
+            }
+        );
     }
 
-    fn refuses<T: From<String>>(edit: impl FnOnce(&mut World), kind: fn(T) -> StartError, expected: &str) {
+    fn refuses<T: From<String>>(
+        edit: impl FnOnce(&mut World),
+        kind: fn(T) -> StartError,
+        expected: &str,
+    ) {
         let error = checked(edit).expect_err("should not start");
-        assert_eq!(discriminant(&error), discriminant(&kind(String::new().into())));
-        assert!(error.to_string().contains(expected), "{error} does not say {expected:?}");
+        assert_eq!(
+            discriminant(&error),
+            discriminant(&kind(String::new().into()))
+        );
+        assert!(
+            error.to_string().contains(expected),
+            "{error} does not say {expected:?}"
+        );
     }
 
     const GAP: fn(Explanation) -> StartError = StartError::Gap;
@@ -612,16 +736,29 @@ mod tests {
         starts(|_| {}, 100, None);
         starts(|w| w.held.clear(), 100, None);
         // A server crash loses confirmations that were not checkpointed.
-        starts(|w| w.slot.as_mut().unwrap().confirmed = Some(lsn(40)), 100, None);
+        starts(
+            |w| w.slot.as_mut().unwrap().confirmed = Some(lsn(40)),
+            100,
+            None,
+        );
         // A position write was committed, but its reply was lost.
         starts(|w| w.row().position = lsn(110), 110, None);
         // Another worker advanced the position in the meantime.
-        starts(|w| (w.row().position, w.row().epoch) = (lsn(150), 6), 150, None);
+        starts(
+            |w| (w.row().position, w.row().epoch) = (lsn(150), 6),
+            150,
+            None,
+        );
         // Another worker advanced the position and wrote a witness record.
         let other = |w: &mut World| {
             (w.row().position, w.row().epoch, w.row().instance) = (lsn(150), 6, "b");
-            let witness =
-                Checkpoint { lsn: lsn(140), requested: None, epoch: 6, instance: "b".into(), ..w.held[0].clone() };
+            let witness = Checkpoint {
+                lsn: lsn(140),
+                requested: None,
+                epoch: 6,
+                instance: "b".into(),
+                ..w.held[0].clone()
+            };
             w.held.push(witness);
         };
         starts(other, 150, None);
@@ -635,7 +772,11 @@ mod tests {
 
     #[test]
     fn an_externally_advanced_position_is_refused() {
-        refuses(|w| w.row().position = lsn(111), BY_HAND, "beyond the last position that this worker wrote");
+        refuses(
+            |w| w.row().position = lsn(111),
+            BY_HAND,
+            "beyond the last position that this worker wrote",
+        );
         refuses(
             |w| {
                 w.held.clear();
@@ -648,7 +789,11 @@ mod tests {
 
     #[test]
     fn a_missing_slot_or_row_is_a_gap_unless_both_are_missing() {
-        refuses(|w| (w.slot, w.row) = (None, None), StartError::NotSetUp, "init");
+        refuses(
+            |w| (w.slot, w.row) = (None, None),
+            StartError::NotSetUp,
+            "init",
+        );
         refuses(|w| w.row = None, GAP, "no position row");
         refuses(|w| w.slot = None, GAP, "slot s does not exist");
     }
@@ -657,15 +802,27 @@ mod tests {
     fn a_slot_ahead_of_the_position_is_a_gap_that_names_both() {
         let advance = |w: &mut World| w.slot.as_mut().unwrap().confirmed = Some(lsn(0x1_0000_0000));
         refuses(advance, StartError::Ahead, "(0/64, 1/0]");
-        refuses(|w| (advance(w), w.held.clear()).0, StartError::Ahead, "(0/64, 1/0]");
+        refuses(
+            |w| (advance(w), w.held.clear()).0,
+            StartError::Ahead,
+            "(0/64, 1/0]",
+        );
     }
 
     #[test]
     fn lost_busy_and_unsuitable_slots_have_distinct_errors() {
         let slot = |edit: fn(&mut Slot)| move |w: &mut World| edit(w.slot.as_mut().unwrap());
         refuses(slot(|s| s.wal_status = Some("lost".into())), GAP, "is lost");
-        refuses(slot(|s| s.invalidation_reason = Some("idle_timeout".into())), GAP, "idle_timeout");
-        refuses(slot(|s| s.active_pid = Some(42)), StartError::NotYet, "previous connection");
+        refuses(
+            slot(|s| s.invalidation_reason = Some("idle_timeout".into())),
+            GAP,
+            "idle_timeout",
+        );
+        refuses(
+            slot(|s| s.active_pid = Some(42)),
+            StartError::NotYet,
+            "previous connection",
+        );
         let by = |holder: &'static str| {
             move |w: &mut World| {
                 w.held.clear();
@@ -673,25 +830,53 @@ mod tests {
                 (slot.active_pid, slot.holder) = (Some(42), Some(holder.to_owned()));
             }
         };
-        refuses(by(WORKER_NAME), StartError::InUse, "PID 42, last claimed by a");
-        refuses(by("psql"), StartError::NotYet, "not an outbox-tailer worker");
-        refuses(slot(|s| s.plugin = Some("test_decoding".into())), GAP, "test_decoding");
+        refuses(
+            by(WORKER_NAME),
+            StartError::InUse,
+            "PID 42, last claimed by a",
+        );
+        refuses(
+            by("psql"),
+            StartError::NotYet,
+            "not an outbox-tailer worker",
+        );
+        refuses(
+            slot(|s| s.plugin = Some("test_decoding".into())),
+            GAP,
+            "test_decoding",
+        );
         refuses(slot(|s| s.slot_type = "physical".into()), GAP, "physical");
-        refuses(slot(|s| s.database = Some("other".into())), GAP, "database other");
+        refuses(
+            slot(|s| s.database = Some("other".into())),
+            GAP,
+            "database other",
+        );
         refuses(slot(|s| s.two_phase = true), GAP, "two_phase");
     }
 
     #[test]
     fn another_server_and_restored_copies_are_refused() {
-        refuses(|w| w.system.identifier = "8".into(), IDENTITY, "system identifier 8");
-        refuses(|w| w.held[0].lsn = lsn(120), IDENTITY, "restored or older copy");
+        refuses(
+            |w| w.system.identifier = "8".into(),
+            IDENTITY,
+            "system identifier 8",
+        );
+        refuses(
+            |w| w.held[0].lsn = lsn(120),
+            IDENTITY,
+            "restored or older copy",
+        );
         refuses(
             |w| (w.held[0].lsn, w.system.wal_end) = (lsn(100), lsn(99)),
             BY_HAND,
             "beyond the end of the server's WAL (0/63)",
         );
         refuses(|w| w.held[0].timeline = 2, IDENTITY, "older copy");
-        refuses(|w| (w.held[0].lsn, w.slot) = (lsn(120), None), IDENTITY, "restored or older copy");
+        refuses(
+            |w| (w.held[0].lsn, w.slot) = (lsn(120), None),
+            IDENTITY,
+            "restored or older copy",
+        );
         refuses(|w| w.row().timeline = 3, IDENTITY, "timeline 3");
     }
 
@@ -731,8 +916,16 @@ mod tests {
 
     #[test]
     fn a_clone_and_its_original_are_distinguished_by_the_epoch() {
-        refuses(|w| w.row().epoch = 4, IDENTITY, "epoch 5 was claimed by worker a on a copy");
-        refuses(|w| w.row().instance = "b", IDENTITY, "epoch 5 was claimed by worker a on a copy");
+        refuses(
+            |w| w.row().epoch = 4,
+            IDENTITY,
+            "epoch 5 was claimed by worker a on a copy",
+        );
+        refuses(
+            |w| w.row().instance = "b",
+            IDENTITY,
+            "epoch 5 was claimed by worker a on a copy",
+        );
     }
 
     #[test]
@@ -765,7 +958,11 @@ mod tests {
             })
         };
         assert_eq!(start(None).unwrap().from, lsn(130));
-        assert_eq!(start(Some(99)).unwrap().from, lsn(130), "the position row was replicated together with the event");
+        assert_eq!(
+            start(Some(99)).unwrap().from,
+            lsn(130),
+            "the position row was replicated together with the event"
+        );
         let gap = start(Some(120)).unwrap_err();
         assert!(
             matches!(&gap, StartError::Gap(_))

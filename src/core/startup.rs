@@ -3,11 +3,11 @@
 //! The worker and the simulator (`tests/sim`) do the I/O and ask [`Startup`] for each next step.
 //! Another worker, an operator or a failover can intervene between any two steps.
 
-use crate::core::flush::Flush;
-use crate::core::session_state::{SessionLimits, SessionSummary, SessionState};
 use crate::core::event_position::Lsn;
+use crate::core::flush::Flush;
 use crate::core::relay::Relay;
-use crate::core::start_check::{Checkpoint, StartError, Persisted, Server, Slot, Start, System};
+use crate::core::session_state::{SessionLimits, SessionState, SessionSummary};
+use crate::core::start_check::{Checkpoint, Persisted, Server, Slot, Start, StartError, System};
 
 /// The next action that the caller of [`Startup::next_step`] must perform. Where a step has a
 /// result, its description names the [`Startup`] method that receives it.
@@ -200,15 +200,27 @@ pub struct Claim {
 impl Observations {
     fn new(checkpoints: Vec<Checkpoint>) -> Self {
         let zero = Lsn::from(0);
-        let system = System { identifier: String::new(), timeline: 0, wal_end: zero };
+        let system = System {
+            identifier: String::new(),
+            timeline: 0,
+            wal_end: zero,
+        };
         Observations {
             steps: 0,
             slot: None,
             row: None,
-            server: Server { database: String::new(), system, history: Vec::new() },
+            server: Server {
+                database: String::new(),
+                system,
+                history: Vec::new(),
+            },
             checkpoints,
             walsender: None,
-            start: Start { from: zero, phantom: None, passing: None },
+            start: Start {
+                from: zero,
+                phantom: None,
+                passing: None,
+            },
         }
     }
 }
@@ -242,7 +254,13 @@ impl<C> Startup<C> {
     /// before the slot is acquired, and again before the position row is claimed.
     pub fn next_step(&mut self) -> Result<Step, StartError> {
         let holds_slot = self.observed.walsender.is_some();
-        while !self.fences && holds_slot && matches!(STEPS.get(self.observed.steps), Some(Step::Fence | Step::Witness)) {
+        while !self.fences
+            && holds_slot
+            && matches!(
+                STEPS.get(self.observed.steps),
+                Some(Step::Fence | Step::Witness)
+            )
+        {
             self.observed.steps += 1;
         }
         let step = *STEPS.get(self.observed.steps).unwrap_or(&Step::Begin);
@@ -256,8 +274,14 @@ impl<C> Startup<C> {
     fn run_start_check(&mut self) -> Result<(), StartError> {
         let observed = &self.observed;
         let row = observed.row.as_ref().map(OwnedPositionRow::persisted);
-        let result = observed.server.check_start(&self.slot_name, observed.slot.as_ref(), row, &observed.checkpoints);
-        let is_witness_pending = self.has_witness && !STEPS[..observed.steps].contains(&Step::Witness);
+        let result = observed.server.check_start(
+            &self.slot_name,
+            observed.slot.as_ref(),
+            row,
+            &observed.checkpoints,
+        );
+        let is_witness_pending =
+            self.has_witness && !STEPS[..observed.steps].contains(&Step::Witness);
         match result {
             // The witness record might prove that a worker confirmed this LSN, but Kafka is only
             // read later.
@@ -275,7 +299,11 @@ impl<C> Startup<C> {
     /// Records the id of the latest operator decision. `started_over` means that an operator has
     /// set a new start position since the previous startup.
     pub fn decided(&mut self, newest: i64, started_over: bool) {
-        if self.decision.replace(newest).is_some_and(|before| before != newest) {
+        if self
+            .decision
+            .replace(newest)
+            .is_some_and(|before| before != newest)
+        {
             self.changed = None;
         }
         if started_over {
@@ -290,7 +318,9 @@ impl<C> Startup<C> {
     pub fn slot(&mut self, mut now: Option<Slot>) -> Result<(), StartError> {
         if let (Some(slot), Some(walsender)) = (&mut now, self.observed.walsender) {
             if slot.active_pid != Some(walsender) {
-                return not_yet("the SQL connection and the replication connection reached different servers");
+                return not_yet(
+                    "the SQL connection and the replication connection reached different servers",
+                );
             }
             slot.active_pid = None;
         }
@@ -302,15 +332,22 @@ impl<C> Startup<C> {
     /// read it, or if it advanced after replication started.
     pub fn row(&mut self, now: Option<Persisted<'_>>) -> Result<(), StartError> {
         if let Some(before) = &self.observed.row {
-            let unmoved = |now: Persisted<'_>| (now.epoch, now.position) == (before.epoch, before.position);
+            let unmoved =
+                |now: Persisted<'_>| (now.epoch, now.position) == (before.epoch, before.position);
             if self.observed.walsender.is_some() && !now.is_some_and(unmoved) {
-                return not_yet("another worker advanced the position while this worker was starting");
+                return not_yet(
+                    "another worker advanced the position while this worker was starting",
+                );
             }
-            let Some(now) = now else { return not_yet("the position row was deleted while this worker was starting") };
+            let Some(now) = now else {
+                return not_yet("the position row was deleted while this worker was starting");
+            };
             if now.epoch != before.epoch {
                 // `init --accept-kafka` also changes the epoch, and the partition counts read
                 // earlier would be stale.
-                return not_yet("the position row was claimed by another worker or modified while this worker was starting");
+                return not_yet(
+                    "the position row was claimed by another worker or modified while this worker was starting",
+                );
             }
         }
         if let (Some(checkpoint), Some(now)) = (&self.last_checkpoint, now)
@@ -332,7 +369,9 @@ impl<C> Startup<C> {
     }
 
     pub fn witness(&mut self, witness: Option<Checkpoint>) {
-        self.observed.checkpoints.truncate(self.last_checkpoint.iter().len()); // replaces a witness record that this startup read earlier
+        self.observed
+            .checkpoints
+            .truncate(self.last_checkpoint.iter().len()); // replaces a witness record that this startup read earlier
         self.observed.checkpoints.extend(witness);
     }
 
@@ -353,7 +392,12 @@ impl<C> Startup<C> {
     /// Returns the highest epoch in any checkpoint. It can exceed the position row's if a failed
     /// primary issued it.
     pub fn known_epoch(&self) -> i64 {
-        self.observed.checkpoints.iter().map(|checkpoint| checkpoint.epoch).max().unwrap_or(0)
+        self.observed
+            .checkpoints
+            .iter()
+            .map(|checkpoint| checkpoint.epoch)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Records that this worker has claimed the position row, and returns the session's initial
@@ -363,11 +407,18 @@ impl<C> Startup<C> {
     /// the start position. The new checkpoint vouches for that position after a failover, even if
     /// no session follows, so it must include `kept`.
     pub fn claimed(&mut self, epoch: i64, instance: String, kept: Option<Lsn>) -> Claim {
-        let Server { system, history, .. } = &self.observed.server;
+        let Server {
+            system, history, ..
+        } = &self.observed.server;
         let position = self.observed.start.from;
         // An event at or after the start position belongs to a history that was lost.
-        let known =
-            self.observed.checkpoints.iter().filter_map(|checkpoint| checkpoint.set_aside).filter(|lsn| *lsn < position).max();
+        let known = self
+            .observed
+            .checkpoints
+            .iter()
+            .filter_map(|checkpoint| checkpoint.set_aside)
+            .filter(|lsn| *lsn < position)
+            .max();
         let record = Checkpoint {
             system_identifier: system.identifier.clone(),
             timeline: system.timeline,
@@ -377,16 +428,33 @@ impl<C> Startup<C> {
             epoch,
             instance,
             set_aside: known.max(kept),
-            published: self.observed.checkpoints.iter().rev().find_map(|checkpoint| checkpoint.published.clone()),
+            published: self
+                .observed
+                .checkpoints
+                .iter()
+                .rev()
+                .find_map(|checkpoint| checkpoint.published.clone()),
         };
-        self.last_checkpoint = Some(Checkpoint { requested: Some(position), published: None, ..record.clone() });
+        self.last_checkpoint = Some(Checkpoint {
+            requested: Some(position),
+            published: None,
+            ..record.clone()
+        });
         // The witness record must have the new epoch before any LSN is confirmed to the slot.
         let witnessed = self.has_witness.then_some(Lsn::from(0));
-        Claim { record, flush: Flush::new(position, witnessed) }
+        Claim {
+            record,
+            flush: Flush::new(position, witnessed),
+        }
     }
 
     /// Creates the state of the streaming session, once the position row is claimed.
-    pub fn session_state(&self, relay: Relay, Claim { record, flush }: Claim, limits: SessionLimits) -> SessionState {
+    pub fn session_state(
+        &self,
+        relay: Relay,
+        Claim { record, flush }: Claim,
+        limits: SessionLimits,
+    ) -> SessionState {
         let mut line = SessionState::new(relay, flush, limits);
         line.set_checkpoint(record);
         if self.one_by_one {
@@ -412,8 +480,20 @@ fn not_yet(why: &str) -> Result<(), StartError> {
 
 impl OwnedPositionRow {
     fn persisted(&self) -> Persisted<'_> {
-        let OwnedPositionRow { system_identifier, timeline, position, epoch, instance } = self;
-        Persisted { system_identifier, timeline: *timeline, position: *position, epoch: *epoch, instance }
+        let OwnedPositionRow {
+            system_identifier,
+            timeline,
+            position,
+            epoch,
+            instance,
+        } = self;
+        Persisted {
+            system_identifier,
+            timeline: *timeline,
+            position: *position,
+            epoch: *epoch,
+            instance,
+        }
     }
 }
 
@@ -435,7 +515,13 @@ mod tests {
 
     fn row(epoch: i64, position: u64) -> Option<Persisted<'static>> {
         let position = Lsn::from(position);
-        Some(Persisted { system_identifier: "7", timeline: 1, position, epoch, instance: "a" })
+        Some(Persisted {
+            system_identifier: "7",
+            timeline: 1,
+            position,
+            epoch,
+            instance: "a",
+        })
     }
 
     /// Returns a startup that follows a session of epoch 5, which a publication change ended.
@@ -445,7 +531,12 @@ mod tests {
         startup.claimed(5, "a".to_owned(), None);
         let persisted = Lsn::from(100);
         let requested = Lsn::from(110);
-        startup.ended(SessionSummary { persisted, requested, set_aside: None, batch_refused: false });
+        startup.ended(SessionSummary {
+            persisted,
+            requested,
+            set_aside: None,
+            batch_refused: false,
+        });
         startup.changed = Some("altered");
         startup.begin();
         startup
@@ -475,7 +566,11 @@ mod tests {
         startup.decided(3, true);
         assert_eq!(startup.known_epoch(), 0);
         startup.begin();
-        assert_eq!(startup.known_epoch(), 0, "the next startup does not restore the discarded checkpoint");
+        assert_eq!(
+            startup.known_epoch(),
+            0,
+            "the next startup does not restore the discarded checkpoint"
+        );
     }
 
     #[test]

@@ -108,7 +108,12 @@ impl TopicPattern {
     pub fn constant(topic: &str) -> Self {
         let text = topic.to_owned();
         let fixed = Some(topic.to_owned());
-        TopicPattern { parts: vec![TemplatePart::Text(text)], rewrite: None, allowed: None, fixed }
+        TopicPattern {
+            parts: vec![TemplatePart::Text(text)],
+            rewrite: None,
+            allowed: None,
+            fixed,
+        }
     }
 
     /// Parses a template in which `{column}` stands for that column's value. The error describes
@@ -117,7 +122,9 @@ impl TopicPattern {
         let mut parts = Vec::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('{') {
-            let (column, after) = after.split_once('}').ok_or("the topic template has a { without a closing }")?;
+            let (column, after) = after
+                .split_once('}')
+                .ok_or("the topic template has a { without a closing }")?;
             if column.is_empty() {
                 return Err("the topic template has a {} without a column name".to_owned());
             }
@@ -137,7 +144,12 @@ impl TopicPattern {
             [TemplatePart::Text(text)] => Some(text.clone()),
             _ => None,
         };
-        Ok(TopicPattern { parts, rewrite: None, allowed: None, fixed })
+        Ok(TopicPattern {
+            parts,
+            rewrite: None,
+            allowed: None,
+            fixed,
+        })
     }
 
     /// Adds a rewrite like that of Kafka's `RegexRouter`. `replacement` may contain `$1`, `${name}`
@@ -148,14 +160,26 @@ impl TopicPattern {
         let whole = whole.map_err(|e| last_line(&e.to_string()))?;
         let first = first.map_err(|e| last_line(&e.to_string()))?;
         let replacement = pieces(replacement, &first)?;
-        let mut pattern = TopicPattern { rewrite: Some(Rewrite { whole, first, replacement }), ..self };
-        pattern.fixed = pattern.fixed.map(|text| rewritten(pattern.rewrite.as_ref(), &text));
+        let mut pattern = TopicPattern {
+            rewrite: Some(Rewrite {
+                whole,
+                first,
+                replacement,
+            }),
+            ..self
+        };
+        pattern.fixed = pattern
+            .fixed
+            .map(|text| rewritten(pattern.rewrite.as_ref(), &text));
         Ok(pattern)
     }
 
     #[must_use]
     pub fn only(self, topics: impl IntoIterator<Item = String>) -> Self {
-        TopicPattern { allowed: Some(Arc::new(topics.into_iter().collect())), ..self }
+        TopicPattern {
+            allowed: Some(Arc::new(topics.into_iter().collect())),
+            ..self
+        }
     }
 
     /// Checks that the constant text can be part of a Kafka topic name. With a rewrite, only the
@@ -164,10 +188,22 @@ impl TopicPattern {
     pub fn check_constant_text(&self) -> Result<(), String> {
         let constant: String = match &self.rewrite {
             Some(rewrite) => (rewrite.replacement.iter())
-                .filter_map(|piece| if let ReplacementPart::Text(text) = piece { Some(&**text) } else { None })
+                .filter_map(|piece| {
+                    if let ReplacementPart::Text(text) = piece {
+                        Some(&**text)
+                    } else {
+                        None
+                    }
+                })
                 .collect(),
             None => (self.parts.iter())
-                .filter_map(|part| if let TemplatePart::Text(text) = part { Some(&**text) } else { None })
+                .filter_map(|part| {
+                    if let TemplatePart::Text(text) = part {
+                        Some(&**text)
+                    } else {
+                        None
+                    }
+                })
                 .collect(),
         };
         match constant.chars().find(|c| !is_legal_char(*c)) {
@@ -175,9 +211,9 @@ impl TopicPattern {
                 "the name contains {c:?} (U+{:04X}), but a Kafka topic name may contain only a-z, A-Z, 0-9, '.', '_' and '-'",
                 u32::from(c)
             )),
-            None if constant.len() > NAME_MAX => {
-                Err(format!("the name is longer than the {NAME_MAX} characters that Kafka allows in a topic name"))
-            }
+            None if constant.len() > NAME_MAX => Err(format!(
+                "the name is longer than the {NAME_MAX} characters that Kafka allows in a topic name"
+            )),
             None => Ok(()),
         }
     }
@@ -199,7 +235,9 @@ impl TopicPattern {
         };
         let first = text(self.parts.first());
         let last = text(self.parts.last());
-        topic.len() >= first.len() + last.len() && topic.starts_with(&first) && topic.ends_with(&last)
+        topic.len() >= first.len() + last.len()
+            && topic.starts_with(&first)
+            && topic.ends_with(&last)
     }
 
     /// Returns the prefix that all of this pattern's topic names share, if it is known.
@@ -225,7 +263,10 @@ impl TopicPattern {
 
     /// Returns the configured list of allowed topics, which is empty if there is no restriction.
     pub fn allowed(&self) -> impl Iterator<Item = &str> {
-        self.allowed.iter().flat_map(|topics| topics.iter()).map(String::as_str)
+        self.allowed
+            .iter()
+            .flat_map(|topics| topics.iter())
+            .map(String::as_str)
     }
 
     /// Returns the topic for a row with these values in [`TopicPattern::columns`]. Fails if a value
@@ -253,7 +294,11 @@ impl TopicPattern {
                 TemplatePart::Text(text) => out.extend_from_slice(text.as_bytes()),
                 TemplatePart::Column(column) => match values.next().flatten() {
                     Some(value) => out.extend_from_slice(value),
-                    None => return Err(Unpublishable::NoTopic { column: column.clone() }),
+                    None => {
+                        return Err(Unpublishable::NoTopic {
+                            column: column.clone(),
+                        });
+                    }
                 },
             }
         }
@@ -262,9 +307,15 @@ impl TopicPattern {
 
     /// Rewrites and validates the output of [`TopicPattern::write`], and returns the topic name.
     pub(super) fn name(&self, text: &[u8]) -> Result<String, Unpublishable> {
-        let illegal = |topic: &str, why| Unpublishable::Topic { topic: topic.to_owned(), why };
+        let illegal = |topic: &str, why| Unpublishable::Topic {
+            topic: topic.to_owned(),
+            why,
+        };
         let Ok(text) = std::str::from_utf8(text) else {
-            return Err(illegal(&String::from_utf8_lossy(text), "is not valid UTF-8"));
+            return Err(illegal(
+                &String::from_utf8_lossy(text),
+                "is not valid UTF-8",
+            ));
         };
         let topic = rewritten(self.rewrite.as_ref(), text);
         if !is_legal(&topic) {
@@ -282,8 +333,12 @@ impl TopicPattern {
 fn rewritten(rewrite: Option<&Rewrite>, text: &str) -> String {
     let matching = rewrite.filter(|rewrite| rewrite.whole.is_match(text));
     let found = matching.and_then(|rewrite| Some((rewrite, rewrite.first.captures(text)?)));
-    let Some((Rewrite { replacement, .. }, found)) = found else { return text.to_owned() };
-    let (begin, end) = found.get(0).map_or((0, text.len()), |all| (all.start(), all.end()));
+    let Some((Rewrite { replacement, .. }, found)) = found else {
+        return text.to_owned();
+    };
+    let (begin, end) = found
+        .get(0)
+        .map_or((0, text.len()), |all| (all.start(), all.end()));
     let mut topic = text[..begin].to_owned();
     for piece in replacement {
         topic.push_str(match piece {
@@ -315,7 +370,10 @@ fn ascii(regex: &str) -> String {
     let mut out = String::with_capacity(regex.len());
     let mut rest = regex;
     while let Some(at) = rest.find('\\') {
-        let end = rest[at + 1..].chars().next().map_or(rest.len(), |escaped| at + 1 + escaped.len_utf8());
+        let end = rest[at + 1..]
+            .chars()
+            .next()
+            .map_or(rest.len(), |escaped| at + 1 + escaped.len_utf8());
         out.push_str(&rest[..at]);
         out.push_str(match &rest[at..end] {
             r"\w" => "[0-9A-Za-z_]",
@@ -333,7 +391,11 @@ fn ascii(regex: &str) -> String {
 }
 
 fn last_line(text: &str) -> String {
-    text.lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned()
+    text.lines()
+        .last()
+        .unwrap_or_default()
+        .trim_start_matches("error: ")
+        .to_owned()
 }
 
 impl std::fmt::Display for TopicPattern {
@@ -357,7 +419,9 @@ fn pieces(text: &str, regex: &Regex) -> Result<Vec<ReplacementPart>, String> {
     while let Some(c) = chars.next() {
         let group = match (c, chars.peek()) {
             ('\\', _) => {
-                let escaped = chars.next().ok_or("the replacement ends with a backslash")?;
+                let escaped = chars
+                    .next()
+                    .ok_or("the replacement ends with a backslash")?;
                 literal(&mut pieces, escaped);
                 continue;
             }
@@ -407,7 +471,9 @@ mod tests {
     use super::*;
 
     fn topic(pattern: &TopicPattern, values: &[&str]) -> Result<String, Unpublishable> {
-        pattern.topic(values.iter().map(|value| Some(value.as_bytes()))).map(Cow::into_owned)
+        pattern
+            .topic(values.iter().map(|value| Some(value.as_bytes())))
+            .map(Cow::into_owned)
     }
 
     #[test]
@@ -416,9 +482,15 @@ mod tests {
         assert_eq!(topic(&pattern, &["Order"]).unwrap(), "outbox.event.Order");
         assert_eq!(pattern.columns().collect::<Vec<_>>(), ["aggregatetype"]);
         assert_eq!(pattern.fixed(), None);
-        assert_eq!(TopicPattern::parse("orders").unwrap().fixed(), Some("orders"));
+        assert_eq!(
+            TopicPattern::parse("orders").unwrap().fixed(),
+            Some("orders")
+        );
         assert!(pattern.may_route_to("outbox.event.x") && !pattern.may_route_to("outbox.even"));
-        assert_eq!(topic(&TopicPattern::parse("{a}-{b}").unwrap(), &["x", "y"]).unwrap(), "x-y");
+        assert_eq!(
+            topic(&TopicPattern::parse("{a}-{b}").unwrap(), &["x", "y"]).unwrap(),
+            "x-y"
+        );
         for wrong in ["a{", "a}", "{}", "{a"] {
             assert!(TopicPattern::parse(wrong).is_err(), "{wrong}");
         }
@@ -427,21 +499,39 @@ mod tests {
     #[test]
     fn a_whole_name_that_matches_is_rewritten_as_java_does() {
         let pattern = |regex, replacement| {
-            TopicPattern::parse("{aggregatetype}").unwrap().rewritten(regex, replacement).unwrap()
+            TopicPattern::parse("{aggregatetype}")
+                .unwrap()
+                .rewritten(regex, replacement)
+                .unwrap()
         };
         let loyalty = pattern(r"com\.example\.loyalty\.(.*)", "loyalty.$1");
-        assert_eq!(topic(&loyalty, &["com.example.loyalty.Voucher"]).unwrap(), "loyalty.Voucher");
+        assert_eq!(
+            topic(&loyalty, &["com.example.loyalty.Voucher"]).unwrap(),
+            "loyalty.Voucher"
+        );
         assert_eq!(topic(&loyalty, &["Tier"]).unwrap(), "Tier");
         let named = pattern("(?<routedByValue>.*)", "outbox.event.${routedByValue}");
         assert_eq!(topic(&named, &["user"]).unwrap(), "outbox.event.user");
-        assert_eq!(topic(&pattern("(.)(.*)", r"$12\-$2"), &["abc"]).unwrap(), "a2-bc");
+        assert_eq!(
+            topic(&pattern("(.)(.*)", r"$12\-$2"), &["abc"]).unwrap(),
+            "a2-bc"
+        );
         // The classes for letters, digits and whitespace match only ASCII.
         for (regex, replacement, text, expected) in [
-            (r"(?<kind>.*?)(Event)?", "alt.${kind}", "OrderEvent", "alt.OrderEvent"),
+            (
+                r"(?<kind>.*?)(Event)?",
+                "alt.${kind}",
+                "OrderEvent",
+                "alt.OrderEvent",
+            ),
             ("(a|ab)", "$1.x", "ab", "a.xb"),
             ("b|a.*", "x", "ab", "x"),
         ] {
-            assert_eq!(topic(&pattern(regex, replacement), &[text]).unwrap(), expected, "{regex}");
+            assert_eq!(
+                topic(&pattern(regex, replacement), &[text]).unwrap(),
+                expected,
+                "{regex}"
+            );
         }
         for (regex, matching, other) in [
             (r"[\w-]+\.(.*)", "gr-2.a", "größe.a"),
@@ -454,19 +544,35 @@ mod tests {
             assert!(topic(&pattern, &[other]).is_err(), "{regex}");
         }
         assert_eq!(topic(&pattern(r"\\d(.*)", "$1"), &[r"\dab"]).unwrap(), "ab");
-        assert!(TopicPattern::parse("{a}").unwrap().rewritten("(", "x").is_err());
-        assert!(TopicPattern::parse("{a}").unwrap().rewritten("a", "$1").is_err());
+        assert!(
+            TopicPattern::parse("{a}")
+                .unwrap()
+                .rewritten("(", "x")
+                .is_err()
+        );
+        assert!(
+            TopicPattern::parse("{a}")
+                .unwrap()
+                .rewritten("a", "$1")
+                .is_err()
+        );
     }
 
     #[test]
     fn an_invalid_or_disallowed_topic_makes_the_event_unpublishable() {
         let pattern = TopicPattern::parse("{t}").unwrap();
         for wrong in ["", "..", "a b", "é", &"x".repeat(250)] {
-            assert!(matches!(topic(&pattern, &[wrong]), Err(Unpublishable::Topic { .. })), "{wrong}");
+            assert!(
+                matches!(topic(&pattern, &[wrong]), Err(Unpublishable::Topic { .. })),
+                "{wrong}"
+            );
         }
         let one = pattern.only(["orders".to_owned()]);
         assert_eq!(topic(&one, &["orders"]).unwrap(), "orders");
         let why = topic(&one, &["Orders"]).unwrap_err().to_string();
-        assert_eq!(why, "destination topic \"Orders\" is not one of the configured topics");
+        assert_eq!(
+            why,
+            "destination topic \"Orders\" is not one of the configured topics"
+        );
     }
 }

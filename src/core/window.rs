@@ -75,7 +75,10 @@ enum Phase {
 impl Window {
     /// Publishes in Kafka transactions from now on. While more events follow, each lasts for `longest`.
     pub fn use_transactions(&mut self, longest: Duration) {
-        self.transaction = Some(KafkaTransaction { longest, ..KafkaTransaction::default() });
+        self.transaction = Some(KafkaTransaction {
+            longest,
+            ..KafkaTransaction::default()
+        });
     }
 
     pub fn is_transactional(&self) -> bool {
@@ -91,7 +94,9 @@ impl Window {
 
     /// Sends each record alone, to find the one that the broker rejects, for as many as may have been in flight with it.
     pub fn send_one_by_one(&mut self) {
-        self.one_by_one = self.limits.map_or(0, |limits| limits.events.saturating_mul(QUEUED_WINDOWS + 1));
+        self.one_by_one = self
+            .limits
+            .map_or(0, |limits| limits.events.saturating_mul(QUEUED_WINDOWS + 1));
     }
 
     /// Ends [`Window::send_one_by_one`] early.
@@ -126,13 +131,22 @@ impl Window {
             table: event.format.table,
             commit_time_micros: event.origin.commit_time_micros,
         });
-        let Some(limits) = self.limits else { return seq };
+        let Some(limits) = self.limits else {
+            return seq;
+        };
         let topic_limit = router.topics.get(routed.topic).limits.topic;
         let topic = self.topic(routed.topic);
-        let exceeds = |limit: Option<usize>| limit.is_some_and(|limit| routed.record.batch_bytes > limit);
-        let is_large =
-            [Some(limits.alone_over_bytes), topic_limit, topic.batch_bytes].into_iter().any(exceeds);
-        let partition = usize::try_from(routed.record.partition).expect("every record has a partition");
+        let exceeds =
+            |limit: Option<usize>| limit.is_some_and(|limit| routed.record.batch_bytes > limit);
+        let is_large = [
+            Some(limits.alone_over_bytes),
+            topic_limit,
+            topic.batch_bytes,
+        ]
+        .into_iter()
+        .any(exceeds);
+        let partition =
+            usize::try_from(routed.record.partition).expect("every record has a partition");
         if topic.used.len() <= partition {
             topic.used.resize(partition + 1, false);
         }
@@ -143,7 +157,10 @@ impl Window {
         self.alone = (is_large || self.one_by_one > 0).then_some(seq);
         self.one_by_one = self.one_by_one.saturating_sub(1);
         if let Some(transaction) = &mut self.transaction {
-            assert!(transaction.phase == Phase::Open, "a record is added to a closed Kafka transaction");
+            assert!(
+                transaction.phase == Phase::Open,
+                "a record is added to a closed Kafka transaction"
+            );
             transaction.since.get_or_insert(now);
         }
         seq
@@ -154,7 +171,10 @@ impl Window {
         match &mut self.transaction {
             None => self.progress.acked(seq),
             Some(transaction) => {
-                let event = self.progress.in_flight(seq).expect("an acknowledged event is in flight");
+                let event = self
+                    .progress
+                    .in_flight(seq)
+                    .expect("an acknowledged event is in flight");
                 transaction.acknowledged_events += 1;
                 transaction.acknowledged_bytes += event.bytes as usize;
             }
@@ -175,7 +195,8 @@ impl Window {
     pub(super) fn unacknowledged(&self) -> (usize, usize) {
         let transaction = self.transaction.as_ref();
         (
-            self.progress.in_flight_events() - transaction.map_or(0, |open| open.acknowledged_events),
+            self.progress.in_flight_events()
+                - transaction.map_or(0, |open| open.acknowledged_events),
             self.progress.in_flight_bytes() - transaction.map_or(0, |open| open.acknowledged_bytes),
         )
     }
@@ -184,36 +205,60 @@ impl Window {
     pub(super) fn has_capacity(&self) -> bool {
         let (events, bytes) = self.unacknowledged();
         (events == 0 || self.alone.is_none())
-            && self.limits.is_none_or(|limits| events < limits.events && bytes < limits.bytes)
+            && self
+                .limits
+                .is_none_or(|limits| events < limits.events && bytes < limits.bytes)
             && !self.is_closed()
     }
 
     /// Returns whether too much is queued behind the oldest event in flight.
     pub(super) fn is_full(&self) -> bool {
-        let windows = if self.is_transactional() { TRANSACTION_WINDOWS } else { QUEUED_WINDOWS };
-        self.limits.is_some_and(|limits| self.progress.queued() >= limits.events.saturating_mul(windows))
+        let windows = if self.is_transactional() {
+            TRANSACTION_WINDOWS
+        } else {
+            QUEUED_WINDOWS
+        };
+        self.limits
+            .is_some_and(|limits| self.progress.queued() >= limits.events.saturating_mul(windows))
     }
 
     /// Returns when the open Kafka transaction is to end at the latest, if it has events.
     pub(super) fn commit_due(&self) -> Option<Duration> {
-        let open = self.transaction.as_ref().filter(|transaction| transaction.phase == Phase::Open)?;
-        Some(open.since? + if open.is_caught_up { Duration::ZERO } else { open.longest })
+        let open = self
+            .transaction
+            .as_ref()
+            .filter(|transaction| transaction.phase == Phase::Open)?;
+        Some(
+            open.since?
+                + if open.is_caught_up {
+                    Duration::ZERO
+                } else {
+                    open.longest
+                },
+        )
     }
 
     /// Returns whether the open Kafka transaction has lasted long enough, or is full.
     pub fn is_commit_due(&self, now: Duration) -> bool {
-        self.commit_due().is_some_and(|due| due <= now || self.is_full())
+        self.commit_due()
+            .is_some_and(|due| due <= now || self.is_full())
     }
 
     /// Accepts no more records until the Kafka transaction is committed.
     pub(super) fn close(&mut self) {
-        if let Some(transaction) = self.transaction.as_mut().filter(|open| open.phase == Phase::Open) {
+        if let Some(transaction) = self
+            .transaction
+            .as_mut()
+            .filter(|open| open.phase == Phase::Open)
+        {
             transaction.phase = Phase::Closed;
         }
     }
 
     fn is_closed(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.phase != Phase::Open)
+        self.transaction
+            .as_ref()
+            .is_some_and(|transaction| transaction.phase != Phase::Open)
     }
 
     /// Returns `true` once, when the Kafka transaction is closed and all of its events are acknowledged.
@@ -222,15 +267,28 @@ impl Window {
     /// without the events that it reports as published.
     pub(super) fn begin_commit(&mut self) -> bool {
         let is_acknowledged = self.unacknowledged().0 == 0;
-        let ready = self.transaction.as_mut().filter(|open| open.phase == Phase::Closed && is_acknowledged);
-        ready.map(|transaction| transaction.phase = Phase::Committing).is_some()
+        let ready = self
+            .transaction
+            .as_mut()
+            .filter(|open| open.phase == Phase::Closed && is_acknowledged);
+        ready
+            .map(|transaction| transaction.phase = Phase::Committing)
+            .is_some()
     }
 
     /// Notes that the Kafka transaction is committed, and with it every event in flight.
     pub fn committed(&mut self) {
-        if let Some(KafkaTransaction { longest, is_caught_up, .. }) = self.transaction {
-            self.transaction =
-                Some(KafkaTransaction { longest, is_caught_up, ..KafkaTransaction::default() });
+        if let Some(KafkaTransaction {
+            longest,
+            is_caught_up,
+            ..
+        }) = self.transaction
+        {
+            self.transaction = Some(KafkaTransaction {
+                longest,
+                is_caught_up,
+                ..KafkaTransaction::default()
+            });
         }
         self.progress.committed();
     }

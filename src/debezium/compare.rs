@@ -22,7 +22,7 @@ use crate::core::event::Time;
 use crate::core::pgoutput::{self, Relation};
 use crate::core::plural::{counted, counted_as};
 use crate::core::router::{ID_HEADER, Limits, Record, TopicMetadata};
-use crate::core::routing::{RoutingDecision, RouterOptions, Router};
+use crate::core::routing::{Router, RouterOptions, RoutingDecision};
 use crate::core::row::{self, Event, EventOrigin};
 use crate::core::topics::TopicPattern;
 use crate::core::{Outbox, RelayError, Source, Sources};
@@ -100,12 +100,20 @@ impl std::fmt::Display for RecordComparison {
             return write!(f, "compared no records: {}", visible(why));
         }
         let topics: Vec<&str> = self.topics.iter().take(SHOWN).map(String::as_str).collect();
-        let more = if self.topics.len() > SHOWN { ", ..." } else { "" };
+        let more = if self.topics.len() > SHOWN {
+            ", ..."
+        } else {
+            ""
+        };
         let topics = format!("{}{more}", topics.join(", "));
         match (self.rows, self.records, self.differ) {
             (0, ..) => write!(f, "compared no records: the outbox has no rows"),
             (rows, ..) if self.topics.is_empty() => {
-                write!(f, "compared no records: no topic exists for the newest {}", counted(rows, "outbox row"))
+                write!(
+                    f,
+                    "compared no records: no topic exists for the newest {}",
+                    counted(rows, "outbox row")
+                )
             }
             (rows, 0, _) => write!(
                 f,
@@ -136,7 +144,10 @@ impl std::fmt::Display for RecordComparison {
 
 impl RecordComparison {
     pub(crate) fn failed(e: &Error) -> Self {
-        RecordComparison { failed: Some(e.line()), ..RecordComparison::default() }
+        RecordComparison {
+            failed: Some(e.line()),
+            ..RecordComparison::default()
+        }
     }
 
     /// Returns whether at least one record was compared and none differed.
@@ -161,7 +172,12 @@ pub(crate) async fn compare(
         let rows = newest(client, table, &columns).await?;
         let theirs = theirs(table).unwrap_or_else(|| table.topic.clone());
         read.push(TableSample {
-            ours: Source { outbox: table.outbox.clone(), oid: OID, shared: None, columns },
+            ours: Source {
+                outbox: table.outbox.clone(),
+                oid: OID,
+                shared: None,
+                columns,
+            },
             theirs,
             rows,
         });
@@ -176,7 +192,9 @@ async fn newest(client: &mut Client, table: &TableConfig, columns: &[Column]) ->
     let failed = |e| sql_error("could not read the outbox table", e);
     let transaction = client.transaction().await.map_err(failed)?;
     reading::disable_timeouts(&transaction).await?;
-    let values = columns.iter().map(|column| text(&format!("r.{}", escape_identifier(&column.name))));
+    let values = columns
+        .iter()
+        .map(|column| text(&format!("r.{}", escape_identifier(&column.name))));
     let sql = format!(
         "SELECT {} FROM {} r ORDER BY age(r.xmin), r.ctid DESC LIMIT {ROWS}",
         values.collect::<Vec<_>>().join(", "),
@@ -196,9 +214,13 @@ fn compare_with_topics(kafka: &KafkaConfig, tables: &[TableSample]) -> Result<Re
     let mut count = |topic: &str| {
         *partitions.entry(topic.to_owned()).or_insert_with(|| {
             let metadata = reader.fetch_metadata(Some(topic), METADATA_TIMEOUT).ok()?;
-            let found =
-                metadata.topics().iter().find(|found| found.name() == topic && found.error().is_none())?;
-            i32::try_from(found.partitions().len()).ok().filter(|count| *count > 0)
+            let found = metadata
+                .topics()
+                .iter()
+                .find(|found| found.name() == topic && found.error().is_none())?;
+            i32::try_from(found.partitions().len())
+                .ok()
+                .filter(|count| *count > 0)
         })
     };
     let mut compared = RecordComparison::default();
@@ -209,16 +231,32 @@ fn compare_with_topics(kafka: &KafkaConfig, tables: &[TableSample]) -> Result<Re
         debezium.outbox.topic = theirs.clone();
         for row in rows {
             let message = expected_record(ours, row, &mut count);
-            let topic = expected_record(&debezium, row, &mut count).map(|message| message.topic).unwrap_or_default();
+            let topic = expected_record(&debezium, row, &mut count)
+                .map(|message| message.topic)
+                .unwrap_or_default();
             let expanded = matches!(ours.outbox.payload_form, Format::Expanded { .. });
-            written.push(ExpectedRecord { topic, id: id(ours, row), message, expanded });
+            written.push(ExpectedRecord {
+                topic,
+                id: id(ours, row),
+                message,
+                expanded,
+            });
         }
     }
-    compared.topics =
-        written.iter().map(|written| written.topic.clone()).filter(|topic| !topic.is_empty()).collect();
-    let has_time = tables.iter().any(|table| matches!(table.ours.outbox.timestamp, Time::Column(..)));
+    compared.topics = written
+        .iter()
+        .map(|written| written.topic.clone())
+        .filter(|topic| !topic.is_empty())
+        .collect();
+    let has_time = tables
+        .iter()
+        .any(|table| matches!(table.ours.outbox.timestamp, Time::Column(..)));
     let mut found = HashMap::new();
-    for topic in compared.topics.iter().filter(|topic| count(topic).is_some()) {
+    for topic in compared
+        .topics
+        .iter()
+        .filter(|topic| count(topic).is_some())
+    {
         read_topic(kafka, topic, ReadStart::Last(MESSAGES), |message| {
             let message = from_debezium(message, has_time);
             let named = message.headers.iter().find(|(name, _)| name == ID_HEADER);
@@ -228,7 +266,9 @@ fn compare_with_topics(kafka: &KafkaConfig, tables: &[TableSample]) -> Result<Re
         })?;
     }
     for written in written {
-        let Some(theirs) = found.get_mut(&(written.topic.clone(), written.id.clone())) else { continue };
+        let Some(theirs) = found.get_mut(&(written.topic.clone(), written.id.clone())) else {
+            continue;
+        };
         compared.records += 1;
         if let Ok(ours) = &written.message
             && written.expanded
@@ -237,17 +277,24 @@ fn compare_with_topics(kafka: &KafkaConfig, tables: &[TableSample]) -> Result<Re
             theirs.value.clone_from(&ours.value);
             compared.reordered += 1;
         }
-        let Some(what) = difference(theirs, written.message.as_ref()) else { continue };
+        let Some(what) = difference(theirs, written.message.as_ref()) else {
+            continue;
+        };
         compared.differ += 1;
         if compared.differences.len() < SHOWN {
-            compared.differences.push((format!("event {} in {}", written.id, written.topic), what));
+            compared
+                .differences
+                .push((format!("event {} in {}", written.id, written.topic), what));
         }
     }
     Ok(compared)
 }
 
 fn id(source: &Source, row: &Row) -> String {
-    let at = source.columns.iter().position(|column| source.outbox.id.0.contains(&column.name));
+    let at = source
+        .columns
+        .iter()
+        .position(|column| source.outbox.id.0.contains(&column.name));
     let id: Option<&[u8]> = at.and_then(|at| row.get(at));
     String::from_utf8_lossy(id.unwrap_or_default()).into_owned()
 }
@@ -257,25 +304,52 @@ fn expected_record(
     row: &Row,
     count: &mut impl FnMut(&str) -> Option<i32>,
 ) -> std::result::Result<ComparedRecord, String> {
-    let sources = Sources { tables: vec![source.clone()], topics: Vec::new() };
+    let sources = Sources {
+        tables: vec![source.clone()],
+        topics: Vec::new(),
+    };
     let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
-    let column = |column: &Column| pgoutput::Column { name: column.name.clone(), type_oid: column.type_oid };
+    let column = |column: &Column| pgoutput::Column {
+        name: column.name.clone(),
+        type_oid: column.type_oid,
+    };
     let Outbox { schema, table, .. } = source.outbox.clone();
-    let relation =
-        Relation { oid: OID, schema, name: table, columns: source.columns.iter().map(column).collect() };
-    let format = driver.router.bind(relation).expect("the source has this OID").map_err(|e| e.to_string())?;
+    let relation = Relation {
+        oid: OID,
+        schema,
+        name: table,
+        columns: source.columns.iter().map(column).collect(),
+    };
+    let format = driver
+        .router
+        .bind(relation)
+        .expect("the source has this OID")
+        .map_err(|e| e.to_string())?;
     let values: Vec<Option<&[u8]>> = (0..source.columns.len()).map(|at| row.get(at)).collect();
-    let event = Event::new(&format, row::RawRow::Values(&values), EventOrigin::stored(1, 0))
-        .expect("one value for each column");
+    let event = Event::new(
+        &format,
+        row::RawRow::Values(&values),
+        EventOrigin::stored(1, 0),
+    )
+    .expect("one value for each column");
     if let RoutingDecision::NeedsTopic(name) = driver.preview(&event) {
         let partitions = count(&name).ok_or_else(|| format!("topic {name} does not exist"))?;
-        let limits = Limits { topic: None, client: usize::MAX, compressed: false };
-        driver.router.add_topic(TopicMetadata { name, partitions, limits });
+        let limits = Limits {
+            topic: None,
+            client: usize::MAX,
+            compressed: false,
+        };
+        driver.router.add_topic(TopicMetadata {
+            name,
+            partitions,
+            limits,
+        });
     }
     match driver.preview(&event) {
-        RoutingDecision::Publish(routed) => {
-            Ok(from_worker(&routed.record, matches!(source.outbox.timestamp, Time::Column(..))))
-        }
+        RoutingDecision::Publish(routed) => Ok(from_worker(
+            &routed.record,
+            matches!(source.outbox.timestamp, Time::Column(..)),
+        )),
         RoutingDecision::Unpublishable(poison) => Err(RelayError::Poison(poison).to_string()),
         _ => unreachable!("the topic is known, and no event is skipped or quarantined"),
     }
@@ -288,21 +362,30 @@ fn from_worker(record: &Record<'_>, has_time: bool) -> ComparedRecord {
         partition: record.partition,
         key: record.has_key.then(|| record.key.to_vec()),
         value: bytes(record.value),
-        headers: record.headers.iter().map(|(name, value)| ((*name).to_owned(), bytes(*value))).collect(),
+        headers: record
+            .headers
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), bytes(*value)))
+            .collect(),
         timestamp_ms: record.timestamp_ms.filter(|_| has_time),
     }
 }
 
 fn from_debezium(message: &BorrowedMessage<'_>, has_time: bool) -> ComparedRecord {
     let bytes = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
-    let headers = message.headers().into_iter().flat_map(|headers| headers.iter());
+    let headers = message
+        .headers()
+        .into_iter()
+        .flat_map(|headers| headers.iter());
     let headers = headers.filter(|header| !header.key.starts_with(CONTEXT));
     ComparedRecord {
         topic: message.topic().to_owned(),
         partition: message.partition(),
         key: bytes(message.key()),
         value: bytes(message.payload()),
-        headers: headers.map(|header| (header.key.to_owned(), bytes(header.value))).collect(),
+        headers: headers
+            .map(|header| (header.key.to_owned(), bytes(header.value)))
+            .collect(),
         timestamp_ms: message.timestamp().to_millis().filter(|_| has_time),
     }
 }
@@ -346,16 +429,26 @@ fn sort_fields(schema: &mut Value) {
 }
 
 /// Describes the first part in which the two records differ, or returns `None` if they are equal.
-fn difference(theirs: &ComparedRecord, ours: std::result::Result<&ComparedRecord, &String>) -> Option<String> {
+fn difference(
+    theirs: &ComparedRecord,
+    ours: std::result::Result<&ComparedRecord, &String>,
+) -> Option<String> {
     let ours = match ours {
         Ok(ours) => ours,
         Err(why) => return Some(why.clone()),
     };
     if theirs.topic != ours.topic {
-        return Some(format!("outbox-tailer would write it to topic {}", ours.topic));
+        return Some(format!(
+            "outbox-tailer would write it to topic {}",
+            ours.topic
+        ));
     }
     if theirs.key != ours.key {
-        return Some(side_by_side("key", theirs.key.as_deref(), ours.key.as_deref()));
+        return Some(side_by_side(
+            "key",
+            theirs.key.as_deref(),
+            ours.key.as_deref(),
+        ));
     }
     // A record without a key can go to any partition.
     if theirs.partition != ours.partition && theirs.key.is_some() {
@@ -365,22 +458,43 @@ fn difference(theirs: &ComparedRecord, ours: std::result::Result<&ComparedRecord
         ));
     }
     if theirs.value != ours.value {
-        return Some(side_by_side("value", theirs.value.as_deref(), ours.value.as_deref()));
+        return Some(side_by_side(
+            "value",
+            theirs.value.as_deref(),
+            ours.value.as_deref(),
+        ));
     }
     if theirs.headers != ours.headers {
-        let names =
-            |message: &ComparedRecord| message.headers.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>();
+        let names = |message: &ComparedRecord| {
+            message
+                .headers
+                .iter()
+                .map(|(name, _)| name.clone())
+                .collect::<Vec<_>>()
+        };
         let there = names(theirs);
         let here = names(ours);
         if there != here {
-            return Some(format!("Debezium wrote the headers {}, but outbox-tailer would write {}", there.join(", "), here.join(", ")));
+            return Some(format!(
+                "Debezium wrote the headers {}, but outbox-tailer would write {}",
+                there.join(", "),
+                here.join(", ")
+            ));
         }
         let mut pairs = theirs.headers.iter().zip(&ours.headers);
         let ((name, theirs), (_, ours)) = pairs.find(|(theirs, ours)| theirs != ours)?;
-        return Some(side_by_side(&format!("header {name}"), theirs.as_deref(), ours.as_deref()));
+        return Some(side_by_side(
+            &format!("header {name}"),
+            theirs.as_deref(),
+            ours.as_deref(),
+        ));
     }
-    (theirs.timestamp_ms != ours.timestamp_ms)
-        .then(|| format!("Debezium wrote the timestamp {:?}, but outbox-tailer would write {:?}", theirs.timestamp_ms, ours.timestamp_ms))
+    (theirs.timestamp_ms != ours.timestamp_ms).then(|| {
+        format!(
+            "Debezium wrote the timestamp {:?}, but outbox-tailer would write {:?}",
+            theirs.timestamp_ms, ours.timestamp_ms
+        )
+    })
 }
 
 /// Formats both values, starting shortly before the first byte that differs.
@@ -389,16 +503,29 @@ fn side_by_side(part: &str, theirs: Option<&[u8]>, ours: Option<&[u8]>) -> Strin
     const LENGTH: usize = 60;
     let there = theirs.unwrap_or_default();
     let here = ours.unwrap_or_default();
-    let same = there.iter().zip(here).take_while(|(there, here)| there == here).count();
+    let same = there
+        .iter()
+        .zip(here)
+        .take_while(|(there, here)| there == here)
+        .count();
     let from = same.saturating_sub(BEFORE);
     let shown = |bytes: Option<&[u8]>| {
-        let Some(bytes) = bytes else { return "null".to_owned() };
+        let Some(bytes) = bytes else {
+            return "null".to_owned();
+        };
         let end = bytes.len().min(from + LENGTH);
         let before = if from > 0 { "..." } else { "" };
         let after = if end < bytes.len() { "..." } else { "" };
-        format!("{before}{}{after}", String::from_utf8_lossy(&bytes[from.min(end)..end]))
+        format!(
+            "{before}{}{after}",
+            String::from_utf8_lossy(&bytes[from.min(end)..end])
+        )
     };
-    format!("Debezium wrote the {part} {}, but outbox-tailer would write {}", shown(theirs), shown(ours))
+    format!(
+        "Debezium wrote the {part} {}, but outbox-tailer would write {}",
+        shown(theirs),
+        shown(ours)
+    )
 }
 
 #[cfg(test)]
@@ -424,33 +551,60 @@ mod tests {
         let here = message("k", "{\"a\": 1}");
         assert_eq!(difference(&there, Ok(&there)), None);
         let what = difference(&there, Ok(&here)).unwrap();
-        assert_eq!(what, "Debezium wrote the value {\"a\":1}, but outbox-tailer would write {\"a\": 1}");
+        assert_eq!(
+            what,
+            "Debezium wrote the value {\"a\":1}, but outbox-tailer would write {\"a\": 1}"
+        );
         let long = format!("{}x{}", "a".repeat(100), "b".repeat(100));
-        let what = difference(&message("k", &long), Ok(&message("k", &long.replace('x', "y")))).unwrap();
-        assert!(what.contains("...aaaaaaaaaaaaaaaaaaaaxbbb") && what.len() < 220, "{what}");
-        let elsewhere = ComparedRecord { partition: 3, ..there.clone() };
+        let what = difference(
+            &message("k", &long),
+            Ok(&message("k", &long.replace('x', "y"))),
+        )
+        .unwrap();
+        assert!(
+            what.contains("...aaaaaaaaaaaaaaaaaaaaxbbb") && what.len() < 220,
+            "{what}"
+        );
+        let elsewhere = ComparedRecord {
+            partition: 3,
+            ..there.clone()
+        };
         assert_eq!(
             difference(&there, Ok(&elsewhere)).unwrap(),
             "Debezium wrote it to partition 0, but outbox-tailer would use partition 3"
         );
-        let without_key = |partition| ComparedRecord { key: None, partition, ..there.clone() };
+        let without_key = |partition| ComparedRecord {
+            key: None,
+            partition,
+            ..there.clone()
+        };
         assert_eq!(difference(&without_key(1), Ok(&without_key(2))), None);
     }
 
     #[test]
     fn reordered_fields_are_distinguished_from_different_values() {
-        let alike = |one: &str, other: &str| is_reordered(Some(one.as_bytes()), Some(other.as_bytes()));
-        assert!(alike(r#"{"a":[{"x":1,"y":2}]}"#, r#"{"a":[{"y":2,"x":1}]}"#));
+        let alike =
+            |one: &str, other: &str| is_reordered(Some(one.as_bytes()), Some(other.as_bytes()));
+        assert!(alike(
+            r#"{"a":[{"x":1,"y":2}]}"#,
+            r#"{"a":[{"y":2,"x":1}]}"#
+        ));
         assert!(alike(
             r#"{"schema":{"fields":[{"field":"x"},{"field":"y"}]},"payload":{"x":1,"y":2}}"#,
             r#"{"schema":{"fields":[{"field":"y"},{"field":"x"}]},"payload":{"y":2,"x":1}}"#
         ));
-        assert!(!alike(r#"{"a":[1,2]}"#, r#"{"a":[2,1]}"#) && !alike("{}", "{}") && !alike("{", "["));
+        assert!(
+            !alike(r#"{"a":[1,2]}"#, r#"{"a":[2,1]}"#) && !alike("{}", "{}") && !alike("{", "[")
+        );
     }
 
     #[test]
     fn an_id_is_recognized_in_every_converter_format() {
-        for id in ["7f", "\"7f\"", "{\"schema\":{\"type\":\"string\"},\"payload\":\"7f\"}"] {
+        for id in [
+            "7f",
+            "\"7f\"",
+            "{\"schema\":{\"type\":\"string\"},\"payload\":\"7f\"}",
+        ] {
             assert_eq!(decode_id(id.as_bytes()), "7f");
         }
         assert_eq!(decode_id(b"42"), "42");
@@ -458,13 +612,24 @@ mod tests {
 
     #[test]
     fn an_empty_comparison_is_not_reported_as_equal() {
-        let none = RecordComparison { rows: 3, topics: ["t".to_owned()].into(), ..RecordComparison::default() };
+        let none = RecordComparison {
+            rows: 3,
+            topics: ["t".to_owned()].into(),
+            ..RecordComparison::default()
+        };
         assert_eq!(
             none.to_string(),
             "compared no records: the newest records in t do not include the newest 3 outbox rows"
         );
         assert!(RecordComparison::default().to_string().contains("no rows"));
-        let nowhere = RecordComparison { rows: 3, ..RecordComparison::default() }.to_string();
-        assert_eq!(nowhere, "compared no records: no topic exists for the newest 3 outbox rows");
+        let nowhere = RecordComparison {
+            rows: 3,
+            ..RecordComparison::default()
+        }
+        .to_string();
+        assert_eq!(
+            nowhere,
+            "compared no records: no topic exists for the newest 3 outbox rows"
+        );
     }
 }

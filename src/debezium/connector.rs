@@ -7,12 +7,12 @@ use std::path::Path;
 use super::columns;
 use super::converters;
 use super::database::ConnectorDatabase;
-use super::file::{self, ConnectorFile, ConnectSettings, ConnectorRuntime};
-use super::tracker::SettingTracker;
+use super::file::{self, ConnectSettings, ConnectorFile, ConnectorRuntime};
 use super::outbox::{OutboxSection, toml_string};
-use super::plan::{RouterPlan, AdoptionPlan};
+use super::plan::{AdoptionPlan, RouterPlan};
 use super::server::{server, set};
 use super::tables::{self, ConnectorTables};
+use super::tracker::SettingTracker;
 use super::{delivery, event_router, new_topics, predicates, transforms};
 use crate::config::PostgresConfig;
 use crate::error::{Error, Result};
@@ -106,8 +106,11 @@ const NOT_NEEDED_OF_ROUTER: &[&str] = &[
     "table.field.event.schema.version",
 ];
 /// Settings that adjust schema and field names. The default is `none`.
-const NAMING: &[&str] =
-    &["field.name.adjustment.mode", "schema.name.adjustment.mode", "sanitize.field.names"];
+const NAMING: &[&str] = &[
+    "field.name.adjustment.mode",
+    "schema.name.adjustment.mode",
+    "sanitize.field.names",
+];
 /// Producer settings that have the same name in Kafka Connect and in librdkafka.
 const PRODUCER: &[&str] = &["batch.size", "compression.type", "linger.ms"];
 
@@ -127,7 +130,10 @@ pub(crate) async fn read(
     let mut connector = file::read(path, worker)?;
     // Debezium 1 called this setting `table.whitelist`.
     if let Some(list) = connector.settings.get("table.whitelist").cloned() {
-        connector.settings.entry("table.include.list".to_owned()).or_insert(list);
+        connector
+            .settings
+            .entry("table.include.list".to_owned())
+            .or_insert(list);
     }
     let usage_error = |what| Error::usage(format!("{}: {what}", path.display()));
     check(&connector.settings).map_err(usage_error)?;
@@ -138,19 +144,30 @@ pub(crate) async fn read(
     let tables = match (tables::named(&connector.settings), &database) {
         (Some(named), Ok(database)) => database.with_actual_case(named),
         (Some(named), Err(_)) => named,
-        (None, Ok(database)) => tables::find(&connector.settings, &database.tables).map_err(usage_error)?,
+        (None, Ok(database)) => {
+            tables::find(&connector.settings, &database.tables).map_err(usage_error)?
+        }
         (None, Err(e)) => {
-            let why = format!("{} (the tables could not be looked up in the database: {})", tables::UNRESOLVED_TABLES, e.line());
+            let why = format!(
+                "{} (the tables could not be looked up in the database: {})",
+                tables::UNRESOLVED_TABLES,
+                e.line()
+            );
             return Err(usage_error(why));
         }
     };
-    Ok((plan(connector, tables, brokers).map_err(usage_error)?, database))
+    Ok((
+        plan(connector, tables, brokers).map_err(usage_error)?,
+        database,
+    ))
 }
 
 /// Checks that this is a kind of connector whose slot can be taken over.
 fn check(settings: &ConnectSettings) -> Result<(), String> {
     let is = |name: &str, value: &str| {
-        settings.get(name).is_some_and(|found| found.trim().eq_ignore_ascii_case(value))
+        settings
+            .get(name)
+            .is_some_and(|found| found.trim().eq_ignore_ascii_case(value))
     };
     if !is("connector.class", CONNECTOR) && !is("connector.class", "PostgresConnector") {
         return Err(format!("connector.class is not {CONNECTOR}"));
@@ -161,34 +178,56 @@ fn check(settings: &ConnectSettings) -> Result<(), String> {
     transforms::find(&mut SettingTracker::new(settings.clone())).map(drop)
 }
 
-fn plan(connector: ConnectorFile, mut tables: ConnectorTables, brokers: Option<&str>) -> Result<AdoptionPlan, String> {
-    let ConnectorFile { settings, worker, brokers: known, runtime: way } = connector;
+fn plan(
+    connector: ConnectorFile,
+    mut tables: ConnectorTables,
+    brokers: Option<&str>,
+) -> Result<AdoptionPlan, String> {
+    let ConnectorFile {
+        settings,
+        worker,
+        brokers: known,
+        runtime: way,
+    } = connector;
     let brokers = brokers.or(known.as_deref());
-    let source = |settings: &ConnectSettings, table: &str| source_topics(settings, &[table.to_owned()]).remove(0);
+    let source = |settings: &ConnectSettings, table: &str| {
+        source_topics(settings, &[table.to_owned()]).remove(0)
+    };
     let has_predicates = settings.contains_key("predicates");
     let own = tables::take_auxiliary(&settings, &mut tables);
     let (shares, left) = predicates::assign_tables(settings.clone(), tables, source)?;
-    let plans = shares
+    let plans = shares.into_iter().map(|(settings, tables)| {
+        translate_router(settings, &worker, way, tables, brokers, has_predicates)
+    });
+    let plans = plans
+        .collect::<Result<Vec<_>, _>>()?
         .into_iter()
-        .map(|(settings, tables)| translate_router(settings, &worker, way, tables, brokers, has_predicates));
-    let plans = plans.collect::<Result<Vec<_>, _>>()?.into_iter().reduce(AdoptionPlan::merge);
-    let mut plan = plans.ok_or("no outbox event router receives the events of the connector's tables")?;
+        .reduce(AdoptionPlan::merge);
+    let mut plan =
+        plans.ok_or("no outbox event router receives the events of the connector's tables")?;
     let mut tracker = SettingTracker::new(settings);
     for table in own {
-        tracker
-            .lines
-            .push(format!("  {table}: not needed: Debezium uses this table for its heartbeats or signals"));
+        tracker.lines.push(format!(
+            "  {table}: not needed: Debezium uses this table for its heartbeats or signals"
+        ));
     }
     for table in left {
         tracker.differs("transforms", &format!("Debezium also publishes change events for table {table}, which does not go through the outbox event router; outbox-tailer will not publish them"));
     }
     tables::report_future_tables(&mut tracker);
     tables::excluded(&mut tracker);
-    let topics: Vec<&str> = plan.routers.iter().map(|part| part.outbox.topic_pattern()).collect();
+    let topics: Vec<&str> = plan
+        .routers
+        .iter()
+        .map(|part| part.outbox.topic_pattern())
+        .collect();
     plan.file.push_str(&new_topics::read(&mut tracker, &topics));
     plan.lines.extend(tracker.lines);
     plan.differences.extend(tracker.differences);
-    let sections = plan.routers.iter().map(|part| part.outbox.sections(&part.tables));
+    let sections = plan
+        .routers
+        .iter()
+        .map(|part| part.outbox.sections(&part.tables));
     plan.file = sections.fold(plan.file.clone(), |file, section| file + &section);
     Ok(plan)
 }
@@ -205,10 +244,17 @@ fn translate_router(
     let mut tracker = SettingTracker::new(settings);
     tracker.take(new_topics::PREFIX); // topic creation is translated once, for all routers
     let chain = transforms::find(&mut tracker)?;
-    let connector = tracker.remaining.get("name").cloned().unwrap_or_else(|| "?".to_owned());
+    let connector = tracker
+        .remaining
+        .get("name")
+        .cloned()
+        .unwrap_or_else(|| "?".to_owned());
     let database = tracker.remaining.get("database.dbname").cloned();
     let mut file = String::from("[postgres]\n");
-    let plugin = tracker.get("plugin.name").unwrap_or("decoderbufs").to_owned();
+    let plugin = tracker
+        .get("plugin.name")
+        .unwrap_or("decoderbufs")
+        .to_owned();
     let other_plugin = Some(plugin).filter(|plugin| plugin != "pgoutput");
     let slot = server(&mut tracker, &mut file, other_plugin.as_deref());
     let publication =
@@ -216,15 +262,28 @@ fn translate_router(
     let exactly_once = delivery::exactly_once(&mut tracker, worker);
     kafka(&mut tracker, &mut file, brokers, exactly_once);
     tracker.becomes("table.include.list", "outbox.table");
-    let ConnectorTables { names: tables, captured } = tables;
+    let ConnectorTables {
+        names: tables,
+        captured,
+    } = tables;
     let sources = source_topics(&tracker.remaining, &captured);
     let mut by_type = columns::options(&mut tracker);
     let decimals = columns::decimals(&mut tracker, &mut by_type);
-    let set: Vec<String> = tracker.remaining.keys().chain(worker.keys()).cloned().collect();
+    let set: Vec<String> = tracker
+        .remaining
+        .keys()
+        .chain(worker.keys())
+        .cloned()
+        .collect();
     // Comparing records can settle a setting that the file omits, but not a delivery guarantee.
     let is_set = |name: &String| set.contains(name) || name.starts_with("exactly.once.");
     let forms = converters::read(&mut tracker, worker);
-    let unsure = tracker.differences.iter().filter(|name| !is_set(name)).cloned().collect();
+    let unsure = tracker
+        .differences
+        .iter()
+        .filter(|name| !is_set(name))
+        .cloned()
+        .collect();
     let mut outbox = event_router::read(&mut tracker, &chain.router, forms, way);
     outbox.prefix = tracker.get("topic.prefix").unwrap_or_default().to_owned();
     transforms::read(&mut tracker, &chain, &sources, forms, &mut outbox);
@@ -240,7 +299,9 @@ fn translate_router(
     delivery::read(&mut tracker, has_predicates || outbox.has_envelope_schema());
     error_tolerance(&mut tracker);
     remaining_settings(&mut tracker, &chain.router, &outbox);
-    let SettingTracker { lines, differences, .. } = tracker;
+    let SettingTracker {
+        lines, differences, ..
+    } = tracker;
     Ok(AdoptionPlan {
         lines,
         differences,
@@ -257,11 +318,18 @@ fn translate_router(
     })
 }
 
-fn kafka(tracker: &mut SettingTracker, file: &mut String, brokers: Option<&str>, exactly_once: bool) {
+fn kafka(
+    tracker: &mut SettingTracker,
+    file: &mut String,
+    brokers: Option<&str>,
+    exactly_once: bool,
+) {
     file.push_str("\n[kafka]\n");
     match brokers {
         Some(brokers) => set(file, "brokers", brokers),
-        None => file.push_str("# Set this to bootstrap.servers of the Kafka Connect worker\nbrokers = \"\"\n"),
+        None => file.push_str(
+            "# Set this to bootstrap.servers of the Kafka Connect worker\nbrokers = \"\"\n",
+        ),
     }
     if exactly_once {
         set(file, "delivery", "exactly_once");
@@ -276,8 +344,12 @@ fn kafka(tracker: &mut SettingTracker, file: &mut String, brokers: Option<&str>,
     if !properties.is_empty() {
         let _ = write!(file, "\n[kafka.properties]\n{properties}");
     }
-    let others: Vec<String> =
-        tracker.remaining.keys().filter(|name| name.starts_with("producer.override.")).cloned().collect();
+    let others: Vec<String> = tracker
+        .remaining
+        .keys()
+        .filter(|name| name.starts_with("producer.override."))
+        .cloned()
+        .collect();
     for name in others {
         if name.starts_with("producer.override.partitioner.") {
             tracker.differs(
@@ -294,11 +366,23 @@ fn kafka(tracker: &mut SettingTracker, file: &mut String, brokers: Option<&str>,
 /// (`SchemaTopicNamingStrategy`).
 fn source_topics(settings: &ConnectSettings, tables: &[String]) -> Vec<String> {
     let get = |name: &str| settings.get(name).map(|value| value.trim());
-    let prefix = get("topic.prefix").or(get("database.server.name")).unwrap_or_default();
+    let prefix = get("topic.prefix")
+        .or(get("database.server.name"))
+        .unwrap_or_default();
     let delimiter = get("topic.delimiter").unwrap_or(".");
-    let legal = |c: char| if c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-') { c } else { '_' };
-    let source = |table: &String| format!("{prefix}{delimiter}{}", table.replacen('.', delimiter, 1));
-    tables.iter().map(|table| source(table).chars().map(legal).collect()).collect()
+    let legal = |c: char| {
+        if c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-') {
+            c
+        } else {
+            '_'
+        }
+    };
+    let source =
+        |table: &String| format!("{prefix}{delimiter}{}", table.replacen('.', delimiter, 1));
+    tables
+        .iter()
+        .map(|table| source(table).chars().map(legal).collect())
+        .collect()
 }
 
 /// Reports `errors.tolerance = all`, with which Kafka Connect skips records that it cannot convert.
@@ -312,8 +396,14 @@ fn error_tolerance(tracker: &mut SettingTracker) {
 /// metadata.
 fn auxiliary_records(tracker: &mut SettingTracker) {
     let prefix = tracker.get("topic.prefix").unwrap_or_default().to_owned();
-    if tracker.get("heartbeat.interval.ms").is_some_and(|interval| interval != "0") {
-        let before = tracker.get("topic.heartbeat.prefix").unwrap_or("__debezium-heartbeat").to_owned();
+    if tracker
+        .get("heartbeat.interval.ms")
+        .is_some_and(|interval| interval != "0")
+    {
+        let before = tracker
+            .get("topic.heartbeat.prefix")
+            .unwrap_or("__debezium-heartbeat")
+            .to_owned();
         tracker.note(
             "heartbeat.interval.ms",
             &format!(
@@ -323,13 +413,22 @@ fn auxiliary_records(tracker: &mut SettingTracker) {
         );
     }
     if tracker.remaining.contains_key("heartbeat.action.query") {
-        tracker.note("heartbeat.action.query", "not needed: outbox-tailer does not run this statement");
+        tracker.note(
+            "heartbeat.action.query",
+            "not needed: outbox-tailer does not run this statement",
+        );
     }
     if tracker.is("provide.transaction.metadata", "true") {
-        let topic = tracker.get("topic.transaction").unwrap_or("transaction").to_owned();
+        let topic = tracker
+            .get("topic.transaction")
+            .unwrap_or("transaction")
+            .to_owned();
         tracker.note(
             "provide.transaction.metadata",
-            &format!("outbox-tailer writes no transaction metadata to topic {}", visible(&format!("{prefix}.{topic}"))),
+            &format!(
+                "outbox-tailer writes no transaction metadata to topic {}",
+                visible(&format!("{prefix}.{topic}"))
+            ),
         );
     }
     if tracker.remaining.contains_key("message.key.columns") {
@@ -350,14 +449,20 @@ fn auxiliary_records(tracker: &mut SettingTracker) {
 fn remaining_settings(tracker: &mut SettingTracker, router: &str, outbox: &OutboxSection) {
     let known = |name: &str| {
         let matches = |list: &[&str], name: &str| {
-            list.iter().any(|known| name == *known || (known.ends_with('.') && name.starts_with(known)))
+            list.iter()
+                .any(|known| name == *known || (known.ends_with('.') && name.starts_with(known)))
         };
         let own = || matches(NOT_NEEDED, name) || name.starts_with("heartbeat.");
-        name.strip_prefix(router).map_or_else(own, |own| matches(NOT_NEEDED_OF_ROUTER, own))
+        name.strip_prefix(router)
+            .map_or_else(own, |own| matches(NOT_NEEDED_OF_ROUTER, own))
     };
-    let has_schemas = [outbox.key_format, outbox.payload_format, outbox.header_format]
-        .iter()
-        .any(|format| format.ends_with("-schema"));
+    let has_schemas = [
+        outbox.key_format,
+        outbox.payload_format,
+        outbox.header_format,
+    ]
+    .iter()
+    .any(|format| format.ends_with("-schema"));
     let has_members = outbox.payload_format.starts_with("expanded");
     let names: BTreeSet<String> = tracker.remaining.keys().cloned().collect();
     for name in names {
@@ -371,12 +476,18 @@ fn remaining_settings(tracker: &mut SettingTracker, router: &str, outbox: &Outbo
             tracker.differs(&name, "outbox-tailer does not adjust field or schema names");
         } else if own.ends_with(".propagate.source.type") {
             if has_schemas {
-                tracker.differs(&name, "outbox-tailer does not add the source column types to schemas");
+                tracker.differs(
+                    &name,
+                    "outbox-tailer does not add the source column types to schemas",
+                );
             } else {
                 tracker.note(&name, "not needed");
             }
         } else {
-            tracker.differs(&name, "unknown setting; check whether it affects the records");
+            tracker.differs(
+                &name,
+                "unknown setting; check whether it affects the records",
+            );
         }
     }
 }
@@ -409,8 +520,10 @@ mod tests {
         let plan = planned(&format!("transforms.outbox.{setting}"));
         let found = plan.routers[0].outbox.keys();
         for (key, value) in keys {
-            let is =
-                found.iter().find(|(name, _)| name == key).map(|(_, value)| value.trim_matches(['"', '\'']));
+            let is = found
+                .iter()
+                .find(|(name, _)| name == key)
+                .map(|(_, value)| value.trim_matches(['"', '\'']));
             assert_eq!(is, Some(*value), "{setting}: {key}");
         }
         assert!(plan.differences.is_empty(), "{setting}: {:?}", plan.lines);
@@ -420,7 +533,11 @@ mod tests {
     fn router_settings_are_translated() {
         becomes(
             "table.op.invalid.behavior=warn",
-            &[("topic", "outbox.event.{aggregatetype}"), ("headers", "[]"), ("null_key", "spread")],
+            &[
+                ("topic", "outbox.event.{aggregatetype}"),
+                ("headers", "[]"),
+                ("null_key", "spread"),
+            ],
         );
         becomes("route.by.field=kind", &[("topic", "outbox.event.{kind}")]);
         becomes("route.topic.replacement=orders", &[("topic", "orders")]);
@@ -434,22 +551,41 @@ mod tests {
         );
         becomes(
             "route.topic.regex=(?<a>.)(.*)\ntransforms.outbox.route.topic.replacement=${a}-$2",
-            &[("topic", "{aggregatetype}"), ("topic_regex", "(?<a>.)(.*)"), ("topic_replacement", "${a}-$2")],
+            &[
+                ("topic", "{aggregatetype}"),
+                ("topic_regex", "(?<a>.)(.*)"),
+                ("topic_replacement", "${a}-$2"),
+            ],
         );
         becomes("table.field.event.type=anything", &[("payload", "payload")]);
-        becomes("table.field.event.timestamp=at", &[("timestamp_column", "at")]);
-        becomes("route.tombstone.on.empty.payload=true", &[("empty_payload", "tombstone")]);
+        becomes(
+            "table.field.event.timestamp=at",
+            &[("timestamp_column", "at")],
+        );
+        becomes(
+            "route.tombstone.on.empty.payload=true",
+            &[("empty_payload", "tombstone")],
+        );
         becomes("table.expand.json.payload=false", &[("payload", "payload")]);
         becomes(
             "table.expand.json.payload=true\ntransforms.outbox.table.json.payload.null.behavior=optional_bytes\n\
              transforms.outbox.table.json.payload.empty.array.behavior=optional_string",
-            &[("payload_format", "expanded-java"), ("expanded_keeps", r#"["nulls", "empty_arrays"]"#)],
+            &[
+                ("payload_format", "expanded-java"),
+                ("expanded_keeps", r#"["nulls", "empty_arrays"]"#),
+            ],
         );
-        becomes("table.field.additional.missing=ignore", &[("missing_columns", "ignore")]);
+        becomes(
+            "table.field.additional.missing=ignore",
+            &[("missing_columns", "ignore")],
+        );
         becomes(
             "table.fields.additional.placement= type:Header , n:partition ,a:header:b",
             &[
-                ("headers", r#"[{ name = "type", column = "type" }, { name = "b", column = "a" }]"#),
+                (
+                    "headers",
+                    r#"[{ name = "type", column = "type" }, { name = "b", column = "a" }]"#,
+                ),
                 ("partition", "n"),
             ],
         );
@@ -459,8 +595,16 @@ mod tests {
     fn converters_determine_the_formats() {
         let of = |more: &str| {
             let mut plan = planned(more);
-            let OutboxSection { key_format, payload_format, header_format, .. } = plan.routers.remove(0).outbox;
-            ([key_format, payload_format, header_format], plan.differences)
+            let OutboxSection {
+                key_format,
+                payload_format,
+                header_format,
+                ..
+            } = plan.routers.remove(0).outbox;
+            (
+                [key_format, payload_format, header_format],
+                plan.differences,
+            )
         };
         let json = "value.converter=a.JsonConverter\n";
         let expand = "transforms.outbox.table.expand.json.payload=true\n";
@@ -468,17 +612,42 @@ mod tests {
         for (more, formats) in [
             (String::new(), ["java", "java", "connect"]),
             (json.to_owned(), ["java", "json-schema", "connect"]),
-            (format!("{json}value.converter.schemas.enable=false"), ["java", "json", "connect"]),
-            (format!("{json}{expand}"), ["java", "expanded-schema", "connect"]),
-            (format!("{json}{expand}value.converter.schemas.enable=false"), ["java", "expanded", "connect"]),
-            ("value.converter=a.ByteArrayConverter".to_owned(), ["java", "bytes", "connect"]),
-            ("key.converter=a.JsonConverter".to_owned(), ["json-schema", "java", "connect"]),
-            ("header.converter=a.JsonConverter".to_owned(), ["java", "java", "json-schema"]),
-            ("header.converter=a.StringConverter".to_owned(), ["java", "java", "java"]),
+            (
+                format!("{json}value.converter.schemas.enable=false"),
+                ["java", "json", "connect"],
+            ),
+            (
+                format!("{json}{expand}"),
+                ["java", "expanded-schema", "connect"],
+            ),
+            (
+                format!("{json}{expand}value.converter.schemas.enable=false"),
+                ["java", "expanded", "connect"],
+            ),
+            (
+                "value.converter=a.ByteArrayConverter".to_owned(),
+                ["java", "bytes", "connect"],
+            ),
+            (
+                "key.converter=a.JsonConverter".to_owned(),
+                ["json-schema", "java", "connect"],
+            ),
+            (
+                "header.converter=a.JsonConverter".to_owned(),
+                ["java", "java", "json-schema"],
+            ),
+            (
+                "header.converter=a.StringConverter".to_owned(),
+                ["java", "java", "java"],
+            ),
         ] {
             assert_eq!(of(&more), (formats, Vec::new()), "{more}");
         }
-        assert!(planned("decimal.handling.mode=String").file.contains("decimals = \"string\""));
+        assert!(
+            planned("decimal.handling.mode=String")
+                .file
+                .contains("decimals = \"string\"")
+        );
         for (more, payload) in [(expand, "expanded-java"), (envelope, "java")] {
             assert_eq!(of(more), (["java", payload, "connect"], Vec::new()));
         }
@@ -488,7 +657,8 @@ mod tests {
     fn an_unset_converter_is_reported_unless_the_connect_workers_settings_are_known() {
         let unset = SETTINGS.replace("key.converter=", "not.a.key=");
         let read = |worker: ConnectSettings| {
-            let mut connector = file::parse(&format!("{unset}\nkey.converter.schemas.enable=false")).unwrap();
+            let mut connector =
+                file::parse(&format!("{unset}\nkey.converter.schemas.enable=false")).unwrap();
             connector.settings.remove("not.a.key");
             connector.worker = worker;
             let tables = tables::named(&connector.settings).unwrap();
@@ -499,8 +669,15 @@ mod tests {
             (alone.routers[0].outbox.key_format, &*alone.unconfirmed),
             ("json-schema", &["key.converter".to_owned()][..])
         );
-        let worker = [("key.converter", "a.JsonConverter"), ("key.converter.schemas.enable", "false")];
-        let known = read(worker.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
+        let worker = [
+            ("key.converter", "a.JsonConverter"),
+            ("key.converter.schemas.enable", "false"),
+        ];
+        let known = read(
+            worker
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into(),
+        );
         assert_eq!(
             (known.routers[0].outbox.key_format, known.differences.len()),
             ("json", 0),
@@ -512,17 +689,32 @@ mod tests {
     #[test]
     fn only_differences_visible_to_consumers_are_reported() {
         for (more, named) in [
-            ("transforms=outbox,mask\ntransforms.mask.type=a.MaskField", &["transforms.mask"][..]),
+            (
+                "transforms=outbox,mask\ntransforms.mask.type=a.MaskField",
+                &["transforms.mask"][..],
+            ),
             (
                 "transforms.outbox.table.fields.additional.placement=id:header",
                 &["transforms.outbox.table.fields.additional.placement"],
             ),
-            ("column.exclude.list=public.outbox.payload", &["column.exclude.list"]),
+            (
+                "column.exclude.list=public.outbox.payload",
+                &["column.exclude.list"],
+            ),
             ("column.exclude.list=public.outbox.note", &[]),
-            ("column.mask.with.4.chars=public.outbox.aggregate.*", &["column.mask.with.4.chars"]),
+            (
+                "column.mask.with.4.chars=public.outbox.aggregate.*",
+                &["column.mask.with.4.chars"],
+            ),
             ("heartbeat.interval.ms=1000", &[]),
-            ("max.queue.size.in.bytes=1\ninternal.a=1\ntasks.max.enforce=true", &[]),
-            ("transforms=outbox,named\ntransforms.named.type=a.SetSchemaMetadata$Value", &[]),
+            (
+                "max.queue.size.in.bytes=1\ninternal.a=1\ntasks.max.enforce=true",
+                &[],
+            ),
+            (
+                "transforms=outbox,named\ntransforms.named.type=a.SetSchemaMetadata$Value",
+                &[],
+            ),
             (
                 "value.converter=a.JsonConverter\ntransforms=outbox,named\ntransforms.named.type=a.SetSchemaMetadata$Value",
                 &["transforms.named"],
@@ -537,7 +729,10 @@ mod tests {
                 "predicates=p\npredicates.p.type=a.TopicNameMatches\npredicates.p.pattern=other\ntransforms.outbox.predicate=p",
                 &["transforms.outbox.predicate"],
             ),
-            ("value.converter=io.confluent.connect.avro.AvroConverter", &["value.converter"]),
+            (
+                "value.converter=io.confluent.connect.avro.AvroConverter",
+                &["value.converter"],
+            ),
             ("something.new=1", &["something.new"]),
         ] {
             assert_eq!(planned(more).differences, named, "{more}");
@@ -555,16 +750,37 @@ mod tests {
              transforms.outbox.predicate=o\ntransforms.users.predicate=u"
         );
         let plan = planned(&two);
-        let keys: Vec<_> = plan.routers.iter().map(|part| (&*part.tables[0], &*part.outbox.key)).collect();
-        assert_eq!(keys, [("public.orders", "aggregateid"), ("public.users", "user_id")]);
-        assert_eq!(plan.differences, ["transforms"], "no router receives public.notes: {:?}", plan.lines);
+        let keys: Vec<_> = plan
+            .routers
+            .iter()
+            .map(|part| (&*part.tables[0], &*part.outbox.key))
+            .collect();
+        assert_eq!(
+            keys,
+            [
+                ("public.orders", "aggregateid"),
+                ("public.users", "user_id")
+            ]
+        );
+        assert_eq!(
+            plan.differences,
+            ["transforms"],
+            "no router receives public.notes: {:?}",
+            plan.lines
+        );
         assert!(plan.file.contains("table = \"public.users\"\ntopic = \"outbox.event.{aggregatetype}\"\nid = \"id\"\nkey = \"user_id\""));
 
-        let unclear = two.replace("predicates.o.type=a.TopicNameMatches", "predicates.o.type=a.HasHeaderKey");
+        let unclear = two.replace(
+            "predicates.o.type=a.TopicNameMatches",
+            "predicates.o.type=a.HasHeaderKey",
+        );
         let connector = file::parse(&format!("{SETTINGS}\n{unclear}")).unwrap();
         let tables = tables::named(&connector.settings).unwrap();
         let refused = super::plan(connector, tables, None).err().unwrap();
-        assert!(refused.starts_with("transforms outbox and users are outbox event routers"), "{refused}");
+        assert!(
+            refused.starts_with("transforms outbox and users are outbox event routers"),
+            "{refused}"
+        );
     }
 
     #[test]
@@ -594,9 +810,17 @@ mod tests {
         );
         let rewrite = Some((".*".to_owned(), "orders".to_owned()));
         assert_eq!(
-            (&*plan.routers[0].outbox.topic, plan.routers[0].outbox.rewrite.clone()),
+            (
+                &*plan.routers[0].outbox.topic,
+                plan.routers[0].outbox.rewrite.clone()
+            ),
             ("{aggregatetype}", rewrite)
         );
-        assert!(plan.file.contains("envelope_schema = \"shop.public.outbox\""), "{}", plan.file);
+        assert!(
+            plan.file
+                .contains("envelope_schema = \"shop.public.outbox\""),
+            "{}",
+            plan.file
+        );
     }
 }

@@ -49,7 +49,11 @@ pub(crate) fn read(tracker: &mut SettingTracker, worker: &ConnectSettings) -> Co
     }
 }
 
-fn converter(tracker: &mut SettingTracker, worker: &ConnectSettings, name: &str) -> ConverterFormat {
+fn converter(
+    tracker: &mut SettingTracker,
+    worker: &ConnectSettings,
+    name: &str,
+) -> ConverterFormat {
     let mut options = tracker.take(&format!("{name}."));
     let (class, place) = match (tracker.remaining.remove(name), worker.get(name)) {
         (Some(class), _) => (class, ""),
@@ -57,7 +61,10 @@ fn converter(tracker: &mut SettingTracker, worker: &ConnectSettings, name: &str)
             // Connect reads a converter's options only from the configuration that sets the
             // converter (`Plugins.newConverter`).
             for option in options.keys() {
-                tracker.note(&format!("{name}.{option}"), &format!("has no effect without {name}"));
+                tracker.note(
+                    &format!("{name}.{option}"),
+                    &format!("has no effect without {name}"),
+                );
             }
             let before = format!("{name}.");
             let own = |(option, value): (&String, &String)| {
@@ -70,22 +77,36 @@ fn converter(tracker: &mut SettingTracker, worker: &ConnectSettings, name: &str)
             }
         }
     };
-    let schema =
-        options.get("schemas.enable").is_none_or(|value| !value.trim().eq_ignore_ascii_case("false"));
+    let schema = options
+        .get("schemas.enable")
+        .is_none_or(|value| !value.trim().eq_ignore_ascii_case("false"));
     let is_utf_8 = |encoding: &String| encoding.trim().to_lowercase().replace('-', "") == "utf8";
     if class.ends_with("StringConverter")
-        && options.get("converter.encoding").is_some_and(|name| !is_utf_8(name))
+        && options
+            .get("converter.encoding")
+            .is_some_and(|name| !is_utf_8(name))
     {
-        tracker.differs(&format!("outbox-tailer always encodes text as UTF-8"), "here all text is UTF-8");
+        tracker.differs(
+            &format!("outbox-tailer always encodes text as UTF-8"),
+            "here all text is UTF-8",
+        );
     }
     let format = match class.trim().rsplit('.').next().unwrap_or_default() {
         "StringConverter" => ConverterFormat::Text,
         "SimpleHeaderConverter" => ConverterFormat::Header,
         "JsonConverter" => ConverterFormat::Json { schema },
         "ShortConverter" | "IntegerConverter" | "LongConverter" => ConverterFormat::Integer,
-        "ByteArrayConverter" | "ByteBufferConverter" | "BinaryDataConverter" => ConverterFormat::Bytes,
+        "ByteArrayConverter" | "ByteBufferConverter" | "BinaryDataConverter" => {
+            ConverterFormat::Bytes
+        }
         _ => {
-            tracker.differs(name, &format!("{} is not supported; outbox-tailer writes the value as text instead", visible(&class)));
+            tracker.differs(
+                name,
+                &format!(
+                    "{} is not supported; outbox-tailer writes the value as text instead",
+                    visible(&class)
+                ),
+            );
             return ConverterFormat::Text;
         }
     };
@@ -96,7 +117,9 @@ fn converter(tracker: &mut SettingTracker, worker: &ConnectSettings, name: &str)
         ConverterFormat::Json { schema: false } => "written as JSON without schemas",
         ConverterFormat::Json { schema: true } => "written as JSON with schemas",
     };
-    tracker.lines.push(format!("  {name} = {}{place}: {what}", visible(&class)));
+    tracker
+        .lines
+        .push(format!("  {name} = {}{place}: {what}", visible(&class)));
     format
 }
 
@@ -105,11 +128,17 @@ fn converter(tracker: &mut SettingTracker, worker: &ConnectSettings, name: &str)
 /// and values. Headers have a default in Connect (`WorkerConfig`).
 fn not_set(tracker: &mut SettingTracker, name: &str) -> ConverterFormat {
     if name == "header.converter" {
-        tracker.note(name, "not set; assuming Kafka Connect's default, SimpleHeaderConverter");
+        tracker.note(
+            name,
+            "not set; assuming Kafka Connect's default, SimpleHeaderConverter",
+        );
         return ConverterFormat::Header;
     }
-    let what =
-        if name == "key.converter" { "the key's bytes and its partition" } else { "the value's bytes" };
+    let what = if name == "key.converter" {
+        "the key's bytes and its partition"
+    } else {
+        "the value's bytes"
+    };
     tracker.differs(
         name,
         &format!(

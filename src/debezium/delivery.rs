@@ -15,9 +15,15 @@ const WORKER_EXACTLY_ONCE: &str = "exactly.once.source.support";
 
 /// Returns whether the connector delivers exactly once. `worker` is empty if the Connect worker's settings are unknown.
 pub(crate) fn exactly_once(tracker: &mut SettingTracker, worker: &ConnectSettings) -> bool {
-    let is_enabled = worker.get(WORKER_EXACTLY_ONCE).is_some_and(|value| value.trim().eq_ignore_ascii_case("enabled"));
+    let is_enabled = worker
+        .get(WORKER_EXACTLY_ONCE)
+        .is_some_and(|value| value.trim().eq_ignore_ascii_case("enabled"));
     if is_enabled || tracker.is(EXACTLY_ONCE, "required") {
-        let name = if tracker.remaining.contains_key(EXACTLY_ONCE) { EXACTLY_ONCE } else { WORKER_EXACTLY_ONCE };
+        let name = if tracker.remaining.contains_key(EXACTLY_ONCE) {
+            EXACTLY_ONCE
+        } else {
+            WORKER_EXACTLY_ONCE
+        };
         tracker.differs(
             name,
             "becomes kafka.delivery = \"exactly_once\", but the takeover itself is at least once: events that Debezium has published and not yet confirmed to the slot are published again. To avoid that, pause the producers until the slot has caught up",
@@ -30,7 +36,10 @@ pub(crate) fn exactly_once(tracker: &mut SettingTracker, worker: &ConnectSetting
             "Debezium delivers exactly once if the Kafka Connect worker has exactly.once.source.support = enabled; pass that worker's configuration file with --worker, or set kafka.delivery = \"exactly_once\"",
         );
     } else if tracker.remaining.contains_key(EXACTLY_ONCE) {
-        tracker.note(EXACTLY_ONCE, "has no effect: the Connect worker does not enable exactly-once delivery");
+        tracker.note(
+            EXACTLY_ONCE,
+            "has no effect: the Connect worker does not enable exactly-once delivery",
+        );
     }
     false
 }
@@ -54,15 +63,27 @@ pub(crate) fn read(tracker: &mut SettingTracker, uses_source_topics: bool) {
 /// unless a prefix list excludes it, and the event router passes it on.
 fn logical_messages(tracker: &mut SettingTracker) {
     const LISTS: [&str; 2] = ["message.prefix.include.list", "message.prefix.exclude.list"];
-    if tracker.get(LISTS[1]).is_some_and(|list| split_list(list).any(|pattern| pattern == ".*")) {
-        return tracker.note(LISTS[1], "not needed: outbox-tailer publishes no logical decoding messages either");
+    if tracker
+        .get(LISTS[1])
+        .is_some_and(|list| split_list(list).any(|pattern| pattern == ".*"))
+    {
+        return tracker.note(
+            LISTS[1],
+            "not needed: outbox-tailer publishes no logical decoding messages either",
+        );
     }
-    let prefix = tracker.get("topic.prefix").or(tracker.get("database.server.name")).unwrap_or_default();
+    let prefix = tracker
+        .get("topic.prefix")
+        .or(tracker.get("database.server.name"))
+        .unwrap_or_default();
     let why = format!(
         "outbox-tailer does not publish logical decoding messages (pg_logical_emit_message), so topic {}.message will receive no more of them",
         visible(prefix)
     );
-    match LISTS.into_iter().find(|name| tracker.get(name).is_some_and(|list| !list.is_empty())) {
+    match LISTS
+        .into_iter()
+        .find(|name| tracker.get(name).is_some_and(|list| !list.is_empty()))
+    {
         Some(name) => tracker.differs(name, &why),
         None if tracker.is("plugin.name", "pgoutput") => {
             tracker.note("message.prefix.*", &format!("not set; {why}"))

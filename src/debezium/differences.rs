@@ -8,7 +8,7 @@ use tokio_postgres::Client;
 
 use super::columns::TypeSetting;
 use super::outbox::OutboxSection;
-use super::plan::{RouterPlan, AdoptionPlan};
+use super::plan::{AdoptionPlan, RouterPlan};
 use crate::config::{self, Overrides, TableConfig};
 use crate::core::convert::{Decimals, Format};
 use crate::core::event::{Header, NullKey};
@@ -21,9 +21,19 @@ pub(crate) type RecordDifference = (String, String);
 
 /// Returns the table configuration that is equivalent to the connector. Returns `None` if only
 /// Debezium can apply the connector's topic expression.
-pub(crate) fn connector_table_config(plan: &AdoptionPlan, table: &TableConfig) -> Option<TableConfig> {
+pub(crate) fn connector_table_config(
+    plan: &AdoptionPlan,
+    table: &TableConfig,
+) -> Option<TableConfig> {
     let part = plan.router_for(&table.name())?;
-    configuration(part, part.tables.first().map(std::slice::from_ref).unwrap_or_default()).pop()
+    configuration(
+        part,
+        part.tables
+            .first()
+            .map(std::slice::from_ref)
+            .unwrap_or_default(),
+    )
+    .pop()
 }
 
 /// Returns the table configurations generated for one event router's tables.
@@ -32,33 +42,54 @@ pub(crate) fn generated_table_configs(part: &RouterPlan) -> Vec<TableConfig> {
 }
 
 fn configuration(part: &RouterPlan, tables: &[String]) -> Vec<TableConfig> {
-    let servers = "[postgres]\nurl = 'postgres://u:p@localhost/db'\n[kafka]\nbrokers = 'localhost:9092'\n";
+    let servers =
+        "[postgres]\nurl = 'postgres://u:p@localhost/db'\n[kafka]\nbrokers = 'localhost:9092'\n";
     let file = format!("{servers}{}", part.outbox.sections(tables));
-    let read =
-        config::parse(Some(&file), "the connector".to_owned(), std::iter::empty(), &Overrides::default());
+    let read = config::parse(
+        Some(&file),
+        "the connector".to_owned(),
+        std::iter::empty(),
+        &Overrides::default(),
+    );
     read.map(|config| config.tables).unwrap_or_default()
 }
 
 /// Returns the differences between the configured tables and the configuration generated from the
 /// connector.
-pub(crate) fn in_configuration(tables: &[TableConfig], plan: &AdoptionPlan) -> Vec<RecordDifference> {
+pub(crate) fn in_configuration(
+    tables: &[TableConfig],
+    plan: &AdoptionPlan,
+) -> Vec<RecordDifference> {
     let mut noticed = Vec::new();
     for table in tables {
-        let Some((theirs, part)) = connector_table_config(plan, table).zip(plan.router_for(&table.name())) else { continue };
+        let Some((theirs, part)) =
+            connector_table_config(plan, table).zip(plan.router_for(&table.name()))
+        else {
+            continue;
+        };
         let keys: BTreeMap<&str, String> = part.outbox.keys().into_iter().collect();
         // If the connector's file does not name a converter, the record comparison decides.
         let is_undetermined = |key: &&str| {
-            converter(key).is_some_and(|converter| plan.unconfirmed.iter().any(|name| name == converter))
+            converter(key)
+                .is_some_and(|converter| plan.unconfirmed.iter().any(|name| name == converter))
         };
-        for key in differing_keys(table, &theirs).into_iter().filter(|key| !is_undetermined(key)) {
-            let value = keys.get(key).map_or("the default".to_owned(), |value| format!("{key} = {value}"));
+        for key in differing_keys(table, &theirs)
+            .into_iter()
+            .filter(|key| !is_undetermined(key))
+        {
+            let value = keys
+                .get(key)
+                .map_or("the default".to_owned(), |value| format!("{key} = {value}"));
             noticed.push((
                 format!("outbox.{key}"),
                 format!("the value for table {} does not match the connector, which corresponds to {value}", table.name()),
             ));
         }
     }
-    for table in plan.tables().filter(|name| tables.iter().all(|table| table.name() != **name)) {
+    for table in plan
+        .tables()
+        .filter(|name| tables.iter().all(|table| table.name() != **name))
+    {
         noticed.push((
             "table.include.list".to_owned(),
             format!("events of table {table} will no longer be published, because it is not in the outbox-tailer configuration"),
@@ -81,20 +112,26 @@ fn converter(key: &str) -> Option<&'static str> {
 /// column types are checked elsewhere.
 fn differing_keys(ours: &TableConfig, theirs: &TableConfig) -> Vec<&'static str> {
     // The worker's configuration can give a column several alternative names.
-    let column = |ours: &ColumnName, theirs: &ColumnName| theirs.0.iter().all(|name| ours.0.contains(name));
+    let column =
+        |ours: &ColumnName, theirs: &ColumnName| theirs.0.iter().all(|name| ours.0.contains(name));
     let header = |(ours, theirs): (&Header, &Header)| match (ours, theirs) {
         (Header::Column(name, ours), Header::Column(theirs_name, theirs)) => {
             name == theirs_name && column(ours, theirs)
         }
         _ => ours == theirs,
     };
-    let same_headers =
-        ours.headers.len() == theirs.headers.len() && ours.headers.iter().zip(&theirs.headers).all(header);
+    let same_headers = ours.headers.len() == theirs.headers.len()
+        && ours.headers.iter().zip(&theirs.headers).all(header);
     // The text formats differ only for some column types, which `in_column_types` checks.
-    let is_text = |format: Format| matches!(format, Format::Text | Format::Connect(_) | Format::Java(_));
-    let same_form = |ours: Format, theirs: Format| ours == theirs || (is_text(ours) && is_text(theirs));
+    let is_text =
+        |format: Format| matches!(format, Format::Text | Format::Connect(_) | Format::Java(_));
+    let same_form =
+        |ours: Format, theirs: Format| ours == theirs || (is_text(ours) && is_text(theirs));
     let same_topic = same(&ours.topic.clone().only([]), &theirs.topic.clone().only([]))
-        || ours.topic.fixed().is_some_and(|topic| theirs.topic.may_route_to(topic)); // the record comparison verifies this
+        || ours
+            .topic
+            .fixed()
+            .is_some_and(|topic| theirs.topic.may_route_to(topic)); // the record comparison verifies this
     let keys = [
         ("topic", same_topic),
         ("id", column(&ours.id, &theirs.id)),
@@ -106,16 +143,23 @@ fn differing_keys(ours: &TableConfig, theirs: &TableConfig) -> Vec<&'static str>
         (
             "payload_format",
             ours.payload_form == theirs.payload_form
-                || (theirs.envelope.is_empty() && same_form(ours.payload_form, theirs.payload_form)),
+                || (theirs.envelope.is_empty()
+                    && same_form(ours.payload_form, theirs.payload_form)),
         ),
         ("empty_payload", ours.tombstones == theirs.tombstones),
         ("envelope", same(&ours.envelope, &theirs.envelope)),
         ("headers", same_headers),
-        ("header_format", same_form(ours.header_form, theirs.header_form)),
+        (
+            "header_format",
+            same_form(ours.header_form, theirs.header_form),
+        ),
         ("decimals", ours.decimals == theirs.decimals),
         ("timestamp_column", same(&ours.timestamp, &theirs.timestamp)),
     ];
-    keys.into_iter().filter(|(_, same)| !same).map(|(key, _)| key).collect()
+    keys.into_iter()
+        .filter(|(_, same)| !same)
+        .map(|(key, _)| key)
+        .collect()
 }
 
 fn same(ours: &impl Debug, theirs: &impl Debug) -> bool {
@@ -135,14 +179,40 @@ struct ColumnUse<'a> {
 fn uses<'a>(table: &'a TableConfig, theirs: Option<&OutboxSection>) -> Vec<ColumnUse<'a>> {
     let key_bytes = theirs.is_some_and(|theirs| theirs.key_format == "text"); // a byte converter for keys is translated to "text"
     let value_bytes = theirs.is_some_and(|theirs| theirs.payload_format == "bytes");
-    let header = |column| ColumnUse { column, form: table.header_form, part: "header", bytes: false };
-    let member = |(_, column)| ColumnUse { column, form: table.payload_form, part: "value", bytes: false };
+    let header = |column| ColumnUse {
+        column,
+        form: table.header_form,
+        part: "header",
+        bytes: false,
+    };
+    let member = |(_, column)| ColumnUse {
+        column,
+        form: table.payload_form,
+        part: "value",
+        bytes: false,
+    };
     let mut uses = vec![
-        ColumnUse { column: &table.key, form: table.key_form, part: "key", bytes: key_bytes },
-        ColumnUse { column: &table.payload, form: table.payload_form, part: "value", bytes: value_bytes },
+        ColumnUse {
+            column: &table.key,
+            form: table.key_form,
+            part: "key",
+            bytes: key_bytes,
+        },
+        ColumnUse {
+            column: &table.payload,
+            form: table.payload_form,
+            part: "value",
+            bytes: value_bytes,
+        },
     ];
     uses.extend(table.headers.iter().filter_map(Header::column).map(header));
-    uses.extend(table.envelope.iter().map(|(name, column)| (name, column)).map(member));
+    uses.extend(
+        table
+            .envelope
+            .iter()
+            .map(|(name, column)| (name, column))
+            .map(member),
+    );
     uses
 }
 
@@ -162,44 +232,68 @@ pub(crate) async fn in_column_types(
                FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid
                LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
                WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
-    let columns = client.query(sql, &[&oid]).await.map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
+    let columns = client
+        .query(sql, &[&oid])
+        .await
+        .map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
     let printed = output_settings(client).await?;
     let mut noticed = Vec::new();
-    let uses = uses(table, plan.router_for(&table.name()).map(|part| &part.outbox));
+    let uses = uses(
+        table,
+        plan.router_for(&table.name()).map(|part| &part.outbox),
+    );
     for column in &columns {
-        let (name, kind, never_null): (String, String, bool) = (column.get(0), column.get(1), column.get(2));
+        let (name, kind, never_null): (String, String, bool) =
+            (column.get(0), column.get(1), column.get(2));
         let (type_name, same, default): (String, bool, Option<bool>) =
             (column.get(3), column.get(4), column.get(5));
         let always_differs: bool = column.get(6); // differs in every format
         let place = format!("{}.{name}", table.name());
         let mut notice = |why: String| noticed.push((place.clone(), why));
-        let used: Vec<&ColumnUse<'_>> = uses.iter().filter(|used| used.column.0.contains(&name)).collect();
+        let used: Vec<&ColumnUse<'_>> = uses
+            .iter()
+            .filter(|used| used.column.0.contains(&name))
+            .collect();
         if used.is_empty() {
             continue;
         }
         let is_bytea = type_name == "bytea";
-        let as_printed = used.iter().any(|used| used.form == Format::Text && !(is_bytea && used.bytes));
+        let as_printed = used
+            .iter()
+            .any(|used| used.form == Format::Text && !(is_bytea && used.bytes));
         if always_differs {
-            notice(format!("Debezium encodes type {kind} in a way that no outbox-tailer format reproduces"));
+            notice(format!(
+                "Debezium encodes type {kind} in a way that no outbox-tailer format reproduces"
+            ));
         } else if !same && as_printed {
             notice(format!(
                 "Debezium might encode type {kind} differently from format \"text\"; format \"java\" matches StringConverter"
             ));
         }
         if !is_bytea && table.payload.0.contains(&name) && used.iter().any(|used| used.bytes) {
-            notice(format!("the connector's byte converter does not write a value of type {kind} unchanged, so the payload might differ"));
+            notice(format!(
+                "the connector's byte converter does not write a value of type {kind} unchanged, so the payload might differ"
+            ));
         }
         let is_precise = table.decimals == Decimals::Precise;
-        if kind == "numeric" && is_precise && used.iter().any(|used| matches!(used.form, Format::Java(_))) {
+        if kind == "numeric"
+            && is_precise
+            && used.iter().any(|used| matches!(used.form, Format::Java(_)))
+        {
             notice("StringConverter does not write a numeric without a declared scale as a number, and outbox-tailer halts at such a value; set decimals = \"string\" to write the number".to_owned());
         }
         let concerns = |by_type: &&TypeSetting| {
             by_type.type_name == type_name
-                && by_type.part().is_none_or(|part| used.iter().any(|used| used.part == part))
+                && by_type
+                    .part()
+                    .is_none_or(|part| used.iter().any(|used| used.part == part))
                 && !(by_type.needs_scale() && (kind == "numeric" || !is_precise))
         };
         for by_type in plan.type_settings.iter().chain(&printed).filter(concerns) {
-            noticed.push((by_type.setting.clone(), format!("column {} has type {kind}: {}", place, by_type.why)));
+            noticed.push((
+                by_type.setting.clone(),
+                format!("column {} has type {kind}: {}", place, by_type.why),
+            ));
         }
         if default == Some(true) && !never_null && as_printed {
             let why = "Debezium replaces NULL in this column with the column's DEFAULT; use format \"java\" to do the same";
@@ -226,9 +320,17 @@ async fn output_settings(client: &Client) -> Result<Vec<TypeSetting>> {
     let row = client.query_one(sql, &[]).await;
     let row = row.map_err(|e| sql_error("could not read the database's settings", e))?;
     let why = "this database or role setting changes the type's text output, so Debezium writes a different value";
-    let kinds = [("bytea_output", "bytea"), ("intervalstyle", "interval")].into_iter().enumerate();
+    let kinds = [("bytea_output", "bytea"), ("intervalstyle", "interval")]
+        .into_iter()
+        .enumerate();
     let set = kinds.filter(|(at, _)| row.get::<_, Option<bool>>(*at) == Some(true));
-    Ok(set.map(|(_, (setting, kind))| TypeSetting { setting: setting.to_owned(), type_name: kind, why }).collect())
+    Ok(set
+        .map(|(_, (setting, kind))| TypeSetting {
+            setting: setting.to_owned(),
+            type_name: kind,
+            why,
+        })
+        .collect())
 }
 
 /// Returns the differences caused by row filters and column lists in Debezium's publication.
@@ -254,13 +356,18 @@ pub(crate) async fn in_publication(
         let (filter, hidden): (Option<String>, Vec<String>) = (row.get(0), row.get(1));
         let whole = format!("Debezium's publication {publication} omits");
         if let Some(filter) = filter {
-            let why =
-                format!("{whole} the rows of {} that do not match WHERE {filter}, but outbox-tailer publishes all rows", table.name());
+            let why = format!(
+                "{whole} the rows of {} that do not match WHERE {filter}, but outbox-tailer publishes all rows",
+                table.name()
+            );
             noticed.push(("publication.name".to_owned(), why));
         }
         let is_hidden = |column: &ColumnName| column.0.iter().any(|name| hidden.contains(name));
         for (column, _) in table.columns().filter(|(column, _)| is_hidden(column)) {
-            let why = format!("{whole} column {column} of {}, but outbox-tailer publishes it", table.name());
+            let why = format!(
+                "{whole} column {column} of {}, but outbox-tailer publishes it",
+                table.name()
+            );
             noticed.push(("publication.name".to_owned(), why));
         }
     }

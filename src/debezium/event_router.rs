@@ -3,29 +3,43 @@
 
 use super::converters::{ConverterFormat, ConverterFormats};
 use super::file::ConnectorRuntime;
+use super::outbox::{HeaderSource, OutboxSection, SectionHeader};
 use super::tracker::{SettingTracker, split_list};
-use super::outbox::{HeaderSource, SectionHeader, OutboxSection};
 use crate::core::topics::TopicPattern;
 
 /// The name of the header that holds the event id.
 const ID: &str = "id";
 
 /// Translates the event router's settings, whose names start with the prefix `router`.
-pub(crate) fn read(tracker: &mut SettingTracker, router: &str, forms: ConverterFormats, disposition: ConnectorRuntime) -> OutboxSection {
+pub(crate) fn read(
+    tracker: &mut SettingTracker,
+    router: &str,
+    forms: ConverterFormats,
+    disposition: ConnectorRuntime,
+) -> OutboxSection {
     let mut outbox = OutboxSection::default();
     topic(tracker, router, &mut outbox);
     let mut column = |theirs: &str, default: &str, ours: &str| {
-        let value = tracker.becomes(&format!("{router}table.field.event.{theirs}"), &format!("outbox.{ours}"));
+        let value = tracker.becomes(
+            &format!("{router}table.field.event.{theirs}"),
+            &format!("outbox.{ours}"),
+        );
         value.map_or(default.to_owned(), |value| value.trim().to_owned())
     };
     outbox.id = column("id", "id", "id");
     outbox.key = column("key", "aggregateid", "key");
     outbox.payload = column("payload", "payload", "payload");
-    tracker.remaining.remove(&format!("{router}table.field.event.type")); // Debezium never reads it
+    tracker
+        .remaining
+        .remove(&format!("{router}table.field.event.type")); // Debezium never reads it
     placements(tracker, router, disposition, &mut outbox);
     missing_columns(tracker, router, &mut outbox);
     timestamp(tracker, router, disposition, &mut outbox);
-    if is_enabled(tracker, &format!("{router}route.tombstone.on.empty.payload"), "outbox.empty_payload") {
+    if is_enabled(
+        tracker,
+        &format!("{router}route.tombstone.on.empty.payload"),
+        "outbox.empty_payload",
+    ) {
         outbox.tombstones = true;
     }
     outbox.key_format = forms.key.name();
@@ -52,7 +66,9 @@ fn is_enabled(tracker: &mut SettingTracker, name: &str, ours: &str) -> bool {
 fn topic(tracker: &mut SettingTracker, router: &str, outbox: &mut OutboxSection) {
     let regex_name = format!("{router}route.topic.regex");
     let column = tracker.becomes(&format!("{router}route.by.field"), "outbox.topic");
-    let column = column.map_or("aggregatetype".to_owned(), |column| column.trim().to_owned());
+    let column = column.map_or("aggregatetype".to_owned(), |column| {
+        column.trim().to_owned()
+    });
     let regex = tracker.becomes(&regex_name, "outbox.topic");
     let replacement = tracker.becomes(&format!("{router}route.topic.replacement"), "outbox.topic");
     let regex = regex.unwrap_or_else(|| "(?<routedByValue>.*)".to_owned());
@@ -76,7 +92,8 @@ pub(crate) fn rewrite(
     replacement: String,
     outbox: &mut OutboxSection,
 ) {
-    let tried = TopicPattern::parse(&outbox.topic).and_then(|topic| topic.rewritten(&regex, &replacement));
+    let tried =
+        TopicPattern::parse(&outbox.topic).and_then(|topic| topic.rewritten(&regex, &replacement));
     match tried {
         Ok(topic) => match topic.fixed() {
             Some(fixed) => outbox.topic = fixed.to_owned(),
@@ -97,7 +114,8 @@ pub(crate) fn check_topic(tracker: &mut SettingTracker, router: &str, outbox: &O
         None => Ok(topic),
     });
     if let Ok(Err(why)) = topic.map(|topic| topic.check_constant_text()) {
-        let why = format!("the topic name is invalid: {why}; correct it in the generated configuration");
+        let why =
+            format!("the topic name is invalid: {why}; correct it in the generated configuration");
         tracker.differs(&format!("{router}route.topic.replacement"), &why);
     }
 }
@@ -105,7 +123,9 @@ pub(crate) fn check_topic(tracker: &mut SettingTracker, router: &str, outbox: &O
 /// Converts the replacement to a topic pattern if `regex` matches every value as a whole. Returns
 /// `None` if the regex has to be applied at run time.
 fn as_topic_pattern(column: &str, regex: &str, replacement: &str) -> Option<String> {
-    let named = regex.strip_prefix("(?<").and_then(|rest| rest.strip_suffix(">.*)"));
+    let named = regex
+        .strip_prefix("(?<")
+        .and_then(|rest| rest.strip_suffix(">.*)"));
     let groups: &[&str] = match (regex, named) {
         (_, Some(name)) => &["$0", "$1", &format!("${{{name}}}")],
         ("(.*)", _) => &["$0", "$1"],
@@ -138,17 +158,30 @@ fn as_topic_pattern(column: &str, regex: &str, replacement: &str) -> Option<Stri
 
 /// Translates `table.fields.additional.placement`, a comma-separated list of
 /// `column:placement:alias`.
-fn placements(tracker: &mut SettingTracker, router: &str, disposition: ConnectorRuntime, outbox: &mut OutboxSection) {
+fn placements(
+    tracker: &mut SettingTracker,
+    router: &str,
+    disposition: ConnectorRuntime,
+    outbox: &mut OutboxSection,
+) {
     let name = format!("{router}table.fields.additional.placement");
     let placements = tracker.remaining.get(&name).cloned().unwrap_or_default();
     let lower = placements.to_lowercase();
-    let places = [("header", "headers"), ("envelope", "envelope"), ("partition", "partition")];
+    let places = [
+        ("header", "headers"),
+        ("envelope", "envelope"),
+        ("partition", "partition"),
+    ];
     let ours: Vec<String> = places
         .iter()
         .filter(|(place, _)| lower.contains(&format!(":{place}")))
         .map(|(_, ours)| format!("outbox.{ours}"))
         .collect();
-    let ours = if ours.is_empty() { "no setting".to_owned() } else { ours.join(", ") };
+    let ours = if ours.is_empty() {
+        "no setting".to_owned()
+    } else {
+        ours.join(", ")
+    };
     tracker.becomes(&name, &ours);
     for placement in split_list(&placements) {
         let mut parts = placement.split(':').map(str::trim);
@@ -171,7 +204,12 @@ fn placements(tracker: &mut SettingTracker, router: &str, disposition: Connector
 
 /// Adds a header, replacing an earlier one of the same name. Connect would write both, but
 /// consumers read the last one.
-pub(crate) fn header(tracker: &mut SettingTracker, setting: &str, header: SectionHeader, outbox: &mut OutboxSection) {
+pub(crate) fn header(
+    tracker: &mut SettingTracker,
+    setting: &str,
+    header: SectionHeader,
+    outbox: &mut OutboxSection,
+) {
     let name = &header.name;
     if name == ID {
         tracker.differs(
@@ -181,7 +219,10 @@ pub(crate) fn header(tracker: &mut SettingTracker, setting: &str, header: Sectio
         return;
     }
     if outbox.headers.iter().any(|other| other.name == *name) {
-        tracker.differs(setting, &format!("header {name} is defined twice; outbox-tailer writes only the last one"));
+        tracker.differs(
+            setting,
+            &format!("header {name} is defined twice; outbox-tailer writes only the last one"),
+        );
         outbox.headers.retain(|other| other.name != *name);
     }
     outbox.headers.push(header);
@@ -190,25 +231,40 @@ pub(crate) fn header(tracker: &mut SettingTracker, setting: &str, header: Sectio
 fn missing_columns(tracker: &mut SettingTracker, router: &str, outbox: &mut OutboxSection) {
     let current_name = format!("{router}table.field.additional.missing");
     let legacy_name = format!("{router}table.fields.additional.error.on.missing");
-    outbox.missing_ignored = tracker.is(&current_name, "ignore") || tracker.is(&legacy_name, "false");
+    outbox.missing_ignored =
+        tracker.is(&current_name, "ignore") || tracker.is(&legacy_name, "false");
     for name in [current_name, legacy_name] {
         tracker.becomes(&name, "outbox.missing_columns");
     }
 }
 
-fn timestamp(tracker: &mut SettingTracker, router: &str, disposition: ConnectorRuntime, outbox: &mut OutboxSection) {
+fn timestamp(
+    tracker: &mut SettingTracker,
+    router: &str,
+    disposition: ConnectorRuntime,
+    outbox: &mut OutboxSection,
+) {
     let name = format!("{router}table.field.event.timestamp");
     if disposition == ConnectorRuntime::Server {
         if tracker.remaining.contains_key(&name) {
-            tracker.note(&name, "not needed: Debezium Server does not use it as the record timestamp");
+            tracker.note(
+                &name,
+                "not needed: Debezium Server does not use it as the record timestamp",
+            );
         }
         return;
     }
-    outbox.timestamp_column =
-        tracker.becomes(&name, "outbox.timestamp_column").map(|column| column.trim().to_owned());
+    outbox.timestamp_column = tracker
+        .becomes(&name, "outbox.timestamp_column")
+        .map(|column| column.trim().to_owned());
 }
 
-fn payload(tracker: &mut SettingTracker, router: &str, format: ConverterFormat, outbox: &mut OutboxSection) {
+fn payload(
+    tracker: &mut SettingTracker,
+    router: &str,
+    format: ConverterFormat,
+    outbox: &mut OutboxSection,
+) {
     let name = format!("{router}table.expand.json.payload");
     let expanded = is_enabled(
         tracker,
@@ -220,7 +276,10 @@ fn payload(tracker: &mut SettingTracker, router: &str, format: ConverterFormat, 
         tracker.lines.push("  value.converter: StringConverter writes an object as Struct{...}, which is not JSON, and outbox-tailer does the same; set outbox.payload_format = \"expanded\" for JSON".to_owned());
     }
     if format == ConverterFormat::Bytes && enveloped {
-        tracker.differs("value.converter", "a byte converter cannot write an envelope; outbox-tailer writes it as JSON");
+        tracker.differs(
+            "value.converter",
+            "a byte converter cannot write an envelope; outbox-tailer writes it as JSON",
+        );
     }
     let schema = format == ConverterFormat::Json { schema: true };
     outbox.payload_format = match format {
@@ -232,8 +291,16 @@ fn payload(tracker: &mut SettingTracker, router: &str, format: ConverterFormat, 
         _ => ConverterFormat::Json { schema }.name(),
     };
     for (option, value, kept) in [
-        ("table.json.payload.null.behavior", "optional_bytes", "nulls"),
-        ("table.json.payload.empty.array.behavior", "optional_string", "empty_arrays"),
+        (
+            "table.json.payload.null.behavior",
+            "optional_bytes",
+            "nulls",
+        ),
+        (
+            "table.json.payload.empty.array.behavior",
+            "optional_string",
+            "empty_arrays",
+        ),
     ] {
         let name = format!("{router}{option}");
         if expanded && tracker.is(&name, value) {
@@ -246,6 +313,9 @@ fn payload(tracker: &mut SettingTracker, router: &str, format: ConverterFormat, 
     }
     let version = format!("{router}table.field.event.schema.version");
     if tracker.remaining.contains_key(&version) && enveloped && schema {
-        tracker.differs(&version, "outbox-tailer omits \"version\" from the value schema; the rest is identical");
+        tracker.differs(
+            &version,
+            "outbox-tailer omits \"version\" from the value schema; the rest is identical",
+        );
     }
 }

@@ -8,8 +8,8 @@ use std::fmt::Write as _;
 
 use regex::Regex;
 
-use super::tracker::{SettingTracker, split_list};
 use super::outbox::toml_string;
+use super::tracker::{SettingTracker, split_list};
 
 pub(crate) const PREFIX: &str = "topic.creation.";
 const DEFAULT: &str = "topic.creation.default.";
@@ -20,7 +20,11 @@ const COMMENTED_OUT: &str = "\n# Uncomment to create missing topics with the bro
 pub(crate) fn read(tracker: &mut SettingTracker, topics: &[&str]) -> String {
     let group = group(tracker, topics);
     let mut section = String::from("\n[kafka.new_topics]\n");
-    if !tracker.remaining.keys().any(|name| name.starts_with(DEFAULT)) {
+    if !tracker
+        .remaining
+        .keys()
+        .any(|name| name.starts_with(DEFAULT))
+    {
         // Without these settings Connect creates no topics, but its producer lets the brokers
         // auto-create them. The worker's producer never does.
         tracker.note(
@@ -29,10 +33,19 @@ pub(crate) fn read(tracker: &mut SettingTracker, topics: &[&str]) -> String {
         );
         section = COMMENTED_OUT.to_owned();
     }
-    for (theirs, ours) in [("partitions", "partitions"), ("replication.factor", "replication_factor")] {
+    for (theirs, ours) in [
+        ("partitions", "partitions"),
+        ("replication.factor", "replication_factor"),
+    ] {
         let own = format!("{group}{theirs}");
-        let name = if tracker.remaining.contains_key(&own) { own } else { format!("{DEFAULT}{theirs}") };
-        let Some(value) = tracker.becomes(&name, &format!("kafka.new_topics.{ours}")) else { continue };
+        let name = if tracker.remaining.contains_key(&own) {
+            own
+        } else {
+            format!("{DEFAULT}{theirs}")
+        };
+        let Some(value) = tracker.becomes(&name, &format!("kafka.new_topics.{ours}")) else {
+            continue;
+        };
         match value.trim().parse::<i32>() {
             Ok(-1) => {} // -1 means the brokers' default, which the worker also uses
             Ok(count) => drop(writeln!(section, "{ours} = {count}")),
@@ -42,11 +55,17 @@ pub(crate) fn read(tracker: &mut SettingTracker, topics: &[&str]) -> String {
         }
     }
     let mut settings = tracker.take(&group);
-    settings.retain(|name, _| !["include", "exclude", "partitions", "replication.factor"].contains(&&**name));
+    settings.retain(|name, _| {
+        !["include", "exclude", "partitions", "replication.factor"].contains(&&**name)
+    });
     if !settings.is_empty() {
-        let settings: Vec<String> =
-            settings.iter().map(|(name, value)| format!("{} = {}", toml_string(name), toml_string(value))).collect();
-        tracker.lines.push(format!("  {group}*: becomes kafka.new_topics.settings"));
+        let settings: Vec<String> = settings
+            .iter()
+            .map(|(name, value)| format!("{} = {}", toml_string(name), toml_string(value)))
+            .collect();
+        tracker
+            .lines
+            .push(format!("  {group}*: becomes kafka.new_topics.settings"));
         let _ = writeln!(section, "settings = {{ {} }}", settings.join(", "));
     }
     tracker.take(PREFIX);
@@ -56,13 +75,19 @@ pub(crate) fn read(tracker: &mut SettingTracker, topics: &[&str]) -> String {
 /// Returns the settings prefix of the group that applies to all outbox topics. Connect uses the
 /// first group that matches a topic.
 fn group(tracker: &mut SettingTracker, topics: &[&str]) -> String {
-    let groups = tracker.remaining.remove(&format!("{PREFIX}groups")).unwrap_or_default();
+    let groups = tracker
+        .remaining
+        .remove(&format!("{PREFIX}groups"))
+        .unwrap_or_default();
     let mut chosen = None;
     for group in split_list(&groups).filter(|group| *group != "default") {
         let before = format!("{PREFIX}{group}.");
         let list = |name: &str| tracker.get(&format!("{before}{name}")).unwrap_or_default();
-        let means =
-            if chosen.is_some() { Some(false) } else { group_matches(list("include"), list("exclude"), topics) };
+        let means = if chosen.is_some() {
+            Some(false)
+        } else {
+            group_matches(list("include"), list("exclude"), topics)
+        };
         if means == Some(true) {
             chosen = Some(before);
             continue;
@@ -98,11 +123,19 @@ fn group_matches(include: &str, exclude: &str, topics: &[&str]) -> Option<bool> 
 fn matches(list: &str, topic: &str) -> Option<bool> {
     /// A stand-in for column values that only a wildcard is likely to match.
     const ANYTHING: &str = "Zq7";
-    let whole = Regex::new(&format!("^(?:{})$", split_list(list).collect::<Vec<_>>().join("|"))).ok()?;
-    let Some((before, _)) = topic.split_once('{') else { return Some(whole.is_match(topic)) };
+    let whole = Regex::new(&format!(
+        "^(?:{})$",
+        split_list(list).collect::<Vec<_>>().join("|")
+    ))
+    .ok()?;
+    let Some((before, _)) = topic.split_once('{') else {
+        return Some(whole.is_match(topic));
+    };
     let mut filled = String::new();
     for part in topic.split('}') {
-        let (text, column) = part.split_once('{').map_or((part, ""), |(text, _)| (text, ANYTHING));
+        let (text, column) = part
+            .split_once('{')
+            .map_or((part, ""), |(text, _)| (text, ANYTHING));
         filled.extend([text, column]);
     }
     let may_begin = |pattern: &str| {
@@ -148,7 +181,9 @@ mod tests {
 
     /// Returns the generated section and the settings that are reported as differences.
     fn read(settings: &str, topics: &[&str]) -> (String, Vec<String>) {
-        let settings = settings.split_whitespace().map(|line| line.split_once('=').unwrap());
+        let settings = settings
+            .split_whitespace()
+            .map(|line| line.split_once('=').unwrap());
         let settings = settings.map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned()));
         let mut tracker = SettingTracker::new(settings.collect());
         let section = super::read(&mut tracker, topics);
@@ -159,18 +194,28 @@ mod tests {
     #[test]
     fn topics_are_created_with_the_settings_of_their_group() {
         let of = |settings: &str| read(settings, TOPICS);
-        let default = "default.partitions=12 default.replication.factor=-1 default.cleanup.policy=compact";
+        let default =
+            "default.partitions=12 default.replication.factor=-1 default.cleanup.policy=compact";
         let as_default =
-            "[kafka.new_topics];partitions = 12;settings = { \"cleanup.policy\" = \"compact\" };".to_owned();
+            "[kafka.new_topics];partitions = 12;settings = { \"cleanup.policy\" = \"compact\" };"
+                .to_owned();
         assert_eq!(of(default), (as_default.clone(), vec![]));
-        assert_eq!(of("default.partitions=-1 default.replication.factor=-1").0, "[kafka.new_topics];");
+        assert_eq!(
+            of("default.partitions=-1 default.replication.factor=-1").0,
+            "[kafka.new_topics];"
+        );
         assert!(of("").0.ends_with(";# [kafka.new_topics];") && of("").1.is_empty());
         let group = |include: &str| {
-            of(&format!("{default} groups=g g.include={include} g.retention.ms=9 g.replication.factor=3"))
+            of(&format!(
+                "{default} groups=g g.include={include} g.retention.ms=9 g.replication.factor=3"
+            ))
         };
         let as_group = "[kafka.new_topics];partitions = 12;replication_factor = 3;settings = { \"retention.ms\" = \"9\" };";
         assert_eq!(group(r"outbox\.event\..*"), (as_group.to_owned(), vec![]));
-        assert_eq!(group("__debezium-heartbeat.*"), (as_default.clone(), vec![]));
+        assert_eq!(
+            group("__debezium-heartbeat.*"),
+            (as_default.clone(), vec![])
+        );
         assert_eq!(
             group(r"outbox\.event\.(Order|User)"),
             (as_default, vec!["topic.creation.g.*".to_owned()])
@@ -182,6 +227,9 @@ mod tests {
         let group = "default.partitions=1 groups=g g.include=a.* g.partitions=2";
         assert!(read(group, &["a1", "a2"]).0.contains("partitions = 2"));
         let (section, named) = read(group, &["a1", "b"]);
-        assert!(section.contains("partitions = 1") && named.len() == 1, "{section} {named:?}");
+        assert!(
+            section.contains("partitions = 1") && named.len() == 1,
+            "{section} {named:?}"
+        );
     }
 }

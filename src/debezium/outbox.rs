@@ -62,7 +62,11 @@ impl OutboxSection {
     /// Returns the topic pattern, with columns in braces. A regex replacement can produce any name,
     /// so it yields a bare placeholder.
     pub(crate) fn topic_pattern(&self) -> &str {
-        if self.rewrite.is_some() { "{topic}" } else { &self.topic }
+        if self.rewrite.is_some() {
+            "{topic}"
+        } else {
+            &self.topic
+        }
     }
 
     /// Returns the columns that appear in the records, except for the key.
@@ -87,42 +91,84 @@ impl OutboxSection {
     pub(crate) fn keys(&self) -> Vec<(&'static str, String)> {
         let mut keys = vec![("topic", toml_string(&self.topic))];
         if let Some((regex, replacement)) = &self.rewrite {
-            keys.extend([("topic_regex", toml_string(regex)), ("topic_replacement", toml_string(replacement))]);
+            keys.extend([
+                ("topic_regex", toml_string(regex)),
+                ("topic_replacement", toml_string(replacement)),
+            ]);
         }
-        keys.extend([("id", toml_string(&self.id)), ("key", toml_string(&self.key))]);
+        keys.extend([
+            ("id", toml_string(&self.id)),
+            ("key", toml_string(&self.key)),
+        ]);
         let format = |key, form: &str| (form != "text").then(|| (key, toml_string(form)));
         keys.extend(format("key_format", self.key_format));
         // Debezium also publishes events without a key.
         keys.push(("null_key", toml_string("spread")));
-        keys.extend(self.partition.as_ref().map(|column| ("partition", toml_string(column))));
+        keys.extend(
+            self.partition
+                .as_ref()
+                .map(|column| ("partition", toml_string(column))),
+        );
         keys.push(("payload", toml_string(&self.payload)));
         keys.extend(format("payload_format", self.payload_format));
         if !self.expanded_keeps.is_empty() {
-            let kept: Vec<String> = self.expanded_keeps.iter().map(|kept| toml_string(kept)).collect();
+            let kept: Vec<String> = self
+                .expanded_keeps
+                .iter()
+                .map(|kept| toml_string(kept))
+                .collect();
             keys.push(("expanded_keeps", format!("[{}]", kept.join(", "))));
         }
-        keys.extend(self.tombstones.then(|| ("empty_payload", toml_string("tombstone"))));
+        keys.extend(
+            self.tombstones
+                .then(|| ("empty_payload", toml_string("tombstone"))),
+        );
         let pair = |name: &str, kind: &str, value: &str| {
-            format!("{{ name = {}, {kind} = {} }}", toml_string(name), toml_string(value))
+            format!(
+                "{{ name = {}, {kind} = {} }}",
+                toml_string(name),
+                toml_string(value)
+            )
         };
         if !self.envelope.is_empty() {
-            let members: Vec<String> =
-                self.envelope.iter().map(|(name, column)| pair(name, "column", column)).collect();
+            let members: Vec<String> = self
+                .envelope
+                .iter()
+                .map(|(name, column)| pair(name, "column", column))
+                .collect();
             keys.push(("envelope", format!("[{}]", members.join(", "))));
         }
         let headers = self.headers.iter().map(|header| match &header.from {
             HeaderSource::Column(column) => pair(&header.name, "column", column),
             HeaderSource::Constant(value) => pair(&header.name, "value", value),
         });
-        keys.push(("headers", format!("[{}]", headers.collect::<Vec<_>>().join(", "))));
+        keys.push((
+            "headers",
+            format!("[{}]", headers.collect::<Vec<_>>().join(", ")),
+        ));
         // All text formats print an id identically, so the format matters only for other headers.
         let is_text = matches!(self.header_format, "connect" | "java");
         let converted = !is_text || self.columns_in_headers().next().is_some();
         keys.extend(format("header_format", self.header_format).filter(|_| converted));
-        keys.extend(self.time_precision.as_ref().map(|mode| ("time_precision", toml_string(mode))));
-        keys.extend(self.decimals.as_ref().map(|mode| ("decimals", toml_string(mode))));
-        keys.extend(self.missing_ignored.then(|| ("missing_columns", toml_string("ignore"))));
-        keys.extend(self.timestamp_column.as_ref().map(|column| ("timestamp_column", toml_string(column))));
+        keys.extend(
+            self.time_precision
+                .as_ref()
+                .map(|mode| ("time_precision", toml_string(mode))),
+        );
+        keys.extend(
+            self.decimals
+                .as_ref()
+                .map(|mode| ("decimals", toml_string(mode))),
+        );
+        keys.extend(
+            self.missing_ignored
+                .then(|| ("missing_columns", toml_string("ignore"))),
+        );
+        keys.extend(
+            self.timestamp_column
+                .as_ref()
+                .map(|column| ("timestamp_column", toml_string(column))),
+        );
         keys
     }
 
@@ -133,7 +179,11 @@ impl OutboxSection {
             // Writing to a string cannot fail.
             let _ = writeln!(file, "\n[[outbox]]\ntable = {}", toml_string(table));
             if self.has_envelope_schema() {
-                let _ = writeln!(file, "envelope_schema = {}", toml_string(&format!("{}.{table}", self.prefix)));
+                let _ = writeln!(
+                    file,
+                    "envelope_schema = {}",
+                    toml_string(&format!("{}.{table}", self.prefix))
+                );
             }
             for (key, value) in self.keys() {
                 let _ = writeln!(file, "{key} = {value}");

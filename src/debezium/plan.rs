@@ -44,7 +44,10 @@ impl AdoptionPlan {
     /// Returns the router that handles `table`, or the first router if the connector does not name
     /// that table.
     pub(crate) fn router_for(&self, table: &str) -> Option<&RouterPlan> {
-        let own = self.routers.iter().find(|part| part.tables.iter().any(|name| name == table));
+        let own = self
+            .routers
+            .iter()
+            .find(|part| part.tables.iter().any(|name| name == table));
         own.or(self.routers.first())
     }
 

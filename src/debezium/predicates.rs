@@ -2,8 +2,8 @@
 //! tables that are not outboxes.
 
 use super::file::ConnectSettings;
-use super::tracker::{SettingTracker, split_list};
 use super::tables::{self, ConnectorTables};
+use super::tracker::{SettingTracker, split_list};
 use super::transforms::{ROUTER, applies_to_topic};
 
 /// For each event router, the connector's settings without the other routers, and the tables that
@@ -21,18 +21,32 @@ pub(crate) fn assign_tables(
 ) -> Result<(RouterAssignments, Vec<String>), String> {
     let transforms = settings.get("transforms").cloned().unwrap_or_default();
     let is_router = |name: &&str| {
-        settings.get(&format!("transforms.{name}.type")).is_some_and(|class| class.trim() == ROUTER)
+        settings
+            .get(&format!("transforms.{name}.type"))
+            .is_some_and(|class| class.trim() == ROUTER)
     };
     let routers: Vec<&str> = split_list(&transforms).filter(is_router).collect();
     if let [router] = &*routers {
-        let bypasses_router = |table: &String| applies_to_topic(&settings, router, &source(&settings, table)) == Some(false);
-        let (left, kept): (Vec<String>, Vec<String>) = tables.names.iter().cloned().partition(bypasses_router);
+        let bypasses_router = |table: &String| {
+            applies_to_topic(&settings, router, &source(&settings, table)) == Some(false)
+        };
+        let (left, kept): (Vec<String>, Vec<String>) =
+            tables.names.iter().cloned().partition(bypasses_router);
         // If partitions are captured, or no table reaches the router, keep all tables. The report
         // on the predicate covers these cases.
         if kept.is_empty() || tables.captured != tables.names {
             return Ok((vec![(settings, tables)], Vec::new()));
         }
-        return Ok((vec![(settings, ConnectorTables { captured: kept.clone(), names: kept })], left));
+        return Ok((
+            vec![(
+                settings,
+                ConnectorTables {
+                    captured: kept.clone(),
+                    names: kept,
+                },
+            )],
+            left,
+        ));
     }
     let are_named = tables::named(&settings).is_some();
     let mut shares = vec![Vec::new(); routers.len()];
@@ -53,25 +67,45 @@ pub(crate) fn assign_tables(
             }
         }
     }
-    let used = routers.iter().zip(shares).filter(|(_, tables)| !tables.is_empty());
+    let used = routers
+        .iter()
+        .zip(shares)
+        .filter(|(_, tables)| !tables.is_empty());
     let shares = used.map(|(router, tables)| {
         let others = |name: &&str| name != router && routers.contains(name);
-        (settings_for_router(&settings, &transforms, router, others), ConnectorTables { captured: tables.clone(), names: tables })
+        (
+            settings_for_router(&settings, &transforms, router, others),
+            ConnectorTables {
+                captured: tables.clone(),
+                names: tables,
+            },
+        )
     });
     Ok((shares.collect(), left))
 }
 
 /// Returns the connector's settings without the other routers.
-fn settings_for_router(settings: &ConnectSettings, transforms: &str, router: &str, is_other: impl Fn(&&str) -> bool) -> ConnectSettings {
+fn settings_for_router(
+    settings: &ConnectSettings,
+    transforms: &str,
+    router: &str,
+    is_other: impl Fn(&&str) -> bool,
+) -> ConnectSettings {
     let mut tracker = SettingTracker::new(settings.clone());
     for name in split_list(transforms).filter(&is_other) {
         tracker.take(&format!("transforms.{name}."));
     }
     // The router receives all events of its assigned tables, so its predicate is redundant.
     for option in ["predicate", "negate"] {
-        tracker.remaining.remove(&format!("transforms.{router}.{option}"));
+        tracker
+            .remaining
+            .remove(&format!("transforms.{router}.{option}"));
     }
-    let kept: Vec<&str> = split_list(transforms).filter(|name| !is_other(name)).collect();
-    tracker.remaining.insert("transforms".to_owned(), kept.join(","));
+    let kept: Vec<&str> = split_list(transforms)
+        .filter(|name| !is_other(name))
+        .collect();
+    tracker
+        .remaining
+        .insert("transforms".to_owned(), kept.join(","));
     tracker.remaining
 }

@@ -3,14 +3,17 @@
 use std::fmt::Write as _;
 
 use super::file::ConnectSettings;
-use super::tracker::{SettingTracker, trimmed};
 use super::outbox::toml_string;
+use super::tracker::{SettingTracker, trimmed};
 
 /// Returns a `[postgres]` section, including the password, for querying the connector's database.
 pub(crate) fn login(settings: &ConnectSettings) -> String {
     let mut section = String::from("[postgres]\n");
     // Only the connector can resolve a `${...}` placeholder.
-    if let Some(password) = settings.get("database.password").filter(|password| !password.contains("${")) {
+    if let Some(password) = settings
+        .get("database.password")
+        .filter(|password| !password.contains("${"))
+    {
         set(&mut section, "password", password);
     }
     let mut tracker = SettingTracker::new(settings.clone());
@@ -29,14 +32,22 @@ const URL: [(&str, &str); 4] = [
 ];
 
 fn url(settings: &ConnectSettings) -> String {
-    let part =
-        |(theirs, ours): &(&str, &str)| Some(format!("{ours}={}", quoted(trimmed(settings.get(*theirs)?))));
+    let part = |(theirs, ours): &(&str, &str)| {
+        Some(format!(
+            "{ours}={}",
+            quoted(trimmed(settings.get(*theirs)?))
+        ))
+    };
     URL.iter().filter_map(part).collect::<Vec<_>>().join(" ")
 }
 
 /// Appends the keys of the `[postgres]` section to `file`, and returns the name of the connector's
 /// slot.
-pub(crate) fn server(tracker: &mut SettingTracker, file: &mut String, other_plugin: Option<&str>) -> String {
+pub(crate) fn server(
+    tracker: &mut SettingTracker,
+    file: &mut String,
+    other_plugin: Option<&str>,
+) -> String {
     set(file, "url", &url(&tracker.remaining));
     for (theirs, _) in URL {
         if let Some(value) = tracker.becomes(theirs, "postgres.url")
@@ -46,8 +57,10 @@ pub(crate) fn server(tracker: &mut SettingTracker, file: &mut String, other_plug
         }
     }
     if tracker.remaining.contains_key("database.password") {
-        tracker
-            .note("database.password", "not copied; store it in a file and set postgres.password_file to that file");
+        tracker.note(
+            "database.password",
+            "not copied; store it in a file and set postgres.password_file to that file",
+        );
         file.push_str("# password_file = \"/run/secrets/postgres\"\n");
     }
     let tls = [
@@ -62,7 +75,10 @@ pub(crate) fn server(tracker: &mut SettingTracker, file: &mut String, other_plug
         }
     }
     let slot = match other_plugin {
-        Some(_) => tracker.explain("slot.name", "not taken over; outbox-tailer creates its own replication slot"),
+        Some(_) => tracker.explain(
+            "slot.name",
+            "not taken over; outbox-tailer creates its own replication slot",
+        ),
         None => tracker.becomes("slot.name", "postgres.slot"),
     };
     let slot = slot.unwrap_or_else(|| "debezium".to_owned());
@@ -83,7 +99,9 @@ pub(crate) fn set(file: &mut String, name: &str, value: &str) {
 /// Quotes a value for a connection string (PostgreSQL manual, "Connection Strings").
 fn quoted(value: &str) -> String {
     if !value.is_empty()
-        && value.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-' | '/' | ':'))
+        && value
+            .chars()
+            .all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-' | '/' | ':'))
     {
         return value.to_owned();
     }

@@ -38,15 +38,28 @@ pub(crate) struct ConnectorTables {
 pub(crate) fn named(settings: &ConnectSettings) -> Option<ConnectorTables> {
     let list = settings.get("table.include.list")?;
     let names: Vec<String> = split_list(list).flat_map(alternatives).collect();
-    let is_name = |name: &String| name.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-'));
+    let is_name = |name: &String| {
+        name.chars()
+            .all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-'))
+    };
     let all = !names.is_empty() && names.iter().all(is_name);
-    all.then(|| ConnectorTables { captured: names.clone(), names })
+    all.then(|| ConnectorTables {
+        captured: names.clone(),
+        names,
+    })
 }
 
 /// Removes and returns the tables that the connector captures only for its heartbeats or signals.
-pub(crate) fn take_auxiliary(settings: &ConnectSettings, tables: &mut ConnectorTables) -> Vec<String> {
-    let of =
-        |name: &str| settings.get(name).map(|text| text.replace('"', "").to_lowercase()).unwrap_or_default();
+pub(crate) fn take_auxiliary(
+    settings: &ConnectSettings,
+    tables: &mut ConnectorTables,
+) -> Vec<String> {
+    let of = |name: &str| {
+        settings
+            .get(name)
+            .map(|text| text.replace('"', "").to_lowercase())
+            .unwrap_or_default()
+    };
     let statement = of("heartbeat.action.query");
     let signals = of("signal.data.collection");
     let written: Vec<&str> = statement
@@ -70,11 +83,15 @@ pub(crate) fn take_auxiliary(settings: &ConnectSettings, tables: &mut ConnectorT
 fn alternatives(pattern: &str) -> Vec<String> {
     let plain = pattern.replace("\\.", ".").replace("[.]", ".");
     let plain = plain.trim_start_matches('^').trim_end_matches('$');
-    let group = plain.split_once('(').and_then(|(before, rest)| Some((before, rest.split_once(')')?)));
+    let group = plain
+        .split_once('(')
+        .and_then(|(before, rest)| Some((before, rest.split_once(')')?)));
     match group {
-        Some((before, (inner, after))) if !inner.contains('(') && !after.contains('(') => {
-            inner.trim_start_matches("?:").split('|').map(|one| format!("{before}{one}{after}")).collect()
-        }
+        Some((before, (inner, after))) if !inner.contains('(') && !after.contains('(') => inner
+            .trim_start_matches("?:")
+            .split('|')
+            .map(|one| format!("{before}{one}{after}"))
+            .collect(),
         _ => vec![plain.to_owned()],
     }
 }
@@ -83,19 +100,30 @@ pub(crate) const UNRESOLVED_TABLES: &str = "could not determine the outbox table
 
 /// Returns the tables that match the connector's patterns and have the event id and payload
 /// columns. Fails if there are none.
-pub(crate) fn find(settings: &ConnectSettings, all: &[CapturableTable]) -> Result<ConnectorTables, String> {
+pub(crate) fn find(
+    settings: &ConnectSettings,
+    all: &[CapturableTable],
+) -> Result<ConnectorTables, String> {
     let rule = TableFilter::of(settings);
     let events = [("id", "id"), ("payload", "payload")].map(|(field, default)| {
-        let setting =
-            settings.iter().find(|(name, _)| name.ends_with(&format!(".table.field.event.{field}")));
+        let setting = settings
+            .iter()
+            .find(|(name, _)| name.ends_with(&format!(".table.field.event.{field}")));
         setting.map_or(default, |(_, column)| column.trim())
     });
-    let has = |table: &&CapturableTable, column: &str| table.columns.iter().any(|name| name == column);
-    let meant = all.iter().filter(|table| rule.includes(&table.schema, &table.table));
-    let meant: Vec<&CapturableTable> =
-        meant.filter(|table| events.iter().all(|column| has(table, column))).collect();
+    let has =
+        |table: &&CapturableTable, column: &str| table.columns.iter().any(|name| name == column);
+    let meant = all
+        .iter()
+        .filter(|table| rule.includes(&table.schema, &table.table));
+    let meant: Vec<&CapturableTable> = meant
+        .filter(|table| events.iter().all(|column| has(table, column)))
+        .collect();
     if meant.is_empty() {
-        return Err(format!("{UNRESOLVED_TABLES} (no matching table has the columns {})", events.join(" and ")));
+        return Err(format!(
+            "{UNRESOLVED_TABLES} (no matching table has the columns {})",
+            events.join(" and ")
+        ));
     }
     let names: BTreeSet<String> = meant.iter().map(|table| table.root.clone()).collect();
     Ok(ConnectorTables {
@@ -108,7 +136,14 @@ pub(crate) fn find(settings: &ConnectSettings, all: &[CapturableTable]) -> Resul
 /// that it is configured with.
 pub(crate) fn report_future_tables(tracker: &mut SettingTracker) {
     const LIST: &str = "table.include.list";
-    let Some(list) = tracker.remaining.get(LIST).filter(|_| named(&tracker.remaining).is_none()).cloned() else { return };
+    let Some(list) = tracker
+        .remaining
+        .get(LIST)
+        .filter(|_| named(&tracker.remaining).is_none())
+        .cloned()
+    else {
+        return;
+    };
     if split_list(&list).all(names_schema) {
         let why = "the pattern was resolved to the tables that match now; add future tables to [[outbox]] and run `outbox-tailer init`";
         tracker.note(LIST, why);
@@ -121,8 +156,14 @@ pub(crate) fn report_future_tables(tracker: &mut SettingTracker) {
 /// Marks each table that `table.include.list` names but that another list keeps Debezium from capturing.
 pub(crate) fn excluded(tracker: &mut SettingTracker) {
     let rule = TableFilter::of(&tracker.remaining);
-    for name in named(&tracker.remaining).map(|tables| tables.names).unwrap_or_default() {
-        if name.split_once('.').is_some_and(|(schema, table)| !rule.includes(schema, table)) {
+    for name in named(&tracker.remaining)
+        .map(|tables| tables.names)
+        .unwrap_or_default()
+    {
+        if name
+            .split_once('.')
+            .is_some_and(|(schema, table)| !rule.includes(schema, table))
+        {
             let why = format!(
                 "the connector's schema and table lists exclude {name}, but outbox-tailer would publish it; remove it from [[outbox]]"
             );
@@ -134,10 +175,13 @@ pub(crate) fn excluded(tracker: &mut SettingTracker) {
 /// Returns whether the schema part of `pattern` is a literal name.
 fn names_schema(pattern: &str) -> bool {
     let pattern = pattern.trim_start_matches(['^', '(']);
-    let end =
-        pattern.find(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | '-')).unwrap_or(pattern.len());
+    let end = pattern
+        .find(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | '-'))
+        .unwrap_or(pattern.len());
     let (schema, rest) = pattern.split_at(end);
-    let rest = ["\\.", "[.]", "."].iter().find_map(|dot| rest.strip_prefix(dot));
+    let rest = ["\\.", "[.]", "."]
+        .iter()
+        .find_map(|dot| rest.strip_prefix(dot));
     !schema.is_empty() && rest.is_some_and(|rest| !rest.starts_with(['*', '+', '?', '{']))
 }
 
@@ -155,28 +199,43 @@ impl TableFilter {
         let read = |kind: &str| {
             let mut all = Vec::new();
             for (list, includes) in [("include", true), ("exclude", false)] {
-                let text =
-                    settings.get(&format!("{kind}.{list}.list")).map(String::as_str).unwrap_or_default();
+                let text = settings
+                    .get(&format!("{kind}.{list}.list"))
+                    .map(String::as_str)
+                    .unwrap_or_default();
                 let whole = |pattern: &str| Regex::new(&format!("(?i)^(?:{pattern})$")).ok();
-                all.extend(split_list(text).filter_map(whole).map(|whole| (whole, includes)));
+                all.extend(
+                    split_list(text)
+                        .filter_map(whole)
+                        .map(|whole| (whole, includes)),
+                );
             }
             all
         };
         let schemas = read("schema");
         let tables = read("table");
         let only = [&schemas, &tables].map(|all| all.iter().any(|(_, includes)| *includes));
-        TableFilter { schemas, tables, has_include_list: only }
+        TableFilter {
+            schemas,
+            tables,
+            has_include_list: only,
+        }
     }
 
     fn includes(&self, schema: &str, table: &str) -> bool {
         let by = |all: &[(Regex, bool)], name: &str, only: bool| {
             let found = |wanted: bool| {
-                all.iter().any(|(whole, includes)| *includes == wanted && whole.is_match(name))
+                all.iter()
+                    .any(|(whole, includes)| *includes == wanted && whole.is_match(name))
             };
             !found(false) && (!only || found(true))
         };
         by(&self.schemas, schema, self.has_include_list[0])
-            && by(&self.tables, &format!("{schema}.{table}"), self.has_include_list[1])
+            && by(
+                &self.tables,
+                &format!("{schema}.{table}"),
+                self.has_include_list[1],
+            )
     }
 }
 
@@ -185,15 +244,24 @@ mod tests {
     use super::*;
 
     fn settings(pairs: &[(&str, &str)]) -> ConnectSettings {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     #[test]
     fn names_are_extracted_from_simple_patterns() {
         for (list, names) in [
             ("public.outbox", Some(vec!["public.outbox"])),
-            (r"public\.outbox, sales[.]events", Some(vec!["public.outbox", "sales.events"])),
-            (r"^public\.(a|b)_outbox$", Some(vec!["public.a_outbox", "public.b_outbox"])),
+            (
+                r"public\.outbox, sales[.]events",
+                Some(vec!["public.outbox", "sales.events"]),
+            ),
+            (
+                r"^public\.(a|b)_outbox$",
+                Some(vec!["public.a_outbox", "public.b_outbox"]),
+            ),
             ("public.outbox.*", None),
             ("", None),
         ] {
@@ -219,34 +287,63 @@ mod tests {
         ] {
             let mut tracker = SettingTracker::new(settings(&[("table.include.list", list)]));
             report_future_tables(&mut tracker);
-            assert_eq!(!tracker.differences.is_empty(), named, "{list}: {:?}", tracker.lines);
+            assert_eq!(
+                !tracker.differences.is_empty(),
+                named,
+                "{list}: {:?}",
+                tracker.lines
+            );
         }
     }
 
     #[test]
     fn heartbeat_and_signal_tables_are_not_outboxes() {
         for (setting, value, own) in [
-            ("heartbeat.action.query", "UPDATE \"public\".\"Beats\" SET at = now()", &["public.beats"][..]),
+            (
+                "heartbeat.action.query",
+                "UPDATE \"public\".\"Beats\" SET at = now()",
+                &["public.beats"][..],
+            ),
             (
                 "heartbeat.action.query",
                 "INSERT INTO beats(id) VALUES (1) ON CONFLICT DO NOTHING",
                 &["public.beats"],
             ),
-            ("heartbeat.action.query", "SELECT pg_logical_emit_message(false, 'beats_', now()::text)", &[]),
-            ("heartbeat.action.query", "INSERT INTO outbox SELECT * FROM beats", &[]),
+            (
+                "heartbeat.action.query",
+                "SELECT pg_logical_emit_message(false, 'beats_', now()::text)",
+                &[],
+            ),
+            (
+                "heartbeat.action.query",
+                "INSERT INTO outbox SELECT * FROM beats",
+                &[],
+            ),
             ("signal.data.collection", "public.beats", &["public.beats"]),
         ] {
             let all = vec!["public.outbox".to_owned(), "public.beats".to_owned()];
-            let mut tables = ConnectorTables { captured: all.clone(), names: all };
-            assert_eq!(take_auxiliary(&settings(&[(setting, value)]), &mut tables), own, "{value}");
-            assert_eq!((tables.names.len(), tables.captured.len()), (2 - own.len(), 2 - own.len()));
+            let mut tables = ConnectorTables {
+                captured: all.clone(),
+                names: all,
+            };
+            assert_eq!(
+                take_auxiliary(&settings(&[(setting, value)]), &mut tables),
+                own,
+                "{value}"
+            );
+            assert_eq!(
+                (tables.names.len(), tables.captured.len()),
+                (2 - own.len(), 2 - own.len())
+            );
         }
     }
 
     #[test]
     fn lists_match_whole_names_case_insensitively() {
-        let rule =
-            TableFilter::of(&settings(&[("table.include.list", "public.OutBox.*"), ("schema.exclude.list", "old")]));
+        let rule = TableFilter::of(&settings(&[
+            ("table.include.list", "public.OutBox.*"),
+            ("schema.exclude.list", "old"),
+        ]));
         assert!(rule.includes("public", "outbox_2024") && !rule.includes("public", "an_outbox"));
         assert!(!rule.includes("old", "outbox"));
         let all = TableFilter::of(&settings(&[
@@ -254,7 +351,9 @@ mod tests {
             ("schema.include.list", "public"),
         ]));
         assert!(
-            all.includes("public", "outbox") && !all.includes("public", "orders") && !all.includes("other", "outbox")
+            all.includes("public", "outbox")
+                && !all.includes("public", "orders")
+                && !all.includes("other", "outbox")
         );
     }
 }

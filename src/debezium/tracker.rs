@@ -15,7 +15,11 @@ pub(crate) struct SettingTracker {
 
 impl SettingTracker {
     pub(crate) fn new(left: ConnectSettings) -> Self {
-        SettingTracker { remaining: left, lines: Vec::new(), differences: Vec::new() }
+        SettingTracker {
+            remaining: left,
+            lines: Vec::new(),
+            differences: Vec::new(),
+        }
     }
 
     /// Removes a setting, reports that it maps to the configuration key `ours`, and returns its
@@ -28,9 +32,14 @@ impl SettingTracker {
     /// as by Kafka Connect (`ConfigDef.parseType`).
     pub(crate) fn explain(&mut self, name: &str, outcome: &str) -> Option<String> {
         let value = self.remaining.remove(name)?;
-        let note = if trimmed(&value) == value { "" } else { " (without the surrounding white space)" };
+        let note = if trimmed(&value) == value {
+            ""
+        } else {
+            " (without the surrounding white space)"
+        };
         let value = trimmed(&value).to_owned();
-        self.lines.push(format!("  {name} = {}: {outcome}{note}", visible(&value)));
+        self.lines
+            .push(format!("  {name} = {}: {outcome}{note}", visible(&value)));
         Some(value)
     }
 
@@ -54,14 +63,24 @@ impl SettingTracker {
     }
 
     pub(crate) fn is(&self, name: &str, value: &str) -> bool {
-        self.get(name).is_some_and(|found| found.eq_ignore_ascii_case(value))
+        self.get(name)
+            .is_some_and(|found| found.eq_ignore_ascii_case(value))
     }
 
     /// Removes all settings whose names start with `prefix`, and returns them without the prefix.
     pub(crate) fn take(&mut self, prefix: &str) -> ConnectSettings {
-        let names: Vec<String> = self.remaining.keys().filter(|name| name.starts_with(prefix)).cloned().collect();
-        let taken = names.into_iter().filter_map(|name| self.remaining.remove_entry(&name));
-        taken.map(|(name, value)| (name[prefix.len()..].to_owned(), value)).collect()
+        let names: Vec<String> = self
+            .remaining
+            .keys()
+            .filter(|name| name.starts_with(prefix))
+            .cloned()
+            .collect();
+        let taken = names
+            .into_iter()
+            .filter_map(|name| self.remaining.remove_entry(&name));
+        taken
+            .map(|(name, value)| (name[prefix.len()..].to_owned(), value))
+            .collect()
     }
 }
 
@@ -72,5 +91,7 @@ pub(crate) fn trimmed(value: &str) -> &str {
 
 /// Splits a comma-separated list in Kafka's and Debezium's configuration syntax.
 pub(crate) fn split_list(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+    text.split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
 }

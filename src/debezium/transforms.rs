@@ -6,8 +6,8 @@ use regex::Regex;
 use super::converters::{ConverterFormat, ConverterFormats};
 use super::event_router;
 use super::file::ConnectSettings;
+use super::outbox::{HeaderSource, OutboxSection, SectionHeader};
 use super::tracker::{SettingTracker, split_list, trimmed};
-use super::outbox::{HeaderSource, SectionHeader, OutboxSection};
 use crate::output::visible;
 
 pub(crate) const ROUTER: &str = "io.debezium.transforms.outbox.EventRouter";
@@ -31,7 +31,9 @@ enum PredicateMatch {
 /// Splits the connector's transforms at the outbox event router. Fails if there is no router.
 pub(crate) fn find(tracker: &mut SettingTracker) -> Result<TransformChain, String> {
     let names = tracker.remaining.remove("transforms").unwrap_or_default();
-    let mut transforms: Vec<String> = split_list(&names).map(|name| format!("transforms.{name}.")).collect();
+    let mut transforms: Vec<String> = split_list(&names)
+        .map(|name| format!("transforms.{name}."))
+        .collect();
     let is_router = |prefix: &String| tracker.is(&format!("{prefix}type"), ROUTER);
     let at = transforms.iter().position(is_router).ok_or_else(|| {
         format!("the connector has no {ROUTER} transform, so it publishes row changes and not outbox events")
@@ -39,7 +41,11 @@ pub(crate) fn find(tracker: &mut SettingTracker) -> Result<TransformChain, Strin
     let after = transforms.split_off(at + 1);
     let router = transforms.pop().unwrap_or_default();
     tracker.remaining.remove(&format!("{router}type"));
-    Ok(TransformChain { before: transforms, router, after })
+    Ok(TransformChain {
+        before: transforms,
+        router,
+        after,
+    })
 }
 
 /// Translates the other transforms, and reports whether the router receives all events. `sources`
@@ -78,27 +84,51 @@ pub(crate) fn read(
 
 /// Returns whether transform `name` applies to the change events for `topic`, or `None` if that
 /// cannot be determined.
-pub(crate) fn applies_to_topic(settings: &ConnectSettings, name: &str, topic: &str) -> Option<bool> {
+pub(crate) fn applies_to_topic(
+    settings: &ConnectSettings,
+    name: &str,
+    topic: &str,
+) -> Option<bool> {
     let mut tracker = SettingTracker::new(settings.clone());
     let predicates = tracker.take("predicates");
-    match consume_predicate(&mut tracker, &predicates, &format!("transforms.{name}."), Some(&[topic.to_owned()])) {
+    match consume_predicate(
+        &mut tracker,
+        &predicates,
+        &format!("transforms.{name}."),
+        Some(&[topic.to_owned()]),
+    ) {
         PredicateMatch::All => Some(true),
         PredicateMatch::None => Some(false),
         PredicateMatch::Some => None,
     }
 }
 
-fn consume_predicate(tracker: &mut SettingTracker, predicates: &ConnectSettings, prefix: &str, topics: Option<&[String]>) -> PredicateMatch {
+fn consume_predicate(
+    tracker: &mut SettingTracker,
+    predicates: &ConnectSettings,
+    prefix: &str,
+    topics: Option<&[String]>,
+) -> PredicateMatch {
     let of = |option: &str| predicates.get(option).map(|value| value.trim());
     let predicate = tracker.remaining.remove(&format!("{prefix}predicate"));
-    let negated = tracker.remaining.remove(&format!("{prefix}negate")).is_some_and(|value| value.trim() == "true");
-    let Some(predicate) = predicate else { return PredicateMatch::All };
+    let negated = tracker
+        .remaining
+        .remove(&format!("{prefix}negate"))
+        .is_some_and(|value| value.trim() == "true");
+    let Some(predicate) = predicate else {
+        return PredicateMatch::All;
+    };
     let predicate = predicate.trim();
     let kind = of(&format!(".{predicate}.type")).unwrap_or_default();
     evaluate_predicate(kind, of(&format!(".{predicate}.pattern")), topics, negated)
 }
 
-fn evaluate_predicate(kind: &str, pattern: Option<&str>, topics: Option<&[String]>, negated: bool) -> PredicateMatch {
+fn evaluate_predicate(
+    kind: &str,
+    pattern: Option<&str>,
+    topics: Option<&[String]>,
+    negated: bool,
+) -> PredicateMatch {
     let picks = match kind.rsplit('.').next().unwrap_or_default() {
         // The router drops deletes and the tombstones that follow them.
         "RecordIsTombstone" if topics.is_some() => Some(false),
@@ -118,36 +148,73 @@ fn evaluate_predicate(kind: &str, pattern: Option<&str>, topics: Option<&[String
     }
 }
 
-fn transform(tracker: &mut SettingTracker, prefix: &str, gets: PredicateMatch, before: bool, forms: ConverterFormats, outbox: &mut OutboxSection) {
+fn transform(
+    tracker: &mut SettingTracker,
+    prefix: &str,
+    gets: PredicateMatch,
+    before: bool,
+    forms: ConverterFormats,
+    outbox: &mut OutboxSection,
+) {
     let settings = tracker.take(prefix);
     let of = |name: &str| settings.get(name).map(String::as_str).unwrap_or_default();
     let setting = prefix.trim_end_matches('.');
     let class = of("type").trim();
-    let kind = class.rsplit('.').next().unwrap_or_default().trim_end_matches("$Value").to_owned();
+    let kind = class
+        .rsplit('.')
+        .next()
+        .unwrap_or_default()
+        .trim_end_matches("$Value")
+        .to_owned();
     match (kind.as_str(), gets) {
-        (_, PredicateMatch::None) => tracker.note(setting, "not needed: its predicate selects no outbox events"),
+        (_, PredicateMatch::None) => tracker.note(
+            setting,
+            "not needed: its predicate selects no outbox events",
+        ),
         ("InsertHeader", PredicateMatch::All) => {
             // Connect trims every setting (`ConfigDef.parseType`).
             let name = of("header").trim().to_owned();
             let literal = of("value.literal").trim();
             tracker.note(setting, "becomes outbox.headers");
             let value = constant(literal, forms.header).unwrap_or_else(|| {
-                tracker.differs(setting, &format!("Kafka Connect might format the literal {} differently from outbox-tailer", visible(literal)));
+                tracker.differs(
+                    setting,
+                    &format!(
+                        "Kafka Connect might format the literal {} differently from outbox-tailer",
+                        visible(literal)
+                    ),
+                );
                 literal.to_owned()
             });
-            event_router::header(tracker, setting, SectionHeader { name, from: HeaderSource::Constant(value) }, outbox);
+            event_router::header(
+                tracker,
+                setting,
+                SectionHeader {
+                    name,
+                    from: HeaderSource::Constant(value),
+                },
+                outbox,
+            );
             if before {
                 tracker.differs(setting, "Debezium writes this header before the id header, but outbox-tailer writes it after");
             }
         }
-        ("DropHeaders", PredicateMatch::All) if before => tracker.note(setting, "not needed: records have no headers before the event router"),
+        ("DropHeaders", PredicateMatch::All) if before => tracker.note(
+            setting,
+            "not needed: records have no headers before the event router",
+        ),
         ("DropHeaders", PredicateMatch::All) => {
             let dropped: Vec<&str> = split_list(of("headers")).collect();
-            outbox.headers.retain(|header| !dropped.contains(&header.name.as_str()));
+            outbox
+                .headers
+                .retain(|header| !dropped.contains(&header.name.as_str()));
             if dropped.contains(&"id") {
                 tracker.differs(setting, "outbox-tailer keeps the id header, because `outbox-tailer recover` identifies events by it");
             } else {
-                tracker.note(setting, "the dropped headers are left out of outbox.headers");
+                tracker.note(
+                    setting,
+                    "the dropped headers are left out of outbox.headers",
+                );
             }
         }
         ("RegexRouter", PredicateMatch::All) if !before && outbox.rewrite.is_none() => {
@@ -157,7 +224,10 @@ fn transform(tracker: &mut SettingTracker, prefix: &str, gets: PredicateMatch, b
             event_router::rewrite(tracker, setting, regex, replacement, outbox);
         }
         ("RegexRouter" | "TimestampRouter" | "ByLogicalTableRouter", _) if before => {
-            tracker.note(setting, "not needed: the outbox event router chooses the topic");
+            tracker.note(
+                setting,
+                "not needed: the outbox event router chooses the topic",
+            );
         }
         // This transform unwraps change events and leaves outbox events unchanged.
         ("ExtractNewRecordState", _) if !before => {
@@ -166,17 +236,25 @@ fn transform(tracker: &mut SettingTracker, prefix: &str, gets: PredicateMatch, b
         ("SetSchemaMetadata" | "SetSchemaMetadata$Key", _) if !has_schema(class, forms) => {
             tracker.note(setting, "not needed: the records have no schemas")
         }
-        _ if class.is_empty() => {
-            tracker.differs(setting, "this transform has no type setting, so its effect is unknown")
-        }
-        _ => tracker.differs(setting, &format!("transform {} is not supported", visible(class))),
+        _ if class.is_empty() => tracker.differs(
+            setting,
+            "this transform has no type setting, so its effect is unknown",
+        ),
+        _ => tracker.differs(
+            setting,
+            &format!("transform {} is not supported", visible(class)),
+        ),
     }
 }
 
 /// Returns whether the part of the record that the transform applies to (key or value) has a
 /// schema.
 fn has_schema(class: &str, forms: ConverterFormats) -> bool {
-    let format = if class.ends_with("$Key") { forms.key } else { forms.value };
+    let format = if class.ends_with("$Key") {
+        forms.key
+    } else {
+        forms.value
+    };
     format == ConverterFormat::Json { schema: true }
 }
 
@@ -185,9 +263,13 @@ fn has_schema(class: &str, forms: ConverterFormats) -> bool {
 fn constant(literal: &str, format: ConverterFormat) -> Option<String> {
     // Connect parses this as a date, and only `SimpleHeaderConverter` formats a date the same way.
     let is_date = literal.len() == 10
-        && literal
-            .char_indices()
-            .all(|(at, c)| if matches!(at, 4 | 7) { c == '-' } else { c.is_ascii_digit() });
+        && literal.char_indices().all(|(at, c)| {
+            if matches!(at, 4 | 7) {
+                c == '-'
+            } else {
+                c.is_ascii_digit()
+            }
+        });
     if (is_date && format != ConverterFormat::Header) || format == ConverterFormat::Integer {
         return None;
     }
@@ -204,8 +286,14 @@ fn constant(literal: &str, format: ConverterFormat) -> Option<String> {
         },
         _ => ("string", literal.to_owned()),
     };
-    let ConverterFormat::Json { schema } = format else { return Some(printed) };
-    let json = if kind == "string" { serde_json::Value::from(printed).to_string() } else { printed };
+    let ConverterFormat::Json { schema } = format else {
+        return Some(printed);
+    };
+    let json = if kind == "string" {
+        serde_json::Value::from(printed).to_string()
+    } else {
+        printed
+    };
     Some(if schema {
         format!("{{\"schema\":{{\"type\":\"{kind}\",\"optional\":false}},\"payload\":{json}}}")
     } else {
@@ -217,14 +305,18 @@ fn constant(literal: &str, format: ConverterFormat) -> Option<String> {
 /// it and its formatted text. Returns `None` if `text` is not a number, and `Some(None)` if Java
 /// might format it differently.
 fn number(text: &str) -> Option<Option<(&'static str, String)>> {
-    text.parse::<f64>().ok().filter(|number| number.is_finite() && !text.ends_with('.'))?;
+    text.parse::<f64>()
+        .ok()
+        .filter(|number| number.is_finite() && !text.ends_with('.'))?;
     let plain = text.trim_start_matches('+');
     let (whole, fraction) = plain.split_once('.').unwrap_or((plain, ""));
     if plain.contains(['e', 'E']) {
         return Some(None);
     }
     if fraction.bytes().all(|b| b == b'0') {
-        let Ok(whole) = whole.parse::<i64>() else { return Some(None) };
+        let Ok(whole) = whole.parse::<i64>() else {
+            return Some(None);
+        };
         let kind = match whole {
             -128..=127 => "int8",
             -32768..=32767 => "int16",
@@ -235,7 +327,11 @@ fn number(text: &str) -> Option<Option<(&'static str, String)>> {
     }
     let float = plain.parse::<f32>().ok()?;
     // Outside this range Java uses an exponent (`Float.toString`).
-    Some((1e-3..1e7).contains(&float.abs()).then(|| ("float", format!("{float:?}"))))
+    Some(
+        (1e-3..1e7)
+            .contains(&float.abs())
+            .then(|| ("float", format!("{float:?}"))),
+    )
 }
 
 #[cfg(test)]
@@ -255,19 +351,32 @@ mod tests {
             ("v1: a", "v1: a"),
             ("", ""),
         ] {
-            assert_eq!(constant(literal, ConverterFormat::Header).as_deref(), Some(printed), "{literal}");
+            assert_eq!(
+                constant(literal, ConverterFormat::Header).as_deref(),
+                Some(printed),
+                "{literal}"
+            );
         }
         for unknown in ["null", "[1,2]", "{}", "10:30", "1e3", "2024-01-01"] {
             assert_eq!(constant(unknown, ConverterFormat::Text), None, "{unknown}");
         }
-        assert_eq!(constant("a", ConverterFormat::Json { schema: false }).as_deref(), Some("\"a\""));
+        assert_eq!(
+            constant("a", ConverterFormat::Json { schema: false }).as_deref(),
+            Some("\"a\"")
+        );
         let schema = constant("300", ConverterFormat::Json { schema: true });
-        assert_eq!(schema.as_deref(), Some(r#"{"schema":{"type":"int16","optional":false},"payload":300}"#));
+        assert_eq!(
+            schema.as_deref(),
+            Some(r#"{"schema":{"type":"int16","optional":false},"payload":300}"#)
+        );
     }
 
     #[test]
     fn a_predicate_selects_all_some_or_no_events() {
-        let topics = ["grid.public.outbox".to_owned(), "grid.public.returns".to_owned()];
+        let topics = [
+            "grid.public.outbox".to_owned(),
+            "grid.public.returns".to_owned(),
+        ];
         let by = |pattern, negated| {
             evaluate_predicate(
                 "org.apache.kafka.connect.transforms.predicates.TopicNameMatches",
@@ -281,7 +390,13 @@ mod tests {
         assert_eq!(by("__debezium-heartbeat.*", true), PredicateMatch::All);
         assert_eq!(by("grid.public.outbox", false), PredicateMatch::Some);
         assert_eq!(by("(?!x)", false), PredicateMatch::Some);
-        assert_eq!(evaluate_predicate("a.RecordIsTombstone", None, Some(&topics), true), PredicateMatch::All);
-        assert_eq!(evaluate_predicate("a.HasHeaderKey", None, Some(&topics), false), PredicateMatch::Some);
+        assert_eq!(
+            evaluate_predicate("a.RecordIsTombstone", None, Some(&topics), true),
+            PredicateMatch::All
+        );
+        assert_eq!(
+            evaluate_predicate("a.HasHeaderKey", None, Some(&topics), false),
+            PredicateMatch::Some
+        );
     }
 }

@@ -13,8 +13,8 @@ use rdkafka::{ClientContext, Statistics};
 use crate::config::KafkaConfig;
 use crate::error::Result;
 use crate::kafka;
-use crate::kafka::client::{ErrorContext, with_properties};
 use crate::kafka::broker_errors::ConnectionFailure;
+use crate::kafka::client::{ErrorContext, with_properties};
 use crate::kafka::topics::has_unreachable_leader;
 
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +35,10 @@ impl ClientContext for ProbeContext {
     }
 
     fn stats(&self, statistics: Statistics) {
-        if statistics.eos.is_some_and(|eos| eos.idemp_state == "Assigned") {
+        if statistics
+            .eos
+            .is_some_and(|eos| eos.idemp_state == "Assigned")
+        {
             self.producer_id.store(true, Ordering::Relaxed);
         }
     }
@@ -44,7 +47,10 @@ impl ClientContext for ProbeContext {
         self.errors.broker_errors.error(&error, reason);
     }
 
-    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
+    fn generate_oauth_token(
+        &self,
+        _: Option<&str>,
+    ) -> Result<OAuthToken, Box<dyn std::error::Error>> {
         self.errors.token()
     }
 }
@@ -82,30 +88,47 @@ pub(crate) fn producer(kafka: &KafkaConfig) -> Result<ThreadedProducer<ProbeCont
     producer_with(kafka, &[("statistics.interval.ms", "100")])
 }
 
-pub(crate) fn producer_with(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result<ThreadedProducer<ProbeContext>> {
+pub(crate) fn producer_with(
+    kafka: &KafkaConfig,
+    settings: &[(&str, &str)],
+) -> Result<ThreadedProducer<ProbeContext>> {
     let mut client = with_properties(kafka)?;
     client.set("acks", "all").set("enable.idempotence", "true");
     settings.iter().for_each(|(name, value)| {
         client.set(*name, *value);
     });
-    let watched = ProbeContext { errors: ErrorContext::new(kafka), producer_id: AtomicBool::new(false) };
-    client.create_with_context(watched).map_err(kafka::property_error)
+    let watched = ProbeContext {
+        errors: ErrorContext::new(kafka),
+        producer_id: AtomicBool::new(false),
+    };
+    client
+        .create_with_context(watched)
+        .map_err(kafka::property_error)
 }
 
 /// Fetches the metadata of the topics and waits for a producer id. Blocks the calling thread.
-pub(crate) fn fetch_metadata(producer: &ThreadedProducer<ProbeContext>, names: &[String]) -> Result<ProbeResult, ConnectionFailure> {
+pub(crate) fn fetch_metadata(
+    producer: &ThreadedProducer<ProbeContext>,
+    names: &[String],
+) -> Result<ProbeResult, ConnectionFailure> {
     let client = producer.client();
     let broker_errors = &producer.context().errors.broker_errors;
     let mut leaders = BTreeSet::new();
     let mut topics = BTreeMap::new();
     let mut brokers = 0;
     for name in names {
-        let metadata = client.fetch_metadata(Some(name), REQUEST_TIMEOUT).map_err(|_| broker_errors.cause(false))?;
+        let metadata = client
+            .fetch_metadata(Some(name), REQUEST_TIMEOUT)
+            .map_err(|_| broker_errors.cause(false))?;
         brokers = metadata.brokers().len();
         let found = metadata.topics().iter().find(|topic| topic.name() == name);
-        let error = found.and_then(|topic| topic.error()).map(RDKafkaErrorCode::from);
+        let error = found
+            .and_then(|topic| topic.error())
+            .map(RDKafkaErrorCode::from);
         let partitions = found.map_or(&[][..], |topic| topic.partitions());
-        if found.is_some_and(|topic| has_unreachable_leader(client, topic, &mut leaders, REQUEST_TIMEOUT)) {
+        if found.is_some_and(|topic| {
+            has_unreachable_leader(client, topic, &mut leaders, REQUEST_TIMEOUT)
+        }) {
             return Err(broker_errors.cause(true));
         }
         let least = |count: fn(&rdkafka::metadata::MetadataPartition) -> usize| {
@@ -117,7 +140,13 @@ pub(crate) fn fetch_metadata(producer: &ThreadedProducer<ProbeContext>, names: &
             None => Ok(TopicReplicas {
                 partitions: i32::try_from(partitions.len()).unwrap_or(i32::MAX),
                 replicas: least(|partition| partition.replicas().len()),
-                in_sync: least(|partition| if partition.leader() < 0 { 0 } else { partition.isr().len() }),
+                in_sync: least(|partition| {
+                    if partition.leader() < 0 {
+                        0
+                    } else {
+                        partition.isr().len()
+                    }
+                }),
             }),
         };
         topics.insert(name.clone(), topic);
@@ -138,5 +167,10 @@ pub(crate) fn fetch_metadata(producer: &ThreadedProducer<ProbeContext>, names: &
         }
         std::thread::sleep(Duration::from_millis(20));
     };
-    Ok(ProbeResult { cluster, brokers, topics, producer_id_failure: barred })
+    Ok(ProbeResult {
+        cluster,
+        brokers,
+        topics,
+        producer_id_failure: barred,
+    })
 }

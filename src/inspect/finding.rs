@@ -15,7 +15,7 @@ pub(crate) const RECOVER: &str = "run `outbox-tailer recover`";
 /// Removes the hint if it advises running `subcommand`, so that a command does not recommend
 /// itself.
 pub(crate) fn without_advice_to_run(subcommand: &str, diagnostic: Diagnostic) -> Diagnostic {
-// Backticks in data are escaped, so only a suggested command can match.
+    // Backticks in data are escaped, so only a suggested command can match.
     let advice = format!("`outbox-tailer {subcommand}");
     // Some texts, such as those of earlier releases, have the advice as the last clause of the message.
     if let Some((before, _)) = diagnostic.message().split_once(&advice)
@@ -26,7 +26,10 @@ pub(crate) fn without_advice_to_run(subcommand: &str, diagnostic: Diagnostic) ->
     if !diagnostic.hint().is_some_and(|hint| hint.contains(&advice)) {
         return diagnostic;
     }
-    diagnostic.detail().into_iter().fold(Diagnostic::new(diagnostic.message()), Diagnostic::with_detail)
+    diagnostic.detail().into_iter().fold(
+        Diagnostic::new(diagnostic.message()),
+        Diagnostic::with_detail,
+    )
 }
 
 /// Returns an error as the `found` text of a finding, without any advice to run `check`.
@@ -78,9 +81,16 @@ impl Finding {
     }
 
     /// Reports the diagnostic's cause as what was found, and its hint as the fix.
-    pub fn of(severity: Severity, name: &'static str, diagnostic: &Diagnostic, needed: &str) -> Self {
-                let diagnostic = without_advice_to_run("check", diagnostic.clone());
-                let fix = diagnostic.hint().unwrap_or("see the worker's log and `outbox-tailer status`");
+    pub fn of(
+        severity: Severity,
+        name: &'static str,
+        diagnostic: &Diagnostic,
+        needed: &str,
+    ) -> Self {
+        let diagnostic = without_advice_to_run("check", diagnostic.clone());
+        let fix = diagnostic
+            .hint()
+            .unwrap_or("see the worker's log and `outbox-tailer status`");
         Finding {
             commands: diagnostic.commands().to_vec(),
             ..Self::new(severity, name, diagnostic.cause(), needed, fix)
@@ -114,8 +124,16 @@ impl fmt::Display for Finding {
             Severity::Fault => "FAULT",
         };
         writeln!(f, "{severity}  {}", self.name)?;
-        let third = if self.severity == Severity::Note { "see" } else { "fix" };
-        for (what, text) in [("found", &self.found), ("needed", &self.needed), (third, &self.fix)] {
+        let third = if self.severity == Severity::Note {
+            "see"
+        } else {
+            "fix"
+        };
+        for (what, text) in [
+            ("found", &self.found),
+            ("needed", &self.needed),
+            (third, &self.fix),
+        ] {
             writeln!(f, "  {what:<8}{}", visible(text))?;
         }
         Ok(())
@@ -129,13 +147,29 @@ mod tests {
     #[test]
     fn a_finding_never_advises_running_check() {
         let failed = || Diagnostic::new("could not write").with_detail("timed out");
-        let finding = |command| Finding::of(Severity::Fault, "a", &failed().run(Command::tailer(command)), "");
+        let finding = |command| {
+            Finding::of(
+                Severity::Fault,
+                "a",
+                &failed().run(Command::tailer(command)),
+                "",
+            )
+        };
         let circular = finding("check");
         assert_eq!(circular.found, "could not write: timed out");
-        assert!(!circular.fix.contains("check") && circular.commands.is_empty(), "{circular}");
+        assert!(
+            !circular.fix.contains("check") && circular.commands.is_empty(),
+            "{circular}"
+        );
         assert!(finding("recover").fix.contains("`outbox-tailer recover`"));
-        for text in ["it is stuck; run `outbox-tailer check` to see why", "it is stuck: see `outbox-tailer check`"] {
-            assert_eq!(Finding::of(Severity::Fault, "a", &text.into(), "").found, "it is stuck");
+        for text in [
+            "it is stuck; run `outbox-tailer check` to see why",
+            "it is stuck: see `outbox-tailer check`",
+        ] {
+            assert_eq!(
+                Finding::of(Severity::Fault, "a", &text.into(), "").found,
+                "it is stuck"
+            );
         }
     }
 }

@@ -69,7 +69,11 @@ const RUN_AND_PRUNE: RequiredPrivileges = RequiredPrivileges {
 
 const SKIP: RequiredPrivileges = RequiredPrivileges {
     command: "skip",
-    worker_tables: &[("audit", "SELECT, INSERT"), ("position", "SELECT"), ("schema_version", "SELECT")],
+    worker_tables: &[
+        ("audit", "SELECT, INSERT"),
+        ("position", "SELECT"),
+        ("schema_version", "SELECT"),
+    ],
     ..RUN
 };
 
@@ -252,32 +256,68 @@ WHERE NOT pg_has_role(owned.owner, 'USAGE') ORDER BY 1 DESC";
 
 /// Returns findings for the privileges that the role lacks for a command. `asked` means that the
 /// command was named explicitly, so it may not be the next one to run.
-pub(crate) async fn missing(server: &InspectedServer<'_>, purpose: Purpose, asked: bool) -> Result<Vec<Finding>> {
+pub(crate) async fn missing(
+    server: &InspectedServer<'_>,
+    purpose: Purpose,
+    asked: bool,
+) -> Result<Vec<Finding>> {
     let needs = RequiredPrivileges::of(server, purpose);
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;
     // Check `set_aside` if the schema exists. Otherwise the table will be created only if
     // `on_poison` requires it.
     let is_created = server.has_schema().await? || server.config.uses_quarantine();
-    let own = needs.worker_tables.iter().copied().filter(|(name, _)| is_created || *name != SET_ASIDE.0);
+    let own = needs
+        .worker_tables
+        .iter()
+        .copied()
+        .filter(|(name, _)| is_created || *name != SET_ASIDE.0);
     let (names, wanted): (Vec<&str>, Vec<&str>) = own.unzip();
     let updates_ownership = purpose == Purpose::Recover;
     let mut findings = Vec::new();
 
     let own = query_fragments(server, OWN, &[&names, &wanted]).await?;
-    let outbox = query_fragments(server, OUTBOX, &[&schemas, &tables, &needs.outbox, &needs.partitions, &updates_ownership]).await?;
-    let database = [&needs.creates_objects as &(dyn ToSql + Sync), &needs.creates_trigger, &needs.temporary, publication];
+    let outbox = query_fragments(
+        server,
+        OUTBOX,
+        &[
+            &schemas,
+            &tables,
+            &needs.outbox,
+            &needs.partitions,
+            &updates_ownership,
+        ],
+    )
+    .await?;
+    let database = [
+        &needs.creates_objects as &(dyn ToSql + Sync),
+        &needs.creates_trigger,
+        &needs.temporary,
+        publication,
+    ];
     let mut lacks = query_fragments(server, DATABASE, &database).await?;
     if server.has_schema().await? {
         lacks.extend(own);
-    } else if asked && !needs.creates_objects && !own.is_empty() && !server.can_create_schema().await? {
+    } else if asked
+        && !needs.creates_objects
+        && !own.is_empty()
+        && !server.can_create_schema().await?
+    {
         findings.push(grants_after_init(server, needs, &own));
     }
     lacks.extend(outbox);
-    let of_others = if needs.creates_objects { missing_ownership(server, needs).await? } else { Vec::new() };
+    let of_others = if needs.creates_objects {
+        missing_ownership(server, needs).await?
+    } else {
+        Vec::new()
+    };
     if !lacks.is_empty() {
         // This is probably the worker's role, which should not be given the owner's privileges.
-        let rather = if of_others.is_empty() { "" } else { "/* log in as the table's owner, or */ " };
+        let rather = if of_others.is_empty() {
+            ""
+        } else {
+            "/* log in as the table's owner, or */ "
+        };
         findings.push(Finding::fault(
             "privileges",
             format!("role {} lacks these privileges: {}", server.role, lacks.join("; ")),
@@ -293,20 +333,31 @@ pub(crate) async fn missing(server: &InspectedServer<'_>, purpose: Purpose, aske
 }
 
 /// Returns one column of SQL fragments, which the server has quoted.
-async fn query_fragments(server: &InspectedServer<'_>, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<String>> {
+async fn query_fragments(
+    server: &InspectedServer<'_>,
+    sql: &str,
+    parameters: &[&(dyn ToSql + Sync)],
+) -> Result<Vec<String>> {
     let rows = server.sql.client.query(sql, parameters).await;
     let rows = rows.map_err(|e| sql_error("could not read the role's privileges", e))?;
     Ok(rows.iter().map(|row| quote::sql(row.get(0))).collect())
 }
 
 fn grants(server: &InspectedServer<'_>, lacks: &[String]) -> String {
-    let grants: Vec<String> = lacks.iter().map(|what| format!("GRANT {what} TO {};", server.role)).collect();
+    let grants: Vec<String> = lacks
+        .iter()
+        .map(|what| format!("GRANT {what} TO {};", server.role))
+        .collect();
     grants.join(" ")
 }
 
 /// Returns a warning with the grants to run after `init`, since privileges cannot be granted before
 /// the schema exists.
-fn grants_after_init(server: &InspectedServer<'_>, needs: &RequiredPrivileges, own: &[String]) -> Finding {
+fn grants_after_init(
+    server: &InspectedServer<'_>,
+    needs: &RequiredPrivileges,
+    own: &[String],
+) -> Finding {
     Finding::warning(
         "privileges_after_init",
         format!(
@@ -322,25 +373,50 @@ fn grants_after_init(server: &InspectedServer<'_>, needs: &RequiredPrivileges, o
 
 /// Returns a fault for each object that the role must own but does not. Membership in the owning
 /// role is sufficient.
-async fn missing_ownership(server: &InspectedServer<'_>, needs: &RequiredPrivileges) -> Result<Vec<Finding>> {
+async fn missing_ownership(
+    server: &InspectedServer<'_>,
+    needs: &RequiredPrivileges,
+) -> Result<Vec<Finding>> {
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;
-    let rows = server.sql.client.query(OWNED, &[&schemas, &tables, publication, &needs.creates_trigger]).await;
-    let rows = rows.map_err(|e| sql_error("could not read the owners of the outbox tables and the publication", e))?;
+    let rows = server
+        .sql
+        .client
+        .query(
+            OWNED,
+            &[&schemas, &tables, publication, &needs.creates_trigger],
+        )
+        .await;
+    let rows = rows.map_err(|e| {
+        sql_error(
+            "could not read the owners of the outbox tables and the publication",
+            e,
+        )
+    })?;
     let finding = |row: &tokio_postgres::Row| {
-        let (object, alter, owner, is_super): (String, String, String, bool) =
-            (quote::sql(row.get(0)), quote::sql(row.get(1)), row.get(2), row.get(3));
+        let (object, alter, owner, is_super): (String, String, String, bool) = (
+            quote::sql(row.get(0)),
+            quote::sql(row.get(1)),
+            row.get(2),
+            row.get(3),
+        );
         let quoted = quote::quoted_identifier(&owner);
         let owner = quote::comment(&owner);
         let fix = if is_super {
             format!("/* log in as {owner}, or */ ALTER {alter} {};", server.role)
         } else {
-            format!("/* log in as {owner}, or */ GRANT {quoted} TO {};", server.role)
+            format!(
+                "/* log in as {owner}, or */ GRANT {quoted} TO {};",
+                server.role
+            )
         };
         Finding::fault(
             "ownership",
             format!("{object} is owned by {owner}, not by {}", server.role),
-            format!("ownership, which `outbox-tailer {}` requires and no privilege can replace", needs.command),
+            format!(
+                "ownership, which `outbox-tailer {}` requires and no privilege can replace",
+                needs.command
+            ),
             fix,
         )
     };
@@ -349,7 +425,10 @@ async fn missing_ownership(server: &InspectedServer<'_>, needs: &RequiredPrivile
 
 /// Returns a fault if row-level security applies to an outbox table. Hidden rows would count as
 /// delivered, so this program's sessions make such queries fail.
-async fn hidden_rows(server: &InspectedServer<'_>, needs: &RequiredPrivileges) -> Result<Option<Finding>> {
+async fn hidden_rows(
+    server: &InspectedServer<'_>,
+    needs: &RequiredPrivileges,
+) -> Result<Option<Finding>> {
     let sql = "SELECT c.oid::regclass::text FROM unnest($1::text[], $2::text[]) AS w(schema, name)
                JOIN pg_namespace n ON n.nspname = w.schema
                JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name

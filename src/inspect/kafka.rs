@@ -11,7 +11,9 @@ use crate::config::{Config, TableConfig, WitnessConfig};
 use crate::core::event::{OnPoison, Time};
 use crate::core::plural::counted;
 use crate::error::Result;
-use crate::inspect::brokers::{REQUEST_TIMEOUT, ProducerIdFailure, TopicReplicas, fetch_metadata, producer};
+use crate::inspect::brokers::{
+    ProducerIdFailure, REQUEST_TIMEOUT, TopicReplicas, fetch_metadata, producer,
+};
 use crate::inspect::finding::Finding;
 use crate::inspect::partitioner::other_partitioner;
 use crate::inspect::purpose::Purpose;
@@ -51,7 +53,12 @@ pub(crate) async fn check(
         Ok(producer) => producer,
         Err(e) => {
             let needed = "client settings that librdkafka accepts";
-            findings.push(Finding::fault("kafka_settings", e.line(), needed, "correct the [kafka] section of the configuration"));
+            findings.push(Finding::fault(
+                "kafka_settings",
+                e.line(),
+                needed,
+                "correct the [kafka] section of the configuration",
+            ));
             return None;
         }
     };
@@ -79,7 +86,11 @@ pub(crate) async fn check(
             Ok(topic) => {
                 topics.insert(
                     name.clone(),
-                    TopicDescription { partitions: topic.partitions, max_message_bytes: None, is_uncompacted: false },
+                    TopicDescription {
+                        partitions: topic.partitions,
+                        max_message_bytes: None,
+                        is_uncompacted: false,
+                    },
                 );
                 readable.push((name.as_str(), topic));
             }
@@ -94,33 +105,60 @@ pub(crate) async fn check(
         Some(ProducerIdFailure::Denied(why)) => {
             let found = format!("the Kafka user is not authorized to write to any topic: {why}");
             let needed = "the Write ACL on the topics";
-            findings.push(Finding::fault("kafka_write", found, needed, allow_all(config, purpose)));
+            findings.push(Finding::fault(
+                "kafka_write",
+                found,
+                needed,
+                allow_all(config, purpose),
+            ));
         }
-        Some(ProducerIdFailure::TimedOut(cause)) => findings.push(connection_failure(config, &cause)),
+        Some(ProducerIdFailure::TimedOut(cause)) => {
+            findings.push(connection_failure(config, &cause))
+        }
     }
     if config.kafka.brokers_report_limits {
         findings.extend(settings(config, &readable).await);
     }
-    Some(KafkaInspection { current: ClusterMetadata { cluster: metadata.cluster, topics }, missing, count: metadata.brokers })
+    Some(KafkaInspection {
+        current: ClusterMetadata {
+            cluster: metadata.cluster,
+            topics,
+        },
+        missing,
+        count: metadata.brokers,
+    })
 }
 
 /// Returns the finding for a failed request, distinguishing a rejected connection from an
 /// unreachable broker.
 fn connection_failure(config: &Config, cause: &ConnectionFailure) -> Finding {
-    let found = format!("no answer from Kafka at {}: {}", config.kafka.brokers, cause.description);
+    let found = format!(
+        "no answer from Kafka at {}: {}",
+        config.kafka.brokers, cause.description
+    );
     let (name, needed) = match cause.kind {
-        ConnectionFailureKind::Login | ConnectionFailureKind::Tls | ConnectionFailureKind::Protocol => ("kafka_refused", "a connection that the brokers accept"),
-        ConnectionFailureKind::Advertised | ConnectionFailureKind::Dns | ConnectionFailureKind::Unreachable | ConnectionFailureKind::Timeout => {
-            (UNREACHABLE, "brokers that are reachable at their bootstrap and advertised addresses")
+        ConnectionFailureKind::Login
+        | ConnectionFailureKind::Tls
+        | ConnectionFailureKind::Protocol => {
+            ("kafka_refused", "a connection that the brokers accept")
         }
+        ConnectionFailureKind::Advertised
+        | ConnectionFailureKind::Dns
+        | ConnectionFailureKind::Unreachable
+        | ConnectionFailureKind::Timeout => (
+            UNREACHABLE,
+            "brokers that are reachable at their bootstrap and advertised addresses",
+        ),
     };
     Finding::fault(name, found, needed, cause.hint)
 }
 
 pub(crate) fn unreachable_finding(config: &Config, message: &str) -> Finding {
-    let found = format!("no answer from Kafka at {}: {message}", config.kafka.brokers);
-    let fix =
-        "start the brokers, or correct kafka.brokers and the security settings; a running worker reconnects automatically";
+    let found = format!(
+        "no answer from Kafka at {}: {message}",
+        config.kafka.brokers
+    );
+    let fix = "start the brokers, or correct kafka.brokers and the security settings; a running worker reconnects automatically";
     Finding::fault(UNREACHABLE, found, "a reachable broker", fix)
 }
 
@@ -131,7 +169,12 @@ pub(crate) fn witness_topic(config: &Config) -> Option<&str> {
     }
 }
 
-fn topic_error(config: &Config, name: &str, code: RDKafkaErrorCode, purpose: Option<Purpose>) -> Finding {
+fn topic_error(
+    config: &Config,
+    name: &str,
+    code: RDKafkaErrorCode,
+    purpose: Option<Purpose>,
+) -> Finding {
     match code {
         RDKafkaErrorCode::TopicAuthorizationFailed => Finding::fault(
             "topic_denied",
@@ -158,14 +201,18 @@ fn allow(config: &Config, topic: &str, purpose: Option<Purpose>) -> String {
     if witness_topic(config) == Some(topic) || reads(purpose) {
         operations.push("Read");
     }
-    tools::allow(&config.kafka, &operations).option("--topic", topic).to_string()
+    tools::allow(&config.kafka, &operations)
+        .option("--topic", topic)
+        .to_string()
 }
 
 /// Returns a shell command that adds the ACLs for every table's topics and for the witness topic.
 fn allow_all(config: &Config, purpose: Option<Purpose>) -> String {
     let of_table = |table: &TableConfig| match (table.topic.fixed(), table.topic.prefix()) {
         (Some(topic), _) => allow(config, topic, purpose),
-        (None, Some(prefix)) => allow(config, prefix, purpose) + " --resource-pattern-type prefixed",
+        (None, Some(prefix)) => {
+            allow(config, prefix, purpose) + " --resource-pattern-type prefixed"
+        }
         (None, None) => allow(config, "<each topic>", purpose),
     };
     let of_tables: BTreeSet<String> = config.tables.iter().map(of_table).collect();
@@ -175,7 +222,10 @@ fn allow_all(config: &Config, purpose: Option<Purpose>) -> String {
 
 fn alter(config: &Config, topic: &str, setting: &str) -> String {
     let alter = tools::command(&config.kafka, "kafka-configs.sh").flag("--alter");
-    alter.option("--topic", topic).option("--add-config", setting).to_string()
+    alter
+        .option("--topic", topic)
+        .option("--add-config", setting)
+        .to_string()
 }
 
 /// Reads the configuration of the topics and returns the findings about it.
@@ -193,8 +243,10 @@ async fn settings(config: &Config, topics: &[(&str, &TopicReplicas)]) -> Vec<Fin
             allow(config, topic, None),
         )
     };
-    let resources: Vec<ResourceSpecifier<'_>> =
-        topics.iter().map(|(name, _)| ResourceSpecifier::Topic(name)).collect();
+    let resources: Vec<ResourceSpecifier<'_>> = topics
+        .iter()
+        .map(|(name, _)| ResourceSpecifier::Topic(name))
+        .collect();
     if resources.is_empty() {
         return Vec::new();
     }
@@ -215,20 +267,45 @@ async fn settings(config: &Config, topics: &[(&str, &TopicReplicas)]) -> Vec<Fin
         Ok(described) => described,
         Err(e) => return vec![unknown(topics[0].0, &e)],
     };
-    let check_described = |(&(name, topic), described): (&(&str, &TopicReplicas), Result<ConfigResource, _>)| match described {
-        // This is the response to a user without the DescribeConfigs ACL.
-        Ok(settings) if settings.entries.is_empty() => vec![unknown(name, &"the broker returns no settings to this user")],
-        Ok(settings) => check_topic_config(config, name, topic, &settings),
-        Err(e) => vec![unknown(name, &e)],
-    };
-    topics.iter().zip(described).flat_map(check_described).collect()
+    let check_described =
+        |(&(name, topic), described): (&(&str, &TopicReplicas), Result<ConfigResource, _>)| {
+            match described {
+                // This is the response to a user without the DescribeConfigs ACL.
+                Ok(settings) if settings.entries.is_empty() => vec![unknown(
+                    name,
+                    &"the broker returns no settings to this user",
+                )],
+                Ok(settings) => check_topic_config(config, name, topic, &settings),
+                Err(e) => vec![unknown(name, &e)],
+            }
+        };
+    topics
+        .iter()
+        .zip(described)
+        .flat_map(check_described)
+        .collect()
 }
 
-fn check_topic_config(config: &Config, name: &str, topic: &TopicReplicas, settings: &ConfigResource) -> Vec<Finding> {
-    let text =
-        |setting: &str| settings.get(setting).and_then(|entry| entry.value.as_deref()).unwrap_or_default();
-    let mut findings: Vec<Finding> =
-        replicas(config, name, topic, text("min.insync.replicas").parse().unwrap_or(1)).into_iter().collect();
+fn check_topic_config(
+    config: &Config,
+    name: &str,
+    topic: &TopicReplicas,
+    settings: &ConfigResource,
+) -> Vec<Finding> {
+    let text = |setting: &str| {
+        settings
+            .get(setting)
+            .and_then(|entry| entry.value.as_deref())
+            .unwrap_or_default()
+    };
+    let mut findings: Vec<Finding> = replicas(
+        config,
+        name,
+        topic,
+        text("min.insync.replicas").parse().unwrap_or(1),
+    )
+    .into_iter()
+    .collect();
     if text("unclean.leader.election.enable") == "true" {
         findings.push(Finding::warning(
             "unclean_election",
@@ -256,15 +333,22 @@ fn check_topic_config(config: &Config, name: &str, topic: &TopicReplicas, settin
             "topic_compacted",
             format!("topic {name} is compacted: only the last event of each key is kept"),
             "cleanup.policy=delete",
-            alter(config, name, "cleanup.policy=delete") + "  # events then expire after retention.ms",
+            alter(config, name, "cleanup.policy=delete")
+                + "  # events then expire after retention.ms",
         ));
     }
     if config.dead_letter_topics().any(|topic| topic == name) {
         findings.extend(dead_letter_retention(config, name, &text));
     }
-    let limit = text("max.message.bytes").parse().unwrap_or(DEFAULT_LIMIT_BYTES);
+    let limit = text("max.message.bytes")
+        .parse()
+        .unwrap_or(DEFAULT_LIMIT_BYTES);
     findings.extend(client_limit(config, name, limit));
-    findings.extend(time_limit(config, name, text("message.timestamp.before.max.ms")));
+    findings.extend(time_limit(
+        config,
+        name,
+        text("message.timestamp.before.max.ms"),
+    ));
     findings.extend(topic_limit(config, name, limit));
     findings
 }
@@ -273,7 +357,9 @@ fn check_topic_config(config: &Config, name: &str, topic: &TopicReplicas, settin
 /// to compacted segments too (Kafka, "Topic Configs", `cleanup.policy`).
 fn witness_expires(name: &str, policy: &str) -> Option<String> {
     if !policy.contains("compact") {
-        return Some(format!("witness topic {name} is not compacted: its last record can expire, and a restored database then goes unnoticed"));
+        return Some(format!(
+            "witness topic {name} is not compacted: its last record can expire, and a restored database then goes unnoticed"
+        ));
     }
     policy.contains("delete").then(|| {
         format!("witness topic {name} has cleanup.policy={policy}: its last record can expire, and a restored database then goes unnoticed")
@@ -282,32 +368,62 @@ fn witness_expires(name: &str, policy: &str) -> Option<String> {
 
 /// Warns if a dead-letter topic has limited retention, because a dead letter could expire before
 /// anyone handles it.
-fn dead_letter_retention<'a>(config: &Config, name: &str, text: &dyn Fn(&str) -> &'a str) -> Option<Finding> {
-    let limit = ["retention.ms", "retention.bytes"].into_iter().find(|setting| text(setting) != "-1")?;
-    let found = format!("dead-letter topic {name} deletes old records ({limit} is {}), possibly before anyone has handled them", text(limit));
+fn dead_letter_retention<'a>(
+    config: &Config,
+    name: &str,
+    text: &dyn Fn(&str) -> &'a str,
+) -> Option<Finding> {
+    let limit = ["retention.ms", "retention.bytes"]
+        .into_iter()
+        .find(|setting| text(setting) != "-1")?;
+    let found = format!(
+        "dead-letter topic {name} deletes old records ({limit} is {}), possibly before anyone has handled them",
+        text(limit)
+    );
     let fix = alter(config, name, "retention.ms=-1,retention.bytes=-1");
-    Some(Finding::warning("dead_letter_retention", found, "unlimited retention, or enough time to handle every dead letter", fix))
+    Some(Finding::warning(
+        "dead_letter_retention",
+        found,
+        "unlimited retention, or enough time to handle every dead letter",
+        fix,
+    ))
 }
 
 /// Checks the topic's replication factor and in-sync replicas against `min.insync.replicas`.
-fn replicas(config: &Config, name: &str, topic: &TopicReplicas, min_insync: usize) -> Option<Finding> {
-    let TopicReplicas { replicas, in_sync, .. } = *topic;
+fn replicas(
+    config: &Config,
+    name: &str,
+    topic: &TopicReplicas,
+    min_insync: usize,
+) -> Option<Finding> {
+    let TopicReplicas {
+        replicas, in_sync, ..
+    } = *topic;
     if min_insync > replicas {
         let found = format!(
             "topic {name} has replication factor {replicas}, but min.insync.replicas is {min_insync}: older brokers reject every write, and newer ones require only the replicas that exist"
         );
-        let fix = alter(config, name, &format!("min.insync.replicas={}", replicas.saturating_sub(1).max(1)));
-        return Some(Finding::warning("min_insync_replicas", found, "min.insync.replicas below the replication factor", fix));
+        let fix = alter(
+            config,
+            name,
+            &format!("min.insync.replicas={}", replicas.saturating_sub(1).max(1)),
+        );
+        return Some(Finding::warning(
+            "min_insync_replicas",
+            found,
+            "min.insync.replicas below the replication factor",
+            fix,
+        ));
     }
     if in_sync < min_insync {
-                let in_sync = counted(in_sync, "in-sync replica");
-                let found = format!(
-                    "a partition of topic {name} has {in_sync}, but min.insync.replicas is {min_insync}: events for it cannot be published"
-                );
+        let in_sync = counted(in_sync, "in-sync replica");
+        let found = format!(
+            "a partition of topic {name} has {in_sync}, but min.insync.replicas is {min_insync}: events for it cannot be published"
+        );
         return Some(Finding::fault(
             "replicas_in_sync",
             found,
-                        counted(replicas, "in-sync replica"),
+            counted(replicas, "in-sync replica"),
             "start the brokers that are down",
         ));
     }
@@ -322,7 +438,9 @@ fn replicas(config: &Config, name: &str, topic: &TopicReplicas, min_insync: usiz
         ));
     }
     let found = match min_insync {
-        0 | 1 => format!("topic {name} can acknowledge an event that only one broker has stored (min.insync.replicas is {min_insync})"),
+        0 | 1 => format!(
+            "topic {name} can acknowledge an event that only one broker has stored (min.insync.replicas is {min_insync})"
+        ),
         _ if min_insync == replicas => format!(
             "topic {name} rejects writes while any one of its replicas is down (min.insync.replicas is {min_insync}, replication factor {replicas})"
         ),
@@ -338,7 +456,8 @@ fn replicas(config: &Config, name: &str, topic: &TopicReplicas, min_insync: usiz
 
 /// Describes what happens to an event that exceeds the size limit of `topic`.
 fn oversize_outcome(config: &Config, topic: &str) -> &'static str {
-    let stops = |table: &TableConfig| table.topic.may_route_to(topic) && table.on_poison == OnPoison::Stop;
+    let stops =
+        |table: &TableConfig| table.topic.may_route_to(topic) && table.on_poison == OnPoison::Stop;
     if config.tables.iter().any(stops) {
         "a larger event halts the worker"
     } else {
@@ -347,7 +466,12 @@ fn oversize_outcome(config: &Config, topic: &str) -> &'static str {
 }
 
 fn client_limit(config: &Config, name: &str, limit: usize) -> Option<Finding> {
-    let given: usize = config.kafka.properties.get("message.max.bytes")?.parse().ok()?;
+    let given: usize = config
+        .kafka
+        .properties
+        .get("message.max.bytes")?
+        .parse()
+        .ok()?;
     (given < limit).then(|| {
         Finding::warning(
             "client_size_limit",
@@ -365,9 +489,14 @@ fn client_limit(config: &Config, name: &str, limit: usize) -> Option<Finding> {
 /// are as old as the outage.
 fn time_limit(config: &Config, name: &str, limit: &str) -> Option<Finding> {
     const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
-    let of_commit =
-        config.tables.iter().any(|table| table.topic.may_route_to(name) && table.timestamp != Time::Produce);
-    let limit: u64 = limit.parse().ok().filter(|limit| of_commit && *limit < WEEK_MS)?;
+    let of_commit = config
+        .tables
+        .iter()
+        .any(|table| table.topic.may_route_to(name) && table.timestamp != Time::Produce);
+    let limit: u64 = limit
+        .parse()
+        .ok()
+        .filter(|limit| of_commit && *limit < WEEK_MS)?;
     Some(Finding::warning(
         "topic_time_limit",
         format!(
@@ -375,7 +504,11 @@ fn time_limit(config: &Config, name: &str, limit: &str) -> Option<Finding> {
             limit / 1000
         ),
         "message.timestamp.before.max.ms above the longest expected outage, or timestamp = \"produce\"",
-        alter(config, name, "message.timestamp.before.max.ms=9223372036854775807"),
+        alter(
+            config,
+            name,
+            "message.timestamp.before.max.ms=9223372036854775807",
+        ),
     ))
 }
 
@@ -383,9 +516,16 @@ fn topic_limit(config: &Config, name: &str, limit: usize) -> Option<Finding> {
     (limit < DEFAULT_LIMIT_BYTES).then(|| {
         Finding::warning(
             "topic_size_limit",
-            format!("topic {name} accepts at most {limit} bytes (max.message.bytes): {}", oversize_outcome(config, name)),
+            format!(
+                "topic {name} accepts at most {limit} bytes (max.message.bytes): {}",
+                oversize_outcome(config, name)
+            ),
             format!("at least the broker default of {DEFAULT_LIMIT_BYTES} bytes"),
-            alter(config, name, &format!("max.message.bytes={DEFAULT_LIMIT_BYTES}")),
+            alter(
+                config,
+                name,
+                &format!("max.message.bytes={DEFAULT_LIMIT_BYTES}"),
+            ),
         )
     })
 }
@@ -413,12 +553,22 @@ pub(crate) async fn compare(
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     let recorded = |topic: &str| row.and_then(|row| row.partitions.get(topic)).copied();
-    let accept = "if the change is intended, stop the worker and run `outbox-tailer init --accept-kafka`";
-    if let Some(cluster) =
-        row.and_then(|row| row.kafka_cluster.as_ref()).filter(|was| is_other_cluster(was, &now.cluster))
+    let accept =
+        "if the change is intended, stop the worker and run `outbox-tailer init --accept-kafka`";
+    if let Some(cluster) = row
+        .and_then(|row| row.kafka_cluster.as_ref())
+        .filter(|was| is_other_cluster(was, &now.cluster))
     {
-        let found = format!("the brokers belong to Kafka cluster {}, but earlier events were published to cluster {cluster}", now.cluster);
-        findings.push(Finding::fault("another_kafka_cluster", found, "the cluster that is recorded in the position row", accept));
+        let found = format!(
+            "the brokers belong to Kafka cluster {}, but earlier events were published to cluster {cluster}",
+            now.cluster
+        );
+        findings.push(Finding::fault(
+            "another_kafka_cluster",
+            found,
+            "the cluster that is recorded in the position row",
+            accept,
+        ));
     }
     let mut read = 0;
     for (topic, &TopicDescription { partitions, .. }) in &now.topics {
@@ -426,15 +576,27 @@ pub(crate) async fn compare(
             continue;
         }
         let placed = recorded(topic).unwrap_or(partitions);
-                let has = counted(partitions, "partition");
-                let found = format!("topic {topic} has {has}, but the partitioner uses the recorded count of {placed}");
+        let has = counted(partitions, "partition");
+        let found = format!(
+            "topic {topic} has {has}, but the partitioner uses the recorded count of {placed}"
+        );
         if placed > partitions {
-            findings.push(Finding::fault("partitions_gone", found, "at least as many partitions as recorded", accept));
+            findings.push(Finding::fault(
+                "partitions_gone",
+                found,
+                "at least as many partitions as recorded",
+                accept,
+            ));
             continue;
         }
         if placed < partitions {
             let fix = "none is required, since every key keeps its partition; to use all partitions, let consumers catch up, stop the worker and run `outbox-tailer init --accept-kafka`";
-            findings.push(Finding::warning("partitions_grown", found, "an unchanged partition count", fix));
+            findings.push(Finding::warning(
+                "partitions_grown",
+                found,
+                "an unchanged partition count",
+                fix,
+            ));
         }
         if read < READ_TOPICS {
             read += 1;

@@ -13,7 +13,10 @@ pub(crate) const UNREACHABLE: &str = "postgres_unreachable";
 
 /// Connects to all hosts concurrently. Returns the connection to the primary and those to the
 /// standby servers.
-pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Finding>) -> Option<(SqlSession, Vec<SqlSession>)> {
+pub(crate) async fn connect(
+    settings: &PostgresConfig,
+    findings: &mut Vec<Finding>,
+) -> Option<(SqlSession, Vec<SqlSession>)> {
     if tls::accepts_any_public_certificate(&settings.tls) {
         // A warning would change the exit code for a deployment that has not changed.
         findings.push(Finding::new(
@@ -27,15 +30,19 @@ pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Findin
     let ask = |endpoint: Endpoint| {
         let settings = settings.clone();
         let asked = endpoint.clone();
-        (endpoint, tokio::spawn(async move { postgres::connect_to(&settings, &asked).await }))
+        (
+            endpoint,
+            tokio::spawn(async move { postgres::connect_to(&settings, &asked).await }),
+        )
     };
     let asked: Vec<_> = postgres::endpoints(settings).into_iter().map(ask).collect();
     let mut primaries: Vec<SqlSession> = Vec::new();
     let mut others = Vec::new();
     let mut standbys = Vec::new();
     for (endpoint, answer) in asked {
-        let answer =
-            answer.await.unwrap_or_else(|e| Err(Error::bug("the connection task ended unexpectedly").with_source(e)));
+        let answer = answer.await.unwrap_or_else(|e| {
+            Err(Error::bug("the connection task ended unexpectedly").with_source(e))
+        });
         match answer {
             Ok((sql, false)) => primaries.push(sql),
             Ok((sql, true)) => {
@@ -54,7 +61,9 @@ pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Findin
         // Once a primary is found, standby servers are expected, and an unreachable host is only a
         // warning.
         others.retain(|finding| finding.name != "standby_endpoint");
-        others.iter_mut().for_each(|finding| finding.severity = Severity::Warning);
+        others
+            .iter_mut()
+            .for_each(|finding| finding.severity = Severity::Warning);
     }
     findings.extend(others);
     let mut primaries = primaries.into_iter();
@@ -64,7 +73,10 @@ pub(crate) async fn connect(settings: &PostgresConfig, findings: &mut Vec<Findin
         if start_time(&first).await.ok() != start_time(&other).await.ok() {
             findings.push(Finding::fault(
                 "several_primaries",
-                format!("{} and {} are different servers, and both accept writes", first.endpoint, other.endpoint),
+                format!(
+                    "{} and {} are different servers, and both accept writes",
+                    first.endpoint, other.endpoint
+                ),
                 "one primary among the hosts of postgres.url",
                 "shut down the former primary that is still running after the last failover",
             ));
@@ -83,7 +95,12 @@ fn login_failure(settings: &PostgresConfig, endpoint: &Endpoint, e: &Error) -> F
         let database = settings.url.get_dbname().unwrap_or(user);
         let [database, user] = [database, user].map(quote::quoted_identifier);
         let fix = format!("GRANT CONNECT ON DATABASE {database} TO {user};");
-        return Finding::fault("postgres_refused", found, format!("a successful login at {endpoint}"), fix);
+        return Finding::fault(
+            "postgres_refused",
+            found,
+            format!("a successful login at {endpoint}"),
+            fix,
+        );
     }
     match e.kind {
         ErrorKind::Usage => {
@@ -91,14 +108,20 @@ fn login_failure(settings: &PostgresConfig, endpoint: &Endpoint, e: &Error) -> F
                 Some(_) => "correct postgres.url and the password, or the server's pg_hba.conf",
                 None => "correct that setting in [postgres], or the file that it refers to",
             };
-            Finding::fault("postgres_refused", found, format!("a successful login at {endpoint}"), fix)
+            Finding::fault(
+                "postgres_refused",
+                found,
+                format!("a successful login at {endpoint}"),
+                fix,
+            )
         }
         _ => unreachable_finding(found),
     }
 }
 
 pub(crate) fn unreachable_finding(found: impl Into<String>) -> Finding {
-    let fix = "start the server, or correct postgres.url; a running worker reconnects automatically";
+    let fix =
+        "start the server, or correct postgres.url; a running worker reconnects automatically";
     Finding::fault(UNREACHABLE, found, "a reachable PostgreSQL server", fix)
 }
 

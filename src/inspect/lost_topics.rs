@@ -18,10 +18,23 @@ pub(crate) async fn check(config: &Config) -> Vec<Finding> {
         let sql = postgres::connect(&config.postgres).await?;
         TopicNotes::read(&sql.client, config, &config.postgres.slot).await
     };
-    let Ok(Ok(notes)) = timeout(TIME_LIMIT, read).await else { return Vec::new() };
+    let Ok(Ok(notes)) = timeout(TIME_LIMIT, read).await else {
+        return Vec::new();
+    };
     let warning = |topic: &String| {
         let needed = "a topic that still contains the events it has acknowledged";
-        Finding::of(Severity::Warning, "topic_lost_events", &describe(&config.tables, topic), needed)
+        Finding::of(
+            Severity::Warning,
+            "topic_lost_events",
+            &describe(&config.tables, topic),
+            needed,
+        )
     };
-    notes.compare(config, TIME_LIMIT).await.lost.iter().map(warning).collect()
+    notes
+        .compare(config, TIME_LIMIT)
+        .await
+        .lost
+        .iter()
+        .map(warning)
+        .collect()
 }

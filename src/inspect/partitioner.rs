@@ -26,7 +26,11 @@ pub(crate) async fn other_partitioner(
     partition_count: i32,
     used_count: i32,
 ) -> Result<Option<Finding>, RDKafkaErrorCode> {
-    if config.tables.iter().any(|table| table.partition.is_some() && table.topic.may_route_to(topic)) {
+    if config
+        .tables
+        .iter()
+        .any(|table| table.partition.is_some() && table.topic.may_route_to(topic))
+    {
         return Ok(None); // a column chooses the partition
     }
     let kafka = config.kafka.clone();
@@ -39,7 +43,9 @@ pub(crate) async fn other_partitioner(
         spawn_blocking(move || drop(consumer));
         found.map_err(|e| e.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Unknown))
     });
-    let Some(found) = looked.await.unwrap_or(Ok(None))? else { return Ok(None) };
+    let Some(found) = looked.await.unwrap_or(Ok(None))? else {
+        return Ok(None);
+    };
     Ok(Some(Finding::warning(
         "partitioner",
         format!("topic {topic} has records from a producer with a different partitioner: {found}"),
@@ -50,7 +56,12 @@ pub(crate) async fn other_partitioner(
 
 /// Describes a recent record whose key maps to a different partition, if there is one. Blocks the
 /// calling thread.
-fn misplaced(reader: &PartitionReader, topic: &str, partition_count: i32, used_count: i32) -> Result<Option<String>, KafkaError> {
+fn misplaced(
+    reader: &PartitionReader,
+    topic: &str,
+    partition_count: i32,
+    used_count: i32,
+) -> Result<Option<String>, KafkaError> {
     let mut newest = TopicPartitionList::new();
     for partition in 0..partition_count {
         newest.add_partition_offset(topic, partition, Offset::OffsetTail(NEWEST))?;

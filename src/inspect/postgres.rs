@@ -12,12 +12,12 @@ use crate::inspect::login::connect;
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
 use crate::inspect::{
-    Finding, Severity, grants, not_streamed, publication, rows, quarantine, setup, slot, standbys,
+    Finding, Severity, grants, not_streamed, publication, quarantine, rows, setup, slot, standbys,
 };
 use crate::ownership::{self, OwnershipPhase};
 use crate::postgres::{SqlSession, replication};
-use crate::setup::trigger::FlagColumn;
 use crate::setup::fresh::open_transactions;
+use crate::setup::trigger::FlagColumn;
 use crate::state::position::{self, PositionRow};
 use crate::state::snapshot::{self, StateSnapshot};
 
@@ -45,7 +45,11 @@ pub(crate) struct CheckScope {
 }
 
 /// Runs the PostgreSQL checks. Returns the position row if it exists and can be read.
-pub(crate) async fn check(config: &Config, scope: &CheckScope, findings: &mut Vec<Finding>) -> Option<PositionRow> {
+pub(crate) async fn check(
+    config: &Config,
+    scope: &CheckScope,
+    findings: &mut Vec<Finding>,
+) -> Option<PositionRow> {
     let (sql, standbys) = connect(&config.postgres, findings).await?;
     check_primary(config, sql, &standbys, scope, findings).await.unwrap_or_else(|e| {
         let fix = "resolve this error, then run the command again: the remaining PostgreSQL checks were skipped";
@@ -66,7 +70,10 @@ async fn check_primary(
     let slot = read_slot(client, &config.postgres.slot).await?;
     let next = match &slot {
         Some(_) => Purpose::Run,
-        None if position::read(client, &config.postgres.slot).await.is_ok_and(|row| row.is_some()) => {
+        None if position::read(client, &config.postgres.slot)
+            .await
+            .is_ok_and(|row| row.is_some()) =>
+        {
             Purpose::Recover
         }
         None if is_handed_back(&server).await => Purpose::Run, // `init` would refuse
@@ -85,24 +92,36 @@ async fn check_primary(
     findings.extend(publication::subscription(&server, &now).await?);
     findings.extend(rows::check(&server, &now, purpose).await?);
     let missing = grants::missing(&server, purpose, scope.purpose.is_some()).await?;
-    let denied = missing.iter().any(|finding| finding.severity == Severity::Fault);
+    let denied = missing
+        .iter()
+        .any(|finding| finding.severity == Severity::Fault);
     findings.extend(missing);
     if !denied {
         let column = scope.column.as_deref();
         let flag = scope.flag.as_ref();
-        findings.extend(setup::cutover_trigger(&server, &now, slot.is_some(), purpose, column, flag).await?);
+        findings.extend(
+            setup::cutover_trigger(&server, &now, slot.is_some(), purpose, column, flag).await?,
+        );
     }
 
     findings.extend(slot::slot(&server, slot.as_ref()).await?);
     let mut witness = replication.as_mut().filter(|_| scope.witness);
     if let WitnessConfig::File(path) = &config.witness
-        && path.parent().is_some_and(|folder| !folder.as_os_str().is_empty() && !folder.is_dir())
+        && path
+            .parent()
+            .is_some_and(|folder| !folder.as_os_str().is_empty() && !folder.is_dir())
         && witness.take().is_some()
     {
-        findings
-            .push(unusable_witness(format!("the directory of witness file {} does not exist", path.display())));
+        findings.push(unusable_witness(format!(
+            "the directory of witness file {} does not exist",
+            path.display()
+        )));
     }
-    let facts = snapshot::SnapshotScope { config: Some(config), witness, before_init: true };
+    let facts = snapshot::SnapshotScope {
+        config: Some(config),
+        witness,
+        before_init: true,
+    };
     let snapshot = match StateSnapshot::read(client, &config.postgres.slot, facts).await {
         Err(e) if matches!(e.kind, ErrorKind::Usage | ErrorKind::Refusal(_)) => {
             findings.extend(publication::publication(config, &now, slot.is_some(), None));
@@ -112,14 +131,27 @@ async fn check_primary(
         }
         read => read?,
     };
-    findings.extend(snapshot.witness_error.as_ref().map(|e| unusable_witness(error_text(e))));
-    findings.extend(publication::publication(config, &now, snapshot.slot.is_some(), snapshot.row.as_ref()));
+    findings.extend(
+        snapshot
+            .witness_error
+            .as_ref()
+            .map(|e| unusable_witness(error_text(e))),
+    );
+    findings.extend(publication::publication(
+        config,
+        &now,
+        snapshot.slot.is_some(),
+        snapshot.row.as_ref(),
+    ));
     // After a handback, the pollers deliver and no slot is needed.
     if snapshot.slot.is_some() || snapshot.phase != Some(OwnershipPhase::Returned) {
         // List what has stopped the stream before anything that is needed to repair it.
         findings.splice(
             0..0,
-            snapshot.problems().into_iter().filter_map(|problem| slot::finding(problem, purpose)),
+            snapshot
+                .problems()
+                .into_iter()
+                .filter_map(|problem| slot::finding(problem, purpose)),
         );
     }
     if snapshot.row.is_none() {
@@ -134,7 +166,12 @@ async fn check_primary(
 
 fn unusable_witness(found: String) -> Finding {
     let fix = "give the worker access to the witness (for a topic: the Read, Write and Describe ACLs), or correct [witness]";
-    Finding::fault("witness", found, "a witness topic or file that the worker can read and write", fix)
+    Finding::fault(
+        "witness",
+        found,
+        "a witness topic or file that the worker can read and write",
+        fix,
+    )
 }
 
 async fn is_handed_back(server: &InspectedServer<'_>) -> bool {
@@ -147,33 +184,58 @@ async fn is_handed_back(server: &InspectedServer<'_>) -> bool {
 
 /// Fails unless the server's settings and the role allow a logical slot to be created and streamed.
 pub(crate) async fn require_replication(config: &Config) -> Result<()> {
-    let server = InspectedServer::new(config, crate::postgres::connect(&config.postgres).await?).await?;
+    let server =
+        InspectedServer::new(config, crate::postgres::connect(&config.postgres).await?).await?;
     let slot = read_slot(&server.sql.client, &config.postgres.slot).await?;
     // Walsenders that are merely busy are a reason to try again, which the connection below reports.
-    let senders = server.free_senders(None).await?.filter(|_| server.number("max_wal_senders") == Some(0));
+    let senders = server
+        .free_senders(None)
+        .await?
+        .filter(|_| server.number("max_wal_senders") == Some(0));
     let slots = server.free_slots(slot.is_some()).await?;
-    require([server.wal_level(), slots, senders, server.failover_slots()].into_iter().flatten())?;
-    replication::ReplicationSession::connect(&config.postgres, &server.sql.endpoint).await.map(drop)
+    require(
+        [server.wal_level(), slots, senders, server.failover_slots()]
+            .into_iter()
+            .flatten(),
+    )?;
+    replication::ReplicationSession::connect(&config.postgres, &server.sql.endpoint)
+        .await
+        .map(drop)
 }
 
 /// Fails if the role lacks a privilege for the command, so that the command does not fail halfway
 /// through.
 pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Result<()> {
-    let server = InspectedServer::new(config, crate::postgres::connect(&config.postgres).await?).await?;
+    let server =
+        InspectedServer::new(config, crate::postgres::connect(&config.postgres).await?).await?;
     require(grants::missing(&server, purpose, true).await?)
 }
 
 fn require(findings: impl IntoIterator<Item = Finding>) -> Result<()> {
-    let faults = findings.into_iter().filter(|finding| finding.severity == Severity::Fault);
-    let faults: Vec<String> = faults.map(|fault| format!("{}; to fix this: {}", fault.found, fault.fix)).collect();
-    if faults.is_empty() { Ok(()) } else { Err(Error::usage(faults.join("; "))) }
+    let faults = findings
+        .into_iter()
+        .filter(|finding| finding.severity == Severity::Fault);
+    let faults: Vec<String> = faults
+        .map(|fault| format!("{}; to fix this: {}", fault.found, fault.fix))
+        .collect();
+    if faults.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::usage(faults.join("; ")))
+    }
 }
 
 /// Returns the faults and warnings of the PostgreSQL checks, for the worker's status page.
 pub(crate) async fn for_worker(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     let open_for = Duration::from_secs(OLD_TRANSACTION_SECONDS);
-    let scope = CheckScope { purpose: Some(Purpose::Run), column: None, flag: None, open_for, witness: false };
+    let scope = CheckScope {
+        purpose: Some(Purpose::Run),
+        column: None,
+        flag: None,
+        open_for,
+        witness: false,
+    };
     check_with_timeout(config, &scope, &mut findings).await;
     findings.retain(|finding| finding.severity > Severity::Note);
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -194,15 +256,28 @@ pub(crate) async fn check_with_timeout(
 }
 
 impl InspectedServer<'_> {
-    async fn open_transactions(&self, open_for: Duration, purpose: Purpose) -> Result<Vec<Finding>> {
+    async fn open_transactions(
+        &self,
+        open_for: Duration,
+        purpose: Purpose,
+    ) -> Result<Vec<Finding>> {
         let open = open_transactions(&self.sql.client, open_for).await?;
         let (hidden, open): (Vec<_>, Vec<_>) = open.into_iter().partition(|open| open.hidden);
         let finding = |open: crate::setup::fresh::OpenTransaction| {
-            let name = if open.prepared { "prepared_transaction" } else { "old_transaction" };
-            let found =
-                format!("{}: until it ends, PostgreSQL retains all WAL since it began and cannot create a logical replication slot", open.description);
-            let or =
-                if open.prepared { " -- or COMMIT PREPARED, depending on its transaction manager's decision" } else { "" };
+            let name = if open.prepared {
+                "prepared_transaction"
+            } else {
+                "old_transaction"
+            };
+            let found = format!(
+                "{}: until it ends, PostgreSQL retains all WAL since it began and cannot create a logical replication slot",
+                open.description
+            );
+            let or = if open.prepared {
+                " -- or COMMIT PREPARED, depending on its transaction manager's decision"
+            } else {
+                ""
+            };
             Finding::warning(name, found, "no long-running transactions", open.end + or)
         };
         let mut findings: Vec<Finding> = open.into_iter().map(finding).collect();

@@ -1,6 +1,8 @@
 //! Checks that the publication and its tables meet the worker's requirements.
 
-use crate::catalog::descriptor::{Descriptor, PublicationMember, PublicationProblem, table_parameters};
+use crate::catalog::descriptor::{
+    Descriptor, PublicationMember, PublicationProblem, table_parameters,
+};
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::quote;
 use crate::error::Result;
@@ -25,15 +27,36 @@ pub(crate) fn publication(
     // Another check reports a configured publication that differs from the recorded one.
     let is_its_own = row.is_none_or(|row| row.publication == *name);
     if has_slot && is_its_own && now.publication.is_none() {
-        let found = format!("publication {name} does not exist, although replication slot {} does", config.postgres.slot);
-        let fix = if row.is_some() { RECOVER } else { "choose another name for postgres.slot" };
-        findings.push(Finding::fault("publication_missing", found, "the publication that the slot is streamed with", fix));
+        let found = format!(
+            "publication {name} does not exist, although replication slot {} does",
+            config.postgres.slot
+        );
+        let fix = if row.is_some() {
+            RECOVER
+        } else {
+            "choose another name for postgres.slot"
+        };
+        findings.push(Finding::fault(
+            "publication_missing",
+            found,
+            "the publication that the slot is streamed with",
+            fix,
+        ));
     }
     let mut now = now.clone();
-    if let Some(publication) = now.publication.as_mut().filter(|publication| !publication.insert) {
+    if let Some(publication) = now
+        .publication
+        .as_mut()
+        .filter(|publication| !publication.insert)
+    {
         let found = format!("publication {name} does not publish inserts");
         let fix = format!("{alter} SET (publish = 'insert');");
-        findings.push(Finding::fault("publication_without_inserts", found, "publish = 'insert'", fix));
+        findings.push(Finding::fault(
+            "publication_without_inserts",
+            found,
+            "publish = 'insert'",
+            fix,
+        ));
         publication.insert = true; // so that the remaining checks do not repeat this finding
     }
     // Do not suggest adding a newly configured table manually, which could lose rows. `init` adds
@@ -46,13 +69,18 @@ pub(crate) fn publication(
         findings.extend(finding.filter(|finding| finding.name != NOT_PUBLISHED || set_up(&table)));
     }
     if let Some(excess) = now.excess() {
-        let all = now.publication.as_ref().is_some_and(|publication| publication.all_tables);
+        let all = now
+            .publication
+            .as_ref()
+            .is_some_and(|publication| publication.all_tables);
         let fix = match (has_slot, all) {
             (true, _) => "none while the slot is in use, because changing the publication halts the worker; correct it the next time you run `outbox-tailer init --start-over`".to_owned(),
             (false, true) => format!("DROP PUBLICATION {}; -- `outbox-tailer init` recreates it for the outbox tables only", quote::quoted_identifier(name)),
             (false, false) => format!("{alter} SET (publish = 'insert');"),
         };
-        let found = format!("publication {name}: {excess}; the extra changes are decoded and sent to the worker, which ignores them");
+        let found = format!(
+            "publication {name}: {excess}; the extra changes are decoded and sent to the worker, which ignores them"
+        );
         findings.push(Finding::warning(
             "publication_excess",
             found,
@@ -69,7 +97,12 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
     let Some(found) = now.table(&name) else {
         let found = format!("table {name} does not exist in this database");
         let fix = "correct `table` in [[outbox]], or create the table";
-        return Some(Finding::fault("table_missing", found, "every configured outbox table", fix));
+        return Some(Finding::fault(
+            "table_missing",
+            found,
+            "every configured outbox table",
+            fix,
+        ));
     };
     let needed = "an ordinary or partitioned table that is WAL-logged";
     if let Some(problem) = found.problem_message(&name) {
@@ -82,20 +115,34 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
     let published = now.publication.as_ref()?;
     let mut alone = now.clone();
     alone.tables.retain(|other, _| *other == name);
-    alone.leaves.retain(|leaf, _| leaf.starts_with(&format!("{name}/")));
+    alone
+        .leaves
+        .retain(|leaf, _| leaf.starts_with(&format!("{name}/")));
     let PublicationProblem { what, fix } = alone.problem(publication)?;
     if found.member.as_ref().is_some_and(|member| member.excluded) {
         let fix = "remove the table from the publication's EXCEPT list";
-        return Some(Finding::fault("publication_except", what, "each outbox table in the publication", fix));
+        return Some(Finding::fault(
+            "publication_except",
+            what,
+            "each outbox table in the publication",
+            fix,
+        ));
     }
     let (kind, needed) = match &found.member {
         None if !published.all_tables => (NOT_PUBLISHED, "every outbox table in the publication"),
-        Some(PublicationMember { filter: Some(_), .. }) if !now.filtered => ("publication_filter", "a publication without a row filter"),
-        None | Some(PublicationMember { filter: None, .. }) if now.filtered => ("publication_filter", "a publication with a row filter"),
-        Some(PublicationMember { columns: Some(_), .. }) => ("publication_columns", "a publication without a column list"),
-        _ if found.kind == "p" && !published.via_root => {
-            ("publication_root", "publish_via_partition_root, so that rows are published under the partitioned table's name")
+        Some(PublicationMember {
+            filter: Some(_), ..
+        }) if !now.filtered => ("publication_filter", "a publication without a row filter"),
+        None | Some(PublicationMember { filter: None, .. }) if now.filtered => {
+            ("publication_filter", "a publication with a row filter")
         }
+        Some(PublicationMember {
+            columns: Some(_), ..
+        }) => ("publication_columns", "a publication without a column list"),
+        _ if found.kind == "p" && !published.via_root => (
+            "publication_root",
+            "publish_via_partition_root, so that rows are published under the partitioned table's name",
+        ),
         _ => ("table_kind", needed),
     };
     let fix = fix.unwrap_or_else(|| "run ALTER TABLE ... SET LOGGED on that partition".to_owned());
@@ -124,7 +171,11 @@ pub(crate) async fn replica_identity(server: &InspectedServer<'_>) -> Result<Vec
                ORDER BY 1 LIMIT 20";
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;
-    let rows = server.sql.client.query(sql, &[publication, &schemas, &tables]).await;
+    let rows = server
+        .sql
+        .client
+        .query(sql, &[publication, &schemas, &tables])
+        .await;
     let rows = rows.map_err(|e| sql_error("could not read the tables' replica identities", e))?;
     let finding = |row: &tokio_postgres::Row| {
         let (table, publication): (String, String) = (quote::sql(row.get(0)), row.get(1));
@@ -142,7 +193,10 @@ pub(crate) async fn replica_identity(server: &InspectedServer<'_>) -> Result<Vec
 
 /// Warns if a subscription writes into an outbox table, because those events were already published
 /// from the source database.
-pub(crate) async fn subscription(server: &InspectedServer<'_>, now: &Descriptor) -> Result<Option<Finding>> {
+pub(crate) async fn subscription(
+    server: &InspectedServer<'_>,
+    now: &Descriptor,
+) -> Result<Option<Finding>> {
     let found = subscription::subscription(&server.sql.client, now).await?;
     Ok(found.map(|name| {
         Finding::warning(

@@ -40,9 +40,16 @@ impl InspectedServer<'_> {
     async fn replicate(&self) -> Result<replication::ReplicationSession, Finding> {
         let unusable = |e: Error| {
             let fix = "allow the role in the server's pg_hba.conf, and connect without a connection pooler";
-            Finding::fault("replication_connection", error_text(&e), "a replication connection", fix)
+            Finding::fault(
+                "replication_connection",
+                error_text(&e),
+                "a replication connection",
+                fix,
+            )
         };
-        let connected = replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await;
+        let connected =
+            replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint)
+                .await;
         let mut session = match connected {
             Ok(session) => session,
             Err(e) if is_pooler(&e) => return Err(pooler(e.line())),
@@ -53,19 +60,35 @@ impl InspectedServer<'_> {
                     "ALTER ROLE {} REPLICATION; -- requires a superuser or the managed service's admin role; on RDS and Aurora, GRANT rds_replication to the role instead",
                     self.role
                 );
-                return Err(Finding::fault(ROLE_REPLICATION, error_text(&e), "a role with REPLICATION", fix));
+                return Err(Finding::fault(
+                    ROLE_REPLICATION,
+                    error_text(&e),
+                    "a role with REPLICATION",
+                    fix,
+                ));
             }
         };
         let who = "SELECT pg_backend_pid(), pg_postmaster_start_time()";
-        let rows = session.query("could not identify the backend of the replication connection", who).await.map_err(unusable)?;
+        let rows = session
+            .query(
+                "could not identify the backend of the replication connection",
+                who,
+            )
+            .await
+            .map_err(unusable)?;
         let field = |i: usize| rows.first()?.get(i)?.as_deref();
         if field(0) != Some(session.backend_pid.to_string().as_str()) {
-            return Err(pooler("queries are answered by a different backend than the one that accepted the login, which indicates a connection pooler"));
+            return Err(pooler(
+                "queries are answered by a different backend than the one that accepted the login, which indicates a connection pooler",
+            ));
         }
         if field(1) != Some(&self.started) {
             return Err(Finding::fault(
                 "different_servers",
-                format!("two connections to {} reached different servers", self.sql.endpoint),
+                format!(
+                    "two connections to {} reached different servers",
+                    self.sql.endpoint
+                ),
                 "an address that always connects to the primary",
                 "list the individual hosts in postgres.url; the primary is selected automatically",
             ));
@@ -76,6 +99,8 @@ impl InspectedServer<'_> {
     async fn may_replicate(&self) -> Result<bool> {
         let sql = "SELECT rolreplication OR rolsuper FROM pg_roles WHERE rolname = current_user";
         let row = self.sql.client.query_one(sql, &[]).await;
-        Ok(row.map_err(|e| sql_error("could not read the role's attributes", e))?.get(0))
+        Ok(row
+            .map_err(|e| sql_error("could not read the role's attributes", e))?
+            .get(0))
     }
 }

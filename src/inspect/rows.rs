@@ -11,14 +11,26 @@ use crate::inspect::server::InspectedServer;
 use crate::postgres::sql_error;
 use crate::stored::order::{EventOrder, order_of};
 
-pub(crate) async fn check(server: &InspectedServer<'_>, now: &Descriptor, purpose: Purpose) -> Result<Vec<Finding>> {
-    let mut findings: Vec<Finding> = encoding(server.text("server_encoding")).into_iter().collect();
+pub(crate) async fn check(
+    server: &InspectedServer<'_>,
+    now: &Descriptor,
+    purpose: Purpose,
+) -> Result<Vec<Finding>> {
+    let mut findings: Vec<Finding> = encoding(server.text("server_encoding"))
+        .into_iter()
+        .collect();
     for table in &server.config.tables {
-        let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };
+        let Some(oid) = now.table(&table.name()).map(|found| found.oid) else {
+            continue;
+        };
         findings.extend(default_partition(&server.sql.client, oid).await?);
         findings.extend(deleted_at_once(server, &table.name(), oid).await?);
         // Another check reports a missing column.
-        if !table.has_ids(&read_columns(&server.sql.client, table).await.unwrap_or_default()) {
+        if !table.has_ids(
+            &read_columns(&server.sql.client, table)
+                .await
+                .unwrap_or_default(),
+        ) {
             findings.push(no_ids(&table.name()));
         }
         if purpose == Purpose::Recover
@@ -56,7 +68,11 @@ fn no_ids(table: &str) -> Finding {
 
 /// Returns a note if every inserted row has been deleted. Some frameworks delete each event in the
 /// transaction that inserts it; such events are streamed, but cannot be recovered.
-async fn deleted_at_once(server: &InspectedServer<'_>, table: &str, oid: u32) -> Result<Option<Finding>> {
+async fn deleted_at_once(
+    server: &InspectedServer<'_>,
+    table: &str,
+    oid: u32,
+) -> Result<Option<Finding>> {
     let sql = "SELECT n_tup_ins FROM pg_stat_all_tables
                WHERE relid = $1 AND n_tup_ins > 0 AND n_tup_del >= n_tup_ins AND n_live_tup = 0";
     let row = server.sql.client.query_opt(sql, &[&oid]).await;
@@ -75,8 +91,18 @@ async fn deleted_at_once(server: &InspectedServer<'_>, table: &str, oid: u32) ->
 
 fn order(table: &str, known_by: &EventOrder) -> Finding {
     let is_doubtful = matches!(known_by, EventOrder::Unknown | EventOrder::Unreliable(..));
-    let severity = if is_doubtful { Severity::Warning } else { Severity::Note };
+    let severity = if is_doubtful {
+        Severity::Warning
+    } else {
+        Severity::Note
+    };
     let fix = "set `order` in [[outbox]] to a column that increases with each event of a key";
     let needed = "a way to sort the stored events of each key, for `outbox-tailer recover`";
-    Finding::new(severity, "order", format!("table {table}: {known_by}"), needed, fix)
+    Finding::new(
+        severity,
+        "order",
+        format!("table {table}: {known_by}"),
+        needed,
+        fix,
+    )
 }

@@ -22,33 +22,51 @@ pub(crate) struct InspectedServer<'a> {
 
 impl<'a> InspectedServer<'a> {
     pub(crate) async fn new(config: &'a Config, sql: SqlSession) -> Result<Self> {
-        let who = sql.client.query_one("SELECT current_user::text, current_database()::text", &[]).await;
+        let who = sql
+            .client
+            .query_one("SELECT current_user::text, current_database()::text", &[])
+            .await;
         let who = who.map_err(|e| sql_error("could not read the current role and database", e))?;
-        let settings = sql.client.query("SELECT name, coalesce(setting, '') FROM pg_settings", &[]).await;
-        let settings = settings.map_err(|e| sql_error("could not read the server's settings", e))?;
+        let settings = sql
+            .client
+            .query("SELECT name, coalesce(setting, '') FROM pg_settings", &[])
+            .await;
+        let settings =
+            settings.map_err(|e| sql_error("could not read the server's settings", e))?;
         Ok(InspectedServer {
             config,
             role: quote::quoted_identifier(who.get(0)),
             database: who.get(1),
             started: start_time(&sql).await?,
-            settings: settings.iter().map(|row| (row.get(0), row.get(1))).collect(),
+            settings: settings
+                .iter()
+                .map(|row| (row.get(0), row.get(1)))
+                .collect(),
             sql,
         })
     }
 
     pub(crate) async fn has_schema(&self) -> Result<bool> {
-        self.is_true("to_regnamespace('outbox_tailer') IS NOT NULL").await
+        self.is_true("to_regnamespace('outbox_tailer') IS NOT NULL")
+            .await
     }
 
     /// Returns whether the role can create schema `outbox_tailer`. It would then own the schema and
     /// need no grants.
     pub(crate) async fn can_create_schema(&self) -> Result<bool> {
-        self.is_true("has_database_privilege(current_database(), 'CREATE')").await
+        self.is_true("has_database_privilege(current_database(), 'CREATE')")
+            .await
     }
 
     pub(crate) async fn is_true(&self, condition: &str) -> Result<bool> {
-        let row = self.sql.client.query_one(&format!("SELECT {condition}"), &[]).await;
-        Ok(row.map_err(|e| sql_error("could not read the system catalogs", e))?.get(0))
+        let row = self
+            .sql
+            .client
+            .query_one(&format!("SELECT {condition}"), &[])
+            .await;
+        Ok(row
+            .map_err(|e| sql_error("could not read the system catalogs", e))?
+            .get(0))
     }
 
     pub(crate) fn text(&self, setting: &str) -> &str {
@@ -62,6 +80,11 @@ impl<'a> InspectedServer<'a> {
 
 /// Returns the server's start time, which is precise enough to tell two servers apart.
 pub(crate) async fn start_time(sql: &SqlSession) -> Result<String> {
-    let row = sql.client.query_one("SELECT pg_postmaster_start_time()::text", &[]).await;
-    Ok(row.map_err(|e| sql_error("could not read the server's start time", e))?.get(0))
+    let row = sql
+        .client
+        .query_one("SELECT pg_postmaster_start_time()::text", &[])
+        .await;
+    Ok(row
+        .map_err(|e| sql_error("could not read the server's start time", e))?
+        .get(0))
 }

@@ -37,7 +37,9 @@ impl InspectedServer<'_> {
         (major > NEWEST_TESTED_VERSION).then(|| {
             Finding::warning(
                 "untested_version",
-                format!("this version of outbox-tailer has not been tested with PostgreSQL {major}"),
+                format!(
+                    "this version of outbox-tailer has not been tested with PostgreSQL {major}"
+                ),
                 format!("PostgreSQL 14 to {NEWEST_TESTED_VERSION}"),
                 "upgrade outbox-tailer to a version that supports this server",
             )
@@ -66,17 +68,29 @@ impl InspectedServer<'_> {
     }
 
     async fn wal_limit(&self) -> Result<Option<Finding>> {
-        let limits = (self.number("max_slot_wal_keep_size"), self.number("max_wal_size"));
-        let (Some(limit), Some(checkpoint)) = limits else { return Ok(None) };
+        let limits = (
+            self.number("max_slot_wal_keep_size"),
+            self.number("max_wal_size"),
+        );
+        let (Some(limit), Some(checkpoint)) = limits else {
+            return Ok(None);
+        };
         let (name, found, needed) = if limit < 0 && self.config.observe.wal_budget_bytes.is_none() {
-            let found =
-                "max_slot_wal_keep_size is -1: while no worker is running, WAL accumulates until the disk is full";
-            ("wal_unlimited", found.to_owned(), "a limit on retained WAL, or observe.wal_budget_bytes as a threshold for alerts")
+            let found = "max_slot_wal_keep_size is -1: while no worker is running, WAL accumulates until the disk is full";
+            (
+                "wal_unlimited",
+                found.to_owned(),
+                "a limit on retained WAL, or observe.wal_budget_bytes as a threshold for alerts",
+            )
         } else if (0..checkpoint).contains(&limit) {
             let found = format!(
                 "max_slot_wal_keep_size ({limit} MB) is below max_wal_size ({checkpoint} MB): the slot can be invalidated if the worker is down for a single checkpoint cycle"
             );
-            ("wal_limit", found, "a limit above the amount of WAL written between two checkpoints")
+            (
+                "wal_limit",
+                found,
+                "a limit above the amount of WAL written between two checkpoints",
+            )
         } else {
             return Ok(None);
         };
@@ -84,8 +98,17 @@ impl InspectedServer<'_> {
         // that slot.
         let sql = "SELECT coalesce(max(pg_current_wal_lsn() - restart_lsn), 0)::bigint / 1048576 FROM pg_replication_slots";
         let retained = self.sql.client.query_one(sql, &[]).await;
-        let retained: i64 = retained.map_err(|e| sql_error("could not read how much WAL the replication slots retain", e))?.get(0);
-        let limit = 51_200.max(checkpoint.saturating_mul(2)).max(retained.saturating_mul(2));
+        let retained: i64 = retained
+            .map_err(|e| {
+                sql_error(
+                    "could not read how much WAL the replication slots retain",
+                    e,
+                )
+            })?
+            .get(0);
+        let limit = 51_200
+            .max(checkpoint.saturating_mul(2))
+            .max(retained.saturating_mul(2));
         let fix = format!(
             "ALTER SYSTEM SET max_slot_wal_keep_size = '{limit}MB'; SELECT pg_reload_conf(); -- or as much as the disk can spare; {retained} MB are currently retained"
         );
@@ -119,24 +142,43 @@ impl InspectedServer<'_> {
     pub(super) fn failover_slots(&self) -> Option<Finding> {
         let version = self.sql.version;
         (self.config.postgres.failover == Some(true) && version < 170_000).then(|| {
-            let found = format!("postgres.failover is true, but PostgreSQL {} does not support failover slots", version / 10_000);
-            Finding::fault("failover_unsupported", found, "PostgreSQL 17 or later", "remove postgres.failover")
+            let found = format!(
+                "postgres.failover is true, but PostgreSQL {} does not support failover slots",
+                version / 10_000
+            );
+            Finding::fault(
+                "failover_unsupported",
+                found,
+                "PostgreSQL 17 or later",
+                "remove postgres.failover",
+            )
         })
     }
 
     /// Reports inactive slots in `synchronized_standby_slots`. PostgreSQL sends no changes from a
     /// failover slot while one is inactive.
     async fn synchronized_standbys(&self) -> Result<Option<Finding>> {
-        let listed: Vec<&str> = self.text("synchronized_standby_slots").split(',').map(str::trim).collect();
+        let listed: Vec<&str> = self
+            .text("synchronized_standby_slots")
+            .split(',')
+            .map(str::trim)
+            .collect();
         if listed == [""] || self.config.postgres.failover == Some(false) {
             return Ok(None);
         }
-        let sql =
-            "SELECT slot_name::text FROM pg_replication_slots WHERE active AND slot_name = ANY($1::text[])";
+        let sql = "SELECT slot_name::text FROM pg_replication_slots WHERE active AND slot_name = ANY($1::text[])";
         let active = self.sql.client.query(sql, &[&listed]).await;
-        let active = active.map_err(|e| sql_error("could not read the replication slots of the standby servers", e))?;
+        let active = active.map_err(|e| {
+            sql_error(
+                "could not read the replication slots of the standby servers",
+                e,
+            )
+        })?;
         let active: Vec<String> = active.iter().map(|row| row.get(0)).collect();
-        let away: Vec<&str> = listed.into_iter().filter(|name| !active.iter().any(|a| a == name)).collect();
+        let away: Vec<&str> = listed
+            .into_iter()
+            .filter(|name| !active.iter().any(|a| a == name))
+            .collect();
         Ok((!away.is_empty()).then(|| {
             Finding::fault(
                 "synchronized_standby",
@@ -151,16 +193,35 @@ impl InspectedServer<'_> {
     }
 
     pub(crate) async fn free_slots(&self, has_slot: bool) -> Result<Option<Finding>> {
-        let row = self.sql.client.query_one("SELECT count(*) FROM pg_replication_slots", &[]).await;
-        let taken: i64 = row.map_err(|e| sql_error("could not count the replication slots", e))?.get(0);
-        let Some(max) = self.number("max_replication_slots") else { return Ok(None) };
+        let row = self
+            .sql
+            .client
+            .query_one("SELECT count(*) FROM pg_replication_slots", &[])
+            .await;
+        let taken: i64 = row
+            .map_err(|e| sql_error("could not count the replication slots", e))?
+            .get(0);
+        let Some(max) = self.number("max_replication_slots") else {
+            return Ok(None);
+        };
         let (severity, needed, what) = if has_slot {
-            (Severity::Warning, 1, "one free slot, for `outbox-tailer peek` and for recreating the slot")
+            (
+                Severity::Warning,
+                1,
+                "one free slot, for `outbox-tailer peek` and for recreating the slot",
+            )
         } else {
-            (Severity::Fault, 2, "two free slots: one for the worker, and a temporary one while that is created")
+            (
+                Severity::Fault,
+                2,
+                "two free slots: one for the worker, and a temporary one while that is created",
+            )
         };
         Ok((taken + needed > max).then(|| {
-                        let found = format!("max_replication_slots is {max}, and {} in use", counted_as(taken, "slot is", "slots are"));
+            let found = format!(
+                "max_replication_slots is {max}, and {} in use",
+                counted_as(taken, "slot is", "slots are")
+            );
             Finding::new(
                 severity,
                 "replication_slots",
@@ -172,12 +233,24 @@ impl InspectedServer<'_> {
     }
 
     pub(crate) async fn free_senders(&self, slot: Option<&Slot>) -> Result<Option<Finding>> {
-        let row = self.sql.client.query_one("SELECT count(*) FROM pg_stat_replication", &[]).await;
-        let taken: i64 = row.map_err(|e| sql_error("could not count the walsenders", e))?.get(0);
-        let Some(max) = self.number("max_wal_senders") else { return Ok(None) };
+        let row = self
+            .sql
+            .client
+            .query_one("SELECT count(*) FROM pg_stat_replication", &[])
+            .await;
+        let taken: i64 = row
+            .map_err(|e| sql_error("could not count the walsenders", e))?
+            .get(0);
+        let Some(max) = self.number("max_wal_senders") else {
+            return Ok(None);
+        };
         // A running worker already has its walsender, so the shortage is only a warning.
         let works = slot.is_some_and(|slot| slot.active_pid.is_some());
-        let severity = if works { Severity::Warning } else { Severity::Fault };
+        let severity = if works {
+            Severity::Warning
+        } else {
+            Severity::Fault
+        };
         Ok((taken >= max).then(|| {
                         let found = format!("max_wal_senders is {max}, and {} in use", counted_as(taken, "walsender is", "walsenders are"));
             let needed = "one free walsender, for a worker that starts or takes over";
@@ -192,5 +265,8 @@ impl InspectedServer<'_> {
 }
 
 fn raise(setting: &str, least: i64) -> String {
-    format!("ALTER SYSTEM SET {setting} = {}; -- then restart the server", least.max(10))
+    format!(
+        "ALTER SYSTEM SET {setting} = {}; -- then restart the server",
+        least.max(10)
+    )
 }

@@ -13,22 +13,32 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::finding::{Finding, Severity, error_text};
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
-use crate::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN, OwnershipPhase};
+use crate::ownership::{HELD_BACK, OwnerColumn, Ownership, OwnershipPhase, POLLERS_COLUMN};
 use crate::postgres::sql_error;
-use crate::setup::trigger::{FlagColumn, has_cutover_trigger, check_ownership_column};
 use crate::setup::init::publication_may_be_newer;
+use crate::setup::trigger::{FlagColumn, check_ownership_column, has_cutover_trigger};
 use crate::state::position;
 
 /// Reports columns that are missing, have an unpublishable type, or may contain a NULL that halts
 /// the worker.
-pub(crate) async fn columns(server: &InspectedServer<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
+pub(crate) async fn columns(
+    server: &InspectedServer<'_>,
+    now: &Descriptor,
+) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    for table in server.config.tables.iter().filter(|table| now.table(&table.name()).is_some()) {
+    for table in server
+        .config
+        .tables
+        .iter()
+        .filter(|table| now.table(&table.name()).is_some())
+    {
         match check_columns(&server.sql.client, std::slice::from_ref(table)).await {
             Ok(()) => {}
             Err(e) if e.kind == ErrorKind::Usage => {
                 let diagnostic = e.diagnostic();
-                let fix = diagnostic.hint().unwrap_or("correct the column names in [[outbox]], or alter the table");
+                let fix = diagnostic
+                    .hint()
+                    .unwrap_or("correct the column names in [[outbox]], or alter the table");
                 let needed = "every configured column, with a type that can be published";
                 findings.push(Finding::fault("column", diagnostic.cause(), needed, fix));
             }
@@ -38,11 +48,21 @@ pub(crate) async fn columns(server: &InspectedServer<'_>, now: &Descriptor) -> R
                    JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
                    WHERE n.nspname = $1 AND c.relname = $2 AND a.attname = ANY($3::text[])
                      AND NOT a.attnotnull AND NOT t.typnotnull";
-        let key = table.key.0.iter().filter(|_| table.null_key == NullKey::Refuse);
+        let key = table
+            .key
+            .0
+            .iter()
+            .filter(|_| table.null_key == NullKey::Refuse);
         let stops = table.on_poison == OnPoison::Stop;
         let names: Vec<&String> = table.id.0.iter().chain(key).filter(|_| stops).collect();
-        let nullable = server.sql.client.query(sql, &[&table.schema, &table.table, &names]).await;
-        for row in nullable.map_err(|e| sql_error("could not read the columns of the outbox table", e))? {
+        let nullable = server
+            .sql
+            .client
+            .query(sql, &[&table.schema, &table.table, &names])
+            .await;
+        for row in
+            nullable.map_err(|e| sql_error("could not read the columns of the outbox table", e))?
+        {
             let column: &str = row.get(0);
             let found = format!(
                 "column {column} of table {} is nullable: an event with NULL in it halts the worker",
@@ -53,7 +73,12 @@ pub(crate) async fn columns(server: &InspectedServer<'_>, now: &Descriptor) -> R
                 quote::sql(&qualified(table)),
                 quote::quoted_identifier(column)
             );
-            findings.push(Finding::warning("nullable_column", found, "an id and a key in every row", fix));
+            findings.push(Finding::warning(
+                "nullable_column",
+                found,
+                "an id and a key in every row",
+                fix,
+            ));
         }
     }
     Ok(findings)
@@ -72,24 +97,46 @@ pub(crate) async fn cutover_trigger(
 ) -> Result<Vec<Finding>> {
     let client = &server.sql.client;
     let failed = |e| sql_error("could not read the system catalogs", e);
-    let there = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    let there =
+        "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                  WHERE n.nspname = 'outbox_tailer' AND c.relname = 'ownership'
                    AND has_table_privilege(c.oid, 'SELECT'))";
     let there: bool = client.query_one(there, &[]).await.map_err(failed)?.get(0);
-    let ownership = if there { Ownership::read(client, &server.config.postgres.slot).await? } else { None };
-    let expects_trigger = ownership.as_ref().is_some_and(|o| o.cutover_lsn.is_some() && o.phase != OwnershipPhase::Returned);
+    let ownership = if there {
+        Ownership::read(client, &server.config.postgres.slot).await?
+    } else {
+        None
+    };
+    let expects_trigger = ownership
+        .as_ref()
+        .is_some_and(|o| o.cutover_lsn.is_some() && o.phase != OwnershipPhase::Returned);
     let mut findings = Vec::new();
-    let is_held = |o: &Ownership| o.phase == OwnershipPhase::Returning || (o.phase == OwnershipPhase::Returned && has_slot);
+    let is_held = |o: &Ownership| {
+        o.phase == OwnershipPhase::Returning || (o.phase == OwnershipPhase::Returned && has_slot)
+    };
     if ownership.as_ref().is_some_and(is_held) {
         let needed = "a completed handback, so that the pollers deliver new events";
-        findings.push(Finding::fault("handback_unfinished", HELD_BACK, needed, "run `outbox-tailer handback`"));
+        findings.push(Finding::fault(
+            "handback_unfinished",
+            HELD_BACK,
+            needed,
+            "run `outbox-tailer handback`",
+        ));
     }
     for table in &server.config.tables {
-        let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };
-        let shared = ownership.as_ref().and_then(|ownership| ownership.columns.get(&oid));
+        let Some(oid) = now.table(&table.name()).map(|found| found.oid) else {
+            continue;
+        };
+        let shared = ownership
+            .as_ref()
+            .and_then(|ownership| ownership.columns.get(&oid));
         let column = shared.map_or(column.unwrap_or(POLLERS_COLUMN), OwnerColumn::name);
         let marks = "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = $1 AND attname::text = $2 AND NOT attisdropped)";
-        let has_column: bool = client.query_one(marks, &[&oid, &column]).await.map_err(failed)?.get(0);
+        let has_column: bool = client
+            .query_one(marks, &[&oid, &column])
+            .await
+            .map_err(failed)?
+            .get(0);
         if shared.is_none() && (has_slot || (!has_column && purpose != Purpose::Cutover)) {
             continue; // there is no sign of pollers
         }
@@ -118,7 +165,9 @@ pub(crate) async fn cutover_trigger(
                 "run `outbox-tailer cutover`",
             ));
         }
-        let drains = ownership.as_ref().is_some_and(|ownership| ownership.phase == OwnershipPhase::Draining);
+        let drains = ownership
+            .as_ref()
+            .is_some_and(|ownership| ownership.phase == OwnershipPhase::Draining);
         if purpose == Purpose::Run && drains {
             findings.extend(unseen_pollers(server, table, oid, column).await?);
         }
@@ -138,7 +187,10 @@ async fn unseen_pollers(
         "SELECT has_schema_privilege(relnamespace, 'USAGE') AND has_column_privilege(oid, $2::text, 'SELECT')
                FROM pg_class WHERE oid = $1";
     let may = server.sql.client.query_one(sql, &[&oid, &column]).await;
-    if may.map_err(|e| sql_error("could not read the role's privileges", e))?.get(0) {
+    if may
+        .map_err(|e| sql_error("could not read the role's privileges", e))?
+        .get(0)
+    {
         return Ok(None);
     }
     let name = quote::sql(&qualified(table));
@@ -152,7 +204,9 @@ async fn unseen_pollers(
             table.name()
         ),
         "the SELECT privilege on the ownership column",
-        format!("GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT SELECT ({quoted}) ON {name} TO {role};"),
+        format!(
+            "GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT SELECT ({quoted}) ON {name} TO {role};"
+        ),
     )))
 }
 
@@ -163,14 +217,24 @@ pub(crate) fn unreadable_row(e: &Error) -> Finding {
         ErrorKind::Usage => "run `outbox-tailer init`",
         _ => "install the version of outbox-tailer that created schema outbox_tailer",
     };
-        Finding::fault("schema_version", error_text(e), "a schema outbox_tailer that matches this version of the program", fix)
+    Finding::fault(
+        "schema_version",
+        error_text(e),
+        "a schema outbox_tailer that matches this version of the program",
+        fix,
+    )
 }
 
 /// Returns the outbox tables that the role can read, with their OIDs.
-async fn readable<'a>(server: &InspectedServer<'a>, now: &Descriptor) -> Result<Vec<(&'a TableConfig, u32)>> {
+async fn readable<'a>(
+    server: &InspectedServer<'a>,
+    now: &Descriptor,
+) -> Result<Vec<(&'a TableConfig, u32)>> {
     let mut readable = Vec::new();
     for table in &server.config.tables {
-        let Some(found) = now.table(&table.name()).filter(|found| found.problem_message(&table.name()).is_none())
+        let Some(found) = now
+            .table(&table.name())
+            .filter(|found| found.problem_message(&table.name()).is_none())
         else {
             continue;
         };
@@ -185,7 +249,10 @@ async fn readable<'a>(server: &InspectedServer<'a>, now: &Descriptor) -> Result<
 }
 
 /// Reports stored rows that match no slot's row filter, and are therefore never published.
-pub(crate) async fn row_filter_gaps(server: &InspectedServer<'_>, now: &Descriptor) -> Result<Vec<Finding>> {
+pub(crate) async fn row_filter_gaps(
+    server: &InspectedServer<'_>,
+    now: &Descriptor,
+) -> Result<Vec<Finding>> {
     if !now.filtered {
         return Ok(Vec::new());
     }
@@ -201,8 +268,10 @@ pub(crate) async fn row_filter_gaps(server: &InspectedServer<'_>, now: &Descript
             filters.condition(oid),
             qualified(table)
         );
-        let row =
-            client.query_one(&sql, &[]).await.map_err(|e| sql_error("could not read the outbox table", e))?;
+        let row = client
+            .query_one(&sql, &[])
+            .await
+            .map_err(|e| sql_error("could not read the outbox table", e))?;
         let (rows, left): (i64, i64) = (row.get(0), row.get(1));
         if left > 0 {
             findings.push(Finding::fault(
@@ -226,7 +295,9 @@ pub(crate) async fn before_init(
     let client = &server.sql.client;
     let settings = &server.config.postgres;
     let mut findings = Vec::new();
-    if slot.is_some() && publication_may_be_newer(client, &settings.publication, &settings.slot).await? {
+    if slot.is_some()
+        && publication_may_be_newer(client, &settings.publication, &settings.slot).await?
+    {
         findings.push(Finding::warning(
             "publication_younger_than_slot",
             format!("publication {} may have been created or altered after replication slot {}: rows inserted before that are not streamed", settings.publication, settings.slot),
@@ -245,10 +316,16 @@ pub(crate) async fn before_init(
     }
     let filters = RowFilters::read(client, &[&settings.publication]).await?;
     for (table, oid) in readable(server, now).await? {
-        let holds =
-            format!("SELECT EXISTS (SELECT FROM {} WHERE {})", qualified(table), filters.condition(oid));
+        let holds = format!(
+            "SELECT EXISTS (SELECT FROM {} WHERE {})",
+            qualified(table),
+            filters.condition(oid)
+        );
         let holds = client.query_one(&holds, &[]).await;
-        if holds.map_err(|e| sql_error("could not read the outbox table", e))?.get(0) {
+        if holds
+            .map_err(|e| sql_error("could not read the outbox table", e))?
+            .get(0)
+        {
             findings.push(Finding::warning(
                 "rows_before_slot",
                 format!("table {} already contains rows, which a new replication slot will not stream", table.name()),

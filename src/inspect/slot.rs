@@ -8,14 +8,19 @@ use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
 use crate::postgres::sql_error;
 use crate::state::diagnosis;
-use crate::state::problem::{ProblemDescription, NOT_SET_UP, StartProblem};
+use crate::state::problem::{NOT_SET_UP, ProblemDescription, StartProblem};
 
 /// Returns the risks to a slot that is currently usable.
-pub(crate) async fn slot(server: &InspectedServer<'_>, slot: Option<&Slot>) -> Result<Vec<Finding>> {
+pub(crate) async fn slot(
+    server: &InspectedServer<'_>,
+    slot: Option<&Slot>,
+) -> Result<Vec<Finding>> {
     let settings = &server.config.postgres;
     let name = &settings.slot;
     let mut findings = Vec::new();
-    let Some(slot) = slot.filter(|slot| diagnosis::unusable(name, slot, &server.database).is_none()) else {
+    let Some(slot) =
+        slot.filter(|slot| diagnosis::unusable(name, slot, &server.database).is_none())
+    else {
         return Ok(findings);
     };
     if slot.wal_status.as_deref() == Some("unreserved") {
@@ -29,7 +34,8 @@ pub(crate) async fn slot(server: &InspectedServer<'_>, slot: Option<&Slot>) -> R
     let sql = "SELECT (to_jsonb(s)->>'failover')::boolean FROM pg_replication_slots s WHERE slot_name = $1";
     let row = server.sql.client.query_opt(sql, &[name]).await;
     let row = row.map_err(|e| sql_error("could not read the replication slot", e))?;
-    if settings.failover != Some(false) && row.is_some_and(|row| row.get::<_, Option<bool>>(0) == Some(false))
+    if settings.failover != Some(false)
+        && row.is_some_and(|row| row.get::<_, Option<bool>>(0) == Some(false))
     {
         findings.push(Finding::warning(
             "slot_failover",
@@ -62,12 +68,20 @@ pub(crate) fn finding(problem: StartProblem, purpose: Purpose) -> Option<Finding
         StartProblem::PublicationAltered(_) => Severity::Warning,
         // Recorded refusals of other kinds may stem from an earlier configuration.
         StartProblem::Recorded(record) => {
-            let is_current = matches!(record.kind(), Some(Refusal::Poison | Refusal::Fence | Refusal::Gap));
-            (is_current || record.is_last_event_missing() || record.renamed_at().is_some()).then_some(Severity::Fault)?
+            let is_current = matches!(
+                record.kind(),
+                Some(Refusal::Poison | Refusal::Fence | Refusal::Gap)
+            );
+            (is_current || record.is_last_event_missing() || record.renamed_at().is_some())
+                .then_some(Severity::Fault)?
         }
         _ => Severity::Fault,
     };
-    let ProblemDescription { name, needed, error } = problem.explain();
+    let ProblemDescription {
+        name,
+        needed,
+        error,
+    } = problem.explain();
     let mut finding = Finding::of(severity, name, &error.diagnostic(), needed);
     if name == NOT_SET_UP {
         finding.fix = match purpose {

@@ -48,12 +48,20 @@ FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot
 
 /// Returns the risk on one standby, or `None` if it has a synchronized slot or its version cannot
 /// synchronize slots.
-pub(crate) async fn check_standby(standby: &SqlSession, slot: &str) -> Result<Option<FailoverRisk>> {
+pub(crate) async fn check_standby(
+    standby: &SqlSession,
+    slot: &str,
+) -> Result<Option<FailoverRisk>> {
     if standby.version < SLOT_SYNC_VERSION {
         return Ok(None);
     }
     let row = standby.client.query_one(SQL, &[&slot]).await;
-    let row = row.map_err(|e| sql_error("could not read the replication slots of the standby server", e))?;
+    let row = row.map_err(|e| {
+        sql_error(
+            "could not read the replication slots of the standby server",
+            e,
+        )
+    })?;
     let (exists, synced, temporary): (bool, bool, bool) = (row.get(0), row.get(1), row.get(2));
     let invalid: Option<String> = row.get(3);
     let host = standby.endpoint.to_string();
@@ -62,8 +70,14 @@ pub(crate) async fn check_standby(standby: &SqlSession, slot: &str) -> Result<Op
     for (column, statement) in [
         (4, "ALTER SYSTEM SET sync_replication_slots = on;"),
         (5, "ALTER SYSTEM SET hot_standby_feedback = on;"),
-        (6, "ALTER SYSTEM SET primary_slot_name = '<its slot on the primary>';"),
-        (7, "ALTER SYSTEM SET primary_conninfo = '<current value, plus dbname=postgres>';"),
+        (
+            6,
+            "ALTER SYSTEM SET primary_slot_name = '<its slot on the primary>';",
+        ),
+        (
+            7,
+            "ALTER SYSTEM SET primary_conninfo = '<current value, plus dbname=postgres>';",
+        ),
     ] {
         if is_off(column) {
             settings.push(statement);
@@ -74,14 +88,32 @@ pub(crate) async fn check_standby(standby: &SqlSession, slot: &str) -> Result<Op
             format!(
                 "replication slot {slot} on this standby is left over from before a switchover and is not synchronized: the next failover may lose events"
             ),
-            vec![format!("SELECT pg_drop_replication_slot({});", escape_literal(slot))],
+            vec![format!(
+                "SELECT pg_drop_replication_slot({});",
+                escape_literal(slot)
+            )],
         )
     } else if !exists {
-        (format!("replication slot {slot} does not exist on this standby: a failover would lose it"), Vec::new())
+        (
+            format!(
+                "replication slot {slot} does not exist on this standby: a failover would lose it"
+            ),
+            Vec::new(),
+        )
     } else if let Some(reason) = invalid {
-        (format!("replication slot {slot} is invalidated on this standby ({reason}): a failover would lose it"), Vec::new())
+        (
+            format!(
+                "replication slot {slot} is invalidated on this standby ({reason}): a failover would lose it"
+            ),
+            Vec::new(),
+        )
     } else if temporary {
-        (format!("replication slot {slot} is not fully synchronized to this standby yet: a failover now would lose it"), Vec::new())
+        (
+            format!(
+                "replication slot {slot} is not fully synchronized to this standby yet: a failover now would lose it"
+            ),
+            Vec::new(),
+        )
     } else {
         return Ok(None);
     };
@@ -94,12 +126,19 @@ pub(crate) async fn check_standby(standby: &SqlSession, slot: &str) -> Result<Op
     } else {
         format!("{} -- on {host}", fix.join(" "))
     };
-    Ok(Some(FailoverRisk { host, problem: what, fix }))
+    Ok(Some(FailoverRisk {
+        host,
+        problem: what,
+        fix,
+    }))
 }
 
 /// Checks all standby servers in `postgres.url` concurrently. Hosts that do not respond within
 /// `limit` are ignored.
-pub(crate) async fn failover_risks(settings: &PostgresConfig, limit: Duration) -> Vec<FailoverRisk> {
+pub(crate) async fn failover_risks(
+    settings: &PostgresConfig,
+    limit: Duration,
+) -> Vec<FailoverRisk> {
     let endpoints = postgres::endpoints(settings);
     if endpoints.len() < 2 || settings.failover == Some(false) {
         return Vec::new();
@@ -117,20 +156,38 @@ pub(crate) async fn failover_risks(settings: &PostgresConfig, limit: Duration) -
     let asked: Vec<_> = endpoints.into_iter().map(ask_one).collect();
     let mut dangers = Vec::new();
     for answer in asked {
-        dangers.extend(answer.await.ok().and_then(std::result::Result::ok).flatten());
+        dangers.extend(
+            answer
+                .await
+                .ok()
+                .and_then(std::result::Result::ok)
+                .flatten(),
+        );
     }
     dangers
 }
 
 /// Returns the findings for the connected standby servers, and a note if the primary has further
 /// standbys.
-pub(crate) async fn check(server: &InspectedServer<'_>, standbys: &[SqlSession]) -> Result<Vec<Finding>> {
+pub(crate) async fn check(
+    server: &InspectedServer<'_>,
+    standbys: &[SqlSession],
+) -> Result<Vec<Finding>> {
     let settings = &server.config.postgres;
     let client = &server.sql.client;
     let slot = &settings.slot;
     let kept = "SELECT EXISTS (SELECT FROM pg_replication_slots s WHERE slot_name = $1 AND to_jsonb(s)->>'failover' = 'true')";
-    let failed = |e| sql_error("could not read the replication slots and the connected standby servers", e);
-    let is_kept: bool = client.query_one(kept, &[slot]).await.map_err(failed)?.get(0);
+    let failed = |e| {
+        sql_error(
+            "could not read the replication slots and the connected standby servers",
+            e,
+        )
+    };
+    let is_kept: bool = client
+        .query_one(kept, &[slot])
+        .await
+        .map_err(failed)?
+        .get(0);
     if settings.failover == Some(false) || !is_kept {
         return Ok(Vec::new()); // another check reports a slot without the failover option
     }
@@ -146,7 +203,11 @@ pub(crate) async fn check(server: &InspectedServer<'_>, standbys: &[SqlSession])
                       (SELECT count(*) FROM pg_stat_replication r LEFT JOIN pg_replication_slots s ON s.active_pid = r.pid
                        WHERE s.slot_type IS DISTINCT FROM 'logical' AND r.application_name <> $1 AND coalesce(r.state, 'streaming') IN ('streaming', 'catchup')),
                       (SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'physical'))";
-    let attached: i64 = client.query_one(attached, &[&APPLICATION_NAME]).await.map_err(failed)?.get(0);
+    let attached: i64 = client
+        .query_one(attached, &[&APPLICATION_NAME])
+        .await
+        .map_err(failed)?
+        .get(0);
     if attached > standbys.len() as i64 {
         findings.push(Finding::new(
             Severity::Note,

@@ -16,7 +16,9 @@ use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
 use crate::postgres;
 use crate::state::{audit, position};
-use crate::stored::topics::{topics_of_matching_rows, too_many_topics, topic_columns, topics_of_rows};
+use crate::stored::topics::{
+    too_many_topics, topic_columns, topics_of_matching_rows, topics_of_rows,
+};
 
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 /// The number of rows sampled from each table, as in `stored::topics`.
@@ -36,14 +38,22 @@ pub(crate) async fn routed_topics(config: &Config, findings: &mut Vec<Finding>) 
     if !config.kafka.has_dynamic_topics {
         return RoutedTopics::default();
     }
-    let mut routed =
-        timeout(TIME_LIMIT, query(config, findings)).await.ok().and_then(Result::ok).unwrap_or_default();
+    let mut routed = timeout(TIME_LIMIT, query(config, findings))
+        .await
+        .ok()
+        .and_then(Result::ok)
+        .unwrap_or_default();
     let found = routed.stored.union(&routed.published).count();
     let most = config.kafka.topics_max;
     if found > most {
         let needed = format!("at most {}", counted(most, "topic"));
         let fix = "correct `topic` in [[outbox]], or raise kafka.topics_max";
-        findings.push(Finding::fault("topics_max", too_many_topics(config, found), needed, fix));
+        findings.push(Finding::fault(
+            "topics_max",
+            too_many_topics(config, found),
+            needed,
+            fix,
+        ));
         routed = RoutedTopics::default();
     }
     routed
@@ -52,35 +62,65 @@ pub(crate) async fn routed_topics(config: &Config, findings: &mut Vec<Finding>) 
 async fn query(config: &Config, findings: &mut Vec<Finding>) -> Result<RoutedTopics> {
     let sql = postgres::connect(&config.postgres).await?;
     let stored = topics_of_rows(&sql.client, config).await;
-    if stored.as_ref().is_err_and(|e| e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code())) {
+    if stored
+        .as_ref()
+        .is_err_and(|e| e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()))
+    {
         findings.extend(unreadable_columns(&sql.client, config).await);
     }
-    let row = position::read(&sql.client, &config.postgres.slot).await.ok().flatten();
-    let before = row.map_or(BTreeSet::new(), |row| row.discovered_topics(config).into_iter().collect());
+    let row = position::read(&sql.client, &config.postgres.slot)
+        .await
+        .ok()
+        .flatten();
+    let before = row.map_or(BTreeSet::new(), |row| {
+        row.discovered_topics(config).into_iter().collect()
+    });
     let mut stored = stored.unwrap_or_default();
     // A role that cannot read the ids gets the topics of all rows.
     if let Ok(Some(needed)) = topics_of_unskipped_rows(&sql.client, config).await {
         stored.retain(|topic| needed.contains(topic));
     }
-    Ok(RoutedTopics { stored, published: before })
+    Ok(RoutedTopics {
+        stored,
+        published: before,
+    })
 }
 
 /// Returns the topics of the stored rows that no operator has skipped, or `None` if no event was ever skipped.
-async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Result<Option<BTreeSet<String>>> {
+async fn topics_of_unskipped_rows(
+    client: &Client,
+    config: &Config,
+) -> Result<Option<BTreeSet<String>>> {
     let slot = &config.postgres.slot;
     if audit::skips(client, slot).await?.is_empty() {
         return Ok(None);
     }
-    let unskipped = format!("NOT {}", audit::is_skipped(&escape_literal(slot), "r.outbox_tailer_id"));
+    let unskipped = format!(
+        "NOT {}",
+        audit::is_skipped(&escape_literal(slot), "r.outbox_tailer_id")
+    );
     let mut topics = BTreeSet::new();
-    for table in config.tables.iter().filter(|table| table.topic.fixed().is_none()) {
+    for table in config
+        .tables
+        .iter()
+        .filter(|table| table.topic.fixed().is_none())
+    {
         let columns = read_columns(client, table).await?;
-        let id = table.id.0.iter().find(|id| columns.iter().any(|column| column.name == **id));
-        let Some(id) = id.map(|id| escape_identifier(id)) else { return Ok(None) };
+        let id = table
+            .id
+            .0
+            .iter()
+            .find(|id| columns.iter().any(|column| column.name == **id));
+        let Some(id) = id.map(|id| escape_identifier(id)) else {
+            return Ok(None);
+        };
         let columns = topic_columns(table);
         let name = qualified(table);
-        let from = format!("(SELECT {columns}, {id} AS outbox_tailer_id FROM {name} LIMIT {ROWS}) r");
-        topics.extend(topics_of_matching_rows(client, config, &table.topic, &from, &unskipped).await?);
+        let from =
+            format!("(SELECT {columns}, {id} AS outbox_tailer_id FROM {name} LIMIT {ROWS}) r");
+        topics.extend(
+            topics_of_matching_rows(client, config, &table.topic, &from, &unskipped).await?,
+        );
     }
     Ok(Some(topics))
 }
@@ -88,7 +128,11 @@ async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Result<Op
 /// Returns a note that the role cannot read the topic columns. It is not a fault, because the
 /// worker does not read the table.
 async fn unreadable_columns(client: &Client, config: &Config) -> Option<Finding> {
-    let role: String = client.query_one("SELECT quote_ident(current_user)", &[]).await.ok()?.get(0);
+    let role: String = client
+        .query_one("SELECT quote_ident(current_user)", &[])
+        .await
+        .ok()?
+        .get(0);
     let grants = config.tables.iter().filter(|table| table.topic.fixed().is_none()).map(|table| {
         let schema = escape_identifier(&table.schema);
         let columns = topic_columns(table);

@@ -32,21 +32,35 @@ async fn system_identifier(config: &Config) -> Option<String> {
     if let Ok(server) = identify_by_sql(&sql.client).await {
         return Some(server.system.identifier);
     }
-    let mut replication = replication::ReplicationSession::connect(&config.postgres, &sql.endpoint).await.ok()?;
+    let mut replication = replication::ReplicationSession::connect(&config.postgres, &sql.endpoint)
+        .await
+        .ok()?;
     Some(replication.identify_system().await.ok()?.identifier)
 }
 
 /// Tests the ACLs with a transactional id that no worker uses, so that no producer is fenced. Kafka
 /// may be slow to respond, so call this outside the timeout of the PostgreSQL checks.
 pub(crate) async fn check(config: &Config) -> Option<Finding> {
-    let system_identifier = timeout(FIRST_TIMEOUT, system_identifier(config)).await.ok()??;
+    let system_identifier = timeout(FIRST_TIMEOUT, system_identifier(config))
+        .await
+        .ok()??;
     let id = transactional_id(&system_identifier, &config.postgres.slot) + "/check";
-    let settings = [("transactional.id", &*id), ("transaction.timeout.ms", TOO_LONG_MS)];
+    let settings = [
+        ("transactional.id", &*id),
+        ("transaction.timeout.ms", TOO_LONG_MS),
+    ];
     let producer = producer_with(&config.kafka, &settings).ok()?;
     let asked = spawn_blocking(move || {
         // Another check reports unreachable brokers.
-        let is_there = producer.client().fetch_cluster_id(REQUEST_TIMEOUT).is_some();
-        let result = if is_there { producer.init_transactions(FIRST_TIMEOUT) } else { Ok(()) };
+        let is_there = producer
+            .client()
+            .fetch_cluster_id(REQUEST_TIMEOUT)
+            .is_some();
+        let result = if is_there {
+            producer.init_transactions(FIRST_TIMEOUT)
+        } else {
+            Ok(())
+        };
         spawn_blocking(move || drop(producer)); // destroying a client blocks
         result
     });
@@ -58,11 +72,12 @@ pub(crate) async fn check(config: &Config) -> Option<Finding> {
     match code {
         Some(RDKafkaErrorCode::InvalidTransactionTimeout) => None,
         Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => {
-            let found =
-                "the Kafka user is not authorized to use the worker's transactional ids, which begin with outbox-tailer";
+            let found = "the Kafka user is not authorized to use the worker's transactional ids, which begin with outbox-tailer";
             let needed = "the Write and Describe ACLs on these transactional ids, for delivery = \"exactly_once\"";
             let ids = "--transactional-id outbox-tailer --resource-pattern-type prefixed";
-            let fix = tools::allow(&config.kafka, &["Write", "Describe"]).flag(ids).to_string();
+            let fix = tools::allow(&config.kafka, &["Write", "Describe"])
+                .flag(ids)
+                .to_string();
             Some(Finding::fault("transactions_denied", found, needed, fix))
         }
         _ => {

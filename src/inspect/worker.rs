@@ -27,7 +27,12 @@ pub(crate) struct WorkerReply {
 /// Returns a fault if the running worker reports that it is blocked. Some causes appear only on
 /// writing, which `check` never does.
 pub(crate) async fn blocked(config: &Config) -> Option<Finding> {
-    let WorkerStatus { state, diagnostic, refusal, .. } = fetch_status(config).await.status.ok()?;
+    let WorkerStatus {
+        state,
+        diagnostic,
+        refusal,
+        ..
+    } = fetch_status(config).await.status.ok()?;
     // Only the WAL shows which columns a row had, so no other check finds this.
     if state == WorkerState::Refused && refusal.as_deref() == Some(Refusal::Columns.name()) {
         return Some(Finding::of(
@@ -38,10 +43,14 @@ pub(crate) async fn blocked(config: &Config) -> Option<Finding> {
         ));
     }
     // A disconnected worker that suggests no command is only waiting for a server.
-        let needed = "a worker that can publish; it retries automatically";
-        let finding = Finding::of(Severity::Fault, "worker_blocked", &diagnostic, needed);
-        let is_blocked = state == WorkerState::Blocked || (state == WorkerState::Disconnected && !finding.commands.is_empty());
-        is_blocked.then(|| Finding { found: format!("the worker reports: {}", finding.found), ..finding })
+    let needed = "a worker that can publish; it retries automatically";
+    let finding = Finding::of(Severity::Fault, "worker_blocked", &diagnostic, needed);
+    let is_blocked = state == WorkerState::Blocked
+        || (state == WorkerState::Disconnected && !finding.commands.is_empty());
+    is_blocked.then(|| Finding {
+        found: format!("the worker reports: {}", finding.found),
+        ..finding
+    })
 }
 
 /// Reads `/status.json` from the worker of this configuration, if it runs on this machine.
@@ -49,30 +58,53 @@ pub(crate) async fn fetch_status(config: &Config) -> WorkerReply {
     let mut is_frozen = false;
     let asked = async {
         let Some(address) = &config.observe.listen else {
-            return Err(Error::transient("the worker's status is unavailable because observe.listen is off"));
+            return Err(Error::transient(
+                "the worker's status is unavailable because observe.listen is off",
+            ));
         };
-        let no_worker = || Error::transient(format!("no worker responds at {address} (observe.listen)"));
-        let connected = timeout(CONNECT_LIMIT, TcpStream::connect(address)).await.map_err(|_| no_worker())?;
-        let answer = timeout(ANSWER_LIMIT, get(connected.map_err(|e| no_worker().with_source(e))?, address)).await;
+        let no_worker =
+            || Error::transient(format!("no worker responds at {address} (observe.listen)"));
+        let connected = timeout(CONNECT_LIMIT, TcpStream::connect(address))
+            .await
+            .map_err(|_| no_worker())?;
+        let answer = timeout(
+            ANSWER_LIMIT,
+            get(connected.map_err(|e| no_worker().with_source(e))?, address),
+        )
+        .await;
         is_frozen = answer.is_err();
-        let answer = answer.map_err(|_| no_worker())?.map_err(|e| no_worker().with_source(e))?;
-        let head = answer.windows(4).position(|four| four == b"\r\n\r\n").ok_or_else(no_worker)?;
+        let answer = answer
+            .map_err(|_| no_worker())?
+            .map_err(|e| no_worker().with_source(e))?;
+        let head = answer
+            .windows(4)
+            .position(|four| four == b"\r\n\r\n")
+            .ok_or_else(no_worker)?;
         let status: WorkerStatus =
             serde_json::from_slice(&answer[head + 4..]).map_err(|e| no_worker().with_source(e))?;
         match status.slot.as_str() {
             "" => Err(no_worker()),
             slot if slot == config.postgres.slot => Ok(status),
-            other => Err(Error::transient(format!("the worker at {address} uses another replication slot, {other}"))),
+            other => Err(Error::transient(format!(
+                "the worker at {address} uses another replication slot, {other}"
+            ))),
         }
     };
-    WorkerReply { status: asked.await, is_frozen }
+    WorkerReply {
+        status: asked.await,
+        is_frozen,
+    }
 }
 
 async fn get(mut stream: TcpStream, address: &str) -> std::io::Result<Vec<u8>> {
     // With HTTP/1.0 the body is not chunked, and ends when the connection closes.
-    let request = format!("GET /status.json HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let request =
+        format!("GET /status.json HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
-    stream.take(WORKER_ANSWER_MAX_BYTES).read_to_end(&mut answer).await?;
+    stream
+        .take(WORKER_ANSWER_MAX_BYTES)
+        .read_to_end(&mut answer)
+        .await?;
     Ok(answer)
 }

@@ -10,13 +10,13 @@ use rdkafka::message::{Header, Headers as _, OwnedHeaders};
 use rdkafka::producer::BaseRecord;
 
 use super::pause::PausedPartitions;
-use super::rejections::TimestampAge;
 use super::polled_producer::PolledProducer;
+use super::rejections::TimestampAge;
 use crate::config::KafkaConfig;
-use crate::core::batches::{PartitionBatch, BatchLimits, Batches, Queued};
-use crate::core::session_state::{DeliveryError, Report};
+use crate::core::batches::{BatchLimits, Batches, PartitionBatch, Queued};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
+use crate::core::session_state::{DeliveryError, Report};
 
 /// Bytes reserved for a Produce request's fixed fields and topic name, which librdkafka counts
 /// against `batch.size`.
@@ -54,7 +54,11 @@ fn put_field(buffer: &mut BytesMut, field: Option<&[u8]>) {
 
 fn take_field<'a>(fields: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(fields.get_i64_ne()).ok()?;
-    Some(fields.split_off(..length).expect("a field has the length that precedes it"))
+    Some(
+        fields
+            .split_off(..length)
+            .expect("a field has the length that precedes it"),
+    )
 }
 
 impl Batcher {
@@ -69,14 +73,19 @@ impl Batcher {
         let overhead = REQUEST_OVERHEAD_BYTES + length("client.id") + length("transactional.id");
         let is_transactional = config.get("transactional.id").is_some();
         // A transaction already batches records, and lingering would delay its commit.
-        let linger = kafka.properties.get("linger.ms").filter(|_| !is_transactional);
-        let linger =
-            linger.and_then(|ms| Duration::try_from_secs_f64(ms.trim().parse::<f64>().ok()? / 1e3).ok());
+        let linger = kafka
+            .properties
+            .get("linger.ms")
+            .filter(|_| !is_transactional);
+        let linger = linger
+            .and_then(|ms| Duration::try_from_secs_f64(ms.trim().parse::<f64>().ok()? / 1e3).ok());
         let linger = linger.unwrap_or_default();
         let per_broker = number("max.in.flight.requests.per.connection") + SPARE_BATCHES;
         let limits = BatchLimits {
             records: number("batch.num.messages"),
-            bytes: number("batch.size").min(number("message.max.bytes")).saturating_sub(overhead),
+            bytes: number("batch.size")
+                .min(number("message.max.bytes"))
+                .saturating_sub(overhead),
             in_flight: per_broker * brokers.max(1),
             linger,
         };
@@ -106,11 +115,24 @@ impl Batcher {
             put_field(buffer, Some(name.as_bytes()));
             put_field(buffer, *value);
         }
-        let owned = OwnedRecord { fields: buffer.split().freeze(), timestamp_ms: record.timestamp_ms };
-        let since = if self.lingers { self.began.elapsed() } else { Duration::ZERO }; // saves reading the clock
+        let owned = OwnedRecord {
+            fields: buffer.split().freeze(),
+            timestamp_ms: record.timestamp_ms,
+        };
+        let since = if self.lingers {
+            self.began.elapsed()
+        } else {
+            Duration::ZERO
+        }; // saves reading the clock
         // The batch header, which `batch_bytes` includes, is larger than the offset and timestamp deltas can get.
-        let queued = Queued { seq, bytes: record.batch_bytes, since, record: owned };
-        self.batches.push(record.topic, record.partition, queued, oversized);
+        let queued = Queued {
+            seq,
+            bytes: record.batch_bytes,
+            since,
+            record: owned,
+        };
+        self.batches
+            .push(record.topic, record.partition, queued, oversized);
     }
 
     pub(crate) fn report(&mut self, report: &Report) {
@@ -139,7 +161,10 @@ impl Batcher {
 
     /// Returns the time at which a batch that lingered at the last dispatch is due.
     pub(crate) fn lingers_until(&self) -> Option<Instant> {
-        self.batches.due().filter(|due| *due > self.dispatched).map(|due| self.began + due)
+        self.batches
+            .due()
+            .filter(|due| *due > self.dispatched)
+            .map(|due| self.began + due)
     }
 
     /// Sends every batch that may be sent now. Returns the failure of a record that librdkafka did not accept.
@@ -147,35 +172,61 @@ impl Batcher {
     /// While `more_follow` is set, the first batches of a transaction are held back and then sent
     /// together: each new partition costs an AddPartitionsToTxn request, unless librdkafka can
     /// combine them.
-    pub(crate) fn dispatch(&mut self, producer: &PolledProducer, more_follow: bool) -> Option<Report> {
+    pub(crate) fn dispatch(
+        &mut self,
+        producer: &PolledProducer,
+        more_follow: bool,
+    ) -> Option<Report> {
         if self.is_opening && more_follow {
             return None;
         }
-        let next = if self.is_opening { Batches::next_batch_of_burst } else { Batches::next_batch };
+        let next = if self.is_opening {
+            Batches::next_batch_of_burst
+        } else {
+            Batches::next_batch
+        };
         let now = self.began.elapsed();
         self.dispatched = now;
         let batches: Vec<_> = std::iter::from_fn(|| next(&mut self.batches, now)).collect();
         self.is_opening &= batches.is_empty();
         let (seq, why) = self.send(producer, batches).err()?;
         self.close();
-        Some(Report::Failed { seq, why: Box::new(why) })
+        Some(Report::Failed {
+            seq,
+            why: Box::new(why),
+        })
     }
 
-    fn send(&self, producer: &PolledProducer, batches: Vec<PartitionBatch<OwnedRecord>>) -> Result<(), (Seq, DeliveryError)> {
-        let (singles, multiples): (Vec<_>, Vec<_>) =
-            batches.into_iter().partition(|batch| batch.records.len() == 1);
-        singles.into_iter().try_for_each(|batch| self.enqueue(producer, batch))?;
-        let Some(first) = multiples.first().map(|batch| batch.records[0].seq) else { return Ok(()) };
+    fn send(
+        &self,
+        producer: &PolledProducer,
+        batches: Vec<PartitionBatch<OwnedRecord>>,
+    ) -> Result<(), (Seq, DeliveryError)> {
+        let (singles, multiples): (Vec<_>, Vec<_>) = batches
+            .into_iter()
+            .partition(|batch| batch.records.len() == 1);
+        singles
+            .into_iter()
+            .try_for_each(|batch| self.enqueue(producer, batch))?;
+        let Some(first) = multiples.first().map(|batch| batch.records[0].seq) else {
+            return Ok(());
+        };
         let mut partitions = TopicPartitionList::with_capacity(multiples.len());
         for batch in &multiples {
             partitions.add_partition(&batch.topic, batch.partition);
         }
         let _paused = PausedPartitions::new(&producer.inner, partitions)
             .map_err(|error| (first, not_accepted(producer, &error)))?;
-        multiples.into_iter().try_for_each(|batch| self.enqueue(producer, batch))
+        multiples
+            .into_iter()
+            .try_for_each(|batch| self.enqueue(producer, batch))
     }
 
-    fn enqueue(&self, producer: &PolledProducer, batch: PartitionBatch<OwnedRecord>) -> Result<(), (Seq, DeliveryError)> {
+    fn enqueue(
+        &self,
+        producer: &PolledProducer,
+        batch: PartitionBatch<OwnedRecord>,
+    ) -> Result<(), (Seq, DeliveryError)> {
         for Queued { seq, record, .. } in batch.records {
             // A failed delivery report lacks the record's timestamp, so its age is saved here.
             let age = match record.timestamp_ms.map_or(TimestampAge::Current, age) {
@@ -189,7 +240,10 @@ impl Batcher {
             while !fields.is_empty() {
                 let name = take_field(&mut fields).and_then(|name| str::from_utf8(name).ok());
                 let name = name.expect("a header's name was a string");
-                headers = headers.insert(Header { key: name, value: take_field(&mut fields) });
+                headers = headers.insert(Header {
+                    key: name,
+                    value: take_field(&mut fields),
+                });
             }
             let message = BaseRecord::<[u8], [u8], usize> {
                 topic: &batch.topic,
@@ -200,9 +254,11 @@ impl Batcher {
                 headers: Some(headers),
                 delivery_opaque: age.pack(seq),
             };
-            producer.send(message).map_err(|(error, message)| match error.rdkafka_error_code() {
-                Some(RDKafkaErrorCode::MessageSizeTooLarge) => (seq, too_large(&message)),
-                _ => (seq, not_accepted(producer, &error)),
+            producer.send(message).map_err(|(error, message)| {
+                match error.rdkafka_error_code() {
+                    Some(RDKafkaErrorCode::MessageSizeTooLarge) => (seq, too_large(&message)),
+                    _ => (seq, not_accepted(producer, &error)),
+                }
             })?;
         }
         Ok(())
@@ -210,10 +266,13 @@ impl Batcher {
 }
 
 fn too_large(message: &BaseRecord<'_, [u8], [u8], usize>) -> DeliveryError {
-    let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
+    let text =
+        |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
     let length = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
     let headers = || message.headers.iter().flat_map(|headers| headers.iter());
-    let header_bytes: usize = headers().map(|header| header.key.len() + length(header.value)).sum();
+    let header_bytes: usize = headers()
+        .map(|header| header.key.len() + length(header.value))
+        .sum();
     DeliveryError::TooLarge {
         event_id: text(headers().next().and_then(|header| header.value)),
         key: text(message.key),
@@ -232,7 +291,9 @@ fn not_accepted(producer: &PolledProducer, error: &KafkaError) -> DeliveryError 
 /// Classifies a record's timestamp against the local clock, with a tolerance of 5 s.
 fn age(timestamp_ms: i64) -> TimestampAge {
     const LATENCY_MS: i64 = 5000;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     let ahead = timestamp_ms.saturating_sub(i64::try_from(now.as_millis()).unwrap_or(i64::MAX));
     if ahead.saturating_abs() < LATENCY_MS {
         TimestampAge::Current

@@ -55,7 +55,9 @@ pub enum ConnectionFailureKind {
 static LAST_REJECTION: Mutex<Option<Instant>> = Mutex::new(None);
 
 fn last_rejection() -> MutexGuard<'static, Option<Instant>> {
-    LAST_REJECTION.lock().unwrap_or_else(PoisonError::into_inner)
+    LAST_REJECTION
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns whether a broker has recently rejected the login of any client of this process.
@@ -71,7 +73,10 @@ impl std::fmt::Display for ConnectionFailure {
 
 impl BrokerErrors {
     pub fn new(brokers: &str) -> Self {
-        BrokerErrors { brokers: brokers.to_owned(), ..BrokerErrors::default() }
+        BrokerErrors {
+            brokers: brokers.to_owned(),
+            ..BrokerErrors::default()
+        }
     }
 
     /// Starts logging errors as warnings. Until then the caller of a failed request reports them.
@@ -89,13 +94,23 @@ impl BrokerErrors {
     pub fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
         use RDKafkaLogLevel::{Alert, Critical, Emerg, Error};
         // FATAL is also passed to the error callback.
-        const CONNECTION_FACILITIES: &[&str] =
-            &["FAIL", "ERROR", "SSL", "SSLCERTVRFY", "SASLREFRESH", "APIVERSION", "FATAL"];
+        const CONNECTION_FACILITIES: &[&str] = &[
+            "FAIL",
+            "ERROR",
+            "SSL",
+            "SSLCERTVRFY",
+            "SASLREFRESH",
+            "APIVERSION",
+            "FATAL",
+        ];
         if facility == "FAIL" {
             self.record(message);
         }
         let is_serious = matches!(level, Emerg | Alert | Critical | Error);
-        if is_serious && !CONNECTION_FACILITIES.contains(&facility) && self.warns.load(Ordering::Relaxed) {
+        if is_serious
+            && !CONNECTION_FACILITIES.contains(&facility)
+            && self.warns.load(Ordering::Relaxed)
+        {
             tracing::warn!(facility, message, "librdkafka");
         } else {
             tracing::debug!(?level, facility, message, "librdkafka");
@@ -105,8 +120,8 @@ impl BrokerErrors {
     /// Handles an error from librdkafka's error callback.
     pub fn error(&self, error: &KafkaError, reason: &str) {
         use RDKafkaErrorCode::{
-            AllBrokersDown, Authentication, BrokerTransportFailure, GaplessGuarantee, OperationTimedOut,
-            Resolve, SSL,
+            AllBrokersDown, Authentication, BrokerTransportFailure, GaplessGuarantee,
+            OperationTimedOut, Resolve, SSL,
         };
         match error.rdkafka_error_code() {
             // These follow from another failure, whose own error or delivery report gives the
@@ -137,25 +152,38 @@ impl BrokerErrors {
             .split_once(": ")
             .filter(|(broker, _)| broker.contains('/') || COORDINATORS.contains(broker));
         let (broker, reason) = of_broker.unwrap_or(("", message));
-        let broker = broker.split_once("://").map_or(broker, |(_, broker)| broker);
-        if !broker.is_empty() && classify(&self.brokers, broker, reason).kind == ConnectionFailureKind::Login {
+        let broker = broker
+            .split_once("://")
+            .map_or(broker, |(_, broker)| broker);
+        if !broker.is_empty()
+            && classify(&self.brokers, broker, reason).kind == ConnectionFailureKind::Login
+        {
             *last_rejection() = Some(Instant::now());
         }
-        self.latest().insert(broker.to_owned(), (Instant::now(), reason.to_owned()));
+        self.latest()
+            .insert(broker.to_owned(), (Instant::now(), reason.to_owned()));
     }
 
     /// Returns whether a connection to this broker has failed recently.
     pub fn has_recent_error(&self, broker: i32) -> bool {
         let id = format!("/{broker}");
-        self.latest().iter().any(|(name, (at, _))| name.ends_with(&id) && at.elapsed() < ERROR_LIFETIME)
+        self.latest()
+            .iter()
+            .any(|(name, (at, _))| name.ends_with(&id) && at.elapsed() < ERROR_LIFETIME)
     }
 
     /// Records quota throttling from librdkafka's statistics (STATISTICS.md: `throttle`, in
     /// milliseconds).
     pub fn statistics(&self, statistics: &Statistics) {
-        let longest =
-            statistics.brokers.values().filter_map(|broker| Some(broker.throttle.as_ref()?.max)).max();
-        if let Some(pause) = longest.and_then(|ms| u64::try_from(ms).ok()).filter(|ms| *ms > 0) {
+        let longest = statistics
+            .brokers
+            .values()
+            .filter_map(|broker| Some(broker.throttle.as_ref()?.max))
+            .max();
+        if let Some(pause) = longest
+            .and_then(|ms| u64::try_from(ms).ok())
+            .filter(|ms| *ms > 0)
+        {
             let now = Some((Instant::now(), Duration::from_millis(pause)));
             *self.throttle.lock().unwrap_or_else(PoisonError::into_inner) = now;
         }
@@ -164,7 +192,9 @@ impl BrokerErrors {
     /// Returns the throttle time if a broker quota has recently throttled this client.
     pub fn throttle_time(&self) -> Option<Duration> {
         let held_back = *self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
-        held_back.filter(|(at, pause)| at.elapsed() < *pause + ERROR_LIFETIME).map(|(_, pause)| pause)
+        held_back
+            .filter(|(at, pause)| at.elapsed() < *pause + ERROR_LIFETIME)
+            .map(|(_, pause)| pause)
     }
 
     fn explain(&self, broker: &str, reason: &str) -> ConnectionFailure {
@@ -175,7 +205,9 @@ impl BrokerErrors {
             && self.warns.load(Ordering::Relaxed)
             && reason.contains("in state UP")
         {
-            let address = broker.rsplit_once('/').map_or(broker, |(address, _)| address);
+            let address = broker
+                .rsplit_once('/')
+                .map_or(broker, |(address, _)| address);
             return ConnectionFailure {
                 kind: ConnectionFailureKind::Protocol,
                 description: format!("broker {address} closed the connection"),
@@ -190,14 +222,23 @@ impl BrokerErrors {
     /// precedence.
     pub fn cause(&self, has_metadata: bool) -> ConnectionFailure {
         let lines = self.latest();
-        let current = lines.iter().filter(|(_, (at, _))| at.elapsed() < ERROR_LIFETIME);
+        let current = lines
+            .iter()
+            .filter(|(_, (at, _))| at.elapsed() < ERROR_LIFETIME);
         let causes = current.map(|(broker, (_, reason))| self.explain(broker, reason));
-        let first = |cause: &ConnectionFailure| ((cause.kind == ConnectionFailureKind::Advertised) != has_metadata, cause.kind);
-        let cause = causes.min_by_key(first).unwrap_or_else(|| ConnectionFailure {
-            kind: ConnectionFailureKind::Timeout,
-            description: "no broker responded in time".to_owned(),
-            hint: "check whether the broker is overloaded or frozen, or blocked by a firewall",
-        });
+        let first = |cause: &ConnectionFailure| {
+            (
+                (cause.kind == ConnectionFailureKind::Advertised) != has_metadata,
+                cause.kind,
+            )
+        };
+        let cause = causes
+            .min_by_key(first)
+            .unwrap_or_else(|| ConnectionFailure {
+                kind: ConnectionFailureKind::Timeout,
+                description: "no broker responded in time".to_owned(),
+                hint: "check whether the broker is overloaded or frozen, or blocked by a firewall",
+            });
         match self.throttle_time() {
             Some(pause) if cause.kind == ConnectionFailureKind::Timeout => ConnectionFailure {
                 kind: ConnectionFailureKind::Timeout,
@@ -210,7 +251,10 @@ impl BrokerErrors {
 }
 
 pub(crate) fn describe_throttling(pause: Duration) -> String {
-    format!("a Kafka quota is throttling this client for up to {:.1} s at a time", pause.as_secs_f64())
+    format!(
+        "a Kafka quota is throttling this client for up to {:.1} s at a time",
+        pause.as_secs_f64()
+    )
 }
 
 /// librdkafka's names for its coordinator connections (`rdkafka_txnmgr.c`, `rdkafka_cgrp.c`).
@@ -228,12 +272,18 @@ fn expects_another_protocol(reason: &str, state: &str) -> bool {
         "unexpected eof while reading",
     ];
     // "12ms in state UP": a broker that requires SASL or TLS disconnects on the first request.
-    let hangs_up = ["Disconnected", "Send failed: Broken pipe", "Send failed: Connection reset"]
-        .iter()
-        .any(|end| reason.starts_with(end))
+    let hangs_up = [
+        "Disconnected",
+        "Send failed: Broken pipe",
+        "Send failed: Connection reset",
+    ]
+    .iter()
+    .any(|end| reason.starts_with(end))
         && state.split_once("ms in state ").is_some_and(|(ms, state)| {
             ms.parse().is_ok_and(|ms: u32| ms < 2000)
-                && ["UP", "APIVERSION_QUERY"].iter().any(|s| state.starts_with(s))
+                && ["UP", "APIVERSION_QUERY"]
+                    .iter()
+                    .any(|s| state.starts_with(s))
         });
     hangs_up || other_protocol.iter().any(|text| reason.contains(text))
 }
@@ -245,9 +295,15 @@ fn classify(bootstrap_servers: &str, broker: &str, error: &str) -> ConnectionFai
     let is_timeout = reason.contains("imed out");
     let mentions = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
     let (address, id) = broker.rsplit_once('/').unwrap_or((broker, ""));
-    let is_bootstrap = bootstrap_servers.split(',').any(|given| given.trim().ends_with(address));
+    let is_bootstrap = bootstrap_servers
+        .split(',')
+        .any(|given| given.trim().ends_with(address));
     let is_advertised = !is_bootstrap && !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit());
-    let cause = |kind, found: String, remedy| ConnectionFailure { kind, description: found, hint: remedy };
+    let cause = |kind, found: String, remedy| ConnectionFailure {
+        kind,
+        description: found,
+        hint: remedy,
+    };
     if !is_timeout && expects_another_protocol(reason, state) {
         return cause(
             ConnectionFailureKind::Protocol,
@@ -381,7 +437,10 @@ mod tests {
             let (broker, (_, reason)) = lines.iter().next().unwrap();
             let cause = classify("b:9", broker, reason);
             assert_eq!(cause.kind, kind, "{cause}");
-            assert!(cause.description.contains(found) && !cause.description.contains("in state UP"), "{cause}");
+            assert!(
+                cause.description.contains(found) && !cause.description.contains("in state UP"),
+                "{cause}"
+            );
         }
     }
 }

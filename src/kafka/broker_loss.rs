@@ -37,9 +37,18 @@ impl BrokerLoss {
     pub fn update(&self, statistics: &Statistics) {
         // A transactional producer always lists its coordinator, as a "logical" broker that only borrows the address of a real
         // one (librdkafka, `rd_kafka_txns_init` and `rd_kafka_broker_add_logical`).
-        let brokers = || statistics.brokers.values().filter(|broker| broker.source != "logical");
-        self.has_no_brokers.store(brokers().next().is_none(), Ordering::Relaxed);
-        self.is_disconnected.store(brokers().all(|broker| broker.state != "UP"), Ordering::Relaxed);
+        let brokers = || {
+            statistics
+                .brokers
+                .values()
+                .filter(|broker| broker.source != "logical")
+        };
+        self.has_no_brokers
+            .store(brokers().next().is_none(), Ordering::Relaxed);
+        self.is_disconnected.store(
+            brokers().all(|broker| broker.state != "UP"),
+            Ordering::Relaxed,
+        );
     }
 
     /// Returns whether the last statistics showed no connection to any broker.
@@ -55,7 +64,9 @@ impl BrokerLoss {
     /// Returns a transient error if the client has lost all brokers. The caller must then create a
     /// new client.
     pub fn check(&self) -> Result<()> {
-        if self.has_no_brokers.load(Ordering::Relaxed) || self.is_marked_lost.load(Ordering::Relaxed) {
+        if self.has_no_brokers.load(Ordering::Relaxed)
+            || self.is_marked_lost.load(Ordering::Relaxed)
+        {
             return Err(Error::transient(
                 "the Kafka client has permanently lost all its brokers, which can happen after the controller fences a cluster's only broker; the next attempt uses a new client",
             ));

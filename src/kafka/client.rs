@@ -21,21 +21,36 @@ use crate::error::{Error, ErrorKind, Result};
 /// is unreadable or empty.
 pub(crate) fn client_config(kafka: &KafkaConfig) -> Result<ClientConfig> {
     let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", &kafka.brokers).set("client.id", "outbox-tailer");
-    config.set("socket.keepalive.enable", "true").set("allow.auto.create.topics", "false");
+    config
+        .set("bootstrap.servers", &kafka.brokers)
+        .set("client.id", "outbox-tailer");
+    config
+        .set("socket.keepalive.enable", "true")
+        .set("allow.auto.create.topics", "false");
     // librdkafka refuses to create a client whose linger.ms exceeds a nonzero message.timeout.ms.
     config.set("message.timeout.ms", "0");
     // Reconnect quickly at first, so that a broker's restart costs little.
     // After a rejected login, try only once per `REQUEST_TIMEOUT`: librdkafka's jitter subtracts at
     // most a quarter.
-    let (first_ms, max_ms) = if is_login_rejected() { ("8000", "8000") } else { ("50", "2000") };
-    config.set("reconnect.backoff.ms", first_ms).set("reconnect.backoff.max.ms", max_ms);
+    let (first_ms, max_ms) = if is_login_rejected() {
+        ("8000", "8000")
+    } else {
+        ("50", "2000")
+    };
+    config
+        .set("reconnect.backoff.ms", first_ms)
+        .set("reconnect.backoff.max.ms", max_ms);
     if let Some(password) = kafka.sasl_password()? {
         // librdkafka would refuse to create the client, without naming the file.
-        if let Some(file) = kafka.empty_password_file().filter(|_| needs_password(kafka)) {
+        if let Some(file) = kafka
+            .empty_password_file()
+            .filter(|_| needs_password(kafka))
+        {
             let empty = format!("kafka.sasl_password_file {} is empty", file.display());
             let diagnostic = Diagnostic::new("could not authenticate to Kafka").with_detail(empty);
-            return Err(Error::usage(diagnostic.with_hint("write the password into that file")));
+            return Err(Error::usage(
+                diagnostic.with_hint("write the password into that file"),
+            ));
         }
         config.set("sasl.password", password.reveal());
     }
@@ -47,7 +62,10 @@ pub(crate) fn client_config(kafka: &KafkaConfig) -> Result<ClientConfig> {
 /// Returns whether the login uses SASL with PLAIN or SCRAM.
 fn needs_password(kafka: &KafkaConfig) -> bool {
     let starts = |name: &str, prefix: &str| {
-        kafka.properties.get(name).is_some_and(|value| value.to_ascii_uppercase().starts_with(prefix))
+        kafka
+            .properties
+            .get(name)
+            .is_some_and(|value| value.to_ascii_uppercase().starts_with(prefix))
     };
     starts("security.protocol", "SASL")
         && (starts("sasl.mechanism", "PLAIN") || starts("sasl.mechanism", "SCRAM"))
@@ -64,7 +82,10 @@ pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
 
 /// Validates `[kafka.properties]` with librdkafka, without creating a client.
 pub(crate) fn check_properties(kafka: &KafkaConfig) -> Result<()> {
-    with_properties(kafka)?.create_native_config().map(drop).map_err(property_error)
+    with_properties(kafka)?
+        .create_native_config()
+        .map(drop)
+        .map_err(property_error)
 }
 
 pub(crate) fn property_error(e: KafkaError) -> Error {
@@ -90,7 +111,11 @@ pub struct ErrorContext {
 
 impl ErrorContext {
     pub fn new(kafka: &KafkaConfig) -> Self {
-        ErrorContext { broker_errors: BrokerErrors::new(&kafka.brokers), tokens: kafka.tokens.clone(), ..ErrorContext::default() }
+        ErrorContext {
+            broker_errors: BrokerErrors::new(&kafka.brokers),
+            tokens: kafka.tokens.clone(),
+            ..ErrorContext::default()
+        }
     }
 
     /// Fetches an OAuth token. librdkafka asks for one when most of the previous token's lifetime

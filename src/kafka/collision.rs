@@ -4,7 +4,7 @@
 //! INVALID_TOPIC_EXCEPTION (`Topic.hasCollision`, `ReplicationControlManager.validateNewTopicNames`).
 
 use super::client::with_properties;
-use super::polled_producer::{ReportQueue, PolledProducer};
+use super::polled_producer::{PolledProducer, ReportQueue};
 use super::topics::REQUEST_TIMEOUT;
 use crate::config::KafkaConfig;
 
@@ -18,7 +18,12 @@ pub(crate) async fn colliding_topic(kafka: &KafkaConfig, name: &str) -> Option<S
     if !name.contains(['.', '_']) {
         return None;
     }
-    let client = PolledProducer::start(&with_properties(kafka).ok()?, kafka, &ReportQueue::new(kafka)).ok()?;
+    let client = PolledProducer::start(
+        &with_properties(kafka).ok()?,
+        kafka,
+        &ReportQueue::new(kafka),
+    )
+    .ok()?;
     let name = name.to_owned();
     let found = tokio::task::spawn_blocking(move || {
         let metadata = client.client().fetch_metadata(None, REQUEST_TIMEOUT).ok();
@@ -26,14 +31,18 @@ pub(crate) async fn colliding_topic(kafka: &KafkaConfig, name: &str) -> Option<S
         let metadata = metadata?;
         let names = || metadata.topics().iter().map(|topic| topic.name());
         let other = names().find(|other| collide(&name, other))?;
-        names().all(|existing| existing != name).then(|| other.to_owned())
+        names()
+            .all(|existing| existing != name)
+            .then(|| other.to_owned())
     });
     found.await.ok()?
 }
 
 /// Explains why an event for topic `name` cannot be published. `other` is the colliding topic, if this user may see it.
 pub(crate) fn describe(name: &str, other: Option<&str>) -> String {
-    let other = other.map_or("an existing topic".to_owned(), |other| format!("topic {other}"));
+    let other = other.map_or("an existing topic".to_owned(), |other| {
+        format!("topic {other}")
+    });
     format!(
         "its topic {name} collides with {other}: Kafka treats '.' and '_' in topic names as the same character"
     )

@@ -61,20 +61,30 @@ struct EndTxnCounts {
 
 impl Default for EndTxnCounter {
     fn default() -> Self {
-        EndTxnCounter { created: Instant::now(), counts: Mutex::default() }
+        EndTxnCounter {
+            created: Instant::now(),
+            counts: Mutex::default(),
+        }
     }
 }
 
 impl EndTxnCounter {
     pub(crate) fn statistics(&self, statistics: &Statistics) {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        counts.requests = statistics.brokers.values().filter_map(|broker| broker.req.get("EndTxn")).sum();
+        counts.requests = statistics
+            .brokers
+            .values()
+            .filter_map(|broker| broker.req.get("EndTxn"))
+            .sum();
         counts.age = Duration::from_micros(statistics.age.try_into().unwrap_or(0));
     }
 
     /// Counts the commit of a transaction that had records; an empty one sends no request.
     pub(crate) fn committed(&self) {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner).commits += 1;
+        self.counts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .commits += 1;
     }
 
     /// Returns whether there were more requests than commits, or `None` until statistics from after `since` arrive.

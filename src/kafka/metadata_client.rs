@@ -7,8 +7,8 @@ use rdkafka::admin::AdminClient;
 use rdkafka::client::DefaultClientContext;
 
 use super::client::{admin, with_properties};
-use super::polled_producer::{ReportQueue, PolledProducer};
-use super::topics::{REQUEST_TIMEOUT, OnMissingTopic, ClusterMetadata, fetch_cluster_metadata};
+use super::polled_producer::{PolledProducer, ReportQueue};
+use super::topics::{ClusterMetadata, OnMissingTopic, REQUEST_TIMEOUT, fetch_cluster_metadata};
 use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
 
@@ -20,13 +20,20 @@ pub(crate) struct MetadataClient {
 
 impl MetadataClient {
     pub(crate) fn new(kafka: &KafkaConfig) -> Result<Self> {
-        let served = PolledProducer::start(&with_properties(kafka)?, kafka, &ReportQueue::new(kafka))?;
-        Ok(MetadataClient { clients: Some((served, admin(kafka)?)), kafka: kafka.clone() })
+        let served =
+            PolledProducer::start(&with_properties(kafka)?, kafka, &ReportQueue::new(kafka))?;
+        Ok(MetadataClient {
+            clients: Some((served, admin(kafka)?)),
+            kafka: kafka.clone(),
+        })
     }
 
     /// Works like [`super::preflight`], but reuses this client's connections.
     pub(crate) async fn preflight(&self, topics: Vec<String>) -> Result<ClusterMetadata> {
-        let (served, admin) = self.clients.as_ref().ok_or_else(|| Error::bug("the Kafka metadata clients were used after being closed"))?;
+        let (served, admin) = self
+            .clients
+            .as_ref()
+            .ok_or_else(|| Error::bug("the Kafka metadata clients were used after being closed"))?;
         let asked = fetch_cluster_metadata(
             Arc::clone(served),
             Some(admin),

@@ -60,10 +60,17 @@ pub struct UnstoredOffsets {
 
 impl TrackedTopics {
     fn get(&mut self, name: &str) -> &mut TrackedTopic {
-        if self.all.get(self.last).is_none_or(|topic| topic.name != name) {
+        if self
+            .all
+            .get(self.last)
+            .is_none_or(|topic| topic.name != name)
+        {
             self.last = self.indexes.get(name).copied().unwrap_or_else(|| {
                 self.indexes.insert(name.to_owned(), self.all.len());
-                self.all.push(TrackedTopic { name: name.to_owned(), ..TrackedTopic::default() });
+                self.all.push(TrackedTopic {
+                    name: name.to_owned(),
+                    ..TrackedTopic::default()
+                });
                 self.all.len() - 1
             });
         }
@@ -73,7 +80,9 @@ impl TrackedTopics {
 
 impl TrackedTopic {
     fn advance(&mut self, OffsetMark { partition, end }: OffsetMark) {
-        let Ok(partition) = usize::try_from(partition) else { return };
+        let Ok(partition) = usize::try_from(partition) else {
+            return;
+        };
         if self.ends.get(partition).is_some_and(|known| end <= *known) {
             self.record_loss();
         }
@@ -92,8 +101,12 @@ impl TrackedTopic {
     /// Returns the partition with the highest end offset, which a recreated topic takes longest to
     /// reach again.
     fn mark(&self) -> Option<OffsetMark> {
-        let marks = (0..).zip(&self.ends).map(|(partition, &end)| OffsetMark { partition, end });
-        marks.filter(|mark| mark.end > 0).max_by_key(|mark| mark.end)
+        let marks = (0..)
+            .zip(&self.ends)
+            .map(|(partition, &end)| OffsetMark { partition, end });
+        marks
+            .filter(|mark| mark.end > 0)
+            .max_by_key(|mark| mark.end)
     }
 }
 
@@ -106,7 +119,10 @@ impl AcknowledgedOffsets {
     /// order.
     pub(super) fn acknowledged(&self, topic: &str, partition: i32, offset: i64) {
         if offset >= 0 {
-            self.lock().get(topic).advance(OffsetMark { partition, end: offset + 1 });
+            self.lock().get(topic).advance(OffsetMark {
+                partition,
+                end: offset + 1,
+            });
         }
     }
 
@@ -123,7 +139,12 @@ impl AcknowledgedOffsets {
                     mark.end / 2 >= end || (mark.end > end && at.elapsed() >= STORE_INTERVAL)
                 })
             };
-            unstored.marks.extend(topic.mark().filter(is_due).map(|mark| (topic.name.clone(), mark)));
+            unstored.marks.extend(
+                topic
+                    .mark()
+                    .filter(is_due)
+                    .map(|mark| (topic.name.clone(), mark)),
+            );
         }
         unstored
     }
@@ -136,7 +157,8 @@ impl AcknowledgedOffsets {
         }
         for (name, mark) in &stored.marks {
             let topic = topics.get(name);
-            topic.stored = (topic.losses == topic.stored_losses).then(|| (mark.end, Instant::now()));
+            topic.stored =
+                (topic.losses == topic.stored_losses).then(|| (mark.end, Instant::now()));
         }
     }
 }
@@ -148,12 +170,24 @@ mod tests {
     #[test]
     fn an_offset_that_is_acknowledged_again_is_a_loss_of_that_topic_only() {
         let offsets = AcknowledgedOffsets::default();
-        for (topic, partition, offset) in [("a", 0, 5), ("a", 1, 0), ("b", 0, 0), ("a", 0, 9), ("a", 0, -1)] {
+        for (topic, partition, offset) in [
+            ("a", 0, 5),
+            ("a", 1, 0),
+            ("b", 0, 0),
+            ("a", 0, 9),
+            ("a", 0, -1),
+        ] {
             offsets.acknowledged(topic, partition, offset);
         }
         let first = offsets.unstored();
         assert!(first.lost.is_empty());
-        assert_eq!(first.marks["a"], OffsetMark { partition: 0, end: 10 });
+        assert_eq!(
+            first.marks["a"],
+            OffsetMark {
+                partition: 0,
+                end: 10
+            }
+        );
         offsets.stored(&first);
         offsets.acknowledged("a", 1, 0);
         offsets.acknowledged("a", 0, 0); // the same loss

@@ -21,12 +21,24 @@ pub(super) struct PausedPartitions<'a, C: ProducerContext> {
 
 impl<'a, C: ProducerContext> PausedPartitions<'a, C> {
     /// Returns once librdkafka's main thread has paused all of the partitions.
-    pub(crate) fn new(producer: &'a BaseProducer<C>, partitions: TopicPartitionList) -> KafkaResult<Self> {
+    pub(crate) fn new(
+        producer: &'a BaseProducer<C>,
+        partitions: TopicPartitionList,
+    ) -> KafkaResult<Self> {
         // SAFETY: both pointers are owned by values that outlive the call, and no other thread has the list.
         // The function itself cannot fail; it reports errors per partition.
-        unsafe { bindings::rd_kafka_pause_partitions(producer.client().native_ptr(), partitions.ptr()) };
-        let paused = PausedPartitions { producer, partitions };
-        paused.partitions.elements().iter().try_for_each(|partition| partition.error())?;
+        unsafe {
+            bindings::rd_kafka_pause_partitions(producer.client().native_ptr(), partitions.ptr())
+        };
+        let paused = PausedPartitions {
+            producer,
+            partitions,
+        };
+        paused
+            .partitions
+            .elements()
+            .iter()
+            .try_for_each(|partition| partition.error())?;
         Ok(paused)
     }
 
@@ -39,8 +51,11 @@ impl<'a, C: ProducerContext> PausedPartitions<'a, C> {
         // SAFETY: the client and the name outlive the calls, `message` has room for the one message that is requested,
         // and the topic handle and each message are destroyed once.
         unsafe {
-            let topic =
-                bindings::rd_kafka_topic_new(self.producer.client().native_ptr(), name.as_ptr(), null_mut());
+            let topic = bindings::rd_kafka_topic_new(
+                self.producer.client().native_ptr(),
+                name.as_ptr(),
+                null_mut(),
+            );
             if topic.is_null() {
                 return;
             }
@@ -92,10 +107,16 @@ mod tests {
     fn pausing_leaves_nothing_in_the_fetch_queue() {
         let (sender, statistics) = channel();
         let mut config = ClientConfig::new();
-        config.set("test.mock.num.brokers", "1").set("statistics.interval.ms", "10");
-        let producer: BaseProducer<_> = config.create_with_context(StatisticsContext(sender)).unwrap();
+        config
+            .set("test.mock.num.brokers", "1")
+            .set("statistics.interval.ms", "10");
+        let producer: BaseProducer<_> = config
+            .create_with_context(StatisticsContext(sender))
+            .unwrap();
         let send = || {
-            producer.send(BaseRecord::<(), _>::to("t").partition(0).payload("x")).unwrap();
+            producer
+                .send(BaseRecord::<(), _>::to("t").partition(0).payload("x"))
+                .unwrap();
             producer.flush(Duration::from_secs(60)).unwrap();
         };
         send();
@@ -105,7 +126,9 @@ mod tests {
         send();
         let after = (0..6000).find_map(|_| {
             producer.poll(Duration::from_millis(10));
-            statistics.try_iter().find(|statistics| statistics.txmsgs == 2)
+            statistics
+                .try_iter()
+                .find(|statistics| statistics.txmsgs == 2)
         });
         assert_eq!(after.unwrap().topics["t"].partitions[&0].fetchq_cnt, 0);
     }

@@ -13,10 +13,10 @@ use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _,
 use rdkafka::{ClientContext, Statistics};
 use tokio::sync::Notify;
 
+use super::broker_errors::BrokerErrors;
 use super::client::{ErrorContext, property_error};
 use super::end_txn::EndTxnCounter;
-use super::broker_errors::BrokerErrors;
-use super::rejections::{TimestampAge, RejectionContext, delivery_error};
+use super::rejections::{RejectionContext, TimestampAge, delivery_error};
 use crate::config::KafkaConfig;
 use crate::core::batches::is_acknowledgement;
 use crate::core::session_state::{DeliveryError, Report};
@@ -41,11 +41,17 @@ pub(crate) struct ReportQueue {
 
 impl ReportQueue {
     pub(crate) fn new(kafka: &KafkaConfig) -> Arc<Self> {
-        Arc::new(ReportQueue { context: ErrorContext::new(kafka), ..ReportQueue::default() })
+        Arc::new(ReportQueue {
+            context: ErrorContext::new(kafka),
+            ..ReportQueue::default()
+        })
     }
 
     pub(super) fn push(&self, report: Report) {
-        let mut reports = self.reports.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut reports = self
+            .reports
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner);
         reports.push(report);
         if reports.len() == 1 {
             self.ready.notify_one();
@@ -78,13 +84,24 @@ pub(crate) struct PolledProducer {
 }
 
 impl PolledProducer {
-    pub(crate) fn start(config: &ClientConfig, kafka: &KafkaConfig, reports: &Arc<ReportQueue>) -> Result<Arc<Self>> {
-        let producer = config.create_with_context(DeliveryContext(Arc::clone(reports))).map_err(property_error)?;
+    pub(crate) fn start(
+        config: &ClientConfig,
+        kafka: &KafkaConfig,
+        reports: &Arc<ReportQueue>,
+    ) -> Result<Arc<Self>> {
+        let producer = config
+            .create_with_context(DeliveryContext(Arc::clone(reports)))
+            .map_err(property_error)?;
         let by_session = AtomicBool::new(false);
         let gets_tokens = kafka.tokens.is_some();
         let has_sent = AtomicBool::new(false);
-        let served =
-            Arc::new(PolledProducer { inner: producer, caller_polls: by_session, fetches_tokens: gets_tokens, has_sent, poller: OnceLock::new() });
+        let served = Arc::new(PolledProducer {
+            inner: producer,
+            caller_polls: by_session,
+            fetches_tokens: gets_tokens,
+            has_sent,
+            poller: OnceLock::new(),
+        });
         let client = Arc::downgrade(&served);
         let poll = move || {
             while let Some(served) = client.upgrade() {
@@ -95,8 +112,13 @@ impl PolledProducer {
                 }
             }
         };
-        let server = std::thread::Builder::new().name("kafka events".to_owned()).spawn(poll);
-        let server = server.map_err(|e| Error::transient("could not start the thread that polls the Kafka client").with_source(e))?;
+        let server = std::thread::Builder::new()
+            .name("kafka events".to_owned())
+            .spawn(poll);
+        let server = server.map_err(|e| {
+            Error::transient("could not start the thread that polls the Kafka client")
+                .with_source(e)
+        })?;
         let _ = served.poller.set(server.thread().clone());
         Ok(served)
     }
@@ -116,14 +138,21 @@ impl PolledProducer {
     /// Enqueues a record in librdkafka, and retries briefly if its queue is full. The queue holds
     /// twice the in-flight window, so it is full only until the polling thread has freed the
     /// records that it has reported.
-    #[expect(clippy::result_large_err, reason = "rdkafka returns the record with the error")]
-    pub(super) fn send<'a>(&self, mut message: ProducerRecord<'a>) -> Result<(), (KafkaError, ProducerRecord<'a>)> {
+    #[expect(
+        clippy::result_large_err,
+        reason = "rdkafka returns the record with the error"
+    )]
+    pub(super) fn send<'a>(
+        &self,
+        mut message: ProducerRecord<'a>,
+    ) -> Result<(), (KafkaError, ProducerRecord<'a>)> {
         self.has_sent.store(true, Ordering::Relaxed);
         let mut full_since = None;
         loop {
             match self.inner.send(message) {
                 Err((KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull), returned))
-                    if full_since.get_or_insert_with(Instant::now).elapsed() < QUEUE_FULL_TIMEOUT =>
+                    if full_since.get_or_insert_with(Instant::now).elapsed()
+                        < QUEUE_FULL_TIMEOUT =>
                 {
                     message = returned;
                     self.set_caller_polls(false);
@@ -155,14 +184,26 @@ impl ClientContext for DeliveryContext {
         self.0.context.broker_loss.update(&statistics);
         self.0.context.broker_errors.statistics(&statistics);
         self.0.end_txn.statistics(&statistics);
-        let brokers = || statistics.brokers.values().filter(|broker| broker.nodeid >= 0);
+        let brokers = || {
+            statistics
+                .brokers
+                .values()
+                .filter(|broker| broker.nodeid >= 0)
+        };
         let figures = ProducerStatistics {
             queue_messages: statistics.msg_cnt,
             request_errors: brokers().map(|b| b.txerrs + b.req_timeouts).sum(),
             retries: brokers().map(|b| b.txretries).sum(),
-            round_trip_micros: brokers().filter_map(|b| Some(b.rtt.as_ref()?.avg)).max().unwrap_or(0),
+            round_trip_micros: brokers()
+                .filter_map(|b| Some(b.rtt.as_ref()?.avg))
+                .max()
+                .unwrap_or(0),
         };
-        *self.0.statistics.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = figures;
+        *self
+            .0
+            .statistics
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner) = figures;
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
@@ -201,16 +242,25 @@ impl ProducerContext for DeliveryContext {
         let report = match result {
             Ok(message) => match self.0.without_offset.get() {
                 None => {
-                    self.0.context.offsets.acknowledged(message.topic(), message.partition(), message.offset());
+                    self.0.context.offsets.acknowledged(
+                        message.topic(),
+                        message.partition(),
+                        message.offset(),
+                    );
                     Report::Acked(seq)
                 }
-                Some(why) => Report::Failed { seq, why: Box::new(DeliveryError::Other(why.clone())) },
+                Some(why) => Report::Failed {
+                    seq,
+                    why: Box::new(DeliveryError::Other(why.clone())),
+                },
             },
             Err((error, message)) => {
                 let known = self.0.rejection_context.get_or_init(Arc::default);
                 let why = Box::new(delivery_error(error, message, age, known));
                 if matches!(*why, DeliveryError::Rejected { size: true, .. }) {
-                    self.0.too_large_for.get_or_init(|| message.topic().to_owned());
+                    self.0
+                        .too_large_for
+                        .get_or_init(|| message.topic().to_owned());
                 }
                 Report::Failed { seq, why }
             }

@@ -11,20 +11,23 @@ use rdkafka::producer::{Producer as _, PurgeConfig};
 use tokio::sync::watch;
 
 use super::batcher::Batcher;
+use super::broker_loss::BrokerLoss;
 use super::client::client_config;
 use super::end_txn;
-use super::broker_loss::BrokerLoss;
 use super::offsets::HIGH_WATERMARK;
+use super::polled_producer::{PolledProducer, ReportQueue};
 use super::rejections::RejectionContext;
-use super::polled_producer::{ReportQueue, PolledProducer};
 use super::topic_settings::TopicSettings;
-use super::topics::{REQUEST_TIMEOUT, OnMissingTopic, ClusterMetadata, TopicDescription, ping, fetch_cluster_metadata, has_unreachable_leader};
+use super::topics::{
+    ClusterMetadata, OnMissingTopic, REQUEST_TIMEOUT, TopicDescription, fetch_cluster_metadata,
+    has_unreachable_leader, ping,
+};
 use super::{stranded, tools};
 use crate::config::{KafkaConfig, WorkerConfig};
 use crate::core::Diagnostic;
-use crate::core::session_state::Report;
 use crate::core::progress::Seq;
 use crate::core::router::{Record, TopicMetadata};
+use crate::core::session_state::Report;
 use crate::error::{Error, Result};
 use crate::kafka::statistics::ProducerStatistics;
 use crate::output::Throttle;
@@ -66,13 +69,25 @@ pub(crate) struct Producer {
 /// Returns the in-flight window, in events and bytes. It is capped at half of librdkafka's queue,
 /// so that the queue is never full for long.
 pub(crate) fn window(kafka: &KafkaConfig, worker: &WorkerConfig) -> (usize, usize) {
-    let configured = |name: &str| kafka.properties.get(name).and_then(|n| n.parse::<usize>().ok());
-    let half =
-        |window: usize, queue: Option<usize>| queue.map_or(window, |queue| window.min(queue / 2).max(1));
+    let configured = |name: &str| {
+        kafka
+            .properties
+            .get(name)
+            .and_then(|n| n.parse::<usize>().ok())
+    };
+    let half = |window: usize, queue: Option<usize>| {
+        queue.map_or(window, |queue| window.min(queue / 2).max(1))
+    };
     let kbytes = configured("queue.buffering.max.kbytes");
     (
-        half(worker.window_events, configured("queue.buffering.max.messages")),
-        half(worker.window_bytes, kbytes.map(|kbytes| kbytes.saturating_mul(1024))),
+        half(
+            worker.window_events,
+            configured("queue.buffering.max.messages"),
+        ),
+        half(
+            worker.window_bytes,
+            kbytes.map(|kbytes| kbytes.saturating_mul(1024)),
+        ),
     )
 }
 
@@ -112,15 +127,23 @@ impl Producer {
         let mut config = config_for(TopicSizeLimits::DEFAULT)?;
         let mut reports = ReportQueue::new(kafka);
         let inner = PolledProducer::start(&config, kafka, &reports)?;
-        let (mut inner, facts, settings) =
-            fetch_cluster_metadata(inner, None, kafka, topics, REQUEST_TIMEOUT, OnMissingTopic::Fail).await?;
+        let (mut inner, facts, settings) = fetch_cluster_metadata(
+            inner,
+            None,
+            kafka,
+            topics,
+            REQUEST_TIMEOUT,
+            OnMissingTopic::Fail,
+        )
+        .await?;
         let brokers = count_brokers(Arc::clone(&inner), facts.topics.keys().next().cloned()).await;
         let limits = TopicSizeLimits::of(kafka, &facts.topics, &settings);
         let required = config_for(limits)?;
         if required.config_map() != config.config_map() {
             config = required;
             reports = ReportQueue::new(kafka);
-            let replaced = std::mem::replace(&mut inner, PolledProducer::start(&config, kafka, &reports)?);
+            let replaced =
+                std::mem::replace(&mut inner, PolledProducer::start(&config, kafka, &reports)?);
             tokio::task::spawn_blocking(move || drop(replaced));
         }
         reports.context.broker_errors.enable_warnings();
@@ -156,10 +179,18 @@ impl Producer {
     /// before the next transaction.
     pub(crate) fn replace_client(&mut self, kafka: &KafkaConfig) -> Result<()> {
         let reports = ReportQueue::new(kafka);
-        let old = self.inner.replace(PolledProducer::start(&self.config, kafka, &reports)?);
+        let old = self
+            .inner
+            .replace(PolledProducer::start(&self.config, kafka, &reports)?);
         tokio::task::spawn_blocking(move || drop(old));
         reports.context.broker_errors.enable_warnings();
-        let _ = reports.rejection_context.set(self.reports.rejection_context.get().cloned().unwrap_or_default());
+        let _ = reports.rejection_context.set(
+            self.reports
+                .rejection_context
+                .get()
+                .cloned()
+                .unwrap_or_default(),
+        );
         stranded::watch(&self.shared(), kafka);
         self.reports = reports;
         self.batcher().new_client();
@@ -182,19 +213,32 @@ impl Producer {
     }
 
     fn batch_limit(&self, topic: &str) -> usize {
-        self.topic_limits.get(topic).copied().unwrap_or(self.alone_over_bytes)
+        self.topic_limits
+            .get(topic)
+            .copied()
+            .unwrap_or(self.alone_over_bytes)
     }
 
     /// Returns the topic that has rejected a batch for its size, and the limit that its batches had.
     pub(crate) fn rejected_size(&self) -> Option<(&str, usize)> {
-        self.reports.too_large_for.get().map(|topic| (topic.as_str(), self.batch_limit(topic)))
+        self.reports
+            .too_large_for
+            .get()
+            .map(|topic| (topic.as_str(), self.batch_limit(topic)))
     }
 
     /// Returns the structured diagnostic of a failed delivery, which `core` passes on only as the
     /// text `line`.
     pub(crate) fn diagnose(&self, line: String) -> Diagnostic {
-        let denied = self.reports.rejection_context.get().and_then(|known| known.denied.get());
-        denied.filter(|denied| denied.to_string() == line).cloned().unwrap_or_else(|| line.into())
+        let denied = self
+            .reports
+            .rejection_context
+            .get()
+            .and_then(|known| known.denied.get());
+        denied
+            .filter(|denied| denied.to_string() == line)
+            .cloned()
+            .unwrap_or_else(|| line.into())
     }
 
     /// Fetches the metadata of further topics, omitting those that do not exist.
@@ -203,13 +247,27 @@ impl Producer {
         kafka: &KafkaConfig,
         topics: Vec<String>,
     ) -> Result<BTreeMap<String, TopicDescription>> {
-        let Some(served) = self.inner.clone() else { return Ok(BTreeMap::new()) };
-        let asked = fetch_cluster_metadata(served, None, kafka, topics, REQUEST_TIMEOUT, OnMissingTopic::Omit).await?;
+        let Some(served) = self.inner.clone() else {
+            return Ok(BTreeMap::new());
+        };
+        let asked = fetch_cluster_metadata(
+            served,
+            None,
+            kafka,
+            topics,
+            REQUEST_TIMEOUT,
+            OnMissingTopic::Omit,
+        )
+        .await?;
         Ok(asked.1.topics)
     }
 
     pub(super) fn shared(&self) -> Arc<PolledProducer> {
-        Arc::clone(self.inner.as_ref().expect("the client exists until the producer is dropped"))
+        Arc::clone(
+            self.inner
+                .as_ref()
+                .expect("the client exists until the producer is dropped"),
+        )
     }
 
     /// Locks the batcher.
@@ -218,12 +276,18 @@ impl Producer {
     }
 
     fn polled(&self) -> &PolledProducer {
-        self.inner.as_ref().expect("the client exists until the producer is dropped")
+        self.inner
+            .as_ref()
+            .expect("the client exists until the producer is dropped")
     }
 
     /// Queues a copy of a record for [`Producer::dispatch`]. Its outcome arrives as a report.
     pub(crate) fn send(&self, seq: Seq, record: &Record<'_>) {
-        self.batcher().push(seq, record, record.batch_bytes > self.batch_limit(record.topic));
+        self.batcher().push(
+            seq,
+            record,
+            record.batch_bytes > self.batch_limit(record.topic),
+        );
     }
 
     /// Passes queued records to librdkafka. Call it after [`Producer::send`] and [`Producer::take_reports`], before
@@ -236,7 +300,11 @@ impl Producer {
 
     /// Returns librdkafka's latest statistics, which are a few seconds old.
     pub(crate) fn statistics(&self) -> ProducerStatistics {
-        *self.reports.statistics.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        *self
+            .reports
+            .statistics
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// Probes the brokers and topics periodically for as long as the producer lives. Nothing else
@@ -250,11 +318,18 @@ impl Producer {
             let mut outage: Option<(Instant, Throttle)> = None;
             loop {
                 tokio::time::sleep(interval).await;
-                let Some(producer) = producer.upgrade() else { return };
+                let Some(producer) = producer.upgrade() else {
+                    return;
+                };
                 let topics = topics.all();
-                let asked = tokio::task::spawn_blocking(move || KafkaHealth::probe(&producer, &topics));
+                let asked =
+                    tokio::task::spawn_blocking(move || KafkaHealth::probe(&producer, &topics));
                 let answer = asked.await.unwrap_or_default();
-                interval = if answer.fault.is_none() { WATCH_INTERVAL } else { WATCH_INTERVAL_AFTER_FAILURE };
+                interval = if answer.fault.is_none() {
+                    WATCH_INTERVAL
+                } else {
+                    WATCH_INTERVAL_AFTER_FAILURE
+                };
                 match (&answer.fault, &mut outage) {
                     (None, _) => outage = None,
                     // The session logs the start of the outage.
@@ -290,8 +365,15 @@ impl Producer {
     /// partition marks it as desired, so it outlives its topic
     /// (`rd_kafka_topic_partition_cnt_update`).
     pub(crate) fn check_topics(&self, answer: &KafkaHealth) -> Result<()> {
-        match answer.deleted.iter().chain(&answer.missing).find(|topic| self.batcher().has_unresolved(topic)) {
-            Some(topic) => Err(Error::transient(format!("topic {topic} does not exist and might have been deleted"))),
+        match answer
+            .deleted
+            .iter()
+            .chain(&answer.missing)
+            .find(|topic| self.batcher().has_unresolved(topic))
+        {
+            Some(topic) => Err(Error::transient(format!(
+                "topic {topic} does not exist and might have been deleted"
+            ))),
             None => Ok(()),
         }
     }
@@ -322,14 +404,20 @@ impl Producer {
             if served.caller_polls.load(Ordering::Relaxed) {
                 served.inner.poll(Duration::ZERO); // handles the reports of one Produce response
             }
-            let mut reports = self.reports.reports.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut reports = self
+                .reports
+                .reports
+                .lock()
+                .unwrap_or_else(std::sync::PoisonError::into_inner);
             into.append(&mut reports);
             drop(reports);
             if into.len() == before {
                 return;
             }
             let mut batcher = self.batcher();
-            into[before..].iter().for_each(|report| batcher.report(report));
+            into[before..]
+                .iter()
+                .for_each(|report| batcher.report(report));
         }
     }
 
@@ -338,14 +426,22 @@ impl Producer {
     /// thread sends nothing meanwhile.
     pub(crate) fn purge(&self) {
         self.batcher().close();
-        let (Some(served), (done, purged)) = (self.inner.clone(), mpsc::channel()) else { return };
+        let (Some(served), (done, purged)) = (self.inner.clone(), mpsc::channel()) else {
+            return;
+        };
         let purge = move || {
-            served.inner.purge(PurgeConfig::default().queue().inflight());
+            served
+                .inner
+                .purge(PurgeConfig::default().queue().inflight());
             let _ = done.send(());
         };
         // If no thread can be spawned, the records are discarded when the session drops the
         // producer.
-        if std::thread::Builder::new().name("kafka purge".to_owned()).spawn(purge).is_ok() {
+        if std::thread::Builder::new()
+            .name("kafka purge".to_owned())
+            .spawn(purge)
+            .is_ok()
+        {
             let _ = purged.recv_timeout(PURGE_TIMEOUT);
         }
     }
@@ -353,9 +449,21 @@ impl Producer {
 
 /// Returns the number of brokers in the cluster, or 1 if it is unknown. `topic` keeps the response small.
 async fn count_brokers(producer: Arc<PolledProducer>, topic: Option<String>) -> usize {
-    let count =
-        move || Some(producer.client().fetch_metadata(topic.as_deref(), REQUEST_TIMEOUT).ok()?.brokers().len());
-    tokio::task::spawn_blocking(count).await.ok().flatten().unwrap_or(1)
+    let count = move || {
+        Some(
+            producer
+                .client()
+                .fetch_metadata(topic.as_deref(), REQUEST_TIMEOUT)
+                .ok()?
+                .brokers()
+                .len(),
+        )
+    };
+    tokio::task::spawn_blocking(count)
+        .await
+        .ok()
+        .flatten()
+        .unwrap_or(1)
 }
 
 /// The topics that the health probe checks, each with whether it must exist. A topic that was
@@ -365,11 +473,17 @@ pub(crate) struct WatchedTopics(Arc<Mutex<BTreeMap<String, bool>>>);
 
 impl WatchedTopics {
     pub(crate) fn add(&self, topic: String, is_required: bool) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(topic, is_required);
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(topic, is_required);
     }
 
     fn all(&self) -> BTreeMap<String, bool> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }
 
@@ -394,7 +508,10 @@ impl KafkaHealth {
     fn probe(producer: &PolledProducer, topics: &BTreeMap<String, bool>) -> Self {
         let client = producer.client();
         let errors = producer.broker_errors();
-        let mut answer = KafkaHealth { throttle_time: errors.throttle_time(), ..KafkaHealth::default() };
+        let mut answer = KafkaHealth {
+            throttle_time: errors.throttle_time(),
+            ..KafkaHealth::default()
+        };
         let unreachable = |answer, has_metadata| KafkaHealth {
             fault: Some(format!("{NO_ANSWER}: {}", errors.cause(has_metadata))),
             is_unreachable: true,
@@ -409,7 +526,13 @@ impl KafkaHealth {
             let Ok(metadata) = client.fetch_metadata(Some(topic), WATCH_TIMEOUT) else {
                 return unreachable(answer, false);
             };
-            checked.extend(metadata.brokers().iter().map(|b| b.id()).filter(|id| !errors.has_recent_error(*id)));
+            checked.extend(
+                metadata
+                    .brokers()
+                    .iter()
+                    .map(|b| b.id())
+                    .filter(|id| !errors.has_recent_error(*id)),
+            );
             let found = metadata.topics().iter().find(|t| t.name() == topic);
             match found.map(|found| (found, found.error(), found.partitions())) {
                 Some((found, None, partitions)) if !partitions.is_empty() => {
@@ -421,9 +544,13 @@ impl KafkaHealth {
                 }
                 _ if !is_required => answer.deleted.push(topic.clone()),
                 Some((_, Some(error), _))
-                    if RDKafkaErrorCode::from(error) != RDKafkaErrorCode::UnknownTopicOrPartition =>
+                    if RDKafkaErrorCode::from(error)
+                        != RDKafkaErrorCode::UnknownTopicOrPartition =>
                 {
-                    answer.fault = Some(format!("could not read the metadata of topic {topic}: {}", RDKafkaErrorCode::from(error)));
+                    answer.fault = Some(format!(
+                        "could not read the metadata of topic {topic}: {}",
+                        RDKafkaErrorCode::from(error)
+                    ));
                 }
                 _ => {
                     answer.fault = Some(format!("topic {topic} no longer exists; recreate it"));
@@ -463,7 +590,11 @@ struct TopicSizeLimits {
 }
 
 impl TopicSizeLimits {
-    const DEFAULT: TopicSizeLimits = TopicSizeLimits { smallest: DEFAULT_LIMIT_BYTES, largest: DEFAULT_LIMIT_BYTES, are_known: true };
+    const DEFAULT: TopicSizeLimits = TopicSizeLimits {
+        smallest: DEFAULT_LIMIT_BYTES,
+        largest: DEFAULT_LIMIT_BYTES,
+        are_known: true,
+    };
 
     fn of(
         kafka: &KafkaConfig,
@@ -471,10 +602,18 @@ impl TopicSizeLimits {
         settings: &BTreeMap<String, TopicSettings>,
     ) -> Self {
         // librdkafka's mock broker reports no limits, so librdkafka's default applies.
-        let unknown = if kafka.brokers_report_limits { UNKNOWN_LIMIT_BYTES } else { CLIENT_LIMIT_BYTES };
+        let unknown = if kafka.brokers_report_limits {
+            UNKNOWN_LIMIT_BYTES
+        } else {
+            CLIENT_LIMIT_BYTES
+        };
         let limit = |facts: &TopicDescription| facts.max_message_bytes;
         let batch = |(name, facts): (&String, &TopicDescription)| {
-            settings.get(name).and_then(TopicSettings::batch_bytes).or(limit(facts)).unwrap_or(CLIENT_LIMIT_BYTES)
+            settings
+                .get(name)
+                .and_then(TopicSettings::batch_bytes)
+                .or(limit(facts))
+                .unwrap_or(CLIENT_LIMIT_BYTES)
         };
         let discovers_topics = kafka.has_dynamic_topics;
         TopicSizeLimits {
@@ -495,7 +634,11 @@ impl TopicSizeLimits {
     }
 }
 
-fn producer_config(kafka: &KafkaConfig, worker: &WorkerConfig, limits: TopicSizeLimits) -> Result<ClientConfig> {
+fn producer_config(
+    kafka: &KafkaConfig,
+    worker: &WorkerConfig,
+    limits: TopicSizeLimits,
+) -> Result<ClientConfig> {
     let mut config = client_config(kafka)?;
     defaults(&mut config, worker, limits);
     for (name, value) in &kafka.properties {
@@ -513,7 +656,10 @@ fn producer_config(kafka: &KafkaConfig, worker: &WorkerConfig, limits: TopicSize
 }
 
 fn client_limit_bytes(config: &ClientConfig) -> usize {
-    config.get("message.max.bytes").and_then(|n| n.parse().ok()).unwrap_or(CLIENT_LIMIT_BYTES)
+    config
+        .get("message.max.bytes")
+        .and_then(|n| n.parse().ok())
+        .unwrap_or(CLIENT_LIMIT_BYTES)
 }
 
 /// Returns the `message.max.bytes` that a worker's producer would use for these topics.
@@ -522,7 +668,11 @@ pub(crate) fn max_message_bytes(
     worker: &WorkerConfig,
     topics: &BTreeMap<String, TopicDescription>,
 ) -> Result<usize> {
-    Ok(client_limit_bytes(&producer_config(kafka, worker, TopicSizeLimits::of(kafka, topics, &BTreeMap::new()))?))
+    Ok(client_limit_bytes(&producer_config(
+        kafka,
+        worker,
+        TopicSizeLimits::of(kafka, topics, &BTreeMap::new()),
+    )?))
 }
 
 /// Sets the producer properties that `[kafka.properties]` may override.
@@ -531,16 +681,28 @@ fn defaults(config: &mut ClientConfig, worker: &WorkerConfig, limits: TopicSizeL
     config
         // Leaves a margin for the key and headers, so that the broker's limit is the one that
         // applies.
-        .set("message.max.bytes", (largest + 4096).min(1_000_000_000).to_string())
-        .set("batch.size", limits.smallest.min(CLIENT_LIMIT_BYTES).to_string())
+        .set(
+            "message.max.bytes",
+            (largest + 4096).min(1_000_000_000).to_string(),
+        )
+        .set(
+            "batch.size",
+            limits.smallest.min(CLIENT_LIMIT_BYTES).to_string(),
+        )
         // The in-flight window bounds the queue, but delivery reports can lag behind it.
         .set(
             "queue.buffering.max.messages",
-            worker.window_events.saturating_mul(2).clamp(1000, 2_000_000).to_string(),
+            worker
+                .window_events
+                .saturating_mul(2)
+                .clamp(1000, 2_000_000)
+                .to_string(),
         )
         .set(
             "queue.buffering.max.kbytes",
-            (worker.window_bytes / 1024 * 2 + 1_048_576).min(2_097_151).to_string(),
+            (worker.window_bytes / 1024 * 2 + 1_048_576)
+                .min(2_097_151)
+                .to_string(),
         )
         .set("max.in.flight.requests.per.connection", "5");
 }

@@ -8,8 +8,8 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::BorrowedMessage;
 
-use super::client::{ErrorContext, QuietContext, property_error, with_properties};
 use super::broker_errors::ConnectionFailure;
+use super::client::{ErrorContext, QuietContext, property_error, with_properties};
 use crate::config::KafkaConfig;
 use crate::error::Result;
 
@@ -31,7 +31,10 @@ impl PartitionReader {
     /// reports once if the user lacks the ACL for the group
     /// (`rd_kafka_cgrp_handle_FindCoordinator`). That error is ignored: with explicit offsets,
     /// neither the coordinator nor the ACL is needed.
-    pub(crate) fn poll(&self, timeout: Duration) -> Option<Result<BorrowedMessage<'_>, KafkaError>> {
+    pub(crate) fn poll(
+        &self,
+        timeout: Duration,
+    ) -> Option<Result<BorrowedMessage<'_>, KafkaError>> {
         let until = Instant::now() + timeout;
         loop {
             let next = self.0.poll(until.saturating_duration_since(Instant::now()));
@@ -56,10 +59,18 @@ impl PartitionReader {
         mut take: impl FnMut(&BorrowedMessage<'_>) -> ControlFlow<()>,
     ) -> Result<(), KafkaError> {
         self.assign(from)?;
-        let mut open: Vec<i32> = from.elements().iter().map(|element| element.partition()).collect();
+        let mut open: Vec<i32> = from
+            .elements()
+            .iter()
+            .map(|element| element.partition())
+            .collect();
         while !open.is_empty() {
             match self.poll(idle_timeout) {
-                None => return Err(KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut)),
+                None => {
+                    return Err(KafkaError::MessageConsumption(
+                        RDKafkaErrorCode::OperationTimedOut,
+                    ));
+                }
                 Some(Err(KafkaError::PartitionEOF(partition))) => {
                     if let Some(at) = open.iter().position(|open| *open == partition) {
                         open.swap_remove(at);
@@ -89,18 +100,23 @@ impl PartitionReader {
 /// partition.
 pub(crate) fn consumer(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result<PartitionReader> {
     let mut config = with_properties(kafka)?;
-    config.set("group.id", "outbox-tailer").set("enable.auto.commit", "false");
+    config
+        .set("group.id", "outbox-tailer")
+        .set("enable.auto.commit", "false");
     // The end of a partition shows as an empty fetch response, which the broker delays by
     // fetch.wait.max.ms.
-    config.set("enable.partition.eof", "true").set("fetch.wait.max.ms", "10");
+    config
+        .set("enable.partition.eof", "true")
+        .set("fetch.wait.max.ms", "10");
     // Retention can delete the segment that is being read. librdkafka's default, `largest`, would then jump to the end and skip
     // every record that is left (CONFIGURATION.md). An offset beyond the end, after a truncation, also restarts at the beginning.
     config.set("auto.offset.reset", "earliest");
     for (name, value) in settings {
         config.set(*name, *value);
     }
-    let consumer: BaseConsumer<QuietContext> =
-        config.create_with_context(QuietContext(ErrorContext::new(kafka))).map_err(property_error)?;
+    let consumer: BaseConsumer<QuietContext> = config
+        .create_with_context(QuietContext(ErrorContext::new(kafka)))
+        .map_err(property_error)?;
     // Polling runs the OAuth token callback; without a token, no request would be answered.
     let _ = consumer.poll(Duration::ZERO);
     Ok(PartitionReader(consumer))

@@ -8,9 +8,9 @@ use rdkafka::message::{Headers, Message};
 
 use super::topic_settings::TopicSettings;
 use crate::core::Diagnostic;
-use crate::core::session_state::DeliveryError;
 use crate::core::progress::Seq;
 use crate::core::quote::Command;
+use crate::core::session_state::DeliveryError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RejectionKind {
@@ -37,37 +37,103 @@ const REJECTIONS: &[(RDKafkaErrorCode, RejectionKind)] = &[
     (RDKafkaErrorCode::MessageBatchTooLarge, RejectionKind::Size),
     (RDKafkaErrorCode::InvalidRecord, RejectionKind::Record),
     // Another record of the batch is the invalid one.
-    (RDKafkaErrorCode::InvalidDifferentRecord, RejectionKind::Record),
+    (
+        RDKafkaErrorCode::InvalidDifferentRecord,
+        RejectionKind::Record,
+    ),
     // Apache Kafka never answers Produce with it. Azure Event Hubs does while it throttles, and accepts the same records
     // later (<https://github.com/vectordotdev/vector/issues/22026>).
     (RDKafkaErrorCode::PolicyViolation, RejectionKind::Policy),
     (RDKafkaErrorCode::InvalidTimestamp, RejectionKind::Timestamp),
-    (RDKafkaErrorCode::TopicAuthorizationFailed, RejectionKind::Authorization),
-    (RDKafkaErrorCode::ClusterAuthorizationFailed, RejectionKind::Authorization),
-    (RDKafkaErrorCode::TransactionalIdAuthorizationFailed, RejectionKind::Authorization),
+    (
+        RDKafkaErrorCode::TopicAuthorizationFailed,
+        RejectionKind::Authorization,
+    ),
+    (
+        RDKafkaErrorCode::ClusterAuthorizationFailed,
+        RejectionKind::Authorization,
+    ),
+    (
+        RDKafkaErrorCode::TransactionalIdAuthorizationFailed,
+        RejectionKind::Authorization,
+    ),
     (RDKafkaErrorCode::InvalidTopic, RejectionKind::Settings),
-    (RDKafkaErrorCode::UnsupportedCompressionType, RejectionKind::Settings),
-    (RDKafkaErrorCode::UnsupportedForMessageFormat, RejectionKind::Settings),
-    (RDKafkaErrorCode::UnsupportedVersion, RejectionKind::Settings),
-    (RDKafkaErrorCode::InvalidRequiredAcks, RejectionKind::Settings),
+    (
+        RDKafkaErrorCode::UnsupportedCompressionType,
+        RejectionKind::Settings,
+    ),
+    (
+        RDKafkaErrorCode::UnsupportedForMessageFormat,
+        RejectionKind::Settings,
+    ),
+    (
+        RDKafkaErrorCode::UnsupportedVersion,
+        RejectionKind::Settings,
+    ),
+    (
+        RDKafkaErrorCode::InvalidRequiredAcks,
+        RejectionKind::Settings,
+    ),
     // librdkafka retries these indefinitely (`rd_kafka_err_action`).
     (RDKafkaErrorCode::InvalidMessage, RejectionKind::Transient),
-    (RDKafkaErrorCode::UnknownTopicOrPartition, RejectionKind::Transient),
-    (RDKafkaErrorCode::LeaderNotAvailable, RejectionKind::Transient),
-    (RDKafkaErrorCode::NotLeaderForPartition, RejectionKind::Transient),
+    (
+        RDKafkaErrorCode::UnknownTopicOrPartition,
+        RejectionKind::Transient,
+    ),
+    (
+        RDKafkaErrorCode::LeaderNotAvailable,
+        RejectionKind::Transient,
+    ),
+    (
+        RDKafkaErrorCode::NotLeaderForPartition,
+        RejectionKind::Transient,
+    ),
     (RDKafkaErrorCode::RequestTimedOut, RejectionKind::Transient),
-    (RDKafkaErrorCode::NotEnoughReplicas, RejectionKind::Transient),
-    (RDKafkaErrorCode::NotEnoughReplicasAfterAppend, RejectionKind::Transient),
-    (RDKafkaErrorCode::KafkaStorageError, RejectionKind::Transient),
-    (RDKafkaErrorCode::ThrottlingQuotaExceeded, RejectionKind::Transient),
+    (
+        RDKafkaErrorCode::NotEnoughReplicas,
+        RejectionKind::Transient,
+    ),
+    (
+        RDKafkaErrorCode::NotEnoughReplicasAfterAppend,
+        RejectionKind::Transient,
+    ),
+    (
+        RDKafkaErrorCode::KafkaStorageError,
+        RejectionKind::Transient,
+    ),
+    (
+        RDKafkaErrorCode::ThrottlingQuotaExceeded,
+        RejectionKind::Transient,
+    ),
     // The broker's state for this producer is lost or inconsistent; a new producer starts afresh.
-    (RDKafkaErrorCode::OutOfOrderSequenceNumber, RejectionKind::Transient),
-    (RDKafkaErrorCode::DuplicateSequenceNumber, RejectionKind::Transient),
-    (RDKafkaErrorCode::UnknownProducerId, RejectionKind::Transient),
-    (RDKafkaErrorCode::InvalidProducerEpoch, RejectionKind::Transient),
-    (RDKafkaErrorCode::InvalidProducerIdMapping, RejectionKind::Transient),
-    (RDKafkaErrorCode::InvalidTransactionalState, RejectionKind::Transient),
-    (RDKafkaErrorCode::ConcurrentTransactions, RejectionKind::Transient),
+    (
+        RDKafkaErrorCode::OutOfOrderSequenceNumber,
+        RejectionKind::Transient,
+    ),
+    (
+        RDKafkaErrorCode::DuplicateSequenceNumber,
+        RejectionKind::Transient,
+    ),
+    (
+        RDKafkaErrorCode::UnknownProducerId,
+        RejectionKind::Transient,
+    ),
+    (
+        RDKafkaErrorCode::InvalidProducerEpoch,
+        RejectionKind::Transient,
+    ),
+    (
+        RDKafkaErrorCode::InvalidProducerIdMapping,
+        RejectionKind::Transient,
+    ),
+    (
+        RDKafkaErrorCode::InvalidTransactionalState,
+        RejectionKind::Transient,
+    ),
+    (
+        RDKafkaErrorCode::ConcurrentTransactions,
+        RejectionKind::Transient,
+    ),
 ];
 
 /// The error codes, from the broker or from librdkafka, for a topic or partition that does not
@@ -79,7 +145,10 @@ const UNKNOWN_TOPIC_CODES: [RDKafkaErrorCode; 3] = [
 ];
 
 fn classify(code: RDKafkaErrorCode) -> RejectionKind {
-    REJECTIONS.iter().find(|(known, _)| *known == code).map_or(RejectionKind::Transient, |(_, fault)| *fault)
+    REJECTIONS
+        .iter()
+        .find(|(known, _)| *known == code)
+        .map_or(RejectionKind::Transient, |(_, fault)| *fault)
 }
 
 /// How a record's timestamp compares with the local clock. A topic can limit the difference
@@ -101,7 +170,13 @@ impl TimestampAge {
     }
 
     pub(crate) fn unpack(opaque: usize) -> (Seq, Self) {
-        let age = [TimestampAge::Current, TimestampAge::Old, TimestampAge::Future].into_iter().find(|age| *age as usize == opaque & 3);
+        let age = [
+            TimestampAge::Current,
+            TimestampAge::Old,
+            TimestampAge::Future,
+        ]
+        .into_iter()
+        .find(|age| *age as usize == opaque & 3);
         ((opaque >> 2) as Seq, age.unwrap_or(TimestampAge::Current))
     }
 }
@@ -129,7 +204,10 @@ impl RejectionContext {
         let settings = self.topics.get(topic);
         format!(
             "{}, {}, the client's message.max.bytes is {}",
-            named("max.message.bytes", settings.and_then(|s| s.max_message_bytes)),
+            named(
+                "max.message.bytes",
+                settings.and_then(|s| s.max_message_bytes)
+            ),
             named("segment.bytes", settings.and_then(|s| s.segment_bytes)),
             self.client_bytes
         )
@@ -140,9 +218,15 @@ impl RejectionContext {
     fn time_limit(&self, topic: &str, age: TimestampAge) -> String {
         let settings = self.topics.get(topic);
         let (name, limit) = if age == TimestampAge::Old {
-            ("message.timestamp.before.max.ms", settings.and_then(|s| s.before_max_ms))
+            (
+                "message.timestamp.before.max.ms",
+                settings.and_then(|s| s.before_max_ms),
+            )
         } else {
-            ("message.timestamp.after.max.ms", settings.and_then(|s| s.after_max_ms))
+            (
+                "message.timestamp.after.max.ms",
+                settings.and_then(|s| s.after_max_ms),
+            )
         };
         match limit {
             Some(limit) => format!("{name} of topic {topic} (currently {limit})"),
@@ -167,7 +251,11 @@ pub(crate) fn delivery_error(
         RejectionKind::Record => code.to_string(),
         RejectionKind::Timestamp if age != TimestampAge::Current => format!(
             "{} for the topic; raise {}, then restart the worker",
-            if age == TimestampAge::Old { "its timestamp is too old" } else { "its timestamp is too far in the future" },
+            if age == TimestampAge::Old {
+                "its timestamp is too old"
+            } else {
+                "its timestamp is too far in the future"
+            },
             context.time_limit(topic, age)
         ),
         // A current timestamp is rejected only if the clock of the worker, the database or the
@@ -179,10 +267,13 @@ pub(crate) fn delivery_error(
             ));
         }
         RejectionKind::Authorization => {
-            let message = format!("this Kafka user is not authorized to write to topic {topic} (the Write ACL is required)");
+            let message = format!(
+                "this Kafka user is not authorized to write to topic {topic} (the Write ACL is required)"
+            );
             let allow = context.allow.clone().option("--topic", topic);
-            let denied =
-                context.denied.get_or_init(|| Diagnostic::new(message).with_detail(code).fixed_by(allow));
+            let denied = context
+                .denied
+                .get_or_init(|| Diagnostic::new(message).with_detail(code).fixed_by(allow));
             return DeliveryError::Untaken(denied.to_string());
         }
         RejectionKind::Settings => {
@@ -200,10 +291,14 @@ pub(crate) fn delivery_error(
                 "topic {topic} or one of its partitions does not exist and might have been deleted ({code})"
             ));
         }
-        RejectionKind::Transient => return DeliveryError::Other(format!("could not deliver an event to Kafka: {error}")),
+        RejectionKind::Transient => {
+            return DeliveryError::Other(format!("could not deliver an event to Kafka: {error}"));
+        }
     };
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let id = message.headers().and_then(|headers| headers.iter().next()?.value.map(text));
+    let id = message
+        .headers()
+        .and_then(|headers| headers.iter().next()?.value.map(text));
     DeliveryError::Rejected {
         size: fault == RejectionKind::Size,
         event_id: id.unwrap_or_default(),

@@ -10,7 +10,10 @@ pub(crate) const TOPIC_OPERATIONS: &[&str] = &["Write", "Describe", "DescribeCon
 /// administrator's credentials file.
 pub(crate) fn command(kafka: &KafkaConfig, program: &'static str) -> Command {
     let command = Command::new(program).option("--bootstrap-server", &kafka.brokers);
-    let protocol = kafka.properties.get("security.protocol").map(|protocol| protocol.to_lowercase());
+    let protocol = kafka
+        .properties
+        .get("security.protocol")
+        .map(|protocol| protocol.to_lowercase());
     match protocol.as_deref() {
         None | Some("plaintext") => command,
         Some(_) => command.flag("--command-config admin.properties"),
@@ -20,8 +23,13 @@ pub(crate) fn command(kafka: &KafkaConfig, program: &'static str) -> Command {
 /// Starts the `kafka-acls.sh` command that grants these operations, such as `Write`, to the
 /// worker's user. The caller appends the resource.
 pub(crate) fn allow(kafka: &KafkaConfig, operations: &[&str]) -> Command {
-    let user = kafka.properties.get("sasl.username").map_or("...", String::as_str);
+    let user = kafka
+        .properties
+        .get("sasl.username")
+        .map_or("...", String::as_str);
     let command = command(kafka, "kafka-acls.sh").flag("--add");
     let command = command.quoted_option("--allow-principal", &format!("User:{user}"));
-    operations.iter().fold(command, |command, operation| command.option("--operation", operation))
+    operations.iter().fold(command, |command, operation| {
+        command.option("--operation", operation)
+    })
 }

@@ -41,7 +41,12 @@ pub(crate) async fn wait_for_topic(kafka: &KafkaConfig, name: &str) -> Result<()
     loop {
         match preflight(kafka, vec![name.to_owned()]).await {
             Err(e) if e.kind == ErrorKind::Transient => {
-                let late = || format!("topic {name} was created but is not available yet: {}", e.cause());
+                let late = || {
+                    format!(
+                        "topic {name} was created but is not available yet: {}",
+                        e.cause()
+                    )
+                };
                 waiting.pause(Duration::from_millis(100), late).await?;
             }
             known => return known.map(drop),
@@ -51,13 +56,17 @@ pub(crate) async fn wait_for_topic(kafka: &KafkaConfig, name: &str) -> Result<()
 
 /// Checks that Kafka would create the dead-letter topic, without creating it.
 pub(crate) async fn validate_dead_letter_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
-    create(kafka, &dead_letter_topic(name), CreateMode::ValidateOnly).await?.map_err(|code| dead_letter_topic_rejected(name, code))
+    create(kafka, &dead_letter_topic(name), CreateMode::ValidateOnly)
+        .await?
+        .map_err(|code| dead_letter_topic_rejected(name, code))
 }
 
 /// Creates a topic with the partitions and settings of `kafka.new_topics`, if that is set. A
 /// rejection is a transient error.
 pub(crate) async fn create_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
-    let Some(topic) = configured_topic(kafka, name) else { return Ok(()) };
+    let Some(topic) = configured_topic(kafka, name) else {
+        return Ok(());
+    };
     match create(kafka, &topic, CreateMode::Create).await? {
         // Another worker may have created the topic in the meantime.
         Ok(()) | Err(RDKafkaErrorCode::TopicAlreadyExists) => {
@@ -72,8 +81,12 @@ pub(crate) async fn create_topic(kafka: &KafkaConfig, name: &str) -> Result<()> 
 /// Checks that Kafka would create the topic, without creating it. A rejection is a configuration
 /// error.
 pub(crate) async fn validate_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
-    let Some(topic) = configured_topic(kafka, name) else { return Ok(()) };
-    create(kafka, &topic, CreateMode::ValidateOnly).await?.map_err(|code| Error::usage(topic_rejected(name, code)))
+    let Some(topic) = configured_topic(kafka, name) else {
+        return Ok(());
+    };
+    create(kafka, &topic, CreateMode::ValidateOnly)
+        .await?
+        .map_err(|code| Error::usage(topic_rejected(name, code)))
 }
 
 /// Returns why an event for the missing topic `name` can never be published, if its name collides with an existing topic.
@@ -83,7 +96,10 @@ pub(crate) async fn collision(kafka: &KafkaConfig, name: &str) -> Option<String>
     }
     // The other topic may be hidden from this user. The name is legal, so the broker has no other reason to call it invalid.
     let topic = configured_topic(kafka, name).filter(|_| name.contains(['.', '_']))?;
-    let rejection = create(kafka, &topic, CreateMode::ValidateOnly).await.ok()?.err()?;
+    let rejection = create(kafka, &topic, CreateMode::ValidateOnly)
+        .await
+        .ok()?
+        .err()?;
     (rejection == RDKafkaErrorCode::InvalidTopic).then(|| collision::describe(name, None))
 }
 
@@ -91,38 +107,62 @@ pub(crate) async fn collision(kafka: &KafkaConfig, name: &str) -> Option<String>
 /// rows will determine.
 pub(crate) async fn validate_new_topics(kafka: &KafkaConfig) -> Result<()> {
     use RDKafkaErrorCode::{InvalidConfig, InvalidPartitions, InvalidReplicationFactor};
-    let Some(topic) = configured_topic(kafka, "outbox-tailer.trial") else { return Ok(()) };
+    let Some(topic) = configured_topic(kafka, "outbox-tailer.trial") else {
+        return Ok(());
+    };
     match create(kafka, &topic, CreateMode::ValidateOnly).await? {
         Err(code @ (InvalidConfig | InvalidPartitions | InvalidReplicationFactor)) => {
-            let cause = format!("Kafka rejects the creation of any topic with the configured settings: {code}");
-            Err(Error::usage(Diagnostic::new(cause).with_hint("correct kafka.new_topics")))
+            let cause = format!(
+                "Kafka rejects the creation of any topic with the configured settings: {code}"
+            );
+            Err(Error::usage(
+                Diagnostic::new(cause).with_hint("correct kafka.new_topics"),
+            ))
         }
         _ => Ok(()), // any other error concerns only the trial name
     }
 }
 
 fn dead_letter_topic(name: &str) -> NewTopic<'_> {
-    let retention = [("cleanup.policy", "delete"), ("retention.ms", "-1"), ("retention.bytes", "-1")];
-    let topic = NewTopic::new(name, 1, TopicReplication::Fixed(-1)).set("max.message.bytes", DEAD_LETTER_MAX_BYTES);
-    retention.iter().fold(topic, |topic, (key, value)| topic.set(key, value))
+    let retention = [
+        ("cleanup.policy", "delete"),
+        ("retention.ms", "-1"),
+        ("retention.bytes", "-1"),
+    ];
+    let topic = NewTopic::new(name, 1, TopicReplication::Fixed(-1))
+        .set("max.message.bytes", DEAD_LETTER_MAX_BYTES);
+    retention
+        .iter()
+        .fold(topic, |topic, (key, value)| topic.set(key, value))
 }
 
 fn configured_topic<'a>(kafka: &'a KafkaConfig, name: &'a str) -> Option<NewTopic<'a>> {
     let new = kafka.new_topics.as_ref()?;
-    let topic = NewTopic::new(name, new.partitions, TopicReplication::Fixed(new.replication_factor));
-    Some(new.settings.iter().fold(topic, |topic, (key, value)| topic.set(key, value)))
+    let topic = NewTopic::new(
+        name,
+        new.partitions,
+        TopicReplication::Fixed(new.replication_factor),
+    );
+    Some(
+        new.settings
+            .iter()
+            .fold(topic, |topic, (key, value)| topic.set(key, value)),
+    )
 }
 
 fn dead_letter_topic_rejected(name: &str, code: RDKafkaErrorCode) -> Error {
     let cause = format!("Kafka rejects the creation of dead-letter topic {name}: {code}");
-    Error::usage(Diagnostic::new(cause).with_hint("create the topic manually, with retention.ms=-1"))
+    Error::usage(
+        Diagnostic::new(cause).with_hint("create the topic manually, with retention.ms=-1"),
+    )
 }
 
 fn topic_rejected(name: &str, code: RDKafkaErrorCode) -> Diagnostic {
     let cause = format!("Kafka rejects the creation of topic {name}: {code}");
     if code == RDKafkaErrorCode::InvalidTopic {
-        return Diagnostic::new(cause)
-            .with_hint("check whether an existing topic has a name that differs only in '.' and '_'");
+        return Diagnostic::new(cause).with_hint(
+            "check whether an existing topic has a name that differs only in '.' and '_'",
+        );
     }
     Diagnostic::new(cause).with_hint("create the topic manually, or correct kafka.new_topics")
 }
@@ -142,16 +182,30 @@ async fn create(
 ) -> Result<std::result::Result<(), RDKafkaErrorCode>> {
     if kafka.tokens.is_some() {
         let why = "the Kafka admin client cannot use an OAuth token from a file or a command";
-        let cause = format!("topic {} cannot be created automatically: {why}", topic.name);
-        return Err(Error::transient(Diagnostic::new(cause).with_hint("create the topic manually")));
+        let cause = format!(
+            "topic {} cannot be created automatically: {why}",
+            topic.name
+        );
+        return Err(Error::transient(
+            Diagnostic::new(cause).with_hint("create the topic manually"),
+        ));
     }
     let admin = admin(kafka)?;
-    let options =
-        AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT)).validate_only(mode == CreateMode::ValidateOnly);
+    let options = AdminOptions::new()
+        .request_timeout(Some(REQUEST_TIMEOUT))
+        .validate_only(mode == CreateMode::ValidateOnly);
     let response = admin.create_topics([topic], &options).await;
     tokio::task::spawn_blocking(move || drop(admin)); // destroying a client blocks
-    let results = response
-        .map_err(|e| Error::transient(format!("no answer from Kafka to the request to create topic {}", topic.name)).with_source(e))?;
-    let answer = results.into_iter().next().ok_or_else(|| Error::bug("the CreateTopics response contains no result"))?;
+    let results = response.map_err(|e| {
+        Error::transient(format!(
+            "no answer from Kafka to the request to create topic {}",
+            topic.name
+        ))
+        .with_source(e)
+    })?;
+    let answer = results
+        .into_iter()
+        .next()
+        .ok_or_else(|| Error::bug("the CreateTopics response contains no result"))?;
     Ok(answer.map(drop).map_err(|(_, code)| code))
 }

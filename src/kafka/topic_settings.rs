@@ -34,6 +34,9 @@ impl TopicSettings {
     /// Returns the largest batch size that the topic accepts. A batch must also fit into one log
     /// segment.
     pub(crate) fn batch_bytes(&self) -> Option<usize> {
-        self.max_message_bytes.map(|bytes| self.segment_bytes.map_or(bytes, |segment| segment.min(bytes)))
+        self.max_message_bytes.map(|bytes| {
+            self.segment_bytes
+                .map_or(bytes, |segment| segment.min(bytes))
+        })
     }
 }

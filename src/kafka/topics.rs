@@ -10,9 +10,9 @@ use rdkafka::client::{Client, DefaultClientContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::metadata::MetadataTopic;
 
-use super::client::{admin, with_properties};
 use super::broker_errors::BrokerErrors;
-use super::polled_producer::{ReportQueue, PolledProducer};
+use super::client::{admin, with_properties};
+use super::polled_producer::{PolledProducer, ReportQueue};
 use super::tools;
 use super::topic_settings::TopicSettings;
 use crate::config::KafkaConfig;
@@ -60,7 +60,10 @@ pub(crate) async fn preflight_within(
 }
 
 /// Works like [`preflight`], but omits the topics that do not exist instead of failing.
-pub(crate) async fn existing_topics(kafka: &KafkaConfig, topics: Vec<String>) -> Result<ClusterMetadata> {
+pub(crate) async fn existing_topics(
+    kafka: &KafkaConfig,
+    topics: Vec<String>,
+) -> Result<ClusterMetadata> {
     fetch_with_new_client(REQUEST_TIMEOUT, kafka, topics, OnMissingTopic::Omit).await
 }
 
@@ -71,7 +74,8 @@ async fn fetch_with_new_client(
     missing: OnMissingTopic,
 ) -> Result<ClusterMetadata> {
     let client = PolledProducer::start(&with_properties(kafka)?, kafka, &ReportQueue::new(kafka))?;
-    let (client, facts, _) = fetch_cluster_metadata(client, None, kafka, topics, request_timeout, missing).await?;
+    let (client, facts, _) =
+        fetch_cluster_metadata(client, None, kafka, topics, request_timeout, missing).await?;
     tokio::task::spawn_blocking(move || drop(client));
     Ok(facts)
 }
@@ -93,23 +97,40 @@ pub(super) async fn fetch_cluster_metadata(
     mut topics: Vec<String>,
     request_timeout: Duration,
     missing: OnMissingTopic,
-) -> Result<(Arc<PolledProducer>, ClusterMetadata, BTreeMap<String, TopicSettings>)> {
+) -> Result<(
+    Arc<PolledProducer>,
+    ClusterMetadata,
+    BTreeMap<String, TopicSettings>,
+)> {
     // Tables may share a topic, and brokers reject a request that names one twice.
     topics.sort_unstable();
     topics.dedup();
     let names = topics.clone();
     let remedies = TopicHints::of(kafka);
     let asked = tokio::task::spawn_blocking(move || {
-        let answer = fetch_partition_counts(client.client(), client.broker_errors(), &names, request_timeout, missing, &remedies);
+        let answer = fetch_partition_counts(
+            client.client(),
+            client.broker_errors(),
+            &names,
+            request_timeout,
+            missing,
+            &remedies,
+        );
         answer.map(|answer| (client, answer))
     });
     let timed_out = |_| Error::transient(format!("no answer from Kafka at {}", kafka.brokers));
     let asked = async {
-        let asked = tokio::time::timeout(PREFLIGHT_TIMEOUT, asked).await.map_err(timed_out)?;
+        let asked = tokio::time::timeout(PREFLIGHT_TIMEOUT, asked)
+            .await
+            .map_err(timed_out)?;
         asked.map_err(|e| Error::bug("the task that reads Kafka metadata failed").with_source(e))?
     };
     let settings = async {
-        if kafka.brokers_report_limits { describe(kafka, admin, &topics).await } else { Ok(BTreeMap::new()) }
+        if kafka.brokers_report_limits {
+            describe(kafka, admin, &topics).await
+        } else {
+            Ok(BTreeMap::new())
+        }
     };
     let (asked, settings) = tokio::join!(asked, settings);
     // A metadata error is reported first, because it is more informative than a failed
@@ -119,9 +140,20 @@ pub(super) async fn fetch_cluster_metadata(
     settings.retain(|topic, _| partitions.contains_key(topic));
     let settings = readable_settings(settings);
     let facts = |(name, partitions): (String, i32)| {
-        let max_message_bytes = settings.get(&name).and_then(|settings| settings.max_message_bytes);
-        let keeps_middle = settings.get(&name).is_some_and(|settings| settings.is_uncompacted);
-        (name, TopicDescription { partitions, max_message_bytes, is_uncompacted: keeps_middle })
+        let max_message_bytes = settings
+            .get(&name)
+            .and_then(|settings| settings.max_message_bytes);
+        let keeps_middle = settings
+            .get(&name)
+            .is_some_and(|settings| settings.is_uncompacted);
+        (
+            name,
+            TopicDescription {
+                partitions,
+                max_message_bytes,
+                is_uncompacted: keeps_middle,
+            },
+        )
     };
     let topics = partitions.into_iter().map(facts).collect();
     Ok((client, ClusterMetadata { cluster, topics }, settings))
@@ -145,7 +177,10 @@ impl TopicHints {
 
 /// Returns the refusal for a topic that has fewer partitions than the partitioner's recorded count.
 pub(crate) fn fewer_partitions(topic: &str, found: i32, recorded: i32) -> Error {
-    let fewer = format!("topic {topic} has {} instead of the recorded {recorded}", counted(found, "partition"));
+    let fewer = format!(
+        "topic {topic} has {} instead of the recorded {recorded}",
+        counted(found, "partition")
+    );
     kafka_changed(Diagnostic::new(fewer).with_detail("the topic might have been recreated"))
 }
 
@@ -159,7 +194,11 @@ fn kafka_changed(change: Diagnostic) -> Error {
 pub(crate) fn no_answer(errors: &BrokerErrors, has_metadata: bool) -> Error {
     let cause = errors.cause(has_metadata);
     let message = format!("no answer from Kafka at {}", errors.brokers);
-    Error::transient(Diagnostic::new(message).with_detail(cause.description).with_hint(cause.hint))
+    Error::transient(
+        Diagnostic::new(message)
+            .with_detail(cause.description)
+            .with_hint(cause.hint),
+    )
 }
 
 fn fetch_partition_counts<C: ClientContext>(
@@ -176,30 +215,51 @@ fn fetch_partition_counts<C: ClientContext>(
         ping(client, errors, request_timeout)?;
     }
     for topic in topics {
-        let count = partitions_of(client, errors, topic, &mut leaders, request_timeout, remedies)?;
+        let count = partitions_of(
+            client,
+            errors,
+            topic,
+            &mut leaders,
+            request_timeout,
+            remedies,
+        )?;
         if count.is_none() && missing == OnMissingTopic::Omit {
             continue;
         }
         let missing = || {
-            let missing =
-                Diagnostic::new(format!("topic {topic} does not exist on Kafka at {}", errors.brokers));
+            let missing = Diagnostic::new(format!(
+                "topic {topic} does not exist on Kafka at {}",
+                errors.brokers
+            ));
             Error::transient(if remedies.init_creates {
                 missing
                     .with_hint("run `outbox-tailer init` to create it with the settings in kafka.new_topics")
                     .suggesting(Command::tailer("init"))
             } else {
-                missing.with_hint("create the topic; it is created automatically only if kafka.new_topics is set")
+                missing.with_hint(
+                    "create the topic; it is created automatically only if kafka.new_topics is set",
+                )
             })
         };
         partitions.insert(topic.clone(), count.ok_or_else(missing)?);
     }
     // The cluster id arrives with the topic metadata, so a retry would not yield one.
-    Ok((client.fetch_cluster_id(request_timeout).unwrap_or_default(), partitions))
+    Ok((
+        client.fetch_cluster_id(request_timeout).unwrap_or_default(),
+        partitions,
+    ))
 }
 
 /// Checks that some broker answers a metadata request, for callers that have no topic to ask about.
-pub(super) fn ping<C: ClientContext>(client: &Client<C>, errors: &BrokerErrors, timeout: Duration) -> Result<()> {
-    client.fetch_metadata(None, timeout).map(drop).map_err(|_| no_answer(errors, false))
+pub(super) fn ping<C: ClientContext>(
+    client: &Client<C>,
+    errors: &BrokerErrors,
+    timeout: Duration,
+) -> Result<()> {
+    client
+        .fetch_metadata(None, timeout)
+        .map(drop)
+        .map_err(|_| no_answer(errors, false))
 }
 
 /// Returns a topic's partition count, or `None` if it does not exist. `leaders` collects the
@@ -212,24 +272,34 @@ fn partitions_of<C: ClientContext>(
     request_timeout: Duration,
     remedies: &TopicHints,
 ) -> Result<Option<i32>> {
-    let metadata = client.fetch_metadata(Some(topic), request_timeout).map_err(|_| no_answer(errors, false))?;
+    let metadata = client
+        .fetch_metadata(Some(topic), request_timeout)
+        .map_err(|_| no_answer(errors, false))?;
     let found = metadata.topics().iter().find(|t| t.name() == topic);
-    match (found, found.and_then(|t| t.error()).map(RDKafkaErrorCode::from)) {
+    match (
+        found,
+        found.and_then(|t| t.error()).map(RDKafkaErrorCode::from),
+    ) {
         (Some(found), None) if !found.partitions().is_empty() => {
             if has_unreachable_leader(client, found, leaders, request_timeout) {
                 return Err(no_answer(errors, true));
             }
-            Ok(Some(i32::try_from(found.partitions().len()).unwrap_or(i32::MAX)))
+            Ok(Some(
+                i32::try_from(found.partitions().len()).unwrap_or(i32::MAX),
+            ))
         }
         (_, Some(RDKafkaErrorCode::TopicAuthorizationFailed)) => {
-            let message =
-                format!("this Kafka user is not authorized to describe topic {topic} (the Describe and Write ACLs are required)");
+            let message = format!(
+                "this Kafka user is not authorized to describe topic {topic} (the Describe and Write ACLs are required)"
+            );
             Err(Error::transient(
                 Diagnostic::new(message).fixed_by(remedies.grant.clone().option("--topic", topic)),
             ))
         }
         (_, Some(error)) if error != RDKafkaErrorCode::UnknownTopicOrPartition => {
-            Err(Error::transient(format!("could not read the metadata of topic {topic}: {error}")))
+            Err(Error::transient(format!(
+                "could not read the metadata of topic {topic}: {error}"
+            )))
         }
         _ => Ok(None),
     }
@@ -242,12 +312,21 @@ pub(crate) async fn exists(kafka: &KafkaConfig, topic: &str) -> Result<bool> {
     let remedies = TopicHints::of(kafka);
     let mut leaders = BTreeSet::new();
     let asked = tokio::task::spawn_blocking(move || {
-        let found =
-            partitions_of(client.client(), client.broker_errors(), &topic, &mut leaders, REQUEST_TIMEOUT, &remedies);
+        let found = partitions_of(
+            client.client(),
+            client.broker_errors(),
+            &topic,
+            &mut leaders,
+            REQUEST_TIMEOUT,
+            &remedies,
+        );
         tokio::task::spawn_blocking(move || drop(client)); // destroying a client blocks
         found
     });
-    Ok(asked.await.map_err(|e| Error::bug("the task that reads topic metadata failed").with_source(e))??.is_some())
+    Ok(asked
+        .await
+        .map_err(|e| Error::bug("the task that reads topic metadata failed").with_source(e))??
+        .is_some())
 }
 
 /// Returns whether a leader of one of the topic's partitions is unreachable. The bootstrap server
@@ -263,8 +342,13 @@ pub(crate) fn has_unreachable_leader<C: ClientContext>(
     topic.partitions().iter().any(|partition| {
         let is_new = partition.leader() >= 0 && probed.insert(partition.leader());
         let ends = is_new.then(|| client.fetch_watermarks(topic.name(), partition.id(), timeout));
-        let code = ends.and_then(Result::err).and_then(|e: KafkaError| e.rdkafka_error_code());
-        matches!(code, Some(AllBrokersDown | BrokerTransportFailure | OperationTimedOut | Resolve))
+        let code = ends
+            .and_then(Result::err)
+            .and_then(|e: KafkaError| e.rdkafka_error_code());
+        matches!(
+            code,
+            Some(AllBrokersDown | BrokerTransportFailure | OperationTimedOut | Resolve)
+        )
     })
 }
 
@@ -286,7 +370,8 @@ fn readable_settings(described: DescribeConfigsResults) -> BTreeMap<String, Topi
 
 /// The DescribeConfigs result of each topic. `None` means that the user lacks the DescribeConfigs
 /// ACL.
-type DescribeConfigsResults = BTreeMap<String, std::result::Result<Option<TopicSettings>, RDKafkaErrorCode>>;
+type DescribeConfigsResults =
+    BTreeMap<String, std::result::Result<Option<TopicSettings>, RDKafkaErrorCode>>;
 
 /// Fetches the settings of each topic. Returns a transient error if the broker does not answer,
 /// because without the limits a batch of small records could exceed what the topic accepts.
@@ -295,11 +380,15 @@ async fn describe(
     connected: Option<&AdminClient<DefaultClientContext>>,
     topics: &[String],
 ) -> Result<DescribeConfigsResults> {
-    let resources: Vec<ResourceSpecifier<'_>> = topics.iter().map(|t| ResourceSpecifier::Topic(t)).collect();
+    let resources: Vec<ResourceSpecifier<'_>> =
+        topics.iter().map(|t| ResourceSpecifier::Topic(t)).collect();
     let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
     let failed = |e| {
-        Error::transient(format!("no answer from Kafka at {} to the request for the topics' size limits", kafka.brokers))
-            .with_source(e)
+        Error::transient(format!(
+            "no answer from Kafka at {} to the request for the topics' size limits",
+            kafka.brokers
+        ))
+        .with_source(e)
     };
     // The admin client cannot use an OAuth token from a file or a command: see `admin`.
     if kafka.tokens.is_some() || topics.is_empty() {
@@ -333,7 +422,9 @@ pub(crate) fn check_partition_counts(
         && is_other_cluster(cluster, &now.cluster)
     {
         let found = quote::text(&now.cluster);
-        let changed = format!("the brokers belong to Kafka cluster {found}, but earlier events were published to cluster {cluster}");
+        let changed = format!(
+            "the brokers belong to Kafka cluster {found}, but earlier events were published to cluster {cluster}"
+        );
         return Err(kafka_changed(changed.into()));
     }
     let mut placement = BTreeMap::new();
@@ -371,9 +462,19 @@ mod tests {
 
     #[test]
     fn a_cluster_without_an_id_is_not_compared() {
-        let now = |cluster: &str| ClusterMetadata { cluster: cluster.to_owned(), topics: BTreeMap::new() };
-        let passes = |recorded, cluster| check_partition_counts(recorded, &BTreeMap::new(), &now(cluster)).is_ok();
-        assert!(passes(Some("a"), "") && passes(Some(""), "a") && passes(None, "") && passes(Some("a"), "a"));
+        let now = |cluster: &str| ClusterMetadata {
+            cluster: cluster.to_owned(),
+            topics: BTreeMap::new(),
+        };
+        let passes = |recorded, cluster| {
+            check_partition_counts(recorded, &BTreeMap::new(), &now(cluster)).is_ok()
+        };
+        assert!(
+            passes(Some("a"), "")
+                && passes(Some(""), "a")
+                && passes(None, "")
+                && passes(Some("a"), "a")
+        );
         assert!(!passes(Some("a"), "b"));
     }
 }

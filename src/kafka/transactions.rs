@@ -11,8 +11,8 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::{BaseRecord, Producer as _};
 use tokio::sync::oneshot;
 
-use super::producer::Producer;
 use super::polled_producer::{NO_EVENT, PolledProducer};
+use super::producer::Producer;
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
@@ -53,7 +53,11 @@ impl<T> PendingCommit<T> {
     /// Waits for the result. After an error, it is unknown whether the transaction was committed.
     /// Cancel-safe.
     pub(crate) async fn done(&mut self) -> Result<T> {
-        (&mut self.done).await.unwrap_or_else(|_| Err(Error::bug("the Kafka transaction task ended without a result")))
+        (&mut self.done).await.unwrap_or_else(|_| {
+            Err(Error::bug(
+                "the Kafka transaction task ended without a result",
+            ))
+        })
     }
 }
 
@@ -69,10 +73,15 @@ impl Producer {
         self.in_thread(|producer, wanted| {
             while let Err(e) = producer.inner.init_transactions(CALL_TIMEOUT) {
                 if !is_retriable(&e) {
-                    return Err(failed("could not fence the previous transactional Kafka producer", &e));
+                    return Err(failed(
+                        "could not fence the previous transactional Kafka producer",
+                        &e,
+                    ));
                 }
                 if !wanted.load(Ordering::Relaxed) {
-                    return Err(Error::transient("the initialization of Kafka transactions was cancelled"));
+                    return Err(Error::transient(
+                        "the initialization of Kafka transactions was cancelled",
+                    ));
                 }
             }
             begin(producer)
@@ -93,9 +102,13 @@ impl Producer {
                     .key(key.as_bytes())
                     .payload(value);
                 let sent = producer.send(record);
-                sent.map_err(|(e, _)| failed(&format!("could not write to witness topic {topic}"), &e))?;
+                sent.map_err(|(e, _)| {
+                    failed(&format!("could not write to witness topic {topic}"), &e)
+                })?;
             }
-            wait_for(wanted, || (producer.inner.in_flight_count() <= 0).then_some(()))?;
+            wait_for(wanted, || {
+                (producer.inner.in_flight_count() <= 0).then_some(())
+            })?;
             if let Some(why) = producer.queue().without_offset.get() {
                 return Err(Error::transient(why.clone()));
             }
@@ -105,7 +118,9 @@ impl Producer {
                     return Err(failed("could not commit the Kafka transaction", &e));
                 }
                 if !wanted.load(Ordering::Relaxed) {
-                    return Err(Error::transient("the commit of the Kafka transaction was cancelled"));
+                    return Err(Error::transient(
+                        "the commit of the Kafka transaction was cancelled",
+                    ));
                 }
             }
             let ended = Instant::now();
@@ -173,11 +188,16 @@ fn wait_for<T>(wanted: &AtomicBool, condition: impl Fn() -> Option<T>) -> Result
             (began.elapsed() / 8).clamp(Duration::from_micros(100), Duration::from_millis(20)),
         );
     }
-    Err(Error::transient("the commit of the Kafka transaction was cancelled"))
+    Err(Error::transient(
+        "the commit of the Kafka transaction was cancelled",
+    ))
 }
 
 fn begin(producer: &PolledProducer) -> Result<()> {
-    producer.inner.begin_transaction().map_err(|e| failed("could not begin a Kafka transaction", &e))
+    producer
+        .inner
+        .begin_transaction()
+        .map_err(|e| failed("could not begin a Kafka transaction", &e))
 }
 
 /// Returns whether to retry the call, which then resumes the same operation (librdkafka,
@@ -199,7 +219,9 @@ fn failed(what: &str, e: &KafkaError) -> Error {
         Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => Error::transient(
             Diagnostic::new(what)
                 .with_detail("this Kafka user is not authorized to use the transactional.id")
-                .with_hint("grant the Write and Describe ACLs on the TransactionalId prefix outbox-tailer"),
+                .with_hint(
+                    "grant the Write and Describe ACLs on the TransactionalId prefix outbox-tailer",
+                ),
         ),
         Some(
             RDKafkaErrorCode::ProducerFenced

@@ -16,9 +16,9 @@ use crate::config::Config;
 
 pub(crate) use read::{read, read_final, read_value};
 pub use record::{WitnessRecord, newer_record};
-pub(crate) use topic::{prepare, creation_error, validate_creation};
+pub(crate) use topic::{creation_error, prepare, validate_creation};
 pub(crate) use write::write_once;
-pub use write::{WitnessWriter, WitnessSink};
+pub use write::{WitnessSink, WitnessWriter};
 
 /// Records in the witness record of the sealed server, `sealed_at`, that streaming has moved to the
 /// server `here`. Errors are ignored, because the entry serves only to detect a later operator
@@ -27,7 +27,11 @@ pub(crate) async fn record_move(config: &Config, sealed_at: &str, here: &str, ep
     if sealed_at != here
         && let Ok(Some(witness)) = read(config, sealed_at).await
     {
-        let moved = WitnessRecord { epoch, moved_to: Some(here.to_owned()), ..witness };
+        let moved = WitnessRecord {
+            epoch,
+            moved_to: Some(here.to_owned()),
+            ..witness
+        };
         let _ = write_once(config, &moved).await;
     }
 }

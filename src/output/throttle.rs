@@ -13,13 +13,17 @@ pub(crate) struct Throttle {
 impl Throttle {
     /// Starts as if a line about `subject` had just been logged.
     pub(crate) fn after(subject: &str) -> Self {
-        Throttle { last: Some((Instant::now(), subject.to_owned())) }
+        Throttle {
+            last: Some((Instant::now(), subject.to_owned())),
+        }
     }
 
     /// Returns whether to log a line about `subject` now. A constant subject limits all lines to one a minute.
     pub(crate) fn allows(&mut self, subject: &str) -> bool {
-        let is_due =
-            self.last.as_ref().is_none_or(|(at, last)| last != subject || at.elapsed() >= REPEAT_AFTER);
+        let is_due = self
+            .last
+            .as_ref()
+            .is_none_or(|(at, last)| last != subject || at.elapsed() >= REPEAT_AFTER);
         if is_due {
             *self = Throttle::after(subject);
         }

@@ -17,7 +17,11 @@ pub(crate) struct Waiter {
 impl Waiter {
     pub(crate) fn new(limit: Duration) -> Self {
         let began = Instant::now();
-        Waiter { began, until: began.checked_add(limit), last_subject: None }
+        Waiter {
+            began,
+            until: began.checked_add(limit),
+            last_subject: None,
+        }
     }
 
     pub(crate) fn without_timeout() -> Self {
@@ -43,7 +47,11 @@ impl Waiter {
 
     /// Sleeps until the next poll, or returns a transient error with the given text after the
     /// timeout.
-    pub(crate) async fn pause(&self, pause: Duration, given_up: impl FnOnce() -> String) -> Result<()> {
+    pub(crate) async fn pause(
+        &self,
+        pause: Duration,
+        given_up: impl FnOnce() -> String,
+    ) -> Result<()> {
         if self.has_timed_out() {
             return Err(Error::transient(given_up()));
         }
@@ -58,10 +66,18 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_fails_at_the_timeout_and_not_before() {
-        let given_up = Waiter::new(Duration::ZERO).pause(Duration::MAX, || "timed out".to_owned()).await;
+        let given_up = Waiter::new(Duration::ZERO)
+            .pause(Duration::MAX, || "timed out".to_owned())
+            .await;
         assert_eq!(given_up.unwrap_err().line(), "timed out");
         let waiting = Waiter::without_timeout();
-        waiting.pause(Duration::from_millis(1), || "for ever is over".to_owned()).await.unwrap();
-        assert!(waiting.needs_note(Duration::from_millis(1)) && !waiting.needs_note(Duration::from_secs(3600)));
+        waiting
+            .pause(Duration::from_millis(1), || "for ever is over".to_owned())
+            .await
+            .unwrap();
+        assert!(
+            waiting.needs_note(Duration::from_millis(1))
+                && !waiting.needs_note(Duration::from_secs(3600))
+        );
     }
 }

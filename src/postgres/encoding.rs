@@ -25,7 +25,9 @@ pub(crate) const AS_STORED_SQL: &str = "SELECT set_config('client_encoding', 'SQ
 
 /// Returns whether the server failed to convert a value to UTF-8.
 pub(crate) fn is_untranslatable(error: &Error) -> bool {
-    error.sqlstate().is_some_and(|code| NO_SUCH_CHARACTER.contains(&code))
+    error
+        .sqlstate()
+        .is_some_and(|code| NO_SUCH_CHARACTER.contains(&code))
 }
 
 /// Converts values from the database encoding to UTF-8.
@@ -39,8 +41,13 @@ impl Utf8Converter {
     /// Connects and returns a converter, or `None` if the database uses UTF-8.
     pub(crate) async fn of(settings: &PostgresConfig) -> Result<Option<Self>> {
         let sql = postgres::connect(settings).await?;
-        let row = sql.client.query_one("SELECT current_setting('server_encoding')", &[]).await;
-        let name: String = row.map_err(|e| sql_error("could not read the database encoding", e))?.get(0);
+        let row = sql
+            .client
+            .query_one("SELECT current_setting('server_encoding')", &[])
+            .await;
+        let name: String = row
+            .map_err(|e| sql_error("could not read the database encoding", e))?
+            .get(0);
         Ok((name != "UTF8").then_some(Utf8Converter { name, sql }))
     }
 
@@ -51,7 +58,10 @@ impl Utf8Converter {
     /// Turns off encoding conversion for a replication session, from its next command on.
     pub(crate) async fn disable_conversion(session: &mut ReplicationSession) -> Result<()> {
         session
-            .query("could not set client_encoding to SQL_ASCII", "SET client_encoding = 'SQL_ASCII'")
+            .query(
+                "could not set client_encoding to SQL_ASCII",
+                "SET client_encoding = 'SQL_ASCII'",
+            )
             .await
             .map(drop)
     }
@@ -88,9 +98,19 @@ impl Utf8Converter {
             return Ok(std::str::from_utf8(stored).ok().map(str::to_owned));
         }
         let convert = "SELECT convert_from($1, $2)";
-        match self.sql.client.query_one(convert, &[&stored, &self.name]).await {
+        match self
+            .sql
+            .client
+            .query_one(convert, &[&stored, &self.name])
+            .await
+        {
             Ok(row) => Ok(Some(row.get(0))),
-            Err(e) if e.code().is_some_and(|code| NO_SUCH_CHARACTER.contains(&code.code())) => Ok(None),
+            Err(e)
+                if e.code()
+                    .is_some_and(|code| NO_SUCH_CHARACTER.contains(&code.code())) =>
+            {
+                Ok(None)
+            }
             Err(e) => Err(sql_error("could not convert a value to UTF-8", e)),
         }
     }

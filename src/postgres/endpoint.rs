@@ -39,7 +39,14 @@ pub(crate) const AFTER_LOGIN: &str =
 /// Returns the startup options for an SQL session or a walsender.
 pub(crate) fn options(settings: &PostgresConfig, walsender: bool) -> String {
     let given = settings.url.get_options().unwrap_or_default();
-    format!("{given} {PINNED_OPTIONS} {}", if walsender { STREAM_OPTIONS } else { SQL_OPTIONS })
+    format!(
+        "{given} {PINNED_OPTIONS} {}",
+        if walsender {
+            STREAM_OPTIONS
+        } else {
+            SQL_OPTIONS
+        }
+    )
 }
 
 /// One of the configured PostgreSQL hosts, with its port.
@@ -103,5 +110,6 @@ pub(crate) fn endpoints(settings: &PostgresConfig) -> Vec<Endpoint> {
 /// Returns whether to retry a rejected login without TLS. `pg_hba.conf` might allow only
 /// unencrypted connections, and libpq retries likewise with `sslmode=prefer`.
 pub(crate) fn should_retry_without_tls(mode: TlsMode, e: &Error) -> bool {
-    mode == TlsMode::Prefer && e.sqlstate() == Some(SqlState::INVALID_AUTHORIZATION_SPECIFICATION.code())
+    mode == TlsMode::Prefer
+        && e.sqlstate() == Some(SqlState::INVALID_AUTHORIZATION_SPECIFICATION.code())
 }

@@ -13,7 +13,13 @@ pub(crate) fn login_kind(code: &str, message: &str) -> ErrorKind {
         "0A000" | "22023" => ErrorKind::Usage,
         // protocol_violation. PgBouncer uses this code for every rejection, including transient
         // ones (`disconnect_client` in its source).
-        "08P01" if TRANSIENT_POOLER_ERRORS.iter().any(|text| message.contains(text)) => ErrorKind::Transient,
+        "08P01"
+            if TRANSIENT_POOLER_ERRORS
+                .iter()
+                .any(|text| message.contains(text)) =>
+        {
+            ErrorKind::Transient
+        }
         "08P01" => ErrorKind::Usage,
         code => sqlstate_kind(code),
     }
@@ -44,20 +50,27 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
         }
         None => ErrorKind::Transient,
     };
-    let with_hint = |problem: Diagnostic| match e.code().map(SqlState::code) {
+    let with_hint = |problem: Diagnostic| {
+        match e.code().map(SqlState::code) {
         Some("42501") => problem
             .with_hint("grant the missing privileges, which `outbox-tailer check --for COMMAND` lists, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner"),
         Some("42P01" | "3F000") => problem
             .with_hint("check that this database has been set up, by `outbox-tailer init` or, when migrating from a poller, by `outbox-tailer cutover`"),
         _ => problem,
+    }
     };
     let detail = e.as_db_error().map(|db| {
         let detail = db.detail().map_or(String::new(), |d| format!(" ({d})"));
-        server_text(&format!("{}{detail} (SQLSTATE {})", db.message(), db.code().code()))
+        server_text(&format!(
+            "{}{detail} (SQLSTATE {})",
+            db.message(),
+            db.code().code()
+        ))
     });
     match (detail, e.code()) {
         (Some(detail), Some(code)) => {
-            Error::new(kind, with_hint(Diagnostic::new(what).with_detail(detail))).with_sqlstate(code.code())
+            Error::new(kind, with_hint(Diagnostic::new(what).with_detail(detail)))
+                .with_sqlstate(code.code())
         }
         _ => Error::new(kind, what).with_source(e),
     }
@@ -65,7 +78,14 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
 
 /// Puts a server's message, which may quote row data, on one line and escapes it.
 pub(crate) fn server_text(message: &str) -> String {
-    quote::text(&message.lines().map(str::trim).collect::<Vec<_>>().join("; ")).into_owned()
+    quote::text(
+        &message
+            .lines()
+            .map(str::trim)
+            .collect::<Vec<_>>()
+            .join("; "),
+    )
+    .into_owned()
 }
 
 /// Classifies a SQLSTATE (PostgreSQL manual, appendix A).
@@ -74,9 +94,8 @@ pub(crate) fn sqlstate_kind(code: &str) -> ErrorKind {
         // invalid_authorization, invalid_password, invalid_catalog_name, insufficient_privilege,
         // undefined_table, undefined_column, undefined_function, invalid_schema_name,
         // undefined_object, syntax_error
-        "28000" | "28P01" | "3D000" | "42501" | "42P01" | "42703" | "42883" | "3F000" | "42704" | "42601" => {
-            ErrorKind::Usage
-        }
+        "28000" | "28P01" | "3D000" | "42501" | "42P01" | "42703" | "42883" | "3F000" | "42704"
+        | "42601" => ErrorKind::Usage,
         _ => ErrorKind::Transient,
     }
 }

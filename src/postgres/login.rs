@@ -57,16 +57,30 @@ pub(super) async fn attempt<T>(
     let retry_at = || Instant::now() + RETRY_INTERVAL * hosts;
     if let Some(last) = rejections().as_mut().and_then(|all| all.get_mut(&key)) {
         if Instant::now() < last.retry_at {
-            return Err(error(last.kind, last.line.clone(), last.sqlstate.as_deref()));
+            return Err(error(
+                last.kind,
+                last.line.clone(),
+                last.sqlstate.as_deref(),
+            ));
         }
         last.retry_at = retry_at(); // no other task tries during this attempt
     }
-    let result = login.await.map_err(|e| mention_empty_password_file(settings, e));
+    let result = login
+        .await
+        .map_err(|e| mention_empty_password_file(settings, e));
     if let Some(all) = rejections().as_mut() {
         match &result {
             Err(e) if is_rejection(e) => {
                 let sqlstate = e.sqlstate().map(str::to_owned);
-                all.insert(key, Rejection { kind: e.kind, line: e.line(), sqlstate, retry_at: retry_at() })
+                all.insert(
+                    key,
+                    Rejection {
+                        kind: e.kind,
+                        line: e.line(),
+                        sqlstate,
+                        retry_at: retry_at(),
+                    },
+                )
             }
             _ => all.remove(&key),
         };
@@ -77,7 +91,10 @@ pub(super) async fn attempt<T>(
 /// Returns whether a server that is running has rejected this login. One that is down or starting is retried quickly.
 fn is_rejection(e: &Error) -> bool {
     // The second is the code of "database is not currently accepting connections" (`CheckMyDatabase` in postinit.c).
-    let codes = [SqlState::TOO_MANY_CONNECTIONS, SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE];
+    let codes = [
+        SqlState::TOO_MANY_CONNECTIONS,
+        SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
+    ];
     e.kind == ErrorKind::Usage || codes.iter().any(|code| e.sqlstate() == Some(code.code()))
 }
 
@@ -89,7 +106,9 @@ fn mention_empty_password_file(settings: &PostgresConfig, e: Error) -> Error {
     if e.kind != ErrorKind::Usage || !e.sqlstate().is_some_and(is_authentication) {
         return e;
     }
-    let Some(file) = settings.empty_password_file() else { return e };
+    let Some(file) = settings.empty_password_file() else {
+        return e;
+    };
     let line = format!(
         "{}; postgres.password_file {} is empty, so write the password into it",
         e.line(),
@@ -99,5 +118,7 @@ fn mention_empty_password_file(settings: &PostgresConfig, e: Error) -> Error {
 }
 
 fn error(kind: ErrorKind, line: String, sqlstate: Option<&str>) -> Error {
-    sqlstate.into_iter().fold(Error::new(kind, line), Error::with_sqlstate)
+    sqlstate
+        .into_iter()
+        .fold(Error::new(kind, line), Error::with_sqlstate)
 }

@@ -31,7 +31,9 @@ use crate::core::start_check::System;
 use crate::error::{Error, Result};
 use crate::postgres::login::{self, SessionKind};
 use crate::postgres::socket::Socket;
-use crate::postgres::{AFTER_LOGIN, APPLICATION_NAME, Endpoint, login_kind, options, should_retry_without_tls};
+use crate::postgres::{
+    AFTER_LOGIN, APPLICATION_NAME, Endpoint, login_kind, options, should_retry_without_tls,
+};
 
 pub(crate) use stream::{Preamble, ReplicationStream};
 pub use stream::{StreamMessage, take};
@@ -79,7 +81,11 @@ impl ReplicationSession {
         }
     }
 
-    async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsMode) -> Result<Self> {
+    async fn connect_with(
+        settings: &PostgresConfig,
+        endpoint: &Endpoint,
+        mode: TlsMode,
+    ) -> Result<Self> {
         let limit = settings.connect_timeout;
         let opening = async {
             let socket = Socket::open(settings, endpoint, mode).await?;
@@ -91,7 +97,9 @@ impl ReplicationSession {
                 backend_pid: 0,
             };
             session.start_up(settings).await?;
-            session.query("could not apply the session settings", AFTER_LOGIN).await?;
+            session
+                .query("could not apply the session settings", AFTER_LOGIN)
+                .await?;
             Ok(session)
         };
         timeout(limit, opening).await.map_err(|_| {
@@ -114,23 +122,32 @@ impl ReplicationSession {
             ("application_name", APPLICATION_NAME),
             ("options", options.as_str()),
         ];
-        self.write(|out| frontend::startup_message(parameters, out)).await?;
+        self.write(|out| frontend::startup_message(parameters, out))
+            .await?;
         let password = settings.password()?;
         let mut login = AuthState::Started;
         loop {
             let (tag, body) = self.message().await?;
             match tag {
-                b'R' => self.authenticate(settings, &body, user, password.as_deref(), &mut login).await?,
+                b'R' => {
+                    self.authenticate(settings, &body, user, password.as_deref(), &mut login)
+                        .await?
+                }
                 b'E' => {
                     let fields = ErrorFields::parse(&body);
                     let code = fields.code.as_deref().unwrap_or_default();
-                    let mut error = self.error_response("rejected the replication connection", &body);
+                    let mut error =
+                        self.error_response("rejected the replication connection", &body);
                     error.kind = login_kind(code, fields.message.as_deref().unwrap_or_default());
                     return Err(error);
                 }
                 b'K' => self.backend_pid = (&body[..]).try_get_i32().unwrap_or_default(),
                 b'Z' if matches!(login, AuthState::Accepted) => return Ok(()),
-                b'Z' => return Err(self.protocol_error("it reported ready before authentication had finished")),
+                b'Z' => {
+                    return Err(
+                        self.protocol_error("it reported ready before authentication had finished")
+                    );
+                }
                 _ => {} // parameters, notices
             }
         }
@@ -144,17 +161,34 @@ impl ReplicationSession {
         password: Option<&[u8]>,
         login: &mut AuthState,
     ) -> Result<()> {
-        let (kind, data) = parse_auth_request(body).map_err(|e| self.protocol_error(&e.to_string()))?;
+        let (kind, data) =
+            parse_auth_request(body).map_err(|e| self.protocol_error(&e.to_string()))?;
         let endpoint = self.endpoint.to_string();
-        let needed =
-            || Error::usage(format!("PostgreSQL at {endpoint} requires a password, but none is configured"));
-        let broken = |e| Error::transient(format!("SCRAM authentication with PostgreSQL at {endpoint} failed")).with_source(e);
-        let authentication = |e| Error::usage(format!("SCRAM authentication with PostgreSQL at {endpoint} failed")).with_source(e);
+        let needed = || {
+            Error::usage(format!(
+                "PostgreSQL at {endpoint} requires a password, but none is configured"
+            ))
+        };
+        let broken = |e| {
+            Error::transient(format!(
+                "SCRAM authentication with PostgreSQL at {endpoint} failed"
+            ))
+            .with_source(e)
+        };
+        let authentication = |e| {
+            Error::usage(format!(
+                "SCRAM authentication with PostgreSQL at {endpoint} failed"
+            ))
+            .with_source(e)
+        };
         // With channel_binding=require, send no response to any other method, as in libpq
         // (`check_expected_areq` in `fe-auth.c`).
-        let bound = settings.url.get_channel_binding() == tokio_postgres::config::ChannelBinding::Require;
+        let bound =
+            settings.url.get_channel_binding() == tokio_postgres::config::ChannelBinding::Require;
         let unbound = |what: &str| {
-            Error::usage(format!("channel_binding=require, but PostgreSQL at {endpoint} {what}"))
+            Error::usage(format!(
+                "channel_binding=require, but PostgreSQL at {endpoint} {what}"
+            ))
         };
         let in_order = match login {
             AuthState::Started => true,
@@ -166,59 +200,72 @@ impl ReplicationSession {
             return Err(self.protocol_error("an authentication message arrived out of order"));
         }
         match kind {
-            auth::OK if bound && matches!(login, AuthState::Started) => {
-                Err(unbound("accepted the replication connection without SCRAM authentication"))
-            }
+            auth::OK if bound && matches!(login, AuthState::Started) => Err(unbound(
+                "accepted the replication connection without SCRAM authentication",
+            )),
             auth::OK => {
                 *login = AuthState::Accepted;
                 Ok(())
             }
-            auth::CLEARTEXT_PASSWORD if bound => {
-                Err(unbound("requested a cleartext password for the replication connection"))
-            }
-            auth::MD5_PASSWORD if bound => {
-                Err(unbound("requested an MD5 password for the replication connection"))
-            }
+            auth::CLEARTEXT_PASSWORD if bound => Err(unbound(
+                "requested a cleartext password for the replication connection",
+            )),
+            auth::MD5_PASSWORD if bound => Err(unbound(
+                "requested an MD5 password for the replication connection",
+            )),
             auth::CLEARTEXT_PASSWORD => {
                 let password = password.ok_or_else(needed)?;
-                self.write(|out| frontend::password_message(password, out)).await
+                self.write(|out| frontend::password_message(password, out))
+                    .await
             }
             auth::MD5_PASSWORD => {
-                let salt: [u8; 4] =
-                    data.try_into().map_err(|_| self.protocol_error("the MD5 salt is not four bytes long"))?;
+                let salt: [u8; 4] = data
+                    .try_into()
+                    .map_err(|_| self.protocol_error("the MD5 salt is not four bytes long"))?;
                 let hash = md5_hash(user.as_bytes(), password.ok_or_else(needed)?, salt);
-                self.write(|out| frontend::password_message(hash.as_bytes(), out)).await
+                self.write(|out| frontend::password_message(hash.as_bytes(), out))
+                    .await
             }
             auth::SASL => {
                 let offered: Vec<&[u8]> = data.split(|b| *b == 0).collect();
                 let offers = |name: &str| offered.contains(&name.as_bytes());
                 let (mechanism, binding) = match self.socket.channel_binding() {
-                    Some(digest) if offers(SCRAM_SHA_256_PLUS) => {
-                        (SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(digest))
-                    }
+                    Some(digest) if offers(SCRAM_SHA_256_PLUS) => (
+                        SCRAM_SHA_256_PLUS,
+                        ChannelBinding::tls_server_end_point(digest),
+                    ),
                     Some(_) => (SCRAM_SHA_256, ChannelBinding::unrequested()),
                     None => (SCRAM_SHA_256, ChannelBinding::unsupported()),
                 };
                 if bound && mechanism != SCRAM_SHA_256_PLUS {
-                    return Err(unbound("does not offer channel binding on the replication connection"));
+                    return Err(unbound(
+                        "does not offer channel binding on the replication connection",
+                    ));
                 }
                 if !offers(mechanism) {
-                    return Err(Error::usage(format!("PostgreSQL at {endpoint} does not offer SCRAM-SHA-256 authentication")));
+                    return Err(Error::usage(format!(
+                        "PostgreSQL at {endpoint} does not offer SCRAM-SHA-256 authentication"
+                    )));
                 }
                 let state = ScramSha256::new(password.ok_or_else(needed)?, binding);
                 let first = state.message().to_vec();
                 *login = AuthState::Scram(Box::new(state));
-                self.write(|out| frontend::sasl_initial_response(mechanism, &first, out)).await
+                self.write(|out| frontend::sasl_initial_response(mechanism, &first, out))
+                    .await
             }
             auth::SASL_CONTINUE => {
-                let AuthState::Scram(state) = login else { return Err(self.protocol_error("a SASL message arrived out of order")) };
+                let AuthState::Scram(state) = login else {
+                    return Err(self.protocol_error("a SASL message arrived out of order"));
+                };
                 state.update(data).map_err(authentication)?;
                 let next = state.message().to_vec();
                 self.write(|out| frontend::sasl_response(&next, out)).await
             }
             // This message proves that the server knows the password too.
             auth::SASL_FINAL => {
-                let AuthState::Scram(state) = login else { return Err(self.protocol_error("a SASL message arrived out of order")) };
+                let AuthState::Scram(state) = login else {
+                    return Err(self.protocol_error("a SASL message arrived out of order"));
+                };
                 state.finish(data).map_err(broken)?;
                 *login = AuthState::ServerVerified;
                 Ok(())
@@ -242,7 +289,10 @@ impl ReplicationSession {
                 Err(lost) => return Err(error.unwrap_or(lost)), // the server closes the connection after a FATAL error
             };
             match tag {
-                b'D' => rows.push(data_row(&body).ok_or_else(|| self.protocol_error("it sent a malformed data row"))?),
+                b'D' => rows.push(
+                    data_row(&body)
+                        .ok_or_else(|| self.protocol_error("it sent a malformed data row"))?,
+                ),
                 b'E' => error = Some(self.error_response(what, &body)),
                 b'Z' => return error.map_or(Ok(rows), Err),
                 _ => {}
@@ -252,7 +302,9 @@ impl ReplicationSession {
 
     /// Runs `IDENTIFY_SYSTEM` (PostgreSQL manual, "Streaming Replication Protocol").
     pub(crate) async fn identify_system(&mut self) -> Result<System> {
-        let rows = self.query_with_timeout("IDENTIFY_SYSTEM", "IDENTIFY_SYSTEM").await?;
+        let rows = self
+            .query_with_timeout("IDENTIFY_SYSTEM", "IDENTIFY_SYSTEM")
+            .await?;
         let field = |i: usize| rows.first().and_then(|row| row.get(i)).cloned().flatten();
         let system = || {
             Some(System {
@@ -261,7 +313,8 @@ impl ReplicationSession {
                 wal_end: field(2)?.parse().ok()?,
             })
         };
-        system().ok_or_else(|| self.protocol_error("it sent an unexpected response to IDENTIFY_SYSTEM"))
+        system()
+            .ok_or_else(|| self.protocol_error("it sent an unexpected response to IDENTIFY_SYSTEM"))
     }
 
     /// Reads a timeline's history file as (ancestor timeline, LSN at which it ended), oldest first.
@@ -270,8 +323,14 @@ impl ReplicationSession {
         if timeline == 1 {
             return Ok(Vec::new()); // timeline 1 has no history file
         }
-        let rows = self.query_with_timeout("TIMELINE_HISTORY", &format!("TIMELINE_HISTORY {timeline}")).await?;
-        let content = rows.into_iter().next().and_then(|mut row| row.pop().flatten()).unwrap_or_default();
+        let rows = self
+            .query_with_timeout("TIMELINE_HISTORY", &format!("TIMELINE_HISTORY {timeline}"))
+            .await?;
+        let content = rows
+            .into_iter()
+            .next()
+            .and_then(|mut row| row.pop().flatten())
+            .unwrap_or_default();
         let line = |line: &str| {
             let mut fields = line.split_whitespace();
             Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
@@ -282,8 +341,13 @@ impl ReplicationSession {
     /// Returns this session's `wal_sender_timeout`, or `None` if it is disabled.
     pub(crate) async fn wal_sender_timeout(&mut self) -> Result<Option<Duration>> {
         let sql = "SELECT setting FROM pg_settings WHERE name = 'wal_sender_timeout'"; // milliseconds
-        let rows = self.query_with_timeout("the query for wal_sender_timeout", sql).await?;
-        let ms = rows.first().and_then(|row| row.first()?.as_ref()?.parse().ok()).unwrap_or(60_000);
+        let rows = self
+            .query_with_timeout("the query for wal_sender_timeout", sql)
+            .await?;
+        let ms = rows
+            .first()
+            .and_then(|row| row.first()?.as_ref()?.parse().ok())
+            .unwrap_or(60_000);
         Ok((ms > 0).then(|| Duration::from_millis(ms)))
     }
 
@@ -291,14 +355,21 @@ impl ReplicationSession {
         let limit = self.connect_timeout;
         timeout(limit, self.query(&format!("could not run {what}"), command))
             .await
-            .map_err(|_| Error::transient(format!("PostgreSQL did not respond to {what} in time")))?
+            .map_err(|_| {
+                Error::transient(format!("PostgreSQL did not respond to {what} in time"))
+            })?
     }
 
     /// Starts streaming from a pgoutput slot in text format. Protocol version 1 sends only
     /// committed transactions, one at a time.
     ///
     /// SQLSTATE 55006 (another worker is using the slot) is a transient error.
-    pub(crate) async fn start(mut self, slot: &str, publication: &str, from: Lsn) -> Result<ReplicationStream> {
+    pub(crate) async fn start(
+        mut self,
+        slot: &str,
+        publication: &str,
+        from: Lsn,
+    ) -> Result<ReplicationStream> {
         let command = format!(
             "START_REPLICATION SLOT {} LOGICAL {from} (proto_version '1', publication_names {})",
             escape_identifier(slot),
@@ -313,7 +384,12 @@ impl ReplicationSession {
                 match tag {
                     b'W' => return Ok(restart),
                     b'N' => restart = restart.or_else(|| notices::restart_lsn(&body)),
-                    b'E' => return Err(self.error_response(&format!("could not start streaming from replication slot {slot}"), &body)),
+                    b'E' => {
+                        return Err(self.error_response(
+                            &format!("could not start streaming from replication slot {slot}"),
+                            &body,
+                        ));
+                    }
                     _ => {}
                 }
             }
@@ -321,14 +397,26 @@ impl ReplicationSession {
         let restart = timeout(limit, starting)
             .await
             .map_err(|_| Error::transient(format!("could not start streaming from replication slot {slot}: PostgreSQL did not respond in time")))??;
-        Ok(ReplicationStream::new(self.socket, self.buffer, self.backend_pid, restart))
+        Ok(ReplicationStream::new(
+            self.socket,
+            self.buffer,
+            self.backend_pid,
+            restart,
+        ))
     }
 
-    async fn write(&mut self, message: impl FnOnce(&mut BytesMut) -> std::io::Result<()>) -> Result<()> {
+    async fn write(
+        &mut self,
+        message: impl FnOnce(&mut BytesMut) -> std::io::Result<()>,
+    ) -> Result<()> {
         let mut out = BytesMut::new();
-        message(&mut out)
-            .map_err(|e| Error::usage("could not encode a name or password for PostgreSQL").with_source(e))?;
-        self.socket.write_all(&out).await.map_err(|e| connection_lost(&self.endpoint, e))
+        message(&mut out).map_err(|e| {
+            Error::usage("could not encode a name or password for PostgreSQL").with_source(e)
+        })?;
+        self.socket
+            .write_all(&out)
+            .await
+            .map_err(|e| connection_lost(&self.endpoint, e))
     }
 
     async fn message(&mut self) -> Result<(u8, Bytes)> {
@@ -336,7 +424,10 @@ impl ReplicationSession {
             if let Some(message) = take_message(&mut self.buffer)? {
                 return Ok(message);
             }
-            self.socket.fill(&mut self.buffer).await.map_err(|e| connection_lost(&self.endpoint, e))?;
+            self.socket
+                .fill(&mut self.buffer)
+                .await
+                .map_err(|e| connection_lost(&self.endpoint, e))?;
         }
     }
 
@@ -346,7 +437,10 @@ impl ReplicationSession {
     }
 
     fn protocol_error(&self, what: &str) -> Error {
-        Error::transient(format!("PostgreSQL at {} violated the protocol: {what}", self.endpoint))
+        Error::transient(format!(
+            "PostgreSQL at {} violated the protocol: {what}",
+            self.endpoint
+        ))
     }
 }
 
@@ -358,8 +452,13 @@ fn option_value(text: &str) -> String {
 
 fn connection_lost(endpoint: &Endpoint, e: std::io::Error) -> Error {
     let hint = match e.kind() {
-        std::io::ErrorKind::UnexpectedEof => " (it might be a connection pooler that does not support the replication protocol)",
+        std::io::ErrorKind::UnexpectedEof => {
+            " (it might be a connection pooler that does not support the replication protocol)"
+        }
         _ => "",
     };
-    Error::transient(format!("lost the connection to PostgreSQL at {endpoint}{hint}")).with_source(e)
+    Error::transient(format!(
+        "lost the connection to PostgreSQL at {endpoint}{hint}"
+    ))
+    .with_source(e)
 }

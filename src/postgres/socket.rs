@@ -68,7 +68,10 @@ struct CoalesceDelay {
 
 impl CoalesceDelay {
     fn new(queued_bytes: usize) -> Self {
-        CoalesceDelay { until: Instant::now() + COALESCE_DELAY, queued_bytes }
+        CoalesceDelay {
+            until: Instant::now() + COALESCE_DELAY,
+            queued_bytes,
+        }
     }
 }
 
@@ -88,15 +91,24 @@ enum Transport {
 impl Socket {
     /// Connects, and negotiates TLS according to `mode`. An unreachable server is a transient
     /// error. Required TLS that is unavailable is a configuration error.
-    pub(crate) async fn open(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsMode) -> Result<Self> {
-        let unreachable = |e| Error::transient(format!("could not connect to PostgreSQL at {endpoint}")).with_source(e);
+    pub(crate) async fn open(
+        settings: &PostgresConfig,
+        endpoint: &Endpoint,
+        mode: TlsMode,
+    ) -> Result<Self> {
+        let unreachable = |e| {
+            Error::transient(format!("could not connect to PostgreSQL at {endpoint}"))
+                .with_source(e)
+        };
         let transport = match &endpoint.host {
             Host::Unix(directory) => {
                 let path = directory.join(format!(".s.PGSQL.{}", endpoint.port));
                 Transport::Unix(UnixStream::connect(path).await.map_err(unreachable)?)
             }
             Host::Tcp(name) => {
-                let tcp = connect_tcp(settings, name, endpoint.port).await.map_err(unreachable)?;
+                let tcp = connect_tcp(settings, name, endpoint.port)
+                    .await
+                    .map_err(unreachable)?;
                 negotiate(settings, endpoint, mode, name, tcp).await?
             }
         };
@@ -112,7 +124,9 @@ impl Socket {
     /// Returns the SCRAM channel binding data if the socket uses TLS. See
     /// [`tls::BufferedTlsStream::server_end_point`].
     pub(crate) fn channel_binding(&self) -> Option<Vec<u8>> {
-        let Transport::Tls(stream) = &self.transport else { return None };
+        let Transport::Tls(stream) = &self.transport else {
+            return None;
+        };
         stream.server_end_point()
     }
 
@@ -123,7 +137,9 @@ impl Socket {
     /// Reads the available bytes of a Unix socket without waiting, so that the server does not
     /// block. The next [`Self::fill`] reports any connection error.
     pub(crate) fn try_read(&mut self, buffer: &mut BytesMut) {
-        let Transport::Unix(unix) = &self.transport else { return };
+        let Transport::Unix(unix) = &self.transport else {
+            return;
+        };
         let held = buffer.len();
         buffer.resize(held + READ_BYTES, 0);
         // Bypass tokio, which updates readiness only between tasks.
@@ -135,10 +151,17 @@ impl Socket {
     /// Waits for bytes and appends them to `buffer`. It is cancel-safe.
     pub(crate) async fn fill(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
         buffer.reserve(READ_BYTES);
-        let read = self.transport.read_buf(&mut buffer.limit(READ_BYTES)).await?;
+        let read = self
+            .transport
+            .read_buf(&mut buffer.limit(READ_BYTES))
+            .await?;
         self.bytes_since_queue_check += read;
         self.reads.all += 1;
-        if read == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+        if read == 0 {
+            Err(io::ErrorKind::UnexpectedEof.into())
+        } else {
+            Ok(())
+        }
     }
 
     /// Works like [`Self::fill`], but first lets the TCP window close, which speeds up a lagging
@@ -187,7 +210,10 @@ impl Socket {
 /// Connects to the first address of `name` that accepts. The name is resolved again for every
 /// connection.
 async fn connect_tcp(settings: &PostgresConfig, name: &str, port: u16) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
+    let mut last = io::Error::new(
+        io::ErrorKind::NotFound,
+        "the host name resolves to no address",
+    );
     for address in tokio::net::lookup_host((name, port)).await? {
         match connect_address(settings, address).await {
             Ok(stream) => return Ok(stream),
@@ -203,7 +229,9 @@ async fn connect_address(settings: &PostgresConfig, address: SocketAddr) -> io::
         // delay one attempt.
         for _ in 0..3 {
             let asked = Instant::now();
-            let bytes = settings.receive_buffer_bytes.unwrap_or(RECEIVE_BUFFER_BYTES);
+            let bytes = settings
+                .receive_buffer_bytes
+                .unwrap_or(RECEIVE_BUFFER_BYTES);
             let stream = connect_with(settings, address, Some(bytes)).await?;
             if settings.receive_buffer_bytes.is_some() || asked.elapsed() < LONG_ROUND_TRIP {
                 return Ok(stream);
@@ -218,15 +246,20 @@ async fn connect_with(
     address: SocketAddr,
     receive_buffer_bytes: Option<usize>,
 ) -> io::Result<TcpStream> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     let options = socket2::SockRef::from(&socket);
     if let Some(bytes) = receive_buffer_bytes {
         // Set the size before connecting, because it also determines the window scale.
         options.set_recv_buffer_size(bytes)?;
     }
     options.set_tcp_nodelay(true)?;
-    let keepalive =
-        socket2::TcpKeepalive::new().with_time(Duration::from_secs(10)).with_interval(Duration::from_secs(5));
+    let keepalive = socket2::TcpKeepalive::new()
+        .with_time(Duration::from_secs(10))
+        .with_interval(Duration::from_secs(5));
     options.set_tcp_keepalive(&keepalive.with_retries(3))?;
     options.set_tcp_user_timeout(Some(settings.silence_timeout))?;
     socket.connect(address).await
@@ -235,7 +268,8 @@ async fn connect_with(
 /// Sends an SSLRequest and returns the server's one-byte response (PostgreSQL manual, "SSL Session
 /// Encryption").
 async fn request_tls(endpoint: &Endpoint, tcp: &mut TcpStream) -> Result<u8> {
-    let lost = |e| Error::transient(format!("could not negotiate TLS with {endpoint}")).with_source(e);
+    let lost =
+        |e| Error::transient(format!("could not negotiate TLS with {endpoint}")).with_source(e);
     let mut request = BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
     tcp.write_all(&request).await.map_err(lost)?;
@@ -251,20 +285,35 @@ fn no_tls(endpoint: &Endpoint) -> Error {
 
 /// Probes the port after a failed connection. Returns a configuration error if the peer is not
 /// PostgreSQL or lacks required TLS, and `None` if the failure might be transient.
-pub(crate) async fn probe_for_misconfiguration(settings: &PostgresConfig, endpoint: &Endpoint) -> Option<Error> {
-    let Host::Tcp(name) = &endpoint.host else { return None };
+pub(crate) async fn probe_for_misconfiguration(
+    settings: &PostgresConfig,
+    endpoint: &Endpoint,
+) -> Option<Error> {
+    let Host::Tcp(name) = &endpoint.host else {
+        return None;
+    };
     let asking = async {
         let mut tcp = connect_tcp(settings, name, endpoint.port).await.ok()?;
         let mut answer = vec![request_tls(endpoint, &mut tcp).await.ok()?];
         // PostgreSQL responds with one byte and waits, or sends an error.
         let _ = timeout(GREETING_TIMEOUT, tcp.read_buf(&mut answer)).await;
-        let needs_tls = !matches!(endpoint.tls_mode(settings), TlsMode::Disable | TlsMode::Prefer);
+        let needs_tls = !matches!(
+            endpoint.tls_mode(settings),
+            TlsMode::Disable | TlsMode::Prefer
+        );
         match answer[..] {
             [b'E', ..] | [b'S'] => None,
             [b'N'] => needs_tls.then(|| no_tls(endpoint)),
             _ => {
-                let message = answer.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-                let message: String = message.chars().take_while(|c| !c.is_control()).take(40).collect();
+                let message = answer
+                    .utf8_chunks()
+                    .next()
+                    .map_or("", |chunk| chunk.valid());
+                let message: String = message
+                    .chars()
+                    .take_while(|c| !c.is_control())
+                    .take(40)
+                    .collect();
                 Some(Error::usage(
                     Diagnostic::new(format!("{endpoint} is not a PostgreSQL server"))
                         .with_detail(format!("it responded with {message:?}"))
@@ -291,14 +340,21 @@ async fn negotiate(
         b'N' if mode == TlsMode::Prefer => return Ok(Transport::Tcp(tcp)),
         b'N' => return Err(no_tls(endpoint)),
         _ => {
-            return Err(Error::transient(format!("PostgreSQL at {endpoint} sent an invalid response to the TLS request")));
+            return Err(Error::transient(format!(
+                "PostgreSQL at {endpoint} sent an invalid response to the TLS request"
+            )));
         }
     }
-    let stream = tls::connector(&settings.tls, mode)?.handshake(name, tcp).await.map_err(|e| {
-        let what = format!("could not connect to PostgreSQL at {endpoint}");
-        tls::configuration_error(&what, &e)
-            .unwrap_or_else(|| Error::transient(format!("{what}: the TLS handshake was interrupted")).with_source(e))
-    })?;
+    let stream = tls::connector(&settings.tls, mode)?
+        .handshake(name, tcp)
+        .await
+        .map_err(|e| {
+            let what = format!("could not connect to PostgreSQL at {endpoint}");
+            tls::configuration_error(&what, &e).unwrap_or_else(|| {
+                Error::transient(format!("{what}: the TLS handshake was interrupted"))
+                    .with_source(e)
+            })
+        })?;
     Ok(Transport::Tls(Box::new(stream)))
 }
 
@@ -325,13 +381,21 @@ macro_rules! each {
 }
 
 impl AsyncRead for Transport {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         each!(self, stream => Pin::new(stream).poll_read(cx, buf))
     }
 }
 
 impl AsyncWrite for Transport {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         each!(self, stream => Pin::new(stream).poll_write(cx, bytes))
     }
 

@@ -9,7 +9,9 @@ use tokio_postgres::{Client, NoTls, RowStream, Transaction};
 
 use crate::config::{PostgresConfig, TlsMode};
 use crate::error::{Error, ErrorKind, Result};
-use crate::postgres::endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, should_retry_without_tls};
+use crate::postgres::endpoint::{
+    AFTER_LOGIN, Endpoint, endpoints, options, should_retry_without_tls,
+};
 use crate::postgres::errors::login_kind;
 use crate::postgres::login::{self, SessionKind};
 use crate::postgres::{socket, sql_error, tls};
@@ -54,11 +56,17 @@ pub(crate) async fn connect(settings: &PostgresConfig) -> Result<SqlSession> {
     for endpoint in endpoints(settings) {
         match connect_to(settings, &endpoint).await {
             Ok((sql, false)) => return Ok(sql),
-            Ok((_, true)) => errors.push(Error::transient(format!("PostgreSQL at {endpoint} is a standby server (in recovery)"))),
+            Ok((_, true)) => errors.push(Error::transient(format!(
+                "PostgreSQL at {endpoint} is a standby server (in recovery)"
+            ))),
             Err(e) => errors.push(e),
         }
     }
-    let kind = if errors.iter().any(|e| e.kind == ErrorKind::Usage) { ErrorKind::Usage } else { ErrorKind::Transient };
+    let kind = if errors.iter().any(|e| e.kind == ErrorKind::Usage) {
+        ErrorKind::Usage
+    } else {
+        ErrorKind::Transient
+    };
     let lines: Vec<String> = errors.iter().map(Error::line).collect();
     let error = Error::new(kind, lines.join("; "));
     Err(match errors.iter().find_map(Error::sqlstate) {
@@ -68,24 +76,41 @@ pub(crate) async fn connect(settings: &PostgresConfig) -> Result<SqlSession> {
 }
 
 /// Connects to one host, and also returns whether it is in recovery.
-pub(crate) async fn connect_to(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<(SqlSession, bool)> {
-    login::attempt(settings, endpoint, SessionKind::Sql, Box::pin(log_in(settings, endpoint))).await
+pub(crate) async fn connect_to(
+    settings: &PostgresConfig,
+    endpoint: &Endpoint,
+) -> Result<(SqlSession, bool)> {
+    login::attempt(
+        settings,
+        endpoint,
+        SessionKind::Sql,
+        Box::pin(log_in(settings, endpoint)),
+    )
+    .await
 }
 
 async fn log_in(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<(SqlSession, bool)> {
     let mode = endpoint.tls_mode(settings);
     match connect_with(settings, endpoint, mode).await {
-        Err(e) if should_retry_without_tls(mode, &e) => connect_with(settings, endpoint, TlsMode::Disable).await,
+        Err(e) if should_retry_without_tls(mode, &e) => {
+            connect_with(settings, endpoint, TlsMode::Disable).await
+        }
         // The connection failed before any PostgreSQL response, so check for a permanent cause such
         // as a wrong port.
         Err(e) if e.sqlstate().is_none() && std::error::Error::source(&e).is_some() => {
-            Err(socket::probe_for_misconfiguration(settings, endpoint).await.unwrap_or(e))
+            Err(socket::probe_for_misconfiguration(settings, endpoint)
+                .await
+                .unwrap_or(e))
         }
         connected => connected,
     }
 }
 
-async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsMode) -> Result<(SqlSession, bool)> {
+async fn connect_with(
+    settings: &PostgresConfig,
+    endpoint: &Endpoint,
+    mode: TlsMode,
+) -> Result<(SqlSession, bool)> {
     let given = &settings.url;
     let mut config = tokio_postgres::Config::new();
     match &endpoint.host {
@@ -123,18 +148,30 @@ async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsM
             Ok((client, tokio::spawn(connection)))
         }
     };
-    let timed_out = |_| Error::transient(format!("could not connect to PostgreSQL at {endpoint}: timed out"));
+    let timed_out = |_| {
+        Error::transient(format!(
+            "could not connect to PostgreSQL at {endpoint}: timed out"
+        ))
+    };
     // connect_timeout covers the TCP handshake only.
-    let (client, driver) =
-        tokio::time::timeout(settings.connect_timeout, connecting).await.map_err(timed_out)??;
-    let mut sql = SqlSession { client, endpoint: endpoint.clone(), version: 0, driver };
+    let (client, driver) = tokio::time::timeout(settings.connect_timeout, connecting)
+        .await
+        .map_err(timed_out)??;
+    let mut sql = SqlSession {
+        client,
+        endpoint: endpoint.clone(),
+        version: 0,
+        driver,
+    };
     let asking = async {
         sql.client.batch_execute(AFTER_LOGIN).await?;
         let facts = "SELECT current_setting('server_version_num')::int, pg_is_in_recovery()";
         sql.client.query_one(facts, &[]).await
     };
-    let row =
-        tokio::time::timeout(settings.connect_timeout, asking).await.map_err(timed_out)?.map_err(failed)?;
+    let row = tokio::time::timeout(settings.connect_timeout, asking)
+        .await
+        .map_err(timed_out)?
+        .map_err(failed)?;
     sql.version = row.get(0);
     if sql.version < 140_000 {
         return Err(Error::usage(format!(
@@ -147,11 +184,18 @@ async fn connect_with(settings: &PostgresConfig, endpoint: &Endpoint, mode: TlsM
 
 /// Converts a failed connection attempt to an [`Error`], classified by whether a retry might
 /// succeed.
-fn connect_error(settings: &PostgresConfig, endpoint: &Endpoint, e: tokio_postgres::Error) -> Error {
+fn connect_error(
+    settings: &PostgresConfig,
+    endpoint: &Endpoint,
+    e: tokio_postgres::Error,
+) -> Error {
     let mut what = format!("could not connect to PostgreSQL at {endpoint}");
     if let Some(db) = e.as_db_error() {
         let kind = login_kind(db.code().code(), db.message());
-        if let Some(file) = settings.password_file().filter(|_| *db.code() == SqlState::INVALID_PASSWORD) {
+        if let Some(file) = settings
+            .password_file()
+            .filter(|_| *db.code() == SqlState::INVALID_PASSWORD)
+        {
             what += &format!(" with the password in {}", file.display());
         }
         let mut error = sql_error(&what, e);
@@ -159,7 +203,9 @@ fn connect_error(settings: &PostgresConfig, endpoint: &Endpoint, e: tokio_postgr
         return error;
     }
     let cause = std::error::Error::source(&e).and_then(|cause| cause.downcast_ref());
-    cause.and_then(|cause| tls::configuration_error(&what, cause)).unwrap_or_else(|| sql_error(&what, e))
+    cause
+        .and_then(|cause| tls::configuration_error(&what, cause))
+        .unwrap_or_else(|| sql_error(&what, e))
 }
 
 /// Runs a query whose values are formatted with the walsender's `search_path`, so that they match
@@ -184,6 +230,12 @@ pub(crate) async fn use_walsender_search_path(
     transaction: &Transaction<'_>,
     streamed: bool,
 ) -> Result<(), tokio_postgres::Error> {
-    let path = if streamed { "\"$user\", public" } else { "pg_catalog" };
-    transaction.batch_execute(&format!("SET LOCAL search_path = {path}")).await
+    let path = if streamed {
+        "\"$user\", public"
+    } else {
+        "pg_catalog"
+    };
+    transaction
+        .batch_execute(&format!("SET LOCAL search_path = {path}"))
+        .await
 }

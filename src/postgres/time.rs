@@ -7,12 +7,17 @@ pub(crate) fn system_time(postgres_micros: i64) -> std::time::SystemTime {
     const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);
     let epoch = std::time::UNIX_EPOCH + POSTGRES_EPOCH;
     let offset = Duration::from_micros(postgres_micros.unsigned_abs());
-    if postgres_micros >= 0 { epoch + offset } else { epoch - offset }
+    if postgres_micros >= 0 {
+        epoch + offset
+    } else {
+        epoch - offset
+    }
 }
 
 /// Converts a system time to microseconds since 2000-01-01.
 pub(crate) fn postgres_micros(at: std::time::SystemTime) -> i64 {
     let epoch = system_time(0);
     let micros = |d: Duration| i64::try_from(d.as_micros()).unwrap_or(i64::MAX);
-    at.duration_since(epoch).map_or_else(|before| -micros(before.duration()), micros)
+    at.duration_since(epoch)
+        .map_or_else(|before| -micros(before.duration()), micros)
 }

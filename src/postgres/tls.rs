@@ -15,7 +15,7 @@ use crate::config::{TlsConfig, TlsMode, check_size, read_limited};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
-pub(crate) use stream::{TlsConnector, BufferedTlsStream, configuration_error};
+pub(crate) use stream::{BufferedTlsStream, TlsConnector, configuration_error};
 
 /// The `sslrootcert` value that selects the system's trusted CAs instead of a file (PostgreSQL
 /// manual).
@@ -34,7 +34,10 @@ pub(crate) fn accepts_any_public_certificate(tls: &TlsConfig) -> bool {
 /// Builds a TLS connector. It reads the certificates at each call, so that the next connection uses
 /// rotated ones. An unreadable file, or one without a certificate, is a configuration error.
 pub(crate) fn connector(tls: &TlsConfig, mode: TlsMode) -> Result<TlsConnector> {
-    let file = tls.ca_file.as_deref().filter(|path| *path != Path::new(SYSTEM));
+    let file = tls
+        .ca_file
+        .as_deref()
+        .filter(|path| *path != Path::new(SYSTEM));
     if tls.ca_file.is_some() && file.is_none() && mode != TlsMode::VerifyFull {
         // Anyone can get a certificate from a public CA for a host name that they control.
         return Err(Error::usage(
@@ -49,11 +52,15 @@ pub(crate) fn connector(tls: &TlsConfig, mode: TlsMode) -> Result<TlsConnector> 
         }
         (TlsMode::Disable | TlsMode::Prefer | TlsMode::Require, _) => None,
     };
-    let mut context = context(trusted_cas).map_err(|e| Error::usage("could not initialize OpenSSL").with_source(e))?;
+    let mut context = context(trusted_cas)
+        .map_err(|e| Error::usage("could not initialize OpenSSL").with_source(e))?;
     if let (Some(certificate), Some(key)) = (&tls.certificate_file, &tls.key_file) {
         set_identity(&mut context, certificate, key)?;
     }
-    Ok(TlsConnector::new(context.build(), mode == TlsMode::VerifyFull))
+    Ok(TlsConnector::new(
+        context.build(),
+        mode == TlsMode::VerifyFull,
+    ))
 }
 
 /// Builds the OpenSSL context. It avoids `SslConnector`, which would parse the system's CA bundle
@@ -68,9 +75,15 @@ fn context(trusted_cas: Option<Vec<X509>>) -> Result<SslContextBuilder, ErrorSta
     // A write that would block is repeated from a buffer that may have moved (SSL_CTX_set_mode(3)).
     let writes = SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE;
     context.set_mode(writes | SslMode::AUTO_RETRY | SslMode::NO_AUTO_CHAIN);
-    context.set_verify(if trusted_cas.is_some() { SslVerifyMode::PEER } else { SslVerifyMode::NONE });
+    context.set_verify(if trusted_cas.is_some() {
+        SslVerifyMode::PEER
+    } else {
+        SslVerifyMode::NONE
+    });
     // An intermediate CA may be trusted without its root.
-    context.verify_param_mut().set_flags(X509VerifyFlags::PARTIAL_CHAIN)?;
+    context
+        .verify_param_mut()
+        .set_flags(X509VerifyFlags::PARTIAL_CHAIN)?;
     for authority in trusted_cas.into_iter().flatten() {
         context.cert_store_mut().add_cert(authority)?;
     }
@@ -85,11 +98,22 @@ fn set_identity(context: &mut SslContextBuilder, certificate: &Path, key: &Path)
     let pem = read_limited(key).map_err(|e| unreadable(key, "private key", e))?;
     // Without a passphrase, OpenSSL would ask for one on the terminal.
     let private = PKey::private_key_from_pem_passphrase(&pem, b"").map_err(bad_key)?;
-    if !own.public_key().map_err(bad_certificate)?.public_eq(&private) {
-        return Err(Error::usage(format!("private key {} does not match certificate {}", key.display(), certificate.display())));
+    if !own
+        .public_key()
+        .map_err(bad_certificate)?
+        .public_eq(&private)
+    {
+        return Err(Error::usage(format!(
+            "private key {} does not match certificate {}",
+            key.display(),
+            certificate.display()
+        )));
     }
     context.set_certificate(&own).map_err(bad_certificate)?;
-    chain.into_iter().try_for_each(|issuer| context.add_extra_chain_cert(issuer)).map_err(bad_certificate)?;
+    chain
+        .into_iter()
+        .try_for_each(|issuer| context.add_extra_chain_cert(issuer))
+        .map_err(bad_certificate)?;
     context.set_private_key(&private).map_err(bad_key)
 }
 
@@ -103,8 +127,10 @@ fn load_cas(file: Option<&Path>) -> Result<Vec<X509>> {
         check_size(path.as_ref()).map_err(|e| unreadable(path.as_ref(), "certificate", e))?;
     }
     let system = rustls_native_certs::load_native_certs().certs;
-    let system: Vec<X509> =
-        system.iter().filter_map(|certificate| X509::from_der(certificate).ok()).collect();
+    let system: Vec<X509> = system
+        .iter()
+        .filter_map(|certificate| X509::from_der(certificate).ok())
+        .collect();
     if system.is_empty() {
         return Err(Error::usage(
             Diagnostic::new("found no CA certificate to verify the server with")
@@ -116,9 +142,13 @@ fn load_cas(file: Option<&Path>) -> Result<Vec<X509>> {
 
 fn certificates(path: &Path) -> Result<Vec<X509>> {
     let pem = read_limited(path).map_err(|e| unreadable(path, "certificate", e))?;
-    let certificates = X509::stack_from_pem(&pem).map_err(|e| unreadable(path, "certificate", e))?;
+    let certificates =
+        X509::stack_from_pem(&pem).map_err(|e| unreadable(path, "certificate", e))?;
     if certificates.is_empty() {
-        return Err(Error::usage(format!("{} contains no PEM certificate", path.display())));
+        return Err(Error::usage(format!(
+            "{} contains no PEM certificate",
+            path.display()
+        )));
     }
     Ok(certificates)
 }

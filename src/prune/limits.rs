@@ -16,7 +16,10 @@ use crate::state::heap::Heap;
 pub(crate) const PAGES: u32 = 1024;
 
 /// The SQLSTATEs that mean that another session holds a conflicting lock.
-pub(crate) const LOCKED: &[SqlState] = &[SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED];
+pub(crate) const LOCKED: &[SqlState] = &[
+    SqlState::LOCK_NOT_AVAILABLE,
+    SqlState::T_R_DEADLOCK_DETECTED,
+];
 
 /// The limits on which rows a prune pass deletes, how many, and how fast.
 #[derive(Debug, Clone, Copy)]
@@ -58,12 +61,26 @@ impl PruneReport {
                 "nothing to delete: no confirmed watermark is {age} old yet; a row's age counts from the first watermark after its commit, not from any of its columns, and a worker records one watermark a minute while events flow\n"
             );
         };
-        let would = if self.dry_run { "would delete" } else { "deleted" };
-        let mut text = format!("{would} {} committed before {before}\n", counted(self.rows, "delivered event"));
+        let would = if self.dry_run {
+            "would delete"
+        } else {
+            "deleted"
+        };
+        let mut text = format!(
+            "{would} {} committed before {before}\n",
+            counted(self.rows, "delivered event")
+        );
         if !self.partitions.is_empty() {
-            let would = if self.dry_run { "would drop" } else { "dropped" };
+            let would = if self.dry_run {
+                "would drop"
+            } else {
+                "dropped"
+            };
             let partitions = counted(self.partitions.len(), "partition");
-            text.push_str(&format!("{would} {partitions}: {}\n", self.partitions.join(", ")));
+            text.push_str(&format!(
+                "{would} {partitions}: {}\n",
+                self.partitions.join(", ")
+            ));
         }
         for left in &self.left {
             text.push_str(&format!("not pruned in {left}\n"));
@@ -79,9 +96,14 @@ pub(crate) async fn lock(
     heap: &Heap,
     mode: &str,
 ) -> Result<bool, tokio_postgres::Error> {
-    transaction.batch_execute(&format!("LOCK TABLE ONLY {} IN {mode} MODE", heap.name)).await?;
+    transaction
+        .batch_execute(&format!("LOCK TABLE ONLY {} IN {mode} MODE", heap.name))
+        .await?;
     let same = "SELECT EXISTS (SELECT FROM pg_class WHERE oid = $1 AND oid = to_regclass($2) AND relispartition = $3)";
-    Ok(transaction.query_one(same, &[&heap.oid, &heap.name, &heap.is_partition()]).await?.get(0))
+    Ok(transaction
+        .query_one(same, &[&heap.oid, &heap.name, &heap.is_partition()])
+        .await?
+        .get(0))
 }
 
 pub(crate) fn has_sqlstate(e: &tokio_postgres::Error, codes: &[SqlState]) -> bool {
@@ -89,5 +111,8 @@ pub(crate) fn has_sqlstate(e: &tokio_postgres::Error, codes: &[SqlState]) -> boo
 }
 
 pub(crate) fn on_pages(pages: &Range<u32>) -> String {
-    format!("r.ctid >= '({},0)'::tid AND r.ctid < '({},0)'::tid", pages.start, pages.end)
+    format!(
+        "r.ctid >= '({},0)'::tid AND r.ctid < '({},0)'::tid",
+        pages.start, pages.end
+    )
 }

@@ -51,9 +51,15 @@ impl References {
                      AND NOT EXISTS (SELECT FROM pg_constraint p WHERE p.oid = c.conparentid AND p.confrelid = c.confrelid)
                    ORDER BY c.confdeltype IN ('a', 'r'), 1";
         let rows = client.query(sql, &[&heap.oid, &heap.root]).await;
-        let rows = rows.map_err(|e| sql_error("could not read the foreign keys that reference the outbox table", e))?;
+        let rows = rows.map_err(|e| {
+            sql_error(
+                "could not read the foreign keys that reference the outbox table",
+                e,
+            )
+        })?;
         let reference = |row: &tokio_postgres::Row| {
-            let (table, action, is_own): (String, String, bool) = (row.get(0), row.get(1), row.get(2));
+            let (table, action, is_own): (String, String, bool) =
+                (row.get(0), row.get(1), row.get(2));
             let effect = match &*action {
                 "c" => ", whose rows would be deleted too (ON DELETE CASCADE)",
                 "n" => ", whose rows would be updated (ON DELETE SET NULL)",
@@ -62,7 +68,11 @@ impl References {
             };
             // Without an ON DELETE action, outbox rows that reference each other can be deleted
             // together.
-            let is_seen = if is_own { !effect.is_empty() } else { row.get(4) };
+            let is_seen = if is_own {
+                !effect.is_empty()
+            } else {
+                row.get(4)
+            };
             Reference {
                 text: referenced_by(&table) + effect,
                 condition: is_seen.then(|| row.get(3)),
@@ -95,8 +105,14 @@ impl References {
             .iter()
             .enumerate()
             .filter_map(|(at, reference)| Some((at, reference.condition.as_ref()?)));
-        let cases: String = seen.map(|(at, condition)| format!(" WHEN {condition} THEN {at}")).collect();
-        if cases.is_empty() { "NULL::int".to_owned() } else { format!("CASE{cases} END") }
+        let cases: String = seen
+            .map(|(at, condition)| format!(" WHEN {condition} THEN {at}"))
+            .collect();
+        if cases.is_empty() {
+            "NULL::int".to_owned()
+        } else {
+            format!("CASE{cases} END")
+        }
     }
 
     pub(crate) fn text(&self, number: usize) -> &str {
@@ -105,17 +121,25 @@ impl References {
 
     /// Returns the descriptions of foreign keys from tables that this role cannot read.
     pub(crate) fn hidden(&self) -> impl Iterator<Item = &str> {
-        self.all.iter().filter(|one| one.condition.is_none() && !one.is_self_reference).map(|one| &*one.text)
+        self.all
+            .iter()
+            .filter(|one| one.condition.is_none() && !one.is_self_reference)
+            .map(|one| &*one.text)
     }
 
     /// Returns a foreign key whose action cannot be detected, because its table is unreadable and
     /// `track_counts` is off. If there is one, no row may be deleted.
     pub(crate) fn undetectable(&self) -> Option<&str> {
-        self.hidden_with_action().next().filter(|_| !self.counts).map(|reference| &*reference.text)
+        self.hidden_with_action()
+            .next()
+            .filter(|_| !self.counts)
+            .map(|reference| &*reference.text)
     }
 
     fn hidden_with_action(&self) -> impl Iterator<Item = &Reference> {
-        self.all.iter().filter(|reference| reference.condition.is_none() && reference.has_action)
+        self.all
+            .iter()
+            .filter(|reference| reference.condition.is_none() && reference.has_action)
     }
 
     /// Returns how many rows this session has changed in the tables of each unreadable foreign key
@@ -129,7 +153,12 @@ impl References {
                    FROM unnest($1::oid[]) t";
         let mut changes = Vec::new();
         for reference in self.hidden_with_action() {
-            changes.push(transaction.query_one(sql, &[&reference.tables]).await?.get(0));
+            changes.push(
+                transaction
+                    .query_one(sql, &[&reference.tables])
+                    .await?
+                    .get(0),
+            );
         }
         Ok(changes)
     }
@@ -138,7 +167,9 @@ impl References {
     /// [`Self::changes`].
     pub(crate) fn triggered(&self, before: &[i64], after: &[i64]) -> Option<&str> {
         let mut counts = self.hidden_with_action().zip(before.iter().zip(after));
-        counts.find(|(_, (before, after))| before != after).map(|(reference, _)| &*reference.text)
+        counts
+            .find(|(_, (before, after))| before != after)
+            .map(|(reference, _)| &*reference.text)
     }
 }
 

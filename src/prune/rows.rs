@@ -17,7 +17,7 @@ use crate::core::plural::counted;
 use crate::error::Result;
 use crate::output::ProgressMeter;
 use crate::postgres::sql_error;
-use crate::prune::limits::{PruneLimits, LOCKED, PAGES, PruneReport, has_sqlstate, lock, on_pages};
+use crate::prune::limits::{LOCKED, PAGES, PruneLimits, PruneReport, has_sqlstate, lock, on_pages};
 use crate::prune::references::{References, referenced_by};
 use crate::state::acknowledged::DeliveryProof;
 use crate::state::heap::Heap;
@@ -41,8 +41,10 @@ pub(crate) async fn delete_rows(
         ));
         return Ok(());
     }
-    let mut progress =
-        ProgressMeter::new(format!("pages of {} scanned", heap.name), Some(heap.pages.into()));
+    let mut progress = ProgressMeter::new(
+        format!("pages of {} scanned", heap.name),
+        Some(heap.pages.into()),
+    );
     let mut starts: Vec<u32> = (0..heap.pages).step_by(PAGES as usize).collect();
     if references.has_self_reference() {
         starts.reverse();
@@ -53,7 +55,12 @@ pub(crate) async fn delete_rows(
             break;
         }
         progress.update(done * u64::from(PAGES));
-        let rows = sweep.scan(client, &(start..heap.pages.min(start.saturating_add(PAGES)))).await?;
+        let rows = sweep
+            .scan(
+                client,
+                &(start..heap.pages.min(start.saturating_add(PAGES))),
+            )
+            .await?;
         let limit = usize::try_from(limits.rows_max - report.rows).unwrap_or(usize::MAX);
         if limits.dry_run {
             report.rows += rows.len().min(limit) as u64;
@@ -99,17 +106,35 @@ struct RowPruner<'a> {
 }
 
 impl<'a> RowPruner<'a> {
-    fn new(proof: &'a DeliveryProof, heap: &'a Heap, references: &'a References, limits: &'a PruneLimits) -> Self {
+    fn new(
+        proof: &'a DeliveryProof,
+        heap: &'a Heap,
+        references: &'a References,
+        limits: &'a PruneLimits,
+    ) -> Self {
         let size = limits.batch_rows as usize;
         let kept = BTreeMap::new();
         let left = Vec::new();
-        RowPruner { proof, heap, references, limits, size, kept, left, is_over: false }
+        RowPruner {
+            proof,
+            heap,
+            references,
+            limits,
+            size,
+            kept,
+            left,
+            is_over: false,
+        }
     }
 
     /// Returns the ctids of the rows in `pages` that are proven to be published and that no
     /// readable foreign key references.
     async fn scan(&mut self, client: &Client, pages: &Range<u32>) -> Result<Vec<String>> {
-        let order = if self.references.has_self_reference() { "DESC" } else { "ASC" };
+        let order = if self.references.has_self_reference() {
+            "DESC"
+        } else {
+            "ASC"
+        };
         let query = format!(
             "SELECT keeping, count(*), array_agg(place::text ORDER BY place {order}) FILTER (WHERE keeping IS NULL)
              FROM (SELECT r.ctid AS place, {} AS keeping FROM ONLY {} r WHERE {} AND {}) rows GROUP BY keeping",
@@ -118,8 +143,11 @@ impl<'a> RowPruner<'a> {
             on_pages(pages),
             self.proof.proven(self.heap)
         );
-        let found = client.query(&query, &self.proof.parameters(self.heap)).await;
-        let found = found.map_err(|e| sql_error(&format!("could not scan {}", self.heap.name), e))?;
+        let found = client
+            .query(&query, &self.proof.parameters(self.heap))
+            .await;
+        let found =
+            found.map_err(|e| sql_error(&format!("could not scan {}", self.heap.name), e))?;
         let mut rows = Vec::new();
         for group in found {
             match group.get::<_, Option<i32>>(0) {
@@ -139,7 +167,12 @@ impl<'a> RowPruner<'a> {
     }
 
     /// Deletes up to `limit` of the rows in batches, and returns how many were deleted.
-    async fn delete_all(&mut self, client: &mut Client, rows: &[String], limit: usize) -> Result<u64> {
+    async fn delete_all(
+        &mut self,
+        client: &mut Client,
+        rows: &[String],
+        limit: usize,
+    ) -> Result<u64> {
         let mut rest = rows;
         let mut all = 0;
         let mut refusals = 0;
@@ -186,19 +219,32 @@ impl<'a> RowPruner<'a> {
             Err(e) if has_sqlstate(&e, LOCKED) => Ok(DeleteOutcome::Locked),
             Err(e) => match rejection_reason(&e) {
                 Some(why) => Ok(DeleteOutcome::Rejected(why)),
-                None => Err(sql_error(&format!("could not delete from {}", self.heap.name), e)),
+                None => Err(sql_error(
+                    &format!("could not delete from {}", self.heap.name),
+                    e,
+                )),
             },
         }
     }
 
-    async fn try_delete(&self, client: &mut Client, rows: &[String]) -> Result<DeleteOutcome, tokio_postgres::Error> {
+    async fn try_delete(
+        &self,
+        client: &mut Client,
+        rows: &[String],
+    ) -> Result<DeleteOutcome, tokio_postgres::Error> {
         let transaction = client.transaction().await?;
         if !lock(&transaction, self.heap, "ROW EXCLUSIVE").await? {
             return Ok(DeleteOutcome::Changed);
         }
         let before = self.references.changes(&transaction).await?;
-        let delete = format!("DELETE FROM ONLY {} r WHERE {}", self.heap.name, self.batch_condition());
-        let deleted = transaction.execute(&delete, &self.parameters(&rows)).await?;
+        let delete = format!(
+            "DELETE FROM ONLY {} r WHERE {}",
+            self.heap.name,
+            self.batch_condition()
+        );
+        let deleted = transaction
+            .execute(&delete, &self.parameters(&rows))
+            .await?;
         let after = self.references.changes(&transaction).await?;
         if let Some(text) = self.references.triggered(&before, &after) {
             transaction.rollback().await?;
@@ -224,10 +270,22 @@ impl<'a> RowPruner<'a> {
     /// Counts the rows that survived a successful DELETE, which a trigger or rule can suppress
     /// without an error.
     async fn count_survivors(&mut self, client: &Client, rows: &[String]) -> Result<()> {
-        let count = format!("SELECT count(*) FROM ONLY {} r WHERE {}", self.heap.name, self.batch_condition());
+        let count = format!(
+            "SELECT count(*) FROM ONLY {} r WHERE {}",
+            self.heap.name,
+            self.batch_condition()
+        );
         let kept = client.query_one(&count, &self.parameters(&rows)).await;
-        let kept = kept.map_err(|e| sql_error(&format!("could not count the rows of {}", self.heap.name), e))?;
-        self.keep("a trigger or rule suppresses the DELETE".to_owned(), kept.get::<_, i64>(0).unsigned_abs());
+        let kept = kept.map_err(|e| {
+            sql_error(
+                &format!("could not count the rows of {}", self.heap.name),
+                e,
+            )
+        })?;
+        self.keep(
+            "a trigger or rule suppresses the DELETE".to_owned(),
+            kept.get::<_, i64>(0).unsigned_abs(),
+        );
         Ok(())
     }
 
@@ -246,10 +304,15 @@ impl<'a> RowPruner<'a> {
     fn add_to(self, report: &mut PruneReport) {
         let name = &self.heap.name;
         for (why, rows) in self.kept {
-            report.left.push(format!("{name}: {}: {why}", counted(rows, "delivered event")));
+            report.left.push(format!(
+                "{name}: {}: {why}",
+                counted(rows, "delivered event")
+            ));
             report.kept.insert(format!("{name}: {why}"));
         }
-        report.left.extend(self.left.iter().map(|why| format!("{name}: {why}")));
+        report
+            .left
+            .extend(self.left.iter().map(|why| format!("{name}: {why}")));
     }
 }
 
@@ -260,12 +323,17 @@ fn rejection_reason(e: &tokio_postgres::Error) -> Option<String> {
     let code = error.code();
     // Since PostgreSQL 18, RESTRICT has its own SQLSTATE.
     if *code == SqlState::FOREIGN_KEY_VIOLATION || *code == SqlState::RESTRICT_VIOLATION {
-        let table = [error.schema(), error.table()].into_iter().flatten().collect::<Vec<_>>().join(".");
+        let table = [error.schema(), error.table()]
+            .into_iter()
+            .flatten()
+            .collect::<Vec<_>>()
+            .join(".");
         return Some(referenced_by(&table));
     }
     // Classes of the manual's appendix "PostgreSQL Error Codes": triggered action, data exception, integrity
     // constraint, triggered data change, external routine, PL/pgSQL.
-    let is_of_row =
-        ["09", "22", "23", "27", "38", "39", "P0"].iter().any(|class| code.code().starts_with(class));
+    let is_of_row = ["09", "22", "23", "27", "38", "39", "P0"]
+        .iter()
+        .any(|class| code.code().starts_with(class));
     is_of_row.then(|| format!("{} (SQLSTATE {})", error.message(), code.code()))
 }

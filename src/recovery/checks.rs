@@ -36,13 +36,23 @@ impl Recovery<'_> {
         let slot = &self.config.postgres.slot;
         let mut decoder = postgres::connect(&self.config.postgres).await?;
         // Without a consistent point, the read below would wait for older transactions without a limit.
-        consistent_point::locate(self.config, &decoder, Duration::from_secs(self.args.wait)).await?;
-        let transaction = decoder.client.transaction().await.map_err(reading::unreadable)?;
-        match slot_changes::store_pending_ids(&transaction, client, self.config, now, position).await {
+        consistent_point::locate(self.config, &decoder, Duration::from_secs(self.args.wait))
+            .await?;
+        let transaction = decoder
+            .client
+            .transaction()
+            .await
+            .map_err(reading::unreadable)?;
+        match slot_changes::store_pending_ids(&transaction, client, self.config, now, position)
+            .await
+        {
             // After a publication was recreated, PostgreSQL before version 18 cannot decode the
             // earlier WAL.
             Err(e) if e.sqlstate() == Some(SqlState::UNDEFINED_OBJECT.code()) => {
-                note(&format!("could not decode replication slot {slot}, so unpublished events that were deleted from the outbox table cannot be recovered: {}", e.line()));
+                note(&format!(
+                    "could not decode replication slot {slot}, so unpublished events that were deleted from the outbox table cannot be recovered: {}",
+                    e.line()
+                ));
                 return Ok(());
             }
             kept => kept?, // a transient error must not lead to dropping the slot
@@ -54,19 +64,27 @@ impl Recovery<'_> {
                  WHERE c.table_oid = {oid} AND c.event_id <> ''
                    AND NOT EXISTS (SELECT FROM {from} WHERE format('%s', {id}) = c.event_id)"
             );
-            let row = transaction.query_one(&count, &[]).await.map_err(reading::unreadable)?;
+            let row = transaction
+                .query_one(&count, &[])
+                .await
+                .map_err(reading::unreadable)?;
             deleted += row.get::<_, i64>(0);
         }
         if deleted == 0 {
             return Ok(());
         }
-        let is_gap = context
-            .cause
-            .as_ref()
-            .is_some_and(|why| matches!(why.kind, ErrorKind::Refusal(Refusal::Publication | Refusal::Gap)));
+        let is_gap = context.cause.as_ref().is_some_and(|why| {
+            matches!(
+                why.kind,
+                ErrorKind::Refusal(Refusal::Publication | Refusal::Gap)
+            )
+        });
         // With a recreated publication, `accept-gap` would skip everything that was written before
         // it.
-        let is_recreated = context.row.as_ref().is_some_and(|row| is_recreated(&row.descriptor, now));
+        let is_recreated = context
+            .row
+            .as_ref()
+            .is_some_and(|row| is_recreated(&row.descriptor, now));
         let mut diagnostic = Diagnostic::new(format!(
             "{} in replication slot {slot} but no longer in the outbox table",
             counted_as(deleted, "event is", "events are")
@@ -88,9 +106,16 @@ impl Recovery<'_> {
     pub(super) async fn check_order(&self, transaction: &Transaction<'_>) -> Result<()> {
         for table in &self.tables {
             let is_missing = |key: &[u8], id: &[u8]| {
-                !table.is_skipped(id) && !self.events.is_delivered(EventIdentity { table: table.oid, key, id })
+                !table.is_skipped(id)
+                    && !self.events.is_delivered(EventIdentity {
+                        table: table.oid,
+                        key,
+                        id,
+                    })
             };
-            table.check_order(self.config, transaction, &self.condition(table), is_missing).await?;
+            table
+                .check_order(self.config, transaction, &self.condition(table), is_missing)
+                .await?;
         }
         Ok(())
     }
@@ -98,13 +123,24 @@ impl Recovery<'_> {
     /// Finds the events with text that the server cannot convert to UTF-8, and excludes them from
     /// all reads but the one that publishes.
     pub(super) async fn check_encoding(&mut self) -> Result<()> {
-        let Some(encoding) = Utf8Converter::of(&self.config.postgres).await? else { return Ok(()) };
+        let Some(encoding) = Utf8Converter::of(&self.config.postgres).await? else {
+            return Ok(());
+        };
         for at in 0..self.tables.len() {
             let table = &self.tables[at];
-            for unconvertible in table.find_unconvertible(self.config, &encoding, &self.condition(table)).await? {
+            for unconvertible in table
+                .find_unconvertible(self.config, &encoding, &self.condition(table))
+                .await?
+            {
                 let table = &self.tables[at];
-                if self.args.skip.contains(&self.name_to_skip(&table.name, &unconvertible.id)) {
-                    self.report.left_out.insert((table.name.clone(), unconvertible.id.clone()));
+                if self
+                    .args
+                    .skip
+                    .contains(&self.name_to_skip(&table.name, &unconvertible.id))
+                {
+                    self.report
+                        .left_out
+                        .insert((table.name.clone(), unconvertible.id.clone()));
                 } else if self.config.tables[at].on_poison == OnPoison::Stop
                     && !table.is_skipped(unconvertible.id.as_bytes())
                 {

@@ -22,7 +22,11 @@ use crate::stored::topic_events::DeliveryTracker;
 
 impl Recovery<'_> {
     /// Fences earlier producers of this slot, and determines where the database might have lost published events.
-    pub(super) async fn find_forks(&mut self, sql: &SqlSession, context: &RecoveryContext) -> Result<()> {
+    pub(super) async fn find_forks(
+        &mut self,
+        sql: &SqlSession,
+        context: &RecoveryContext,
+    ) -> Result<()> {
         if !self.args.dry_run {
             // This aborts any transaction that a killed worker or `recover` left open, so none can
             // commit after the topics are read.
@@ -38,14 +42,23 @@ impl Recovery<'_> {
         if let Some(record) = witness.take_if(|record| record.in_transaction) {
             // The witness record is exact only after fencing, and only if no open transaction hides
             // a newer one.
-            let settled = witness::read_final(config, &server.system.identifier).await.ok().flatten();
-            witness = settled.or(Some(WitnessRecord { in_transaction: false, ..record }));
+            let settled = witness::read_final(config, &server.system.identifier)
+                .await
+                .ok()
+                .flatten();
+            witness = settled.or(Some(WitnessRecord {
+                in_transaction: false,
+                ..record
+            }));
         }
-        let is_older_copy =
-            context.cause.as_ref().is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
+        let is_older_copy = context
+            .cause
+            .as_ref()
+            .is_some_and(|why| why.kind == ErrorKind::Refusal(Refusal::Identity));
         let slot = &config.postgres.slot;
         let row = context.row.as_ref();
-        self.forks = Forks::find(client, slot, &server, row, witness.as_ref(), is_older_copy).await?;
+        self.forks =
+            Forks::find(client, slot, &server, row, witness.as_ref(), is_older_copy).await?;
         self.events = DeliveryTracker::new(self.forks.all());
         Ok(())
     }
@@ -58,8 +71,12 @@ impl Recovery<'_> {
         let limit = Duration::from_secs(if is_dry_run { 0 } else { self.args.wait });
         match wait_until_stable(kafka, ends, limit).await? {
             None => {}
-            Some(open) if is_dry_run => note(&format!("{open}; hidden events are counted as missing")),
-            Some(open) if !kafka.exactly_once => note(&format!("{open}; hidden events are published again")),
+            Some(open) if is_dry_run => {
+                note(&format!("{open}; hidden events are counted as missing"))
+            }
+            Some(open) if !kafka.exactly_once => {
+                note(&format!("{open}; hidden events are published again"))
+            }
             Some(open) => {
                 let diagnostic = Diagnostic::new("could not determine which events are missing from Kafka")
                     .with_detail(format!("{open}; nothing was published"))
@@ -72,14 +89,35 @@ impl Recovery<'_> {
 
     /// Returns the topics to which events of the outbox tables might have been routed.
     async fn event_topics(&self) -> Result<BTreeSet<String>> {
-        let all = self.recorded_partitions.keys().chain(&self.topics).cloned().chain(self.config.topics());
-        let known = all.filter(|topic| self.tables.iter().any(|table| table.topic.may_route_to(topic)));
-        Ok(routed_topics(self.config).await?.into_iter().chain(known).collect())
+        let all = self
+            .recorded_partitions
+            .keys()
+            .chain(&self.topics)
+            .cloned()
+            .chain(self.config.topics());
+        let known = all.filter(|topic| {
+            self.tables
+                .iter()
+                .any(|table| table.topic.may_route_to(topic))
+        });
+        Ok(routed_topics(self.config)
+            .await?
+            .into_iter()
+            .chain(known)
+            .collect())
     }
 
     /// Warns about ids that a sequence has issued again, or will.
-    pub(super) async fn report_reused_ids(&mut self, client: &Client, is_other_identity: bool) -> Result<()> {
-        let since = self.passed.as_ref().and_then(|passed| passed.since).filter(|_| !self.args.whole_topic);
+    pub(super) async fn report_reused_ids(
+        &mut self,
+        client: &Client,
+        is_other_identity: bool,
+    ) -> Result<()> {
+        let since = self
+            .passed
+            .as_ref()
+            .and_then(|passed| passed.since)
+            .filter(|_| !self.args.whole_topic);
         let forks = self.forks.recent(since);
         if forks.is_empty() {
             return Ok(());
@@ -88,7 +126,15 @@ impl Recovery<'_> {
         if tables.is_empty() {
             return Ok(());
         }
-        for found in find_reused_ids(self.config, tables, forks, &self.event_topics().await?, since).await {
+        for found in find_reused_ids(
+            self.config,
+            tables,
+            forks,
+            &self.event_topics().await?,
+            since,
+        )
+        .await
+        {
             if found.is_suspected() || found.incomplete.is_some() || is_other_identity {
                 note(&found.warning());
                 self.report.reused_ids.push(found);
@@ -100,8 +146,12 @@ impl Recovery<'_> {
     /// Stores the new forks with the current end offsets. Call it before anything is published.
     pub(super) async fn store_forks(&mut self, client: &Client) -> Result<()> {
         if self.forks.has_new() {
-            let ends =
-                high_watermarks(&self.config.kafka, self.topics.clone(), self.event_topics().await?).await?;
+            let ends = high_watermarks(
+                &self.config.kafka,
+                self.topics.clone(),
+                self.event_topics().await?,
+            )
+            .await?;
             self.forks.set_end_offsets(&ends);
         }
         self.forks.store(client, &self.config.postgres.slot).await

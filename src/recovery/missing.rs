@@ -34,9 +34,15 @@ pub(super) struct UnprovenRows {
 
 impl Recovery<'_> {
     pub(super) fn condition(&self, table: &StoredTable) -> String {
-        let unproven = table.without_unconvertible(&unproven(table, self.passed.as_ref(), self.includes_bypassed));
+        let unproven = table.without_unconvertible(&unproven(
+            table,
+            self.passed.as_ref(),
+            self.includes_bypassed,
+        ));
         match &self.backlog {
-            Some(PollerBacklog { condition: rows, .. }) => format!("{unproven} AND {rows}"),
+            Some(PollerBacklog {
+                condition: rows, ..
+            }) => format!("{unproven} AND {rows}"),
             None => unproven,
         }
     }
@@ -44,7 +50,10 @@ impl Recovery<'_> {
     /// Searches the topics for the rows that no watermark proves delivered, and counts the results
     /// in the report.
     pub(super) async fn find_missing(&mut self, transaction: &Transaction<'_>) -> Result<()> {
-        let mut rows = UnprovenRows { since: self.first_published(), ..UnprovenRows::default() };
+        let mut rows = UnprovenRows {
+            since: self.first_published(),
+            ..UnprovenRows::default()
+        };
         let mut progress = ProgressMeter::new("tables read", Some(self.tables.len() as u64));
         for table in 0..self.tables.len() {
             self.collect_unproven(transaction, table, &mut rows).await?;
@@ -55,7 +64,9 @@ impl Recovery<'_> {
         let has_all_records = self.events.count(false) == 0 || self.scan_topics(&mut rows).await?;
         self.events.finish_search();
         for (table, gaps) in self.tables.iter().zip(rows.gaps) {
-            self.report.missing.extend(gaps.missing(&table.name, has_all_records));
+            self.report
+                .missing
+                .extend(gaps.missing(&table.name, has_all_records));
         }
         self.report.unproven = self.events.unproven();
         self.report.delivered = self.events.count(true);
@@ -63,12 +74,18 @@ impl Recovery<'_> {
             self.report.published = self.events.count(false);
         }
         self.topics = rows.topics;
-        self.check_uncertain(&rows.unidentifiable, has_all_records || rows.since.is_some())
+        self.check_uncertain(
+            &rows.unidentifiable,
+            has_all_records || rows.since.is_some(),
+        )
     }
 
     /// Returns a time before which none of the unproven events was published, if one is known.
     fn first_published(&self) -> Option<SystemTime> {
-        let sealed = self.seal.as_ref().map(|seal| UNIX_EPOCH + Duration::from_secs_f64(seal.at) - CLOCK_SKEW);
+        let sealed = self
+            .seal
+            .as_ref()
+            .map(|seal| UNIX_EPOCH + Duration::from_secs_f64(seal.at) - CLOCK_SKEW);
         self.backlog.as_ref().map(|behind| behind.since).or(sealed)
     }
 
@@ -82,7 +99,10 @@ impl Recovery<'_> {
     ) -> Result<()> {
         let stored = &self.tables[table];
         let condition = self.condition(&self.tables[table]);
-        let held = self.seal.as_ref().and_then(|seal| seal.held.as_ref()?.get(&stored.name));
+        let held = self
+            .seal
+            .as_ref()
+            .and_then(|seal| seal.held.as_ref()?.get(&stored.name));
         let sealed = match held {
             Some(sum) => stored.checksum_condition(transaction, sum).await?,
             None => None,
@@ -96,13 +116,19 @@ impl Recovery<'_> {
         let skipped_ids = self.ids_to_skip(stored);
         let labels = &mut self.labels[table];
         let is_sealed = sealed.as_deref().unwrap_or("false");
-        let columns = Vec::from_iter(labels.columns(stored).iter().map(|column| text(column))).join(", ");
+        let columns =
+            Vec::from_iter(labels.columns(stored).iter().map(|column| text(column))).join(", ");
         let xid = full_xid("r.xmin");
-        let sql = format!("SELECT {is_sealed}, {xid}, {columns} FROM {} WHERE {condition}", stored.from);
+        let sql = format!(
+            "SELECT {is_sealed}, {xid}, {columns} FROM {} WHERE {condition}",
+            stored.from
+        );
         let mut rows = pin!(reading::rows(transaction, &sql).await?);
         let mut nameless = 0;
         while let Some(row) = reading::next(&mut rows).await? {
-            let event = stored.identity_of(&row, 2).filter(|event| !stored.is_skipped(event.id));
+            let event = stored
+                .identity_of(&row, 2)
+                .filter(|event| !stored.is_skipped(event.id));
             let Some(event) = event else { continue };
             if row.get(0) {
                 self.events.published(event);
@@ -119,8 +145,12 @@ impl Recovery<'_> {
             }
             let label = label.map(|(_, label)| label);
             nameless += u64::from(label.is_some() && !labels.has_ids());
-            let origin = RowOrigin { xid: row.get(1), has_random_id: is_random_id(event.id) };
-            self.events.add(event, label.filter(|_| labels.has_ids()), origin);
+            let origin = RowOrigin {
+                xid: row.get(1),
+                has_random_id: is_random_id(event.id),
+            };
+            self.events
+                .add(event, label.filter(|_| labels.has_ids()), origin);
         }
         if nameless > 0 && is_checked {
             found.unidentifiable.push(format!(
@@ -129,8 +159,11 @@ impl Recovery<'_> {
                 stored.name
             ));
         }
-        let gaps =
-            if is_checked { NumberGaps::read(transaction, stored, &condition).await? } else { NumberGaps::default() };
+        let gaps = if is_checked {
+            NumberGaps::read(transaction, stored, &condition).await?
+        } else {
+            NumberGaps::default()
+        };
         found.gaps.push(gaps);
         Ok(())
     }
@@ -139,7 +172,10 @@ impl Recovery<'_> {
     fn ids_to_skip(&self, table: &StoredTable) -> Vec<String> {
         let of_table = |name: &String| match &*self.tables {
             [_] => Some(name.clone()),
-            _ => name.strip_prefix(&table.name)?.strip_prefix('/').map(str::to_owned),
+            _ => name
+                .strip_prefix(&table.name)?
+                .strip_prefix('/')
+                .map(str::to_owned),
         };
         self.args.skip.iter().filter_map(of_table).collect()
     }
@@ -151,15 +187,25 @@ impl Recovery<'_> {
         let mut unproven = Vec::new();
         let mut width = 0;
         for (at, (table, labels)) in self.tables.iter().zip(&self.labels).enumerate() {
-            if !self.tables.iter().any(|other| other.oid != table.oid && table.may_share_topic(other)) {
+            if !self
+                .tables
+                .iter()
+                .any(|other| other.oid != table.oid && table.may_share_topic(other))
+            {
                 continue;
             }
             // Conversion to UTF-8, which can fail, comes after the join. The tables' collations might conflict.
             let value = |v: &String| {
-                format!("CASE WHEN {v} IS DISTINCT FROM NULL THEN format('%s', {v}) END COLLATE \"C\"")
+                format!(
+                    "CASE WHEN {v} IS DISTINCT FROM NULL THEN format('%s', {v}) END COLLATE \"C\""
+                )
             };
             let values: Vec<String> = labels.columns(table).iter().map(value).collect();
-            let select = format!("SELECT {at} AS n, ARRAY[{}] AS v FROM {}", values.join(", "), table.from);
+            let select = format!(
+                "SELECT {at} AS n, ARRAY[{}] AS v FROM {}",
+                values.join(", "),
+                table.from
+            );
             unproven.push(format!("{select} WHERE {}", self.condition(table)));
             all.push(select);
             width = width.max(values.len());
@@ -175,19 +221,24 @@ impl Recovery<'_> {
             unproven.join(" UNION ALL ")
         );
         // The planner cannot estimate these expressions, and compiling hundreds of scans takes longer than running them.
-        let settings =
-            transaction.batch_execute("SET LOCAL jit = off; SET LOCAL enable_nestloop = off").await;
+        let settings = transaction
+            .batch_execute("SET LOCAL jit = off; SET LOCAL enable_nestloop = off")
+            .await;
         settings.map_err(reading::unreadable)?;
         let mut rows = pin!(reading::rows(transaction, &sql).await?);
         while let Some(row) = reading::next(&mut rows).await? {
             let at = row.get::<_, i32>(0).unsigned_abs() as usize;
-            if let Some((event, (_, label))) =
-                self.tables[at].identity_of(&row, 1).zip(self.labels[at].read(&row, 1))
+            if let Some((event, (_, label))) = self.tables[at]
+                .identity_of(&row, 1)
+                .zip(self.labels[at].read(&row, 1))
             {
                 self.events.add_untracked(event, label);
             }
         }
-        transaction.batch_execute("SET LOCAL enable_nestloop TO DEFAULT").await.map_err(reading::unreadable)
+        transaction
+            .batch_execute("SET LOCAL enable_nestloop TO DEFAULT")
+            .await
+            .map_err(reading::unreadable)
     }
 
     /// Reports the events whose delivery is uncertain, and fails if the operator must allow
@@ -203,7 +254,10 @@ impl Recovery<'_> {
             ));
         }
         let missing = self.events.count(false);
-        let is_proven = self.passed.as_ref().is_some_and(|passed| passed.reattached.is_empty());
+        let is_proven = self
+            .passed
+            .as_ref()
+            .is_some_and(|passed| passed.reattached.is_empty());
         let old = (missing > 0 && !is_known && !is_proven).then(|| {
             format!(
                 "{} not in the topic but might have been published earlier: the topic no longer has all of its records, and no watermark shows which rows Kafka has acknowledged",
@@ -212,7 +266,8 @@ impl Recovery<'_> {
         });
         for what in nameless.iter().chain(&old) {
             if !self.args.dry_run && !self.args.repeat_unproven {
-                let hint = "to publish all such events at the risk of duplicates, add --repeat-unproven";
+                let hint =
+                    "to publish all such events at the risk of duplicates, add --repeat-unproven";
                 return Err(Error::usage(Diagnostic::new(what).with_hint(hint)));
             }
             note(what);

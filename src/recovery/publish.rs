@@ -19,12 +19,17 @@ impl Recovery<'_> {
     /// Publishes the undelivered rows that the transaction sees, and waits until Kafka has
     /// acknowledged them.
     pub(super) async fn publish(&mut self, transaction: &Transaction<'_>) -> Result<()> {
-        self.publisher.add_topics(std::mem::take(&mut self.topics)).await?;
+        self.publisher
+            .add_topics(std::mem::take(&mut self.topics))
+            .await?;
         if !self.unpublishable.is_empty() {
             self.publisher.stop_sending().await?;
         }
         let before = self.publisher.rows();
-        let mut progress = ProgressMeter::new("published", Some(self.events.count(false)).filter(|n| *n > 0));
+        let mut progress = ProgressMeter::new(
+            "published",
+            Some(self.events.count(false)).filter(|n| *n > 0),
+        );
         for at in 0..self.tables.len() {
             let sql = self.tables[at].select_with_unconvertible(&self.condition(&self.tables[at]));
             let mut rows = pin!(reading::rows(transaction, &sql).await?);
@@ -38,8 +43,10 @@ impl Recovery<'_> {
                 let id = table.id_of(&row).unwrap_or_default();
                 let key = table.key_of(&row);
                 // Set if the row is in the database's encoding, because a value cannot be converted.
-                let encoding =
-                    self.encoding.as_ref().filter(|_| !table.unconvertible.is_empty() && row.get(row.len() - 1));
+                let encoding = self
+                    .encoding
+                    .as_ref()
+                    .filter(|_| !table.unconvertible.is_empty() && row.get(row.len() - 1));
                 let name = match encoding {
                     Some(encoding) => Some(unconvertible::display_name(encoding, id).await?),
                     None => None,
@@ -50,12 +57,20 @@ impl Recovery<'_> {
                 }
                 if !self.args.skip.is_empty() {
                     let id = String::from_utf8_lossy(id).into_owned();
-                    if self.args.skip.contains(&self.name_to_skip(&table.name, &id)) {
+                    if self
+                        .args
+                        .skip
+                        .contains(&self.name_to_skip(&table.name, &id))
+                    {
                         self.report.left_out.insert((table.name.clone(), id));
                         continue;
                     }
                 }
-                let event = EventIdentity { table: table.oid, key: key.unwrap_or_default(), id };
+                let event = EventIdentity {
+                    table: table.oid,
+                    key: key.unwrap_or_default(),
+                    id,
+                };
                 if self.events.is_delivered(event) {
                     if last_key.is_some() && last_key.as_deref() == key {
                         self.report.keys_out_of_order += 1;
@@ -85,8 +100,12 @@ impl Recovery<'_> {
         self.check_publishable()?;
         let set_aside = self.publisher.quarantined();
         let count = |way, has_reason| {
-            set_aside.iter().filter(|quarantined| quarantined.way == way && quarantined.why.is_some() == has_reason).count()
-                as u64
+            set_aside
+                .iter()
+                .filter(|quarantined| {
+                    quarantined.way == way && quarantined.why.is_some() == has_reason
+                })
+                .count() as u64
         };
         self.report.published = self.publisher.rows() - set_aside.len() as u64;
         self.report.unpublishable = count(Disposition::Parked, true);
@@ -105,25 +124,44 @@ impl Recovery<'_> {
 
     /// Remembers the event that `error` names. Any other error is returned.
     pub(super) fn note_unpublishable(&mut self, error: Error) -> Result<()> {
-        let (Some(table), Some(id)) = (error.detail["table"].as_str(), error.detail["event_id"].as_str())
-        else {
+        let (Some(table), Some(id)) = (
+            error.detail["table"].as_str(),
+            error.detail["event_id"].as_str(),
+        ) else {
             return Err(error);
         };
-        self.unpublishable.entry(self.name_to_skip(table, id)).or_insert(error);
-        if self.unpublishable.len() < NAMED_MAX { Ok(()) } else { self.check_publishable() }
+        self.unpublishable
+            .entry(self.name_to_skip(table, id))
+            .or_insert(error);
+        if self.unpublishable.len() < NAMED_MAX {
+            Ok(())
+        } else {
+            self.check_publishable()
+        }
     }
 
     /// Fails if events cannot be published, and says how to skip them.
     pub(super) fn check_publishable(&self) -> Result<()> {
-        let Some(first) = self.unpublishable.values().next() else { return Ok(()) };
-        let skips =
-            Vec::from_iter(self.unpublishable.keys().map(|name| quote::option("--skip", name))).join(" ");
+        let Some(first) = self.unpublishable.values().next() else {
+            return Ok(());
+        };
+        let skips = Vec::from_iter(
+            self.unpublishable
+                .keys()
+                .map(|name| quote::option("--skip", name)),
+        )
+        .join(" ");
         let count = self.unpublishable.len();
         if count == 1 {
             let hint = format!("to skip this event permanently, add {skips}");
-            return Err(Error::new(first.kind, first.diagnostic().with_hint_after("; ", hint)));
+            return Err(Error::new(
+                first.kind,
+                first.diagnostic().with_hint_after("; ", hint),
+            ));
         }
-        self.unpublishable.values().for_each(|error| note(&error.line()));
+        self.unpublishable
+            .values()
+            .for_each(|error| note(&error.line()));
         let at_least = if count < NAMED_MAX { "" } else { "at least " };
         let diagnostic = Diagnostic::new(format!("{at_least}{count} events cannot be published"));
         Err(Error::new(
@@ -135,6 +173,10 @@ impl Recovery<'_> {
     /// Returns the argument of `--skip` for an event. With several tables it includes the table,
     /// because ids can collide.
     pub(super) fn name_to_skip(&self, table: &str, id: &str) -> String {
-        if self.tables.len() == 1 { id.to_owned() } else { format!("{table}/{id}") }
+        if self.tables.len() == 1 {
+            id.to_owned()
+        } else {
+            format!("{table}/{id}")
+        }
     }
 }

@@ -46,7 +46,9 @@ pub(crate) struct RecoveryReport {
 impl RecoveryReport {
     pub(super) fn print(&self, args: &RecoverOptions) -> Result<()> {
         let text = if args.json {
-            serde_json::to_string(self).map_err(|e| Error::bug("could not serialize the recovery report as JSON").with_source(e))? + "\n"
+            serde_json::to_string(self).map_err(|e| {
+                Error::bug("could not serialize the recovery report as JSON").with_source(e)
+            })? + "\n"
         } else {
             self.text()
         };
@@ -65,7 +67,11 @@ impl RecoveryReport {
             missing,
             ..
         } = self;
-        let verb = if self.dry_run { "would publish" } else { "published" };
+        let verb = if self.dry_run {
+            "would publish"
+        } else {
+            "published"
+        };
         let mut text = format!(
             "{verb} {} missing from Kafka; {} already there\n",
             counted(published, "event"),
@@ -102,10 +108,24 @@ impl RecoveryReport {
             ));
         }
         for (table, id) in left_out {
-            text.push_str(&format!("skipped permanently: event {} of {}\n", quote::value(id), visible(table)));
+            text.push_str(&format!(
+                "skipped permanently: event {} of {}\n",
+                quote::value(id),
+                visible(table)
+            ));
         }
-        for MissingRange { table, key, from, to } in missing.iter().take(SHOWN_GAPS) {
-            let numbers = if from == to { format!("number {from}") } else { format!("numbers {from} to {to}") };
+        for MissingRange {
+            table,
+            key,
+            from,
+            to,
+        } in missing.iter().take(SHOWN_GAPS)
+        {
+            let numbers = if from == to {
+                format!("number {from}")
+            } else {
+                format!("numbers {from} to {to}")
+            };
             text.push_str(&format!(
                 "missing: {}, key {}, sequence {numbers}: neither in the table nor in the topic\n",
                 visible(table),
@@ -113,7 +133,10 @@ impl RecoveryReport {
             ));
         }
         if missing.len() > SHOWN_GAPS {
-            text.push_str(&format!("missing: {} more (--json lists them all)\n", missing.len() - SHOWN_GAPS));
+            text.push_str(&format!(
+                "missing: {} more (--json lists them all)\n",
+                missing.len() - SHOWN_GAPS
+            ));
         }
         if let Some(position) = &self.position {
             text.push_str(&format!("created replication slot {slot} at position {position}; the worker resumes from there\n"));

@@ -38,23 +38,47 @@ impl Recovery<'_> {
     pub(super) async fn scan_topics(&mut self, rows: &mut UnprovenRows) -> Result<bool> {
         let mut topics = rows.topics.clone();
         // A deleted row can be in any topic to which its table has routed events.
-        let with_gaps = || self.tables.iter().zip(&rows.gaps).filter(|(_, gaps)| !gaps.is_empty());
-        let met = self.recorded_partitions.keys().cloned().chain(self.config.topics());
-        topics.extend(met.filter(|topic| with_gaps().any(|(table, _)| table.topic.may_route_to(topic))));
+        let with_gaps = || {
+            self.tables
+                .iter()
+                .zip(&rows.gaps)
+                .filter(|(_, gaps)| !gaps.is_empty())
+        };
+        let met = self
+            .recorded_partitions
+            .keys()
+            .cloned()
+            .chain(self.config.topics());
+        topics.extend(
+            met.filter(|topic| with_gaps().any(|(table, _)| table.topic.may_route_to(topic))),
+        );
         self.wait_for_transactions(&topics).await?;
-        let known = self.passed.as_ref().map_or(rows.since, |passed| passed.since);
-        let facts = kafka::existing_topics(&self.config.kafka, topics.iter().cloned().collect()).await?.topics;
+        let known = self
+            .passed
+            .as_ref()
+            .map_or(rows.since, |passed| passed.since);
+        let facts = kafka::existing_topics(&self.config.kafka, topics.iter().cloned().collect())
+            .await?
+            .topics;
         let wanted = topics
             .iter()
-            .map(|topic| (topic.clone(), self.plan_scan(topic, known, &facts, &rows.gaps)))
+            .map(|topic| {
+                (
+                    topic.clone(),
+                    self.plan_scan(topic, known, &facts, &rows.gaps),
+                )
+            })
             .collect();
         let kafka = self.config.kafka.clone();
         let mut events = std::mem::take(&mut self.events);
         let mut gaps = std::mem::take(&mut rows.gaps);
-        let reading =
-            move || read(&kafka, &wanted, &mut events, &mut gaps).map(|is_whole| (is_whole, events, gaps));
+        let reading = move || {
+            read(&kafka, &wanted, &mut events, &mut gaps).map(|is_whole| (is_whole, events, gaps))
+        };
         let read = tokio::task::spawn_blocking(reading).await;
-        let (is_whole, events, gaps) = read.map_err(|e| Error::bug("the task that reads the Kafka topics failed").with_source(e))??;
+        let (is_whole, events, gaps) = read.map_err(|e| {
+            Error::bug("the task that reads the Kafka topics failed").with_source(e)
+        })??;
         (self.events, rows.gaps) = (events, gaps);
         Ok(is_whole)
     }
@@ -67,12 +91,18 @@ impl Recovery<'_> {
         facts: &BTreeMap<String, TopicDescription>,
         gaps: &[NumberGaps],
     ) -> TopicScan {
-        let tables = || self.config.tables.iter().filter(|table| table.topic.may_route_to(topic));
+        let tables = || {
+            self.config
+                .tables
+                .iter()
+                .filter(|table| table.topic.may_route_to(topic))
+        };
         // Timestamps from a column can have any value, so they cannot limit the scan.
         let has_times = has_column_timestamps(self.config, topic);
         let start = known.filter(|_| !self.args.whole_topic && !has_times);
         let all = self.tables.iter().zip(&self.config.tables).enumerate();
-        let numbers = all.filter(|(at, (_, table))| !gaps[*at].is_empty() && table.topic.may_route_to(topic));
+        let numbers =
+            all.filter(|(at, (_, table))| !gaps[*at].is_empty() && table.topic.may_route_to(topic));
         let numbers = numbers.filter_map(|(at, (stored, table))| {
             Some((at, (stored.number_header.clone()?, table.outbox.clone())))
         });
@@ -95,9 +125,16 @@ fn read(
 ) -> Result<bool> {
     let take = |message: &BorrowedMessage<'_>| {
         let wanted = &wanted[message.topic()];
-        for id in wanted.id_headers.iter().filter_map(|name| header(message, name)) {
+        for id in wanted
+            .id_headers
+            .iter()
+            .filter_map(|name| header(message, name))
+        {
             let record = origin(message, wanted.has_column_timestamps);
-            events.record_found(fingerprint(message.topic(), message.key(), Some(id)), record);
+            events.record_found(
+                fingerprint(message.topic(), message.key(), Some(id)),
+                record,
+            );
         }
         for (table, numbered) in &wanted.sequence_headers {
             if let Some((key, number)) = key_and_sequence(message, numbered) {
@@ -105,12 +142,16 @@ fn read(
             }
         }
     };
-    let starts = wanted.iter().map(|(topic, wanted)| (topic.clone(), wanted.start)).collect();
+    let starts = wanted
+        .iter()
+        .map(|(topic, wanted)| (topic.clone(), wanted.start))
+        .collect();
     let read = TopicReader::new(kafka)?.read(&starts, take, |_, e| Err(e))?;
     let mut is_whole = true;
     for (topic, wanted) in wanted {
         is_whole &= if let Some(coverage) = read.get(topic) {
-            coverage.is_complete(wanted.is_uncompacted && matches!(wanted.start, ReadStart::Beginning))
+            coverage
+                .is_complete(wanted.is_uncompacted && matches!(wanted.start, ReadStart::Beginning))
         } else {
             note(&format!("topic {topic} does not exist"));
             !wanted.was_used
@@ -120,7 +161,10 @@ fn read(
 }
 
 /// Returns the key and the sequence number of a record, in the format that the table stores.
-fn key_and_sequence(message: &BorrowedMessage<'_>, (name, outbox): &(String, Outbox)) -> Option<(Vec<u8>, i64)> {
+fn key_and_sequence(
+    message: &BorrowedMessage<'_>,
+    (name, outbox): &(String, Outbox),
+) -> Option<(Vec<u8>, i64)> {
     let number = outbox.plain_header(header(message, name)?);
     let number = std::str::from_utf8(&number).ok()?.parse().ok()?;
     Some((outbox.plain_key(message.key()?).into_owned(), number))

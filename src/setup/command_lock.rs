@@ -18,7 +18,15 @@ impl Init<'_> {
         loop {
             let sql = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer init', 0))";
             let row = self.sql.client.query_one(sql, &[]).await;
-            if row.map_err(|e| sql_error("could not acquire the advisory lock that serializes setup commands", e))?.get(0) {
+            if row
+                .map_err(|e| {
+                    sql_error(
+                        "could not acquire the advisory lock that serializes setup commands",
+                        e,
+                    )
+                })?
+                .get(0)
+            {
                 return Ok(());
             }
             // Stay quiet for a second, because a command that has just exited can still hold the
@@ -42,8 +50,12 @@ impl Init<'_> {
                      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
                      AND (classid::bigint << 32) | objid::bigint = hashtextextended('outbox-tailer init', 0)";
         let row = self.sql.client.query_one(sql, &[]).await;
-        let pid: Option<String> = row.map_err(|e| sql_error("could not read pg_locks", e))?.get(0);
+        let pid: Option<String> = row
+            .map_err(|e| sql_error("could not read pg_locks", e))?
+            .get(0);
         let pid = pid.unwrap_or_default();
-        Ok(format!("another outbox-tailer command is running in this database{pid}"))
+        Ok(format!(
+            "another outbox-tailer command is running in this database{pid}"
+        ))
     }
 }

@@ -7,9 +7,11 @@ use crate::error::Error;
 /// Returns the error for a command that needs a slot that `init` has set up.
 pub(crate) fn no_position_row(slot: &str) -> Error {
     Error::usage(
-        Diagnostic::new(format!("replication slot {slot} has no position row in this database"))
-            .with_hint("run `outbox-tailer init` to set it up")
-            .suggesting(Command::tailer("init")),
+        Diagnostic::new(format!(
+            "replication slot {slot} has no position row in this database"
+        ))
+        .with_hint("run `outbox-tailer init` to set it up")
+        .suggesting(Command::tailer("init")),
     )
 }
 

@@ -22,11 +22,14 @@ impl Init<'_> {
     /// outbox rows that it will not stream.
     pub(crate) async fn adopt(&mut self, slot: &Slot) -> Result<()> {
         let name = self.slot_name().to_owned();
-        let confirmed = slot
-            .confirmed
-            .ok_or_else(|| Error::usage(format!("replication slot {name} has no confirmed_flush_lsn yet")))?;
+        let confirmed = slot.confirmed.ok_or_else(|| {
+            Error::usage(format!(
+                "replication slot {name} has no confirmed_flush_lsn yet"
+            ))
+        })?;
         let mut replication =
-            replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await?;
+            replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint)
+                .await?;
         let system = replication.identify_system().await?;
         let history = replication.timeline_history(system.timeline).await?;
         if self.args.dry_run {
@@ -39,17 +42,37 @@ impl Init<'_> {
         if let Some(problem) = descriptor.problem_message(&self.config.postgres.publication) {
             return Err(Error::usage(problem));
         }
-        create_position_row(self.config, &transaction, &system, history, &descriptor, confirmed, self.epoch).await?;
+        create_position_row(
+            self.config,
+            &transaction,
+            &system,
+            history,
+            &descriptor,
+            confirmed,
+            self.epoch,
+        )
+        .await?;
         ownership::delete_returned(&transaction, &name).await?;
         let mut reader = postgres::connect(&self.config.postgres).await?;
         let from = Some(confirmed);
-        let others =
-            slot_changes::record_not_streamed(&transaction, &mut reader.client, self.config, &descriptor, from, None)
-                .await?;
+        let others = slot_changes::record_not_streamed(
+            &transaction,
+            &mut reader.client,
+            self.config,
+            &descriptor,
+            from,
+            None,
+        )
+        .await?;
         let detail = json!({ "confirmed_lsn": confirmed.to_string(), "rows_not_streamed": others });
-        AuditAction::AdoptSlot.record(&transaction, &name, &detail).await?;
+        AuditAction::AdoptSlot
+            .record(&transaction, &name, &detail)
+            .await?;
         transaction.commit().await.map_err(failed)?;
-        outln!("adopted replication slot {name} at {confirmed}, publication {}", self.publication());
+        outln!(
+            "adopted replication slot {name} at {confirmed}, publication {}",
+            self.publication()
+        );
         if others > 0 {
             outln!(
                 "the replication slot will not stream {} already in the outbox; the ids are recorded in outbox_tailer.not_streamed",
@@ -62,7 +85,9 @@ impl Init<'_> {
     pub(crate) async fn warn_of_newer_publication(&self) -> Result<()> {
         let publication = self.publication();
         let slot = self.slot_name();
-        if !self.args.dry_run && publication_may_be_newer(&self.sql.client, publication, slot).await? {
+        if !self.args.dry_run
+            && publication_may_be_newer(&self.sql.client, publication, slot).await?
+        {
             outln!(
                 "note: publication {publication} might have been created or altered after the position of replication slot {slot}; rows committed in between will not be streamed"
             );
@@ -78,24 +103,50 @@ impl Init<'_> {
             position::delete_sql(self.slot_name()),
             not_streamed::delete_sql(self.slot_name())
         );
-        self.execute(&self.sql.client, "could not delete the position row of the unfinished init", &delete).await
+        self.execute(
+            &self.sql.client,
+            "could not delete the position row of the unfinished init",
+            &delete,
+        )
+        .await
     }
 
     /// Drops the slot, then deletes the position row. In this order, an interruption leaves a state
     /// that `init` accepts only with `--start-over`.
-    pub(crate) async fn start_over(&self, row: Option<&PositionRow>, slot: Option<&Slot>) -> Result<()> {
+    pub(crate) async fn start_over(
+        &self,
+        row: Option<&PositionRow>,
+        slot: Option<&Slot>,
+    ) -> Result<()> {
         let name = escape_literal(self.slot_name());
         let was = row.map(|row| row.confirmed.to_string());
-        let confirmed = slot.and_then(|slot| slot.confirmed).map(|lsn| lsn.to_string());
+        let confirmed = slot
+            .and_then(|slot| slot.confirmed)
+            .map(|lsn| lsn.to_string());
         let detail = json!({ "position": was, "slot_confirmed": confirmed });
         let record = AuditAction::StartOver.insert_sql(self.slot_name(), Some(&detail));
-        self.execute(&self.sql.client, "could not write the audit record", &record).await?;
+        self.execute(
+            &self.sql.client,
+            "could not write the audit record",
+            &record,
+        )
+        .await?;
         if slot.is_some() {
             let drop = format!("SELECT pg_drop_replication_slot({name})");
-            self.execute(&self.sql.client, "could not drop the replication slot", &drop).await?;
+            self.execute(
+                &self.sql.client,
+                "could not drop the replication slot",
+                &drop,
+            )
+            .await?;
         }
         let forget = position::delete_sql(self.slot_name());
-        self.execute(&self.sql.client, "could not delete the position row", &forget).await?;
+        self.execute(
+            &self.sql.client,
+            "could not delete the position row",
+            &forget,
+        )
+        .await?;
         outln!(
             "starting over: events after {} that have not been streamed yet will never be streamed",
             was.as_deref().unwrap_or("the slot's start")

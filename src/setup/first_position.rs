@@ -54,8 +54,16 @@ pub(crate) async fn record_not_streamed(
         .ok_or_else(|| Error::bug("the outbox table is missing from the publication definition"))?;
     let sql = "SELECT a.attname::text FROM pg_attribute a WHERE a.attrelid = $1 AND a.attname = ANY($2) AND NOT a.attisdropped
                ORDER BY array_position($2, a.attname::text) LIMIT 1";
-    let failed = |e| sql_error("could not record the ids of the existing rows in outbox_tailer.not_streamed", e);
-    let column = client.query_one(sql, &[&oid, &table.id.0]).await.map_err(failed)?;
+    let failed = |e| {
+        sql_error(
+            "could not record the ids of the existing rows in outbox_tailer.not_streamed",
+            e,
+        )
+    };
+    let column = client
+        .query_one(sql, &[&oid, &table.id.0])
+        .await
+        .map_err(failed)?;
     let id = escape_identifier(column.get(0));
     let filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
     let rows = format!(
@@ -63,5 +71,7 @@ pub(crate) async fn record_not_streamed(
         qualified(table),
         filters.condition(oid)
     );
-    not_streamed::record(client, &config.postgres.slot, &rows).await.map_err(failed)
+    not_streamed::record(client, &config.postgres.slot, &rows)
+        .await
+        .map_err(failed)
 }

@@ -6,13 +6,13 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 use tokio_postgres::IsolationLevel;
 
-use crate::core::Diagnostic;
-use crate::core::plural::counted_as;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::slot::read_slot;
 use crate::config::qualified;
+use crate::core::Diagnostic;
+use crate::core::plural::counted_as;
 use crate::error::{Error, Result};
-use crate::output::{outln, out_sql};
+use crate::output::{out_sql, outln};
 use crate::ownership::{self, POLLERS_COLUMN};
 use crate::postgres::{replication, sql_error};
 use crate::setup::first_position::{create_position_row, record_not_streamed};
@@ -53,11 +53,23 @@ impl Init<'_> {
             return Ok(());
         }
         let created = self.create_slot_and_position().await;
-        let slot_is_there = || async { Ok(read_slot(&self.sql.client, self.slot_name()).await?.is_some()) };
+        let slot_is_there = || async {
+            Ok(read_slot(&self.sql.client, self.slot_name())
+                .await?
+                .is_some())
+        };
         if created.is_err() && made_publication && !slot_is_there().await? {
             // Do not leave a publication without a slot behind.
-            let drop = format!("DROP PUBLICATION IF EXISTS {}", escape_identifier(self.publication()));
-            self.execute(&self.sql.client, "could not drop the new publication after slot creation failed", &drop).await?;
+            let drop = format!(
+                "DROP PUBLICATION IF EXISTS {}",
+                escape_identifier(self.publication())
+            );
+            self.execute(
+                &self.sql.client,
+                "could not drop the new publication after slot creation failed",
+                &drop,
+            )
+            .await?;
         }
         created
     }
@@ -71,7 +83,9 @@ impl Init<'_> {
             }
             outln!("kept publication {}", self.publication());
             if let Some(excess) = now.excess() {
-                outln!("note: {excess}; the worker ignores and counts the changes that it does not need");
+                outln!(
+                    "note: {excess}; the worker ignores and counts the changes that it does not need"
+                );
             }
             return Ok(false);
         }
@@ -82,24 +96,54 @@ impl Init<'_> {
             tables.join(", ")
         );
         if self.args.dry_run {
-            out_sql!("BEGIN;\n{};\n{create};\nCOMMIT;", lock_command(&self.config.tables));
+            out_sql!(
+                "BEGIN;\n{};\n{create};\nCOMMIT;",
+                lock_command(&self.config.tables)
+            );
             return Ok(false);
         }
         let mut lock_retry = LockRetry::new(Duration::from_secs(self.args.wait));
         loop {
-            let transaction =
-                self.sql.client.transaction().await.map_err(|e| sql_error("could not start a transaction", e))?;
+            let transaction = self
+                .sql
+                .client
+                .transaction()
+                .await
+                .map_err(|e| sql_error("could not start a transaction", e))?;
             match lock_tables(&transaction, &self.config.tables, &lock_retry).await {
                 Ok(()) => {
-                    let what = format!("could not create publication {}", self.config.postgres.publication);
-                    transaction.batch_execute(&create).await.map_err(|e| sql_error(&what, e))?;
-                    transaction.commit().await.map_err(|e| sql_error(&what, e))?;
-                    outln!("created publication {} for {}", self.publication(), tables.join(", "));
+                    let what = format!(
+                        "could not create publication {}",
+                        self.config.postgres.publication
+                    );
+                    transaction
+                        .batch_execute(&create)
+                        .await
+                        .map_err(|e| sql_error(&what, e))?;
+                    transaction
+                        .commit()
+                        .await
+                        .map_err(|e| sql_error(&what, e))?;
+                    outln!(
+                        "created publication {} for {}",
+                        self.publication(),
+                        tables.join(", ")
+                    );
                     return Ok(true);
                 }
                 Err(e) => {
-                    transaction.rollback().await.map_err(|e| sql_error("could not roll back the transaction", e))?;
-                    lock_retry.blocked(&self.sql.client, &self.config.tables, COMPATIBLE_WITH_LOCK, e).await?;
+                    transaction
+                        .rollback()
+                        .await
+                        .map_err(|e| sql_error("could not roll back the transaction", e))?;
+                    lock_retry
+                        .blocked(
+                            &self.sql.client,
+                            &self.config.tables,
+                            COMPATIBLE_WITH_LOCK,
+                            e,
+                        )
+                        .await?;
                 }
             }
         }
@@ -107,7 +151,8 @@ impl Init<'_> {
 
     async fn create_slot_and_position(&mut self) -> Result<()> {
         let mut replication =
-            replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await?;
+            replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint)
+                .await?;
         let system = replication.identify_system().await?;
         let history = replication.timeline_history(system.timeline).await?;
         let temporary = self.temporary_slot(&mut replication).await?;
@@ -116,7 +161,11 @@ impl Init<'_> {
         let slot = self.slot_name().to_owned();
         let wait = Duration::from_secs(self.args.wait);
         let failed = |e| sql_error("could not write the position row", e);
-        let transaction = self.sql.client.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
+        let transaction = self
+            .sql
+            .client
+            .build_transaction()
+            .isolation_level(IsolationLevel::RepeatableRead);
         let transaction = transaction.start().await.map_err(failed)?;
         temporary.import_snapshot(&transaction, wait).await?;
         let descriptor = position::describe(&transaction, self.config).await?;
@@ -125,12 +174,18 @@ impl Init<'_> {
         }
         let mut existing = 0;
         if let Some(column) = self.ownership_column {
-            let tables: Vec<u32> = descriptor.tables.values().flatten().map(|table| table.oid).collect();
+            let tables: Vec<u32> = descriptor
+                .tables
+                .values()
+                .flatten()
+                .map(|table| table.oid)
+                .collect();
             ownership::begin(&transaction, &slot, &tables, column).await?;
         } else {
             ownership::delete_returned(&transaction, &slot).await?;
             for table in &self.config.tables {
-                existing += record_not_streamed(&transaction, self.config, table, &descriptor).await?;
+                existing +=
+                    record_not_streamed(&transaction, self.config, table, &descriptor).await?;
             }
         }
         if existing > 0 && !self.args.from_now {
@@ -139,13 +194,30 @@ impl Init<'_> {
                     .with_hint("add --from-now to leave existing rows unpublished and record their ids"),
             ));
         }
-        create_position_row(self.config, &transaction, &system, history, &descriptor, point, self.epoch).await?;
+        create_position_row(
+            self.config,
+            &transaction,
+            &system,
+            history,
+            &descriptor,
+            point,
+            self.epoch,
+        )
+        .await?;
         let detail = json!({ "lsn": point.to_string(), "rows_not_streamed": existing });
-        AuditAction::Init.record(&transaction, &slot, &detail).await?;
+        AuditAction::Init
+            .record(&transaction, &slot, &detail)
+            .await?;
         transaction.commit().await.map_err(failed)?;
 
         self.persist_slot(&mut replication, &temporary).await?;
-        AuditAction::InitDone.record(&self.sql.client, &slot, &json!({ "lsn": point.to_string() })).await?;
+        AuditAction::InitDone
+            .record(
+                &self.sql.client,
+                &slot,
+                &json!({ "lsn": point.to_string() }),
+            )
+            .await?;
         outln!("created replication slot {slot}, position {point}");
         if self.ownership_column.is_none() {
             self.warn_of_pollers(&descriptor).await?;
@@ -161,10 +233,18 @@ impl Init<'_> {
     /// once the slot is lost it is too late to fix.
     async fn warn_of_unknown_order(&self, now: &Descriptor) -> Result<()> {
         for table in &self.config.tables {
-            let Some(oid) = now.table(&table.name()).map(|found| found.oid) else { continue };
+            let Some(oid) = now.table(&table.name()).map(|found| found.oid) else {
+                continue;
+            };
             let order = order_of(&self.sql.client, table, oid).await?;
-            if matches!(order, EventOrder::Unknown | EventOrder::Unreliable(..) | EventOrder::CommitTimes) {
-                outln!("note: `outbox-tailer recover` needs the order of the events in table {}: {order}", table.name());
+            if matches!(
+                order,
+                EventOrder::Unknown | EventOrder::Unreliable(..) | EventOrder::CommitTimes
+            ) {
+                outln!(
+                    "note: `outbox-tailer recover` needs the order of the events in table {}: {order}",
+                    table.name()
+                );
             }
         }
         Ok(())
@@ -175,9 +255,20 @@ impl Init<'_> {
     async fn warn_of_pollers(&self, now: &Descriptor) -> Result<()> {
         let sql = "SELECT attrelid::regclass::text FROM pg_attribute
                    WHERE attrelid = ANY ($1) AND attname::text = $2 AND NOT attisdropped ORDER BY 1";
-        let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();
-        let marked = self.sql.client.query(sql, &[&tables, &POLLERS_COLUMN]).await;
-        for table in marked.map_err(|e| sql_error("could not read the columns of the outbox table", e))? {
+        let tables: Vec<u32> = now
+            .tables
+            .values()
+            .flatten()
+            .map(|table| table.oid)
+            .collect();
+        let marked = self
+            .sql
+            .client
+            .query(sql, &[&tables, &POLLERS_COLUMN])
+            .await;
+        for table in
+            marked.map_err(|e| sql_error("could not read the columns of the outbox table", e))?
+        {
             outln!(
                 "note: {} has a column {POLLERS_COLUMN}; if pollers deliver its events, every event will be published twice; to take over from pollers, run `outbox-tailer drop`, then `outbox-tailer cutover`",
                 table.get::<_, String>(0)

@@ -23,7 +23,7 @@ use crate::catalog::slot::read_slot;
 use crate::config::{Config, TableConfig};
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
-use crate::output::{outln, out_sql};
+use crate::output::{out_sql, outln};
 use crate::postgres::{SqlSession, replication, sql_error};
 use crate::setup::migrations;
 use crate::signals::interruptible;
@@ -87,7 +87,8 @@ impl Init<'_> {
         let slot = read_slot(&self.sql.client, self.slot_name()).await?;
         let complete = slot.is_some()
             || (row.is_some() && audit::was_completed(&self.sql.client, self.slot_name()).await?);
-        self.check_preconditions(row.as_ref(), slot.as_ref(), complete).await?;
+        self.check_preconditions(row.as_ref(), slot.as_ref(), complete)
+            .await?;
         let changes = match (&row, &slot) {
             (Some(row), Some(_)) if !self.args.start_over => self.changed_tables(row).await?,
             _ => TableChanges::default(),
@@ -116,7 +117,11 @@ impl Init<'_> {
         let ExistingSetup { row, slot, changes } = self.prepare().await?;
         if self.args.start_over {
             self.start_over(row.as_ref(), slot.as_ref()).await?;
-            let again = if self.args.from_now { "init --from-now" } else { "init" };
+            let again = if self.args.from_now {
+                "init --from-now"
+            } else {
+                "init"
+            };
             return self.create_all().await.map_err(|e| {
                 let gone = format!("the old replication slot and its position row are already dropped, so continue with `outbox-tailer {again}`, without --start-over");
                 Error::new(e.kind, e.diagnostic().with_hint(gone))
@@ -140,7 +145,9 @@ impl Init<'_> {
     /// Returns whether neither the slot nor the position row exists. A position row that this role
     /// cannot read counts as missing.
     pub(crate) async fn is_fresh(&self) -> Result<bool> {
-        let has_slot = read_slot(&self.sql.client, self.slot_name()).await?.is_some();
+        let has_slot = read_slot(&self.sql.client, self.slot_name())
+            .await?
+            .is_some();
         Ok(!has_slot && !self.row().await.is_ok_and(|row| row.is_some()))
     }
 
@@ -175,7 +182,10 @@ impl Init<'_> {
             out_sql!("{statement};");
             return Ok(());
         }
-        client.batch_execute(statement).await.map_err(|e| sql_error(what, e))
+        client
+            .batch_execute(statement)
+            .await
+            .map_err(|e| sql_error(what, e))
     }
 
     pub(crate) async fn describe(&self) -> Result<Descriptor> {
@@ -186,15 +196,26 @@ impl Init<'_> {
     /// other way.
     async fn changed_tables(&self, row: &PositionRow) -> Result<TableChanges> {
         let problems = diagnosis::publication(self.config, row, &self.describe().await?);
-        if let Some(problem) =
-            problems.into_iter().find(|problem| !matches!(problem, StartProblem::TableMismatch { .. }))
+        if let Some(problem) = problems
+            .into_iter()
+            .find(|problem| !matches!(problem, StartProblem::TableMismatch { .. }))
         {
             return Err(problem.error());
         }
-        let configured: BTreeSet<String> = self.config.tables.iter().map(|table| table.name()).collect();
+        let configured: BTreeSet<String> = self
+            .config
+            .tables
+            .iter()
+            .map(|table| table.name())
+            .collect();
         let accepted: BTreeSet<String> = row.descriptor.tables.keys().cloned().collect();
-        let added: Vec<TableConfig> =
-            self.config.tables.iter().filter(|t| !accepted.contains(&t.name())).cloned().collect();
+        let added: Vec<TableConfig> = self
+            .config
+            .tables
+            .iter()
+            .filter(|t| !accepted.contains(&t.name()))
+            .cloned()
+            .collect();
         let removed: Vec<String> = accepted.difference(&configured).cloned().collect();
         if !added.is_empty() && !self.args.from_now {
             self.refuse_existing_rows(&added).await?;
@@ -203,7 +224,11 @@ impl Init<'_> {
     }
 
     /// Keeps a complete existing setup, and applies changes to the list of outbox tables.
-    async fn keep(&mut self, row: &PositionRow, TableChanges { added, removed }: TableChanges) -> Result<()> {
+    async fn keep(
+        &mut self,
+        row: &PositionRow,
+        TableChanges { added, removed }: TableChanges,
+    ) -> Result<()> {
         // Remove tables first: that step can fail until a worker has caught up, and nothing has
         // been changed by then.
         for name in &removed {
@@ -224,17 +249,31 @@ impl Init<'_> {
             // An earlier run was interrupted after creating the slot, possibly before enabling
             // failover on it.
             if self.wants_failover() {
-                let mut replication =
-                    replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await?;
-                replication.query("could not enable failover for the replication slot", &self.failover_command()).await?;
+                let mut replication = replication::ReplicationSession::connect(
+                    &self.config.postgres,
+                    &self.sql.endpoint,
+                )
+                .await?;
+                replication
+                    .query(
+                        "could not enable failover for the replication slot",
+                        &self.failover_command(),
+                    )
+                    .await?;
             }
-            AuditAction::InitDone.record(&self.sql.client, self.slot_name(), &json!({})).await?;
+            AuditAction::InitDone
+                .record(&self.sql.client, self.slot_name(), &json!({}))
+                .await?;
         }
         Ok(())
     }
 
     pub(crate) async fn migrate(&mut self) -> Result<()> {
-        let version = if self.config.uses_quarantine() { schema::QUARANTINE_VERSION } else { schema::VERSION };
+        let version = if self.config.uses_quarantine() {
+            schema::QUARANTINE_VERSION
+        } else {
+            schema::VERSION
+        };
         if schema::is_current(&self.sql.client, version).await? {
             return Ok(());
         }
@@ -243,8 +282,15 @@ impl Init<'_> {
             return Ok(());
         }
         let what = "could not create schema outbox_tailer";
-        self.execute(&self.sql.client, what, "CREATE SCHEMA IF NOT EXISTS outbox_tailer").await?;
-        migrations::WORKER.apply(&mut self.sql.client, version, what).await?;
+        self.execute(
+            &self.sql.client,
+            what,
+            "CREATE SCHEMA IF NOT EXISTS outbox_tailer",
+        )
+        .await?;
+        migrations::WORKER
+            .apply(&mut self.sql.client, version, what)
+            .await?;
         outln!("created schema outbox_tailer, version {version}");
         Ok(())
     }
@@ -255,9 +301,13 @@ impl Init<'_> {
             return Ok(());
         }
         let what = "could not create the sample tables";
-        self.execute(&self.sql.client, what, "SET search_path = public").await?;
-        migrations::SAMPLE.apply(&mut self.sql.client, 1, what).await?;
-        self.execute(&self.sql.client, what, "SET search_path = pg_catalog").await?;
+        self.execute(&self.sql.client, what, "SET search_path = public")
+            .await?;
+        migrations::SAMPLE
+            .apply(&mut self.sql.client, 1, what)
+            .await?;
+        self.execute(&self.sql.client, what, "SET search_path = pg_catalog")
+            .await?;
         outln!("created the sample tables sales_order and outbox_event");
         Ok(())
     }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::core::Diagnostic;
 use crate::catalog::slot::read_slot;
 use crate::config;
+use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, witness};
@@ -30,19 +30,37 @@ impl Init<'_> {
             config::WitnessConfig::File(_) | config::WitnessConfig::None => None,
         };
         let dead_letter_topics: BTreeSet<&str> = config.dead_letter_topics().collect();
-        let named = if kafka.new_topics.is_some() { config.topics() } else { Vec::new() };
+        let named = if kafka.new_topics.is_some() {
+            config.topics()
+        } else {
+            Vec::new()
+        };
         let creates_on_demand = kafka.new_topics.is_some() && kafka.has_dynamic_topics;
-        if !self.args.dry_run && dead_letter_topics.is_empty() && named.is_empty() && !creates_on_demand {
+        if !self.args.dry_run
+            && dead_letter_topics.is_empty()
+            && named.is_empty()
+            && !creates_on_demand
+        {
             return Ok(()); // only the witness topic is needed, and it is created first
         }
         if self.args.dry_run
             && let Err(e) = kafka::existing_topics(kafka, Vec::new()).await
         {
-            note(&format!("could not check whether Kafka would create the missing topics: {}", e.line()));
+            note(&format!(
+                "could not check whether Kafka would create the missing topics: {}",
+                e.line()
+            ));
             return Ok(());
         }
-        let wanted = dead_letter_topics.iter().copied().chain(witness).map(str::to_owned).chain(named.iter().cloned());
-        let there = kafka::existing_topics(kafka, wanted.collect()).await?.topics;
+        let wanted = dead_letter_topics
+            .iter()
+            .copied()
+            .chain(witness)
+            .map(str::to_owned)
+            .chain(named.iter().cloned());
+        let there = kafka::existing_topics(kafka, wanted.collect())
+            .await?
+            .topics;
         let is_missing = |topic: &str| !there.contains_key(topic);
         if let Some(topic) = witness.filter(|topic| is_missing(topic)) {
             witness::validate_creation(config, topic).await?;
@@ -50,7 +68,10 @@ impl Init<'_> {
         for topic in dead_letter_topics.iter().filter(|topic| is_missing(topic)) {
             kafka::validate_dead_letter_topic(kafka, topic).await?;
         }
-        for topic in named.iter().filter(|topic| is_missing(topic) && !dead_letter_topics.contains(topic.as_str())) {
+        for topic in named
+            .iter()
+            .filter(|topic| is_missing(topic) && !dead_letter_topics.contains(topic.as_str()))
+        {
             kafka::validate_topic(kafka, topic).await?;
         }
         if creates_on_demand {
@@ -73,7 +94,8 @@ impl Init<'_> {
             outln!("{created}");
         }
         let mut replication =
-            replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint).await?;
+            replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint)
+                .await?;
         let system = replication.identify_system().await?;
         let deadline = self.deadline();
         let earlier = loop {
@@ -112,10 +134,13 @@ impl Init<'_> {
         let kafka = &self.config.kafka;
         let letters: BTreeSet<&str> = self.config.dead_letter_topics().collect(); // already created
         let named = self.config.topics();
-        let is_wanted = |topic: &&String| kafka.new_topics.is_some() && !letters.contains(topic.as_str());
+        let is_wanted =
+            |topic: &&String| kafka.new_topics.is_some() && !letters.contains(topic.as_str());
         for topic in named.iter().filter(is_wanted) {
             if self.args.dry_run {
-                outln!("-- create topic {topic} in Kafka, as specified by kafka.new_topics, if it does not exist");
+                outln!(
+                    "-- create topic {topic} in Kafka, as specified by kafka.new_topics, if it does not exist"
+                );
             } else if !kafka::exists(kafka, topic).await? {
                 kafka::create_topic(kafka, topic).await?;
                 kafka::wait_for_topic(kafka, topic).await?;
@@ -136,22 +161,25 @@ impl Init<'_> {
         if topics.len() > config.kafka.topics_max {
             return Err(Error::usage(too_many_topics(config, topics.len())));
         }
-        let found = match kafka::existing_topics(&config.kafka, topics.iter().cloned().collect()).await {
-            Ok(found) => found.topics,
-            Err(e) => {
-                note(&format!(
-                    "could not check whether the topics of the existing outbox rows exist: {}",
-                    e.line()
-                ));
-                return Ok(());
-            }
-        };
+        let found =
+            match kafka::existing_topics(&config.kafka, topics.iter().cloned().collect()).await {
+                Ok(found) => found.topics,
+                Err(e) => {
+                    note(&format!(
+                        "could not check whether the topics of the existing outbox rows exist: {}",
+                        e.line()
+                    ));
+                    return Ok(());
+                }
+            };
         for missing in topics.iter().filter(|topic| !found.contains_key(*topic)) {
             let then = match config.kafka.new_topics {
                 Some(_) => "the worker will create it when the next event is routed to it",
                 None => "create it, or streaming will stall when the next event is routed to it",
             };
-            outln!("existing outbox rows are routed to topic {missing}, which does not exist; {then}");
+            outln!(
+                "existing outbox rows are routed to topic {missing}, which does not exist; {then}"
+            );
         }
         Ok(())
     }
@@ -159,32 +187,61 @@ impl Init<'_> {
     pub(crate) async fn accept_kafka(&self) -> Result<()> {
         let mut now = kafka::preflight(&self.config.kafka, self.config.topics()).await?;
         if let Some(row) = self.row().await? {
-            now.topics.extend(kafka::existing_topics(&self.config.kafka, row.discovered_topics(self.config)).await?.topics);
+            now.topics.extend(
+                kafka::existing_topics(&self.config.kafka, row.discovered_topics(self.config))
+                    .await?
+                    .topics,
+            );
         }
-        let partitions = now.topics.iter().map(|(name, facts)| (name.clone(), facts.partitions)).collect();
+        let partitions = now
+            .topics
+            .iter()
+            .map(|(name, facts)| (name.clone(), facts.partitions))
+            .collect();
         if self.args.dry_run {
-            outln!("-- record Kafka cluster {} and partition counts {partitions:?}", now.cluster);
+            outln!(
+                "-- record Kafka cluster {} and partition counts {partitions:?}",
+                now.cluster
+            );
             return Ok(());
         }
-        if read_slot(&self.sql.client, self.slot_name()).await?.is_some_and(|slot| slot.active_pid.is_some())
+        if read_slot(&self.sql.client, self.slot_name())
+            .await?
+            .is_some_and(|slot| slot.active_pid.is_some())
         {
             return Err(Error::usage(
-                Diagnostic::new(format!("cannot apply --accept-kafka while replication slot {} is in use", self.slot_name()))
-                    .with_detail("the running worker partitions keys by the recorded partition counts")
-                    .with_hint("stop the worker first"),
+                Diagnostic::new(format!(
+                    "cannot apply --accept-kafka while replication slot {} is in use",
+                    self.slot_name()
+                ))
+                .with_detail("the running worker partitions keys by the recorded partition counts")
+                .with_hint("stop the worker first"),
             ));
         }
         let recorded = self.row().await?.and_then(|row| row.kafka_cluster);
         if recorded.is_some_and(|recorded| is_other_cluster(&recorded, &now.cluster)) {
             lost_topics::delete_offsets(&self.sql.client, self.slot_name()).await?;
         }
-        position::accept_kafka(&self.sql.client, self.slot_name(), &now.cluster, &partitions).await?;
+        position::accept_kafka(
+            &self.sql.client,
+            self.slot_name(),
+            &now.cluster,
+            &partitions,
+        )
+        .await?;
         // A worker that has read the old counts and not started yet must read them again.
         let failed = |e| sql_error("could not increment the epoch in the position row", e);
-        position::increment_epoch(&self.sql.client, self.slot_name()).await.map_err(failed)?;
+        position::increment_epoch(&self.sql.client, self.slot_name())
+            .await
+            .map_err(failed)?;
         let detail = json!({ "cluster": now.cluster, "partitions": partitions });
-        AuditAction::AcceptKafka.record(&self.sql.client, self.slot_name(), &detail).await?;
-        outln!("recorded Kafka cluster {} with partition counts {partitions:?}", now.cluster);
+        AuditAction::AcceptKafka
+            .record(&self.sql.client, self.slot_name(), &detail)
+            .await?;
+        outln!(
+            "recorded Kafka cluster {} with partition counts {partitions:?}",
+            now.cluster
+        );
         Ok(())
     }
 }

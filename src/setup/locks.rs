@@ -14,7 +14,10 @@ use crate::postgres::sql_error;
 
 pub(crate) fn lock_command(tables: &[TableConfig]) -> String {
     let names: Vec<String> = tables.iter().map(qualified).collect();
-    format!("LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE", names.join(", "))
+    format!(
+        "LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE",
+        names.join(", ")
+    )
 }
 
 pub(crate) async fn lock_tables(
@@ -22,21 +25,31 @@ pub(crate) async fn lock_tables(
     tables: &[TableConfig],
     retry: &LockRetry,
 ) -> Result<(), tokio_postgres::Error> {
-    client.batch_execute(&format!("{}; {}", retry.limit(), lock_command(tables))).await
+    client
+        .batch_execute(&format!("{}; {}", retry.limit(), lock_command(tables)))
+        .await
 }
 
 /// Begins a transaction that locks the tables against writers, after open writers have finished.
 /// The lock is held until the caller ends the transaction or the session. Returns a transient error
 /// if `wait` expires.
-pub(crate) async fn lock_out_writers(client: &Client, tables: &[TableConfig], wait: Duration) -> Result<()> {
+pub(crate) async fn lock_out_writers(
+    client: &Client,
+    tables: &[TableConfig],
+    wait: Duration,
+) -> Result<()> {
     let failed = |e| sql_error("could not lock the outbox table", e);
     let mut retry = LockRetry::new(wait);
     loop {
         let begin = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0";
         client.batch_execute(begin).await.map_err(failed)?;
-        let Err(e) = lock_tables(client, tables, &retry).await else { return Ok(()) };
+        let Err(e) = lock_tables(client, tables, &retry).await else {
+            return Ok(());
+        };
         client.batch_execute("ROLLBACK").await.map_err(failed)?;
-        retry.blocked(client, tables, COMPATIBLE_WITH_LOCK, e).await?;
+        retry
+            .blocked(client, tables, COMPATIBLE_WITH_LOCK, e)
+            .await?;
     }
 }
 
@@ -64,7 +77,11 @@ pub(crate) async fn execute_with_retry(
 }
 
 fn rows_changed(answer: &SimpleQueryMessage) -> u64 {
-    if let SimpleQueryMessage::CommandComplete(rows) = answer { *rows } else { 0 }
+    if let SimpleQueryMessage::CommandComplete(rows) = answer {
+        *rows
+    } else {
+        0
+    }
 }
 
 /// Table lock modes that other sessions can hold without blocking an operation, as named in
@@ -90,7 +107,10 @@ const LOCK_TIMEOUT_MS: i32 = 800;
 
 impl LockRetry {
     pub(crate) fn new(wait: Duration) -> Self {
-        LockRetry { waiting: Waiter::new(wait), lock_timeout_ms: LOCK_TIMEOUT_MS }
+        LockRetry {
+            waiting: Waiter::new(wait),
+            lock_timeout_ms: LOCK_TIMEOUT_MS,
+        }
     }
 
     fn limit(&self) -> String {
@@ -129,25 +149,41 @@ impl LockRetry {
         let rows = client.query(sql, &[&schemas, &names, &compatible]).await;
         let rows = rows.map_err(|e| sql_error("could not read pg_locks", e))?;
         let holders: Vec<String> = rows.iter().map(|row| row.get(1)).collect();
-        let holders = if holders.is_empty() { "another session".to_owned() } else { holders.join(", ") };
-        let given_up =
-            || format!("the outbox table is locked by {holders}; run this command again once the lock is released");
+        let holders = if holders.is_empty() {
+            "another session".to_owned()
+        } else {
+            holders.join(", ")
+        };
+        let given_up = || {
+            format!(
+                "the outbox table is locked by {holders}; run this command again once the lock is released"
+            )
+        };
         if self.waiting.has_timed_out() {
             return Err(Error::transient(given_up()));
         }
         // The server cancels an autovacuum only for a session that has waited for
         // `deadlock_timeout`.
         let is_autovacuum = !rows.is_empty() && rows.iter().all(|row| row.get(2));
-        self.lock_timeout_ms =
-            if is_autovacuum { deadlock_timeout_ms(client).await? + 1000 } else { LOCK_TIMEOUT_MS };
+        self.lock_timeout_ms = if is_autovacuum {
+            deadlock_timeout_ms(client).await? + 1000
+        } else {
+            LOCK_TIMEOUT_MS
+        };
         let pids: Vec<Option<i32>> = rows.iter().map(|row| row.get(0)).collect();
-        self.waiting.note_once(&format!("{pids:?}"), || format!("waiting for a lock on the outbox table, held by {holders}"));
-        self.waiting.pause(Duration::from_millis(500), given_up).await
+        self.waiting.note_once(&format!("{pids:?}"), || {
+            format!("waiting for a lock on the outbox table, held by {holders}")
+        });
+        self.waiting
+            .pause(Duration::from_millis(500), given_up)
+            .await
     }
 }
 
 async fn deadlock_timeout_ms(client: &Client) -> Result<i32> {
     let sql = "SELECT setting::integer FROM pg_settings WHERE name = 'deadlock_timeout'"; // milliseconds
     let row = client.query_one(sql, &[]).await;
-    Ok(row.map_err(|e| sql_error("could not read deadlock_timeout", e))?.get(0))
+    Ok(row
+        .map_err(|e| sql_error("could not read deadlock_timeout", e))?
+        .get(0))
 }

@@ -34,8 +34,10 @@ impl Init<'_> {
         let slot = &self.config.postgres.slot;
         if self.row().await?.is_none() {
             return Err(Error::usage(
-                Diagnostic::new(format!("replication slot {slot} has no position row in this database"))
-                    .with_hint("run this command without --accept-lost-topic to set it up"),
+                Diagnostic::new(format!(
+                    "replication slot {slot} has no position row in this database"
+                ))
+                .with_hint("run this command without --accept-lost-topic to set it up"),
             ));
         }
         let given_up = if lost_topics::has_dead_letters(&config.tables, topic) {
@@ -45,7 +47,9 @@ impl Init<'_> {
         };
         let mut loss = self.find_loss(topic).await?;
         if self.args.dry_run {
-            outln!("-- accept that topic {topic} has lost events; prune could then delete {given_up}");
+            outln!(
+                "-- accept that topic {topic} has lost events; prune could then delete {given_up}"
+            );
             return Ok(());
         }
         let waiting = Waiter::new(Duration::from_secs(self.args.wait));
@@ -81,7 +85,9 @@ impl Init<'_> {
         if is_recorded {
             // Without recorded offsets there is nothing to delete, and the worker might be storing
             // new ones.
-            return Ok(TopicLossState::Recorded { keep_mark: !has_mark || compared.unknown.is_empty() });
+            return Ok(TopicLossState::Recorded {
+                keep_mark: !has_mark || compared.unknown.is_empty(),
+            });
         }
         if compared.unknown.contains(topic) {
             return Err(Error::transient(format!(
@@ -90,9 +96,12 @@ impl Init<'_> {
             )));
         }
         Err(Error::usage(
-            Diagnostic::new(format!("cannot apply --accept-lost-topic: topic {} is not known to have lost events", quote::text(topic)))
-                .with_hint("run `outbox-tailer status` to list the topics that have")
-                .suggesting(Command::tailer("status")),
+            Diagnostic::new(format!(
+                "cannot apply --accept-lost-topic: topic {} is not known to have lost events",
+                quote::text(topic)
+            ))
+            .with_hint("run `outbox-tailer status` to list the topics that have")
+            .suggesting(Command::tailer("status")),
         ))
     }
 
@@ -102,13 +111,21 @@ impl Init<'_> {
         let slot = &self.config.postgres.slot;
         let failed = |e| sql_error("could not accept the lost topic", e);
         let transaction = self.sql.client.transaction().await.map_err(failed)?;
-        if loss == TopicLossState::Unrecorded && lost_topics::has_worker(&transaction, slot).await.map_err(failed)? {
+        if loss == TopicLossState::Unrecorded
+            && lost_topics::has_worker(&transaction, slot)
+                .await
+                .map_err(failed)?
+        {
             transaction.rollback().await.map_err(failed)?;
             return Ok(false);
         }
         let keep_mark = loss == TopicLossState::Recorded { keep_mark: true };
-        lost_topics::accept(&transaction, slot, topic, keep_mark).await.map_err(failed)?;
-        AuditAction::AcceptLostTopic.record(&transaction, slot, &json!({ "topic": topic })).await?;
+        lost_topics::accept(&transaction, slot, topic, keep_mark)
+            .await
+            .map_err(failed)?;
+        AuditAction::AcceptLostTopic
+            .record(&transaction, slot, &json!({ "topic": topic }))
+            .await?;
         transaction.commit().await.map_err(failed)?;
         Ok(true)
     }

@@ -90,7 +90,12 @@ impl Migrations {
 
     /// Returns whether the migration was applied, and takes a lock that keeps other sessions from
     /// applying it concurrently.
-    async fn is_applied(&self, transaction: &Transaction<'_>, file: &MigrationFile, what: &str) -> Result<bool> {
+    async fn is_applied(
+        &self,
+        transaction: &Transaction<'_>,
+        file: &MigrationFile,
+        what: &str,
+    ) -> Result<bool> {
         let failed = |e| sql_error(what, e);
         let table = self.table;
         let prepare = format!(
@@ -100,23 +105,39 @@ impl Migrations {
         );
         transaction.batch_execute(&prepare).await.map_err(failed)?;
         let sql = format!("SELECT checksum FROM {table} WHERE version = $1");
-        let Some(row) = transaction.query_opt(&sql, &[&file.version]).await.map_err(failed)? else {
+        let Some(row) = transaction
+            .query_opt(&sql, &[&file.version])
+            .await
+            .map_err(failed)?
+        else {
             return Ok(false);
         };
         if row.get::<_, Option<&str>>(0) == Some(&*file.checksum.to_string()) {
             return Ok(true);
         }
-        Err(Error::usage(format!("{what}: {table} records a different checksum for migration {}", file.version)))
+        Err(Error::usage(format!(
+            "{what}: {table} records a different checksum for migration {}",
+            file.version
+        )))
     }
 
-    async fn record(&self, transaction: &Transaction<'_>, file: &MigrationFile) -> Result<u64, tokio_postgres::Error> {
+    async fn record(
+        &self,
+        transaction: &Transaction<'_>,
+        file: &MigrationFile,
+    ) -> Result<u64, tokio_postgres::Error> {
         // refinery panics on a timestamp in any other format.
         let sql = format!(
             "INSERT INTO {} (version, name, applied_on, checksum)
              VALUES ($1, $2, to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'), $3)",
             self.table
         );
-        transaction.execute(&sql, &[&file.version, &file.name, &file.checksum.to_string()]).await
+        transaction
+            .execute(
+                &sql,
+                &[&file.version, &file.name, &file.checksum.to_string()],
+            )
+            .await
     }
 }
 
@@ -127,8 +148,10 @@ mod tests {
     #[test]
     fn each_worker_migration_records_its_version() {
         for file in WORKER.files {
-            let records =
-                format!("INSERT INTO outbox_tailer.schema_version (version) VALUES ({})", file.version);
+            let records = format!(
+                "INSERT INTO outbox_tailer.schema_version (version) VALUES ({})",
+                file.version
+            );
             assert!(file.sql.contains(&records), "{}", file.name);
         }
     }

@@ -34,17 +34,27 @@ impl TemporarySlot {
     /// The snapshot is built from the WAL, where a commit appears shortly before other backends see
     /// it. Reading in that interval would set hint bits that permanently mark the transaction's
     /// rows as aborted, so this waits for such transactions.
-    pub(crate) async fn import_snapshot(&self, transaction: &Transaction<'_>, wait: Duration) -> Result<()> {
+    pub(crate) async fn import_snapshot(
+        &self,
+        transaction: &Transaction<'_>,
+        wait: Duration,
+    ) -> Result<()> {
         let failed = |e| sql_error("could not import the replication slot's snapshot", e);
-        let enter = format!("SET TRANSACTION SNAPSHOT {}", escape_literal(&self.snapshot));
+        let enter = format!(
+            "SET TRANSACTION SNAPSHOT {}",
+            escape_literal(&self.snapshot)
+        );
         transaction.batch_execute(&enter).await.map_err(failed)?;
         disable_timeouts(transaction).await?;
         let ending = "SELECT min(xid) FROM pg_current_snapshot() seen,
                         generate_series(pg_snapshot_xmin(seen)::text::bigint, pg_snapshot_xmax(seen)::text::bigint - 1) xid
                       WHERE pg_visible_in_snapshot(xid::text::xid8, seen) AND pg_xact_status(xid::text::xid8) = 'in progress'";
         let deadline = Instant::now() + wait;
-        while let Some(xid) =
-            transaction.query_one(ending, &[]).await.map_err(failed)?.get::<_, Option<i64>>(0)
+        while let Some(xid) = transaction
+            .query_one(ending, &[])
+            .await
+            .map_err(failed)?
+            .get::<_, Option<i64>>(0)
         {
             if Instant::now() >= deadline {
                 return Err(Error::transient(
@@ -67,11 +77,18 @@ impl Init<'_> {
         let client = &self.sql.client;
         // Allocate a transaction id as the bound, because a snapshot's xmax is not above the newest
         // open transaction.
-        let next = client.query_one("SELECT pg_current_xact_id()::text", &[]).await;
+        let next = client
+            .query_one("SELECT pg_current_xact_id()::text", &[])
+            .await;
         let next: String = next.map_err(failed)?.get(0);
         let have_ended = "SELECT pg_snapshot_xmin(pg_current_snapshot()) >= $1::text::xid8";
         let mut waiting = self.waiting();
-        while !client.query_one(have_ended, &[&next]).await.map_err(failed)?.get::<_, bool>(0) {
+        while !client
+            .query_one(have_ended, &[&next])
+            .await
+            .map_err(failed)?
+            .get::<_, bool>(0)
+        {
             if waiting.has_timed_out() || waiting.needs_note(Duration::from_secs(1)) {
                 self.report_open_transactions(&mut waiting).await?;
             }
@@ -87,13 +104,18 @@ impl Init<'_> {
     /// Prints the open transactions that block slot creation, or fails if the wait has timed out.
     async fn report_open_transactions(&self, waiting: &mut Waiter) -> Result<()> {
         let open = open_transactions(&self.sql.client, Duration::ZERO).await?;
-        let list = |of: fn(&OpenTransaction) -> &str| open.iter().map(of).collect::<Vec<_>>().join(", ");
+        let list =
+            |of: fn(&OpenTransaction) -> &str| open.iter().map(of).collect::<Vec<_>>().join(", ");
         let ends = list(|open| &open.end);
         let what = list(|open| &open.description);
         if waiting.has_timed_out() {
             let slot = self.slot_name();
             let wait = self.args.wait;
-            let what = if open.is_empty() { "a transaction" } else { &what };
+            let what = if open.is_empty() {
+                "a transaction"
+            } else {
+                &what
+            };
             return Err(Error::transient(
                 Diagnostic::new(format!("could not create replication slot {slot}"))
                     .with_detail(format!("gave up after {wait} s waiting for {what}"))
@@ -101,7 +123,9 @@ impl Init<'_> {
             ));
         }
         if !open.is_empty() {
-            waiting.note_once(&ends, || format!("waiting for older transactions to end: {what}"));
+            waiting.note_once(&ends, || {
+                format!("waiting for older transactions to end: {what}")
+            });
         }
         Ok(())
     }
@@ -117,13 +141,22 @@ impl Init<'_> {
 
     /// Creates a temporary slot. Transactions committed before its consistent point are in its
     /// snapshot, and all later ones are streamed.
-    pub(crate) async fn temporary_slot(&self, replication: &mut replication::ReplicationSession) -> Result<TemporarySlot> {
+    pub(crate) async fn temporary_slot(
+        &self,
+        replication: &mut replication::ReplicationSession,
+    ) -> Result<TemporarySlot> {
         // Slot names are cluster-wide, so a random name keeps concurrent `init` runs in different
         // databases apart.
         let name = format!("outbox_tailer_init_{:016x}", fastrand::u64(..));
         let created = self.create_slot(replication, &name).await?;
         let field = |i: usize| created.get(i).cloned().flatten();
-        let created = || Some(TemporarySlot { name, point: field(1)?.parse().ok()?, snapshot: field(2)? });
+        let created = || {
+            Some(TemporarySlot {
+                name,
+                point: field(1)?.parse().ok()?,
+                snapshot: field(2)?,
+            })
+        };
         created().ok_or_else(|| Error::bug("unexpected response to CREATE_REPLICATION_SLOT"))
     }
 
@@ -153,7 +186,12 @@ impl Init<'_> {
                 // Terminating it also drops its temporary slot.
                 let end = "SELECT pg_terminate_backend($1, 5000)";
                 let ended = self.sql.client.execute(end, &[&walsender]).await;
-                ended.map_err(|e| sql_error("could not terminate the walsender that is creating the replication slot", e))?;
+                ended.map_err(|e| {
+                    sql_error(
+                        "could not terminate the walsender that is creating the replication slot",
+                        e,
+                    )
+                })?;
                 return Err(given_up);
             }
         }
@@ -174,12 +212,22 @@ impl Init<'_> {
             .map_err(|e| sql_error(&format!("could not create replication slot {slot}"), e))?;
         if self.wants_failover() {
             let command = self.failover_command();
-            replication.query("could not enable failover for the replication slot", &command).await?;
+            replication
+                .query(
+                    "could not enable failover for the replication slot",
+                    &command,
+                )
+                .await?;
         }
         // Drop it explicitly, because the server would drop it only shortly after this process
         // exits.
-        let drop = format!("DROP_REPLICATION_SLOT {}", escape_identifier(&temporary.name));
-        replication.query("could not drop the temporary replication slot", &drop).await?;
+        let drop = format!(
+            "DROP_REPLICATION_SLOT {}",
+            escape_identifier(&temporary.name)
+        );
+        replication
+            .query("could not drop the temporary replication slot", &drop)
+            .await?;
         Ok(())
     }
 
@@ -188,6 +236,9 @@ impl Init<'_> {
     }
 
     pub(crate) fn failover_command(&self) -> String {
-        format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", escape_identifier(self.slot_name()))
+        format!(
+            "ALTER_REPLICATION_SLOT {} (FAILOVER true)",
+            escape_identifier(self.slot_name())
+        )
     }
 }

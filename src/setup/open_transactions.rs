@@ -21,7 +21,10 @@ pub(crate) struct OpenTransaction {
 
 /// Returns the transactions that have been, or might have been, open for at least `open_for`. Slot
 /// creation waits for them, and existing slots retain WAL from their start.
-pub(crate) async fn open_transactions(client: &Client, open_for: Duration) -> Result<Vec<OpenTransaction>> {
+pub(crate) async fn open_transactions(
+    client: &Client,
+    open_for: Duration,
+) -> Result<Vec<OpenTransaction>> {
     // Without pg_read_all_stats, a role sees the user of another session but not its transaction's
     // start time.
     let sql = "SELECT 'PID ' || pid || coalesce(' (' || nullif(concat_ws(', ', usename, state,

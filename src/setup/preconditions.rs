@@ -1,15 +1,15 @@
 //! Checks that run before a setup changes anything, so that it does not fail halfway.
 
-use crate::core::Diagnostic;
-use crate::core::quote::Command;
-use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::catalog::row_filters::RowFilters;
 use crate::catalog::slot::database;
 use crate::config::{TableConfig, qualified};
+use crate::core::Diagnostic;
+use crate::core::quote::Command;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
 use crate::ownership;
 use crate::postgres::sql_error;
+use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::init::Init;
 use crate::state::diagnosis;
 use crate::state::position::PositionRow;
@@ -24,19 +24,25 @@ impl Init<'_> {
         if !ownership::table_exists(client).await? {
             return Ok(());
         }
-        let Some(left) = ownership::returned(client, name, &self.config.tables).await? else { return Ok(()) };
+        let Some(left) = ownership::returned(client, name, &self.config.tables).await? else {
+            return Ok(());
+        };
         if left.has_row {
             return Err(handback_unfinished());
         }
         let first = if left.has_slot {
-            format!(", after dropping replication slot {name} with `outbox-tailer drop --give-up-undelivered {name}`")
+            format!(
+                ", after dropping replication slot {name} with `outbox-tailer drop --give-up-undelivered {name}`"
+            )
         } else {
             String::new()
         };
         Err(Error::usage(
             Diagnostic::new("the outbox was handed back to the pollers")
                 .with_detail("streaming alongside them would publish every event twice")
-                .with_hint(format!("to take over from them, run `outbox-tailer cutover`{first}")),
+                .with_hint(format!(
+                    "to take over from them, run `outbox-tailer cutover`{first}"
+                )),
         ))
     }
 
@@ -108,7 +114,9 @@ impl Init<'_> {
                 ));
             }
             if slot.is_none() {
-                return Err(Error::usage(format!("cannot apply --adopt-slot: replication slot {adopted} does not exist")));
+                return Err(Error::usage(format!(
+                    "cannot apply --adopt-slot: replication slot {adopted} does not exist"
+                )));
             }
         }
         Ok(())
@@ -118,7 +126,9 @@ impl Init<'_> {
         let name = self.slot_name();
         let database = database(&self.sql.client).await?;
         match diagnosis::unusable(name, slot, &database) {
-            Some(kind @ StartProblem::SlotKind { .. }) => return Err(Error::usage(kind.error().line())),
+            Some(kind @ StartProblem::SlotKind { .. }) => {
+                return Err(Error::usage(kind.error().line()));
+            }
             Some(lost) if !self.args.start_over => return Err(lost.error()),
             _ => {}
         }
@@ -145,11 +155,17 @@ impl Init<'_> {
         let filters = RowFilters::read(client, &[self.publication()]).await?;
         let failed = |e| sql_error("could not query the outbox table", e);
         // With a row filter that matches nothing, this query scans the whole table.
-        client.batch_execute("SET statement_timeout = 0").await.map_err(failed)?;
+        client
+            .batch_execute("SET statement_timeout = 0")
+            .await
+            .map_err(failed)?;
         for table in tables {
             let oid = now.table(&table.name()).map_or(0, |table| table.oid);
-            let sql =
-                format!("SELECT EXISTS (SELECT FROM {} WHERE {})", qualified(table), filters.condition(oid));
+            let sql = format!(
+                "SELECT EXISTS (SELECT FROM {} WHERE {})",
+                qualified(table),
+                filters.condition(oid)
+            );
             let row = client.query_one(&sql, &[]).await.map_err(failed)?;
             if row.get(0) {
                 return Err(Error::usage(
@@ -158,6 +174,9 @@ impl Init<'_> {
                 ));
             }
         }
-        client.batch_execute("RESET statement_timeout").await.map_err(failed)
+        client
+            .batch_execute("RESET statement_timeout")
+            .await
+            .map_err(failed)
     }
 }

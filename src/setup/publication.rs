@@ -4,8 +4,8 @@
 use serde_json::json;
 use tokio_postgres::Client;
 
-use crate::core::Diagnostic;
 use crate::catalog::descriptor::Descriptor;
+use crate::core::Diagnostic;
 use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
@@ -27,8 +27,16 @@ pub(crate) async fn missing(
                  JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename
                  WHERE t.pubname::text = $1 AND (c.oid = root OR root IN (SELECT relid FROM pg_partition_ancestors(c.oid))))
                LIMIT 1";
-    let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();
-    let missing = client.query_opt(sql, &[&name, &tables]).await.map_err(read_error)?;
+    let tables: Vec<u32> = now
+        .tables
+        .values()
+        .flatten()
+        .map(|table| table.oid)
+        .collect();
+    let missing = client
+        .query_opt(sql, &[&name, &tables])
+        .await
+        .map_err(read_error)?;
     Ok(missing.map(|row| (row.get(0), row.get(1))))
 }
 
@@ -42,7 +50,11 @@ pub(crate) async fn record(client: &Client, name: &str) -> Result<serde_json::Va
 ///
 /// Fails if the slot was not adopted, or the connector would lose events. The error is transient if
 /// running the worker a little longer resolves it.
-pub(crate) async fn check_slot_return(client: &Client, slot: &str, now: &Descriptor) -> Result<bool> {
+pub(crate) async fn check_slot_return(
+    client: &Client,
+    slot: &str,
+    now: &Descriptor,
+) -> Result<bool> {
     let adopted = match SlotOrigin::of(client, slot).await? {
         SlotOrigin::Init => {
             return Err(Error::usage(
@@ -55,7 +67,9 @@ pub(crate) async fn check_slot_return(client: &Client, slot: &str, now: &Descrip
         SlotOrigin::Other => return Ok(false),
     };
     let publication = &adopted["publication"];
-    let Some(name) = publication["name"].as_str() else { return Ok(true) };
+    let Some(name) = publication["name"].as_str() else {
+        return Ok(true);
+    };
     if let Some((table, statement)) = missing(client, name, now).await? {
         let table = quote::sql(&table);
         let name = quote::text(name);
@@ -103,5 +117,12 @@ pub(crate) async fn publication_may_be_newer(
                WHERE p.pubname = $1 AND s.slot_name = $2
                  AND least(age(p.xmin), age(r.xmin)) <= age(s.catalog_xmin))";
     let row = client.query_one(sql, &[&publication, &slot]).await;
-    Ok(row.map_err(|e| sql_error("could not check whether the publication is newer than the replication slot", e))?.get(0))
+    Ok(row
+        .map_err(|e| {
+            sql_error(
+                "could not check whether the publication is newer than the replication slot",
+                e,
+            )
+        })?
+        .get(0))
 }

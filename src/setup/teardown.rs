@@ -8,7 +8,7 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::output::outln;
 use crate::postgres::sql_error;
-use crate::state::{quarantine, not_streamed, notes, position, watermark};
+use crate::state::{not_streamed, notes, position, quarantine, watermark};
 
 pub(crate) async fn teardown_sql(
     client: &Client,
@@ -21,8 +21,13 @@ pub(crate) async fn teardown_sql(
         notes::delete_sql(slot),
         position::delete_sql(slot),
     ];
-    statements.extend(quarantine::table_exists(client).await?.then(|| quarantine::delete_sql(slot)));
-    statements.extend(publication.map(|name| format!("DROP PUBLICATION {}", escape_identifier(name))));
+    statements.extend(
+        quarantine::table_exists(client)
+            .await?
+            .then(|| quarantine::delete_sql(slot)),
+    );
+    statements
+        .extend(publication.map(|name| format!("DROP PUBLICATION {}", escape_identifier(name))));
     Ok(statements.join(";\n"))
 }
 
@@ -46,8 +51,12 @@ pub(crate) async fn unneeded_publication(
                FROM pg_publication p WHERE p.pubname = $1::text";
     let (schemas, tables) = table_parameters(&config.tables);
     let is_shared = position::is_shared(client, &config.postgres.slot, name).await?;
-    let row = client.query_one(sql, &[name, &is_shared, &schemas, &tables]).await;
-    let why: Option<String> = row.map_err(|e| sql_error("could not read the publication", e))?.get(0);
+    let row = client
+        .query_one(sql, &[name, &is_shared, &schemas, &tables])
+        .await;
+    let why: Option<String> = row
+        .map_err(|e| sql_error("could not read the publication", e))?
+        .get(0);
     if let Some(why) = &why {
         outln!("kept publication {name}: {why}");
     }

@@ -10,9 +10,9 @@ use tokio_postgres::GenericClient;
 use tokio_postgres::error::SqlState;
 
 use self::dependents::{Dependency, Dependent, dependents};
-use crate::core::Diagnostic;
 use crate::catalog::descriptor::Descriptor;
 use crate::config::{TableConfig, qualified};
+use crate::core::Diagnostic;
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED};
 use crate::core::quote;
 use crate::error::{Error, Result};
@@ -48,16 +48,22 @@ pub(crate) struct FlagColumn {
 impl FlagColumn {
     /// Returns the `--flag`, `--pending` and `--delivered` options that specify this flag.
     pub(crate) fn options(&self) -> String {
-        let options =
-            [("--flag", &self.column), ("--pending", &self.pending), ("--delivered", &self.delivered)];
-        options.map(|(name, value)| quote::option(name, value)).join(" ")
+        let options = [
+            ("--flag", &self.column),
+            ("--pending", &self.pending),
+            ("--delivered", &self.delivered),
+        ];
+        options
+            .map(|(name, value)| quote::option(name, value))
+            .join(" ")
     }
 
     /// Reads the flag column that a table's cutover trigger maintains, if any.
     async fn of(client: &impl GenericClient, table: u32) -> Result<Option<Self>> {
         let sql = "SELECT obj_description(tgfoid, 'pg_proc') FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
         let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
-        let found = found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
+        let found =
+            found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
         Ok(found.and_then(|row| serde_json::from_str(row.get::<_, Option<&str>>(0)?).ok()))
     }
 
@@ -76,7 +82,9 @@ impl FlagColumn {
         let sql = "SELECT format_type(a.atttypid, a.atttypmod), a.attgenerated <> ''
                    FROM pg_attribute a WHERE a.attrelid = $1 AND a.attname = $2::text::name AND a.attnum > 0 AND NOT a.attisdropped";
         let row = client.query_opt(sql, &[&table, name]).await;
-        let Some(row) = row.map_err(|e| sql_error("could not read the columns of the outbox table", e))? else {
+        let Some(row) =
+            row.map_err(|e| sql_error("could not read the columns of the outbox table", e))?
+        else {
             return Ok(Some(format!("the table has no column {name:?}")));
         };
         if row.get(1) {
@@ -89,10 +97,16 @@ impl FlagColumn {
         );
         Ok(match client.query_one(&differ, &[&json!(self)]).await {
             Ok(row) if row.get(0) => None,
-            Ok(_) => Some(format!("--pending and --delivered are the same value in column {name:?}")),
+            Ok(_) => Some(format!(
+                "--pending and --delivered are the same value in column {name:?}"
+            )),
             Err(e) => {
-                let why = e.as_db_error().map_or_else(|| e.to_string(), |e| e.message().to_owned());
-                Some(format!("--pending and --delivered must be valid values of column {name:?}: {why}"))
+                let why = e
+                    .as_db_error()
+                    .map_or_else(|| e.to_string(), |e| e.message().to_owned());
+                Some(format!(
+                    "--pending and --delivered must be valid values of column {name:?}: {why}"
+                ))
             }
         })
     }
@@ -126,14 +140,28 @@ impl CutoverTable {
             let name = table.name();
             let missing = || Error::usage(format!("table {name} does not exist"));
             let oid = now.table(&name).ok_or_else(missing)?.oid;
-            let type_name = check_ownership_column(client, oid, column, given).await?.map_err(|obstacle| {
-                Error::usage(Diagnostic::new(format!("cannot use the cutover trigger on table {name}")).with_detail(obstacle))
-            })?;
+            let type_name = check_ownership_column(client, oid, column, given)
+                .await?
+                .map_err(|obstacle| {
+                    Error::usage(
+                        Diagnostic::new(format!("cannot use the cutover trigger on table {name}"))
+                            .with_detail(obstacle),
+                    )
+                })?;
             let function = function_name(client, oid).await?;
-            let flag = FlagColumn::of(client, oid).await?.or_else(|| given.cloned());
+            let flag = FlagColumn::of(client, oid)
+                .await?
+                .or_else(|| given.cloned());
             let table = qualified(table);
             let column = OwnerColumn::new(column);
-            all.push(CutoverTable { oid, table, column, type_name, function, flag });
+            all.push(CutoverTable {
+                oid,
+                table,
+                column,
+                type_name,
+                function,
+                flag,
+            });
         }
         Ok(all)
     }
@@ -141,24 +169,36 @@ impl CutoverTable {
     /// Returns the SQL condition for rows that are flagged as delivered but have no delivery
     /// timestamp yet, or `None` without a flag column.
     pub(crate) fn only_flagged(&self) -> Option<String> {
-        let FlagColumn { column, delivered, .. } = self.flag.as_ref()?;
+        let FlagColumn {
+            column, delivered, ..
+        } = self.flag.as_ref()?;
         let column = escape_identifier(column);
         let delivered = escape_literal(delivered);
-        Some(format!("({} AND r.{column} = {delivered})", self.column.is_pending()))
+        Some(format!(
+            "({} AND r.{column} = {delivered})",
+            self.column.is_pending()
+        ))
     }
 
     /// Counts the rows that match `which`, an SQL condition on the alias `r`.
     pub(crate) async fn count(&self, client: &impl GenericClient, which: &str) -> Result<i64> {
-        let row =
-            client.query_one(&format!("SELECT count(*) FROM {} r WHERE {which}", self.table), &[]).await;
-        Ok(row.map_err(|e| sql_error("could not count the events in the outbox", e))?.get(0))
+        let row = client
+            .query_one(
+                &format!("SELECT count(*) FROM {} r WHERE {which}", self.table),
+                &[],
+            )
+            .await;
+        Ok(row
+            .map_err(|e| sql_error("could not count the events in the outbox", e))?
+            .get(0))
     }
 
     /// Returns the SQL condition for rows that the pollers have not delivered, according to both
     /// the ownership column and the flag.
     pub(crate) fn is_pending(&self) -> String {
-        let flagged =
-            self.only_flagged().map_or_else(String::new, |which| format!(" AND {which} IS NOT TRUE"));
+        let flagged = self
+            .only_flagged()
+            .map_or_else(String::new, |which| format!(" AND {which} IS NOT TRUE"));
         format!("{}{flagged}", self.column.is_pending())
     }
 
@@ -240,7 +280,10 @@ END",
             let text = json!(flag).to_string();
             (
                 format!(" OR NEW.{name} IS NULL"),
-                format!(";\nCOMMENT ON FUNCTION {function}() IS {}", escape_literal(&text)),
+                format!(
+                    ";\nCOMMENT ON FUNCTION {function}() IS {}",
+                    escape_literal(&text)
+                ),
             )
         });
         format!(
@@ -264,8 +307,12 @@ pub(crate) fn drop_trigger_sql(table: &str, function: &str) -> String {
 pub(crate) async fn function_name(client: &impl GenericClient, table: u32) -> Result<String> {
     let sql = "SELECT tgfoid::regproc::text FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
     let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
-    let found = found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
-    Ok(found.map_or_else(|| format!("outbox_tailer.stamp_{:016x}", fastrand::u64(..)), |row| row.get(0)))
+    let found =
+        found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
+    Ok(found.map_or_else(
+        || format!("outbox_tailer.stamp_{:016x}", fastrand::u64(..)),
+        |row| row.get(0),
+    ))
 }
 
 /// Returns whether the cutover trigger exists and is enabled ALWAYS on a table and all its
@@ -275,7 +322,9 @@ pub(crate) async fn has_cutover_trigger(client: &impl GenericClient, table: u32)
                                        AND g.tgname = $2::text::name AND g.tgenabled = 'A'))
                FROM (SELECT $1::oid AS relid UNION SELECT relid::oid FROM pg_partition_tree($1::oid)) tree";
     let row = client.query_one(sql, &[&table, &TRIGGER]).await;
-    Ok(row.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?.get(0))
+    Ok(row
+        .map_err(|e| sql_error("could not read the triggers of the outbox table", e))?
+        .get(0))
 }
 
 /// Returns the type of the ownership column, or the reason why the cutover trigger could not mark
@@ -294,7 +343,9 @@ pub(crate) async fn check_ownership_column(
                       row_security_active($1::oid)
                FROM pg_attribute a WHERE a.attrelid = $1 AND a.attname = $2::text::name AND a.attnum > 0 AND NOT a.attisdropped";
     let row = client.query_opt(sql, &[&table, &column, &TRIGGER]).await;
-    let Some(row) = row.map_err(|e| sql_error("could not read the columns of the outbox table", e))? else {
+    let Some(row) =
+        row.map_err(|e| sql_error("could not read the columns of the outbox table", e))?
+    else {
         return Ok(Err(format!(
             "the table has no column {column:?} in which pollers mark delivered rows; use --column to name another column, or \
              --after-id if the pollers track the highest published id; if they set a flag or a status, add the column \
@@ -338,13 +389,19 @@ async fn conflicting_dependent(
     column: &str,
     given: Option<&FlagColumn>,
 ) -> Result<Option<String>> {
-    let columns: Vec<&str> = [column].into_iter().chain(given.map(|flag| &*flag.column)).collect();
+    let columns: Vec<&str> = [column]
+        .into_iter()
+        .chain(given.map(|flag| &*flag.column))
+        .collect();
     let mut found = dependents(client, table, &columns).await?;
     if has_cutover_trigger(client, table).await? {
         // The application's INSERTs already test the other kinds, which must not prevent a handback.
         found.retain(|found| {
             found.column == column
-                && matches!(found.dependency, Dependency::PartitionKey | Dependency::UniqueIndex)
+                && matches!(
+                    found.dependency,
+                    Dependency::PartitionKey | Dependency::UniqueIndex
+                )
         });
     }
     Ok(found.iter().find_map(Dependent::obstacle))
@@ -370,20 +427,36 @@ async fn conflicting_constraint(
                WHERE c.contype = 'c' AND a.attname::text = ANY ($2)
                  AND c.conrelid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))";
     let set = |value: &str, flagged: Option<(&String, &String)>| {
-        let flagged =
-            flagged.map(|(name, value)| format!(", {}, {}", escape_literal(name), escape_literal(value)));
-        format!("jsonb_build_object({}, {value}{})", escape_literal(column), flagged.unwrap_or_default())
+        let flagged = flagged
+            .map(|(name, value)| format!(", {}, {}", escape_literal(name), escape_literal(value)));
+        format!(
+            "jsonb_build_object({}, {value}{})",
+            escape_literal(column),
+            flagged.unwrap_or_default()
+        )
     };
-    let stamp = set(&escape_literal(&midnight(STREAM_OWNED)), flag.map(|flag| (&flag.column, &flag.delivered)));
+    let stamp = set(
+        &escape_literal(&midnight(STREAM_OWNED)),
+        flag.map(|flag| (&flag.column, &flag.delivered)),
+    );
     let pending = set("NULL", flag.map(|flag| (&flag.column, &flag.pending)));
-    let columns: Vec<&str> = [column].into_iter().chain(flag.map(|flag| &*flag.column)).collect();
-    for row in client.query(sql, &[&table, &columns]).await.map_err(failed)? {
+    let columns: Vec<&str> = [column]
+        .into_iter()
+        .chain(flag.map(|flag| &*flag.column))
+        .collect();
+    for row in client
+        .query(sql, &[&table, &columns])
+        .await
+        .map_err(failed)?
+    {
         let (name, check, holder, root): (String, String, String, String) =
             (row.get(0), row.get(1), row.get(2), row.get(3));
         let alone = format!("SELECT {check} FROM jsonb_populate_record(NULL::{holder}, {stamp})");
         let mut holds: Option<bool> = match client.query_one(&alone, &[]).await {
             // The worker's role is not required to have privileges on the table's schema.
-            Err(e) if known.is_some() && e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => continue,
+            Err(e) if known.is_some() && e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
+                continue;
+            }
             row => row.map_err(failed)?.get(0),
         };
         if holds.is_none() {
@@ -405,15 +478,24 @@ async fn conflicting_constraint(
             holds = client.query_one(&stored, &[]).await.map_err(failed)?.get(0);
         }
         let stamp = match flag {
-            Some(FlagColumn { column, delivered, .. }) => format!("{} with {column} = {delivered}", midnight(STREAM_OWNED)),
+            Some(FlagColumn {
+                column, delivered, ..
+            }) => format!("{} with {column} = {delivered}", midnight(STREAM_OWNED)),
             None if row.get(5) => {
-                format!("{} on its own (use --flag to name a status column that must change with it)", midnight(STREAM_OWNED))
+                format!(
+                    "{} on its own (use --flag to name a status column that must change with it)",
+                    midnight(STREAM_OWNED)
+                )
             }
             None => midnight(STREAM_OWNED),
         };
         match holds {
             Some(true) => {}
-            Some(false) => return Ok(Some(format!("constraint {name:?} rejects the value that the cutover trigger writes, {stamp}"))),
+            Some(false) => {
+                return Ok(Some(format!(
+                    "constraint {name:?} rejects the value that the cutover trigger writes, {stamp}"
+                )));
+            }
             None => {
                 return Ok(Some(format!(
                     "no existing row can be used to test whether constraint {name:?} allows the value that the cutover trigger writes, {stamp}; try again while an event is pending"

@@ -22,12 +22,12 @@ use crate::catalog::row_filters::RowFilters;
 use crate::error::{Error, Refusal, Result};
 use crate::ownership::OwnerColumn;
 use crate::postgres::sql_error;
-use crate::state::slot_state::SlotState;
 use crate::state::heap::Heap;
 use crate::state::not_streamed::is_recorded;
 use crate::state::position::PositionRow;
+use crate::state::slot_state::SlotState;
 use crate::state::watermark::Watermark;
-use crate::state::{quarantine, audit};
+use crate::state::{audit, quarantine};
 
 /// The data needed to decide whether a stored row is certainly in Kafka.
 #[derive(Debug, Clone)]
@@ -51,23 +51,48 @@ impl DeliveryProof {
         slots: &[SlotState],
         retention: Duration,
     ) -> Result<Option<Self>> {
-        let Some(first) = slots.first() else { return Ok(None) };
-        let confirmed = slots.iter().map(|slot_state| slot_state.confirmed.min(slot_state.row.confirmed)).min();
-        let confirmed = confirmed.unwrap_or(first.confirmed);
-        let Some(watermark) = Watermark::find(client, &first.slot, confirmed, retention).await? else {
+        let Some(first) = slots.first() else {
             return Ok(None);
         };
-        let publications: Vec<&str> = slots.iter().map(|slot_state| &*slot_state.row.publication).collect();
+        let confirmed = slots
+            .iter()
+            .map(|slot_state| slot_state.confirmed.min(slot_state.row.confirmed))
+            .min();
+        let confirmed = confirmed.unwrap_or(first.confirmed);
+        let Some(watermark) = Watermark::find(client, &first.slot, confirmed, retention).await?
+        else {
+            return Ok(None);
+        };
+        let publications: Vec<&str> = slots
+            .iter()
+            .map(|slot_state| &*slot_state.row.publication)
+            .collect();
         let mut skipped = Vec::new();
         for slot_state in slots {
-            skipped.extend(audit::skips(client, &slot_state.slot).await?.into_iter().map(|(_, id)| id));
-            skipped.extend(quarantine::ids(client, &slot_state.slot, true).await?.into_iter().map(|(_, id)| id));
+            skipped.extend(
+                audit::skips(client, &slot_state.slot)
+                    .await?
+                    .into_iter()
+                    .map(|(_, id)| id),
+            );
+            skipped.extend(
+                quarantine::ids(client, &slot_state.slot, true)
+                    .await?
+                    .into_iter()
+                    .map(|(_, id)| id),
+            );
         }
         Ok(Some(DeliveryProof {
             watermark,
-            slots: slots.iter().map(|slot_state| slot_state.slot.clone()).collect(),
+            slots: slots
+                .iter()
+                .map(|slot_state| slot_state.slot.clone())
+                .collect(),
             skipped,
-            accepted: slots.iter().map(|slot_state| slot_state.row.clone()).collect(),
+            accepted: slots
+                .iter()
+                .map(|slot_state| slot_state.row.clone())
+                .collect(),
             filters: RowFilters::read(client, &publications).await?,
         }))
     }
@@ -79,17 +104,29 @@ impl DeliveryProof {
     /// read.
     pub(crate) fn covers(&self, heap: &Heap, now: &Descriptor) -> bool {
         // `now` has only the row filters of the first slot's publication.
-        let root = now.tables.values().flatten().find(|table| table.oid == heap.root);
+        let root = now
+            .tables
+            .values()
+            .flatten()
+            .find(|table| table.oid == heap.root);
         let first = self.accepted.first();
-        first.zip(root).is_some_and(|(first, root)| first.carries(root))
-            && self.accepted.iter().all(|accepted| heap.is_traced(accepted, now))
+        first
+            .zip(root)
+            .is_some_and(|(first, root)| first.carries(root))
+            && self
+                .accepted
+                .iter()
+                .all(|accepted| heap.is_traced(accepted, now))
     }
 
     /// Returns an SQL condition, never NULL, that row `r` of the heap is in Kafka. It is valid only
     /// if [`Self::covers`] is true.
     pub(crate) fn proven(&self, heap: &Heap) -> String {
         let id = &heap.id;
-        let settled = heap.owner_column.as_ref().map_or("true".to_owned(), OwnerColumn::is_settled);
+        let settled = heap
+            .owner_column
+            .as_ref()
+            .map_or("true".to_owned(), OwnerColumn::is_settled);
         // Skipped ids are in the type's output format, which for some types differs from a cast to
         // text.
         format!(
@@ -112,7 +149,11 @@ impl Heap {
     ///
     /// After a change to uuid, for example, an id recorded in upper case would no longer match its
     /// row.
-    pub(crate) async fn check_recorded_ids(&self, client: &impl GenericClient, proof: &DeliveryProof) -> Result<()> {
+    pub(crate) async fn check_recorded_ids(
+        &self,
+        client: &impl GenericClient,
+        proof: &DeliveryProof,
+    ) -> Result<()> {
         let sql = format!(
             "SELECT n.event_id FROM outbox_tailer.not_streamed n
              WHERE n.slot = ANY ($1::text[]) AND n.table_oid = $2::oid
@@ -133,7 +174,9 @@ impl Heap {
             Ok(None) => Ok(()),
             Ok(Some(row)) => Err(another(&format!(", such as {}", row.get::<_, String>(0)))),
             // SQLSTATE class 22 (data exception): a recorded id is not a valid value of the type.
-            Err(e) if e.code().is_some_and(|code| code.code().starts_with("22")) => Err(another("")),
+            Err(e) if e.code().is_some_and(|code| code.code().starts_with("22")) => {
+                Err(another(""))
+            }
             Err(e) => Err(sql_error("could not read outbox_tailer.not_streamed", e)),
         }
     }

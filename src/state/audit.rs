@@ -56,7 +56,11 @@ const RESETS_POSITION: &[AuditAction] = &[
     AuditAction::Handover,
 ];
 /// The actions that show that the slot of a position row has existed.
-const CREATES_SLOT: &[AuditAction] = &[AuditAction::InitDone, AuditAction::AdoptSlot, AuditAction::Cutover];
+const CREATES_SLOT: &[AuditAction] = &[
+    AuditAction::InitDone,
+    AuditAction::AdoptSlot,
+    AuditAction::Cutover,
+];
 const SETS_OR_CLEARS_SEAL: &[AuditAction] = &[
     AuditAction::Seal,
     AuditAction::Unseal,
@@ -98,10 +102,17 @@ impl AuditAction {
     }
 
     /// Inserts an audit record for this action.
-    pub(crate) async fn record(self, client: &impl GenericClient, slot: &str, detail: &Value) -> Result<()> {
+    pub(crate) async fn record(
+        self,
+        client: &impl GenericClient,
+        slot: &str,
+        detail: &Value,
+    ) -> Result<()> {
         let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, $2, $3)";
         let written = client.execute(sql, &[&slot, &self.name(), detail]).await;
-        written.map(drop).map_err(|e| sql_error("could not write the audit record", e))
+        written
+            .map(drop)
+            .map_err(|e| sql_error("could not write the audit record", e))
     }
 
     /// Returns the statement that inserts an audit record for this action.
@@ -109,10 +120,15 @@ impl AuditAction {
         let slot = escape_literal(slot);
         let action = escape_literal(self.name());
         let (column, detail) = match detail {
-            Some(detail) => (", detail", format!(", {}", escape_literal(&detail.to_string()))),
+            Some(detail) => (
+                ", detail",
+                format!(", {}", escape_literal(&detail.to_string())),
+            ),
             None => ("", String::new()),
         };
-        format!("INSERT INTO outbox_tailer.audit (slot, action{column}) VALUES ({slot}, {action}{detail})")
+        format!(
+            "INSERT INTO outbox_tailer.audit (slot, action{column}) VALUES ({slot}, {action}{detail})"
+        )
     }
 }
 
@@ -131,13 +147,22 @@ fn unreadable(e: tokio_postgres::Error) -> Error {
 }
 
 /// Returns the WAL position and the id of each event that an operator has skipped.
-pub(crate) async fn skips(client: &Client, slot: &str) -> Result<BTreeSet<(EventPosition, String)>> {
-    let sql = "SELECT (detail->>'commit_lsn')::pg_lsn, (detail->>'ordinal')::bigint, detail->>'event_id'
+pub(crate) async fn skips(
+    client: &Client,
+    slot: &str,
+) -> Result<BTreeSet<(EventPosition, String)>> {
+    let sql =
+        "SELECT (detail->>'commit_lsn')::pg_lsn, (detail->>'ordinal')::bigint, detail->>'event_id'
                FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip'";
-    let rows =
-        client.query(sql, &[&slot]).await.map_err(|e| sql_error("could not read the skipped events", e))?;
+    let rows = client
+        .query(sql, &[&slot])
+        .await
+        .map_err(|e| sql_error("could not read the skipped events", e))?;
     let skip = |row: &tokio_postgres::Row| {
-        let place = EventPosition { commit_lsn: row.get(0), ordinal: row.get::<_, i64>(1).unsigned_abs() };
+        let place = EventPosition {
+            commit_lsn: row.get(0),
+            ordinal: row.get::<_, i64>(1).unsigned_abs(),
+        };
         (place, row.get(2))
     };
     Ok(rows.iter().map(skip).collect())
@@ -174,15 +199,25 @@ pub(crate) async fn last_decision(client: &Client, slot: &str, since: i64) -> Re
          FROM outbox_tailer.audit WHERE slot = $1 AND action <> 'fork'",
         any_of(RESETS_POSITION)
     );
-    let row = client.query_one(&sql, &[&slot, &since]).await.map_err(unreadable)?;
+    let row = client
+        .query_one(&sql, &[&slot, &since])
+        .await
+        .map_err(unreadable)?;
     Ok((row.get(0), row.get(1)))
 }
 
 /// Returns the detail of the slot's newest audit record, if that record has this action.
-pub(crate) async fn newest(client: &Client, slot: &str, action: AuditAction) -> Result<Option<Value>> {
+pub(crate) async fn newest(
+    client: &Client,
+    slot: &str,
+    action: AuditAction,
+) -> Result<Option<Value>> {
     let sql = "SELECT detail FROM (SELECT action, detail FROM outbox_tailer.audit
                                    WHERE slot = $1 ORDER BY id DESC LIMIT 1) newest WHERE action = $2";
-    let found = client.query_opt(sql, &[&slot, &action.name()]).await.map_err(unreadable)?;
+    let found = client
+        .query_opt(sql, &[&slot, &action.name()])
+        .await
+        .map_err(unreadable)?;
     Ok(found.map(|row| row.get(0)))
 }
 
@@ -200,10 +235,14 @@ pub(crate) struct CutoverDetail {
 
 /// Returns the detail of the slot's last cutover, or an empty one if there was none.
 pub(crate) async fn last_cutover(client: &Client, slot: &str) -> Result<CutoverDetail> {
-    let sql =
-        "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = $2 ORDER BY id DESC LIMIT 1";
-    let found = client.query_opt(sql, &[&slot, &AuditAction::Cutover.name()]).await.map_err(unreadable)?;
-    Ok(found.and_then(|row| serde_json::from_value(row.get(0)).ok()).unwrap_or_default())
+    let sql = "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = $2 ORDER BY id DESC LIMIT 1";
+    let found = client
+        .query_opt(sql, &[&slot, &AuditAction::Cutover.name()])
+        .await
+        .map_err(unreadable)?;
+    Ok(found
+        .and_then(|row| serde_json::from_value(row.get(0)).ok())
+        .unwrap_or_default())
 }
 
 /// Returns whether the latest setup got as far as creating the slot.
@@ -213,7 +252,11 @@ pub(crate) async fn was_completed(client: &Client, slot: &str) -> Result<bool> {
            AND a.id > coalesce((SELECT max(id) FROM outbox_tailer.audit WHERE slot = $1 AND action = 'init'), 0))",
         any_of(CREATES_SLOT)
     );
-    Ok(client.query_one(&sql, &[&slot]).await.map_err(unreadable)?.get(0))
+    Ok(client
+        .query_one(&sql, &[&slot])
+        .await
+        .map_err(unreadable)?
+        .get(0))
 }
 
 /// How a replication slot came to be used by this program.
@@ -231,7 +274,12 @@ impl SlotOrigin {
         // A takeover writes two records, and only the first one names the publication.
         let sql = format!(
             "SELECT action, detail FROM outbox_tailer.audit WHERE slot = $1 AND action = {} ORDER BY id DESC LIMIT 2",
-            any_of(&[AuditAction::Init, AuditAction::Adopt, AuditAction::AdoptSlot, AuditAction::Drop])
+            any_of(&[
+                AuditAction::Init,
+                AuditAction::Adopt,
+                AuditAction::AdoptSlot,
+                AuditAction::Drop
+            ])
         );
         let last = client.query(&sql, &[&slot]).await.map_err(unreadable)?;
         let actions: Vec<&str> = last.iter().map(|row| row.get(0)).collect();
@@ -245,7 +293,11 @@ impl SlotOrigin {
 }
 
 /// Returns when the current `cutover --after-id` with this id started, if there is one.
-pub(crate) async fn cutover_after(client: &Client, slot: &str, id: &str) -> Result<Option<SystemTime>> {
+pub(crate) async fn cutover_after(
+    client: &Client,
+    slot: &str,
+    id: &str,
+) -> Result<Option<SystemTime>> {
     let sql = format!(
         "SELECT at FROM outbox_tailer.audit a WHERE slot = $1 AND action = 'cutover' AND detail->>'after_id' = $2
            AND NOT EXISTS (SELECT FROM outbox_tailer.audit later
@@ -253,7 +305,10 @@ pub(crate) async fn cutover_after(client: &Client, slot: &str, id: &str) -> Resu
          ORDER BY id DESC LIMIT 1",
         any_of(&[AuditAction::Drop, AuditAction::Init])
     );
-    let found = client.query_opt(&sql, &[&slot, &id]).await.map_err(unreadable)?;
+    let found = client
+        .query_opt(&sql, &[&slot, &id])
+        .await
+        .map_err(unreadable)?;
     Ok(found.map(|row| row.get(0)))
 }
 
@@ -281,8 +336,12 @@ pub(crate) async fn record_seal(
     held: Option<&BTreeMap<String, String>>,
 ) -> Result<()> {
     let here = "SELECT pg_current_xact_id()::text, 'outbox_tailer.audit'::regclass::oid";
-    let here =
-        transaction.query_one(here, &[]).await.map_err(|e| sql_error("could not record the handover seal in outbox_tailer.audit", e))?;
+    let here = transaction.query_one(here, &[]).await.map_err(|e| {
+        sql_error(
+            "could not record the handover seal in outbox_tailer.audit",
+            e,
+        )
+    })?;
     let (xid, table): (String, u32) = (here.get(0), here.get(1));
     let detail = json!({ "xid": xid, "table": table, "held": held });
     AuditAction::Seal.record(transaction, slot, &detail).await
@@ -294,5 +353,6 @@ pub(crate) async fn advance_sequence(client: &Client) -> Result<()> {
     let sql = "SELECT setval('outbox_tailer.audit_id_seq', greatest(max(a.id), (SELECT last_value FROM outbox_tailer.audit_id_seq)))
                FROM outbox_tailer.audit a";
     let set = client.query_one(sql, &[]).await;
-    set.map(drop).map_err(|e| sql_error("could not advance sequence outbox_tailer.audit_id_seq", e))
+    set.map(drop)
+        .map_err(|e| sql_error("could not advance sequence outbox_tailer.audit_id_seq", e))
 }

@@ -33,7 +33,10 @@ pub(crate) struct BackfillRun {
 }
 
 fn failed(e: tokio_postgres::Error) -> Error {
-    sql_error("could not read or save the backfill's progress in outbox_tailer.audit", e)
+    sql_error(
+        "could not read or save the backfill's progress in outbox_tailer.audit",
+        e,
+    )
 }
 
 impl BackfillRun {
@@ -42,23 +45,42 @@ impl BackfillRun {
     ///
     /// An advisory lock excludes other processes until the SQL session ends. Fails with a usage
     /// error if one holds it.
-    pub(crate) async fn begin(client: &Client, slot: &str, selection: &Value, again: bool) -> Result<Self> {
+    pub(crate) async fn begin(
+        client: &Client,
+        slot: &str,
+        selection: &Value,
+        again: bool,
+    ) -> Result<Self> {
         let lock = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer backfill ' || $1::text || $2::jsonb::text, 0))";
-        if !client.query_one(lock, &[&slot, selection]).await.map_err(failed)?.get::<_, bool>(0) {
-            return Err(Error::usage("another process is already running the same backfill"));
+        if !client
+            .query_one(lock, &[&slot, selection])
+            .await
+            .map_err(failed)?
+            .get::<_, bool>(0)
+        {
+            return Err(Error::usage(
+                "another process is already running the same backfill",
+            ));
         }
         let last = "SELECT id, detail FROM outbox_tailer.audit
                     WHERE slot = $1 AND action = 'backfill' AND detail->'selection' = $2 ORDER BY id DESC LIMIT 1";
-        let last = client.query_opt(last, &[&slot, selection]).await.map_err(failed)?;
+        let last = client
+            .query_opt(last, &[&slot, selection])
+            .await
+            .map_err(failed)?;
         let last = last.map(|row| (row.get::<_, i64>(0), row.get::<_, Value>(1)));
         if let Some((id, detail)) = last.filter(|(_, detail)| detail["done"] != true && !again) {
             return Ok(BackfillRun::read(id, &detail));
         }
-        let insert =
-            "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, 'backfill', $2) RETURNING id";
-        let row =
-            client.query_one(insert, &[&slot, &json!({ "selection": selection })]).await.map_err(failed)?;
-        Ok(BackfillRun { id: row.get(0), ..BackfillRun::default() })
+        let insert = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, 'backfill', $2) RETURNING id";
+        let row = client
+            .query_one(insert, &[&slot, &json!({ "selection": selection })])
+            .await
+            .map_err(failed)?;
+        Ok(BackfillRun {
+            id: row.get(0),
+            ..BackfillRun::default()
+        })
     }
 
     fn read(id: i64, detail: &Value) -> Self {
@@ -68,14 +90,21 @@ impl BackfillRun {
         let is_known = at.is_some() || keyless;
         BackfillRun {
             id,
-            cursor: text(&detail["table"]).filter(|_| is_known).map(|table| BackfillCursor { table, keyless, at }),
+            cursor: text(&detail["table"])
+                .filter(|_| is_known)
+                .map(|table| BackfillCursor { table, keyless, at }),
             published: detail["published"].as_u64().unwrap_or(0),
             boundary: text(&detail["boundary"]),
             is_resumed: true,
         }
     }
 
-    pub(crate) async fn save(&self, client: &Client, place: Option<&BackfillCursor>, published: u64) -> Result<()> {
+    pub(crate) async fn save(
+        &self,
+        client: &Client,
+        place: Option<&BackfillCursor>,
+        published: u64,
+    ) -> Result<()> {
         let table = place.map(|place| &place.table);
         let at = place.and_then(|place| place.at.as_ref());
         let keyless = place.is_some_and(|place| place.keyless);
@@ -86,12 +115,17 @@ impl BackfillRun {
     }
 
     pub(crate) async fn finish(&self, client: &Client, published: u64) -> Result<()> {
-        self.add(client, &json!({ "done": true, "published": published })).await
+        self.add(client, &json!({ "done": true, "published": published }))
+            .await
     }
 
     async fn add(&self, client: &Client, detail: &Value) -> Result<()> {
         let update = "UPDATE outbox_tailer.audit SET detail = detail || $2 WHERE id = $1";
-        client.execute(update, &[&self.id, detail]).await.map(drop).map_err(failed)
+        client
+            .execute(update, &[&self.id, detail])
+            .await
+            .map(drop)
+            .map_err(failed)
     }
 }
 
@@ -103,14 +137,24 @@ mod tests {
     fn resumes_at_a_key_or_at_the_keyless_events() {
         let place = |detail: Value| BackfillRun::read(1, &detail).cursor;
         let there = |keyless, at: Option<&str>| {
-            Some(BackfillCursor { table: "public.o".to_owned(), keyless, at: at.map(str::to_owned) })
+            Some(BackfillCursor {
+                table: "public.o".to_owned(),
+                keyless,
+                at: at.map(str::to_owned),
+            })
         };
-        assert_eq!(place(json!({ "table": "public.o", "key": "k" })), there(false, Some("k")));
+        assert_eq!(
+            place(json!({ "table": "public.o", "key": "k" })),
+            there(false, Some("k"))
+        );
         assert_eq!(
             place(json!({ "table": "public.o", "key": "7", "keyless": true })),
             there(true, Some("7"))
         );
-        assert_eq!(place(json!({ "table": "public.o", "key": null, "keyless": true })), there(true, None));
+        assert_eq!(
+            place(json!({ "table": "public.o", "key": null, "keyless": true })),
+            there(true, None)
+        );
         assert_eq!(place(json!({ "table": "public.o", "key": null })), None);
         assert_eq!(place(json!({ "selection": {} })), None);
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
 use crate::core::quote;
-use crate::core::{Diagnostic, Lsn, EventPosition, UnpublishableEvent};
+use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent};
 use crate::error::{Refusal, Result, skip_command};
 use crate::postgres::sql_error;
 use crate::state::audit;
@@ -38,7 +38,12 @@ pub(crate) struct BlockedEvent {
 impl BlockedEvent {
     pub(crate) fn new(event: &UnpublishableEvent, bytes: Option<u32>) -> Self {
         // A binary key may contain NUL, which jsonb cannot store.
-        let shown = |key: &String| key.chars().filter(|c| *c != '\0').take(KEY_CHARACTERS).collect();
+        let shown = |key: &String| {
+            key.chars()
+                .filter(|c| *c != '\0')
+                .take(KEY_CHARACTERS)
+                .collect()
+        };
         BlockedEvent {
             event_id: event.event_id.clone(),
             table: event.table.clone(),
@@ -50,7 +55,10 @@ impl BlockedEvent {
     }
 
     fn place(&self) -> Option<EventPosition> {
-        Some(EventPosition { commit_lsn: self.commit_lsn.parse().ok()?, ordinal: self.ordinal })
+        Some(EventPosition {
+            commit_lsn: self.commit_lsn.parse().ok()?,
+            ordinal: self.ordinal,
+        })
     }
 
     /// Describes the event, its size, and the command that skips it.
@@ -66,7 +74,9 @@ impl BlockedEvent {
     fn suggest_skip(&self, reason: Diagnostic) -> Diagnostic {
         let skip = skip_command(&self.event_id, self.place());
         reason
-            .with_hint(format!("only if that event is the cause, skip it with `{skip}`"))
+            .with_hint(format!(
+                "only if that event is the cause, skip it with `{skip}`"
+            ))
             .suggesting(skip)
     }
 
@@ -107,13 +117,21 @@ impl BlockedEvent {
     pub(crate) async fn read(client: &Client, slot: &str, position: Lsn) -> Result<Option<Self>> {
         let notes = NoteKind::Blocked.read(client, slot).await;
         let notes = notes.map_err(|e| sql_error("could not read the blocked event", e))?;
-        let event = notes.get(NAME).and_then(|note| serde_json::from_str::<Self>(note).ok());
-        Ok(event.filter(|event| event.place().is_some_and(|place| place.commit_lsn >= position)))
+        let event = notes
+            .get(NAME)
+            .and_then(|note| serde_json::from_str::<Self>(note).ok());
+        Ok(event.filter(|event| {
+            event
+                .place()
+                .is_some_and(|place| place.commit_lsn >= position)
+        }))
     }
 
     /// Returns whether an operator has skipped the event.
     pub(crate) async fn is_skipped(&self, client: &Client, slot: &str) -> Result<bool> {
         let skips = audit::skips(client, slot).await?;
-        Ok(self.place().is_some_and(|place| skips.contains(&(place, self.event_id.clone()))))
+        Ok(self
+            .place()
+            .is_some_and(|place| skips.contains(&(place, self.event_id.clone()))))
     }
 }

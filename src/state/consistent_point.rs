@@ -8,8 +8,10 @@ use tokio_postgres::Client;
 
 use crate::catalog::slot::read_slot;
 use crate::config::Config;
+use crate::core::start_check::consistent_point::{
+    ConsistencyCheck, ConsistencyGap, Signal, Verdict,
+};
 use crate::core::{Diagnostic, Lsn};
-use crate::core::start_check::consistent_point::{ConsistencyCheck, ConsistencyGap, Signal, Verdict};
 use crate::error::{Error, Refusal, Result};
 use crate::output::{Waiter, note};
 use crate::postgres::replication::{Preamble, ReplicationSession, ReplicationStream};
@@ -21,8 +23,7 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 const RELEASE_POLL: Duration = Duration::from_millis(10);
 
 /// Before its consistent point, a walsender waits for such a lock only in `SnapBuildWaitSnapshot`.
-const BLOCKED_SQL: &str =
-    "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = $1 AND locktype = 'transactionid' AND NOT granted)";
+const BLOCKED_SQL: &str = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = $1 AND locktype = 'transactionid' AND NOT granted)";
 
 /// Searches a newly started stream for the slot's consistent point, using an SQL session on the
 /// same server.
@@ -56,7 +57,10 @@ impl ConsistentPointSearch<'_> {
         let mut last_received = Instant::now();
         loop {
             match self.stream.take_preamble()? {
-                Some(Preamble::Signal { signal, reply_requested }) => {
+                Some(Preamble::Signal {
+                    signal,
+                    reply_requested,
+                }) => {
                     if reply_requested {
                         self.stream.status(nothing, nothing, false).await?;
                     }
@@ -69,7 +73,9 @@ impl ConsistentPointSearch<'_> {
                         last_received = Instant::now();
                     } else if self.is_blocked().await? {
                         return Ok(Signal::Blocked);
-                    } else if last_received.elapsed() >= self.config.postgres.silence_timeout.max(PING_INTERVAL * 2) {
+                    } else if last_received.elapsed()
+                        >= self.config.postgres.silence_timeout.max(PING_INTERVAL * 2)
+                    {
                         let silent = last_received.elapsed().as_secs();
                         return Err(Error::transient(format!(
                             "PostgreSQL has not answered keepalive requests on the replication connection for {silent} s"
@@ -86,8 +92,12 @@ impl ConsistentPointSearch<'_> {
         let limit = self.config.postgres.connect_timeout;
         let walsender = self.stream.walsender();
         let row = timeout(limit, self.client.query_one(BLOCKED_SQL, &[&walsender])).await;
-        let row = row.map_err(|_| Error::transient("could not read pg_locks: PostgreSQL did not answer in time"))?;
-        Ok(row.map_err(|e| sql_error("could not read pg_locks", e))?.get(0))
+        let row = row.map_err(|_| {
+            Error::transient("could not read pg_locks: PostgreSQL did not answer in time")
+        })?;
+        Ok(row
+            .map_err(|e| sql_error("could not read pg_locks", e))?
+            .get(0))
     }
 
     /// Reads until the walsender has finished searching for the consistent point, and returns the
@@ -96,7 +106,9 @@ impl ConsistentPointSearch<'_> {
         let waiting = Waiter::new(limit);
         loop {
             match self.next_signal(&mut print_warning).await? {
-                Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked if waiting.has_timed_out() => {
+                Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked
+                    if waiting.has_timed_out() =>
+                {
                     let message = format!(
                         "replication slot {} did not reach a consistent point within {} s",
                         self.config.postgres.slot,
@@ -117,7 +129,12 @@ impl ConsistentPointSearch<'_> {
 /// Ends a stream and waits until its slot is free. A walsender that waits for a transaction does not notice that its
 /// client is gone, so it is terminated; a role may do that to its own sessions (PostgreSQL manual, "Server Signaling
 /// Functions").
-pub(crate) async fn release(stream: ReplicationStream, client: &Client, config: &Config, slot: &str) -> Result<()> {
+pub(crate) async fn release(
+    stream: ReplicationStream,
+    client: &Client,
+    config: &Config,
+    slot: &str,
+) -> Result<()> {
     let walsender = stream.walsender();
     stream.finish().await;
     let waiting = Waiter::new(config.postgres.connect_timeout);
@@ -125,7 +142,12 @@ pub(crate) async fn release(stream: ReplicationStream, client: &Client, config: 
         let slot = read_slot(client, slot).await?;
         Ok::<_, Error>(slot.is_some_and(|slot| slot.active_pid == Some(walsender)))
     };
-    if is_held().await? && client.execute("SELECT pg_terminate_backend($1)", &[&walsender]).await.is_ok() {
+    if is_held().await?
+        && client
+            .execute("SELECT pg_terminate_backend($1)", &[&walsender])
+            .await
+            .is_ok()
+    {
         while is_held().await? && !waiting.has_timed_out() {
             sleep(RELEASE_POLL).await;
         }
@@ -148,7 +170,12 @@ async fn start(config: &Config, sql: &SqlSession) -> Result<(ReplicationStream, 
     let settings = &config.postgres;
     let mut session = ReplicationSession::connect(settings, &sql.endpoint).await?;
     let timeline = session.identify_system().await?.timeline;
-    Ok((session.start(&settings.slot, &settings.publication, Lsn::from(0)).await?, timeline))
+    Ok((
+        session
+            .start(&settings.slot, &settings.publication, Lsn::from(0))
+            .await?,
+        timeline,
+    ))
 }
 
 /// Returns the refusal that a worker starting at `from` would get, if the slot skips commits after
@@ -160,10 +187,20 @@ pub(crate) async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>
     let sql = postgres::connect(&config.postgres).await?;
     let row = position::read(&sql.client, slot).await?;
     // A seal advances the slot beyond the position. The stream and its first keepalive start there.
-    let from = read_slot(&sql.client, slot).await?.and_then(|slot| slot.confirmed).unwrap_or(from).max(from);
+    let from = read_slot(&sql.client, slot)
+        .await?
+        .and_then(|slot| slot.confirmed)
+        .unwrap_or(from)
+        .max(from);
     let (mut stream, timeline) = start(config, &sql).await?;
     let check = ConsistencyCheck::new(from, row.map_or(timeline, |row| row.timeline), timeline);
-    let gap = ConsistentPointSearch { stream: &mut stream, client: &sql.client, config }.verify(check, print_warning).await;
+    let gap = ConsistentPointSearch {
+        stream: &mut stream,
+        client: &sql.client,
+        config,
+    }
+    .verify(check, print_warning)
+    .await;
     release(stream, &sql.client, config, slot).await?;
     Ok(gap?.map(|gap| refusal(gap, slot, from)))
 }
@@ -174,7 +211,13 @@ pub(crate) async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>
 /// The slot must not be in use, and is not advanced.
 pub(crate) async fn locate(config: &Config, sql: &SqlSession, limit: Duration) -> Result<Signal> {
     let (mut stream, _) = start(config, sql).await?;
-    let outcome = ConsistentPointSearch { stream: &mut stream, client: &sql.client, config }.outcome(limit).await;
+    let outcome = ConsistentPointSearch {
+        stream: &mut stream,
+        client: &sql.client,
+        config,
+    }
+    .outcome(limit)
+    .await;
     release(stream, &sql.client, config, &config.postgres.slot).await?;
     outcome
 }

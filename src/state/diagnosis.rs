@@ -4,7 +4,9 @@
 
 use crate::catalog::descriptor::{Descriptor, DescriptorDiff, PublicationMember};
 use crate::config::{Config, WitnessConfig};
-use crate::core::start_check::{Facts, Checkpoint, StartError, Server, Slot, Start, check_start, check_history};
+use crate::core::start_check::{
+    Checkpoint, Facts, Server, Slot, Start, StartError, check_history, check_start,
+};
 use crate::error::Refusal;
 use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
@@ -15,23 +17,39 @@ impl StateSnapshot<'_> {
     /// would detect them.
     pub(crate) fn problems(&self) -> Vec<StartProblem> {
         let sealed = self.row.as_ref().and_then(|row| seal(self.slot_name, row));
-        let history = self.start().err().filter(|problem| !self.witness_might_explain(problem));
+        let history = self
+            .start()
+            .err()
+            .filter(|problem| !self.witness_might_explain(problem));
         let mut problems = Vec::from_iter(sealed.or(history));
-        let Some(row) = &self.row else { return problems };
+        let Some(row) = &self.row else {
+            return problems;
+        };
         // If the slot is active, its worker has already cleared the recorded refusal or is about
         // to.
-        let is_free = self.slot.as_ref().is_none_or(|slot| slot.active_pid.is_none());
+        let is_free = self
+            .slot
+            .as_ref()
+            .is_none_or(|slot| slot.active_pid.is_none());
         let is_unresolved = self.has_persistent_refusal || self.has_open_refusal;
-        let record = row.refusal.as_ref().filter(|_| is_free && is_unresolved && problems.is_empty());
+        let record = row
+            .refusal
+            .as_ref()
+            .filter(|_| is_free && is_unresolved && problems.is_empty());
         if let Some((config, now)) = &self.catalog {
             let has_checked_wal = record.is_some_and(|record| record.is(Refusal::Publication));
-            problems.extend(publication(config, row, now).into_iter().map(|problem| match problem {
-                StartProblem::PublicationAltered(what) if has_checked_wal => StartProblem::PublicationChanged(what),
-                problem => problem,
-            }));
+            problems.extend(publication(config, row, now).into_iter().map(
+                |problem| match problem {
+                    StartProblem::PublicationAltered(what) if has_checked_wal => {
+                        StartProblem::PublicationChanged(what)
+                    }
+                    problem => problem,
+                },
+            ));
         }
         // The publication's current problem is more accurate than the recorded one.
-        if let Some(record) = record.filter(|record| problems.is_empty() || !record.is(Refusal::Publication))
+        if let Some(record) =
+            record.filter(|record| problems.is_empty() || !record.is(Refusal::Publication))
         {
             problems.insert(0, StartProblem::Recorded(record.clone().into()));
         }
@@ -41,10 +59,17 @@ impl StateSnapshot<'_> {
     /// Compares the slot, the position row, the witness record and the server, even if the slot is
     /// in use.
     pub(crate) fn start(&self) -> Result<Start, StartProblem> {
-        self.with_facts(check_history).map_err(|why| match (why, &self.pollers) {
-            (StartError::NotSetUp(_), Some(pollers)) => StartProblem::Pollers(pollers.clone()),
-            (why, _) => classify(why, self.slot_name, &self.server, self.slot.as_ref(), self.row.is_some()),
-        })
+        self.with_facts(check_history)
+            .map_err(|why| match (why, &self.pollers) {
+                (StartError::NotSetUp(_), Some(pollers)) => StartProblem::Pollers(pollers.clone()),
+                (why, _) => classify(
+                    why,
+                    self.slot_name,
+                    &self.server,
+                    self.slot.as_ref(),
+                    self.row.is_some(),
+                ),
+            })
     }
 
     /// Returns the problem that the slot is in use or not ready, if that is what would stop a
@@ -56,10 +81,22 @@ impl StateSnapshot<'_> {
 
     fn with_facts<T>(&self, decide: fn(&Facts<'_>) -> T) -> T {
         let checkpoint = Vec::from_iter(self.witness.clone().flatten().map(Checkpoint::from));
-        let Server { database, system, history } = &self.server;
+        let Server {
+            database,
+            system,
+            history,
+        } = &self.server;
         let row = self.row.as_ref().map(PositionRow::persisted);
         let slot = self.slot.as_ref();
-        decide(&Facts { slot_name: self.slot_name, database, system, history, slot, row, checkpoint: &checkpoint })
+        decide(&Facts {
+            slot_name: self.slot_name,
+            database,
+            system,
+            history,
+            slot,
+            row,
+            checkpoint: &checkpoint,
+        })
     }
 
     /// Returns whether the unread witness record could justify a slot that is ahead of the position
@@ -85,13 +122,17 @@ pub(crate) fn classify(
 ) -> StartProblem {
     match (why.into(), slot) {
         (StartProblem::Gap(what), None) => StartProblem::SlotMissing(what),
-        (StartProblem::Gap(what), Some(slot)) => unusable(name, slot, &server.database).unwrap_or_else(|| {
-            if has_row {
-                StartProblem::Gap(what)
-            } else {
-                StartProblem::PositionMissing { what, slot: name.to_owned() }
-            }
-        }),
+        (StartProblem::Gap(what), Some(slot)) => unusable(name, slot, &server.database)
+            .unwrap_or_else(|| {
+                if has_row {
+                    StartProblem::Gap(what)
+                } else {
+                    StartProblem::PositionMissing {
+                        what,
+                        slot: name.to_owned(),
+                    }
+                }
+            }),
         (problem, _) => problem,
     }
 }
@@ -99,7 +140,10 @@ pub(crate) fn classify(
 /// Returns why no worker can stream from this slot.
 pub(crate) fn unusable(name: &str, slot: &Slot, database: &str) -> Option<StartProblem> {
     match slot.kind_mismatch(name, database) {
-        Some(what) => Some(StartProblem::SlotKind { what, hint: slot.kind_mismatch_hint(database) }),
+        Some(what) => Some(StartProblem::SlotKind {
+            what,
+            hint: slot.kind_mismatch_hint(database),
+        }),
         None => slot.lost(name).map(|lost| match lost.into() {
             StartProblem::Gap(what) => StartProblem::SlotLost(what),
             other => other,
@@ -108,11 +152,18 @@ pub(crate) fn unusable(name: &str, slot: &Slot, database: &str) -> Option<StartP
 }
 
 pub(crate) fn seal(slot: &str, row: &PositionRow) -> Option<StartProblem> {
-    row.seal.as_ref().map(|seal| StartProblem::Sealed { slot: slot.to_owned(), is_complete: seal.held.is_some() })
+    row.seal.as_ref().map(|seal| StartProblem::Sealed {
+        slot: slot.to_owned(),
+        is_complete: seal.held.is_some(),
+    })
 }
 
 /// Compares the current publication and tables (`now`) with those that the position row records.
-pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) -> Vec<StartProblem> {
+pub(crate) fn publication(
+    config: &Config,
+    row: &PositionRow,
+    now: &Descriptor,
+) -> Vec<StartProblem> {
     let configured = &config.postgres.publication;
     let accepted = &row.descriptor;
     if row.publication != *configured {
@@ -123,19 +174,36 @@ pub(crate) fn publication(config: &Config, row: &PositionRow, now: &Descriptor) 
             recorded: row.publication.clone(),
         }];
     }
-    let added = || now.tables.iter().filter(|(name, _)| !accepted.tables.contains_key(*name));
+    let added = || {
+        now.tables
+            .iter()
+            .filter(|(name, _)| !accepted.tables.contains_key(*name))
+    };
     let missing = added().find(|(_, table)| table.is_none());
-    let mut problems = Vec::from_iter(missing.map(|(name, _)| StartProblem::TableMissing(name.clone())));
+    let mut problems =
+        Vec::from_iter(missing.map(|(name, _)| StartProblem::TableMissing(name.clone())));
     if let Some(what) = accepted.renamed(now) {
         problems.push(StartProblem::PublicationChanged(Box::new(what.into())));
-    } else if let Some(name) = accepted.tables.keys().find(|name| !now.tables.contains_key(*name)) {
-        problems.push(StartProblem::TableMismatch { table: name.clone(), is_configured: false });
+    } else if let Some(name) = accepted
+        .tables
+        .keys()
+        .find(|name| !now.tables.contains_key(*name))
+    {
+        problems.push(StartProblem::TableMismatch {
+            table: name.clone(),
+            is_configured: false,
+        });
     } else if let Some((name, _)) = added().next() {
-        problems.push(StartProblem::TableMismatch { table: name.clone(), is_configured: true });
+        problems.push(StartProblem::TableMismatch {
+            table: name.clone(),
+            is_configured: true,
+        });
     }
     let common = |descriptor: &Descriptor| {
         let mut common = descriptor.clone();
-        common.tables.retain(|name, _| accepted.tables.contains_key(name) && now.tables.contains_key(name));
+        common
+            .tables
+            .retain(|name, _| accepted.tables.contains_key(name) && now.tables.contains_key(name));
         common
     };
     if let DescriptorDiff::Changed(what) = common(accepted).difference(&common(now), configured) {
@@ -161,9 +229,16 @@ fn is_alike(accepted: &Descriptor, now: &Descriptor, publication: &str) -> bool 
             (publication.update, publication.delete, publication.truncate) = (false, false, false);
         }
         for table in descriptor.tables.values_mut().flatten() {
-            table.member = table.member.take().map(|member| PublicationMember { oid: 0, xmin: String::new(), ..member });
+            table.member = table.member.take().map(|member| PublicationMember {
+                oid: 0,
+                xmin: String::new(),
+                ..member
+            });
         }
         descriptor
     };
-    !matches!(unmarked(accepted).difference(&unmarked(now), publication), DescriptorDiff::Changed(_))
+    !matches!(
+        unmarked(accepted).difference(&unmarked(now), publication),
+        DescriptorDiff::Changed(_)
+    )
 }

@@ -13,7 +13,7 @@ use tokio_postgres::Client;
 use tokio_postgres::types::Json;
 
 use crate::core::Lsn;
-use crate::core::fork::{LossEvidence, Fork, HistoryLoss, PositionUpdate};
+use crate::core::fork::{Fork, HistoryLoss, LossEvidence, PositionUpdate};
 use crate::core::start_check::{Checkpoint, Server};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::witness::WitnessRecord;
@@ -77,7 +77,10 @@ fn milliseconds(time: &str) -> String {
 }
 
 fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("could not determine whether the database has lost published events", e)
+    sql_error(
+        "could not determine whether the database has lost published events",
+        e,
+    )
 }
 
 /// The evidence of a failover or restore that the database itself contains.
@@ -125,7 +128,10 @@ impl DatabaseEvidence {
             position_table: row.get(2),
             schema_xid: row.get(3),
             // An older release did not keep the transaction id in its refusal.
-            update: at_ms.map(|at_ms| PositionUpdate { xid: xid.unwrap_or(0), at_ms }),
+            update: at_ms.map(|at_ms| PositionUpdate {
+                xid: xid.unwrap_or(0),
+                at_ms,
+            }),
             is_update_doubtful: row.get(6),
             began_at: row.get(7),
             started_over_ms: row.get(8),
@@ -138,7 +144,8 @@ impl DatabaseEvidence {
     /// `pg_dump` restores all data before it adds constraints (its manual, `--section`), and
     /// `pg_upgrade` recreates the catalogs.
     fn is_restored_dump(&self) -> bool {
-        self.update.is_some_and(|update| (1..=self.schema_xid).contains(&update.xid))
+        self.update
+            .is_some_and(|update| (1..=self.schema_xid).contains(&update.xid))
     }
 }
 
@@ -149,13 +156,22 @@ async fn between_watermarks(client: &Client, slot: &str, lsn: Lsn, now_ms: i64) 
          FROM outbox_tailer.watermark WHERE slot = $1",
         milliseconds("min(taken_at) FILTER (WHERE lsn > $2)")
     );
-    let row = client.query_one(&sql, &[&slot, &lsn]).await.map_err(unreadable)?;
-    Ok(Fork { shared_below_xid: row.get(0), ..before(row.get::<_, Option<i64>>(1).unwrap_or(now_ms)) })
+    let row = client
+        .query_one(&sql, &[&slot, &lsn])
+        .await
+        .map_err(unreadable)?;
+    Ok(Fork {
+        shared_below_xid: row.get(0),
+        ..before(row.get::<_, Option<i64>>(1).unwrap_or(now_ms))
+    })
 }
 
 /// Returns a fork of which only an upper bound of its time is known.
 fn before(time_ms: i64) -> Fork {
-    Fork { settled_ms: time_ms + CLOCK_SKEW.as_secs().cast_signed() * 1000, ..Fork::default() }
+    Fork {
+        settled_ms: time_ms + CLOCK_SKEW.as_secs().cast_signed() * 1000,
+        ..Fork::default()
+    }
 }
 
 impl Forks {
@@ -184,9 +200,13 @@ impl Forks {
                 .map_or(0, |record| record.epoch),
         };
         let is_here = |then: &Discovery| {
-            (&then.system_identifier, then.position_table) == (&now.system_identifier, now.position_table)
+            (&then.system_identifier, then.position_table)
+                == (&now.system_identifier, now.position_table)
         };
-        let last = stored.last().map(|detail| &detail.discovery).filter(|then| is_here(then));
+        let last = stored
+            .last()
+            .map(|detail| &detail.discovery)
+            .filter(|then| is_here(then));
         let known_timeline = last.map_or(0, |then| then.timeline);
         let is_unchanged = last.is_some_and(|then| {
             (then.timeline, then.server_started_ms) == (now.timeline, now.server_started_ms)
@@ -194,7 +214,11 @@ impl Forks {
         });
         let mut all = Vec::new();
         for ForkDetail { discovery, forks } in stored {
-            all.extend(forks.into_iter().map(|fork| fork.into_fork(is_here(&discovery))));
+            all.extend(
+                forks
+                    .into_iter()
+                    .map(|fork| fork.into_fork(is_here(&discovery))),
+            );
         }
         let stored = all.len();
 
@@ -203,7 +227,8 @@ impl Forks {
         let is_other_server = row.is_some_and(|row| row.system_identifier != system.identifier);
         let row_timeline = row.map_or(system.timeline, |row| row.timeline);
         for (left, switch) in server.history.iter().filter(|_| !is_other_server) {
-            if (known_timeline..row_timeline).contains(left) && traces.began_at.is_none_or(|at| at <= *switch)
+            if (known_timeline..row_timeline).contains(left)
+                && traces.began_at.is_none_or(|at| at <= *switch)
             {
                 all.push(between_watermarks(client, slot, *switch, traces.now_ms).await?);
             }
@@ -217,32 +242,52 @@ impl Forks {
             row: row.map(PositionRow::persisted),
             witness: checkpoint.as_ref(),
             is_witness_exact: witness.is_some_and(|record| record.in_transaction),
-            was_restarted: traces.update.is_some_and(|update| update.at_ms < traces.server_started_ms),
+            was_restarted: traces
+                .update
+                .is_some_and(|update| update.at_ms < traces.server_started_ms),
             is_logical_copy: is_other_server || traces.is_restored_dump(),
         };
         let refusal = row.and_then(|row| row.refusal.as_ref());
-        let is_older_copy = is_older_copy || refusal.is_some_and(|refusal| refusal.is(Refusal::Identity));
+        let is_older_copy =
+            is_older_copy || refusal.is_some_and(|refusal| refusal.is(Refusal::Identity));
         // Nothing is published after a complete seal.
-        let is_sealed = row.and_then(|row| row.seal.as_ref()).is_some_and(|seal| seal.held.is_some());
+        let is_sealed = row
+            .and_then(|row| row.seal.as_ref())
+            .is_some_and(|seal| seal.held.is_some());
         let loss = match evidence.loss() {
             _ if is_unchanged => HistoryLoss::RuledOut,
             _ if is_older_copy && !is_other_server => HistoryLoss::Certain,
-            _ if is_sealed && row.is_some_and(|row| row.epoch >= now.witness_epoch) => HistoryLoss::RuledOut,
+            _ if is_sealed && row.is_some_and(|row| row.epoch >= now.witness_epoch) => {
+                HistoryLoss::RuledOut
+            }
             loss => loss,
         };
         if loss != HistoryLoss::RuledOut {
-            let mut fork = Fork { is_certain: loss == HistoryLoss::Certain, ..before(traces.now_ms) };
+            let mut fork = Fork {
+                is_certain: loss == HistoryLoss::Certain,
+                ..before(traces.now_ms)
+            };
             if evidence.is_logical_copy {
                 fork.shared_below_xid = traces.schema_xid + 1;
             } else if let Some(row) = row {
-                let switch = server.history.iter().find(|(left, _)| *left >= row.timeline);
+                let switch = server
+                    .history
+                    .iter()
+                    .find(|(left, _)| *left >= row.timeline);
                 let shared = switch.map_or(row.confirmed, |(_, switch)| *switch);
-                fork.shared_below_xid = between_watermarks(client, slot, shared, 0).await?.shared_below_xid;
+                fork.shared_below_xid = between_watermarks(client, slot, shared, 0)
+                    .await?
+                    .shared_below_xid;
                 fork.last_update = traces.update.filter(|_| !traces.is_update_doubtful);
             }
             all.push(fork);
         }
-        Ok(Forks { all, stored, has_current: loss != HistoryLoss::RuledOut, discovery: now })
+        Ok(Forks {
+            all,
+            stored,
+            has_current: loss != HistoryLoss::RuledOut,
+            discovery: now,
+        })
     }
 
     pub(crate) fn all(&self) -> &[Fork] {
@@ -256,8 +301,13 @@ impl Forks {
 
     /// Returns the forks whose lost history can have records produced at or after `since`.
     pub(crate) fn recent(&self, since: Option<SystemTime>) -> Vec<Fork> {
-        let settled = |fork: &Fork| UNIX_EPOCH + Duration::from_millis(fork.settled_ms.unsigned_abs());
-        self.all.iter().filter(|fork| since.is_none_or(|since| settled(fork) >= since)).cloned().collect()
+        let settled =
+            |fork: &Fork| UNIX_EPOCH + Duration::from_millis(fork.settled_ms.unsigned_abs());
+        self.all
+            .iter()
+            .filter(|fork| since.is_none_or(|since| settled(fork) >= since))
+            .cloned()
+            .collect()
     }
 
     /// Returns whether some forks are not stored yet.
@@ -267,7 +317,9 @@ impl Forks {
 
     /// Sets the end offsets of the new forks. They must have been read before anything is published from this history.
     pub(crate) fn set_end_offsets(&mut self, end_offsets: &BTreeMap<String, Vec<i64>>) {
-        self.all[self.stored..].iter_mut().for_each(|fork| fork.end_offsets.clone_from(end_offsets));
+        self.all[self.stored..]
+            .iter_mut()
+            .for_each(|fork| fork.end_offsets.clone_from(end_offsets));
     }
 
     /// Stores the new forks, if there are any.
@@ -276,26 +328,46 @@ impl Forks {
             return Ok(());
         }
         let mut detail = json!(self.discovery);
-        detail["forks"] = json!(self.all[self.stored..].iter().map(StoredFork::from).collect::<Vec<_>>());
+        detail["forks"] = json!(
+            self.all[self.stored..]
+                .iter()
+                .map(StoredFork::from)
+                .collect::<Vec<_>>()
+        );
         AuditAction::Fork.record(client, slot, &detail).await
     }
 }
 
 async fn stored(client: &Client, slot: &str) -> Result<Vec<ForkDetail>> {
-    let sql = "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'fork' ORDER BY id";
+    let sql =
+        "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'fork' ORDER BY id";
     let rows = client.query(sql, &[&slot]).await.map_err(unreadable)?;
-    rows.iter().map(|row| row.try_get(0).map(|Json(detail)| detail).map_err(unreadable)).collect()
+    rows.iter()
+        .map(|row| {
+            row.try_get(0)
+                .map(|Json(detail)| detail)
+                .map_err(unreadable)
+        })
+        .collect()
 }
 
 impl StoredFork {
     /// Restores the fork. Its transaction ids are dropped unless `same_xids` is set, because they
     /// are meaningless in a logical copy.
     fn into_fork(self, same_xids: bool) -> Fork {
-        let StoredFork { is_certain, shared_below_xid, last_update, end_offsets, settled_ms } = self;
+        let StoredFork {
+            is_certain,
+            shared_below_xid,
+            last_update,
+            end_offsets,
+            settled_ms,
+        } = self;
         Fork {
             is_certain,
             shared_below_xid: if same_xids { shared_below_xid } else { 0 },
-            last_update: last_update.filter(|_| same_xids).map(|(xid, at_ms)| PositionUpdate { xid, at_ms }),
+            last_update: last_update
+                .filter(|_| same_xids)
+                .map(|(xid, at_ms)| PositionUpdate { xid, at_ms }),
             end_offsets,
             settled_ms,
         }

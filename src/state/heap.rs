@@ -39,8 +39,12 @@ impl Heap {
         now: &Descriptor,
     ) -> Result<Vec<Self>> {
         let name = table.name();
-        let missing =
-            || Error::usage(table.with_preset_hint(&table.id, format!("table {name} does not exist, or has no column {}", table.id)));
+        let missing = || {
+            Error::usage(table.with_preset_hint(
+                &table.id,
+                format!("table {name} does not exist, or has no column {}", table.id),
+            ))
+        };
         let described = now.table(&name).ok_or_else(missing)?;
         let mut leaves: BTreeMap<u32, Option<String>> = BTreeMap::new();
         if described.kind == "p" {
@@ -63,7 +67,8 @@ impl Heap {
                    WHERE c.oid = ANY ($1::oid[]) ORDER BY 2";
         let oids: Vec<u32> = leaves.keys().copied().collect();
         let rows = client.query(sql, &[&oids, &table.id.0]).await;
-        let rows = rows.map_err(|e| sql_error("could not read the partitions of the outbox table", e))?;
+        let rows =
+            rows.map_err(|e| sql_error("could not read the partitions of the outbox table", e))?;
         let shared = OwnerColumn::of(client, described.oid).await?;
         let heap = |row: &tokio_postgres::Row| {
             let oid = row.get(0);
@@ -78,14 +83,25 @@ impl Heap {
                 owner_column: shared.clone(),
             })
         };
-        rows.iter().map(|row| heap(row).ok_or_else(missing)).collect()
+        rows.iter()
+            .map(|row| heap(row).ok_or_else(missing))
+            .collect()
     }
 
     /// Returns whether the slot must have streamed every row of this heap, except those recorded as
     /// not streamed.
     pub(crate) fn is_traced(&self, accepted: &PositionRow, now: &Descriptor) -> bool {
-        let is_carried = accepted.descriptor.tables.values().flatten().any(|table| table.oid == self.root);
-        let is_traced = |leaf: &String| now.leaves.get(leaf).is_some_and(|now| accepted.traces(leaf, now));
+        let is_carried = accepted
+            .descriptor
+            .tables
+            .values()
+            .flatten()
+            .any(|table| table.oid == self.root);
+        let is_traced = |leaf: &String| {
+            now.leaves
+                .get(leaf)
+                .is_some_and(|now| accepted.traces(leaf, now))
+        };
         is_carried && self.leaf.as_ref().is_none_or(is_traced)
     }
 

@@ -31,20 +31,36 @@ impl TopicNotes {
     /// Reads the notes of a slot. A role without access to the watermarks gets none; it cannot prune either.
     pub(crate) async fn read(client: &Client, config: &Config, slot: &str) -> Result<Self> {
         let notes = async {
-            Ok((NoteKind::Offset.read(client, slot).await?, NoteKind::Lost.read(client, slot).await?))
+            Ok((
+                NoteKind::Offset.read(client, slot).await?,
+                NoteKind::Lost.read(client, slot).await?,
+            ))
         };
         let notes: Result<_, tokio_postgres::Error> = notes.await;
         let (marks, lost) = match notes {
-            Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => return Ok(Self::default()),
-            notes => notes.map_err(|e| sql_error("could not read the stored offsets of the topics", e))?,
+            Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
+                return Ok(Self::default());
+            }
+            notes => notes
+                .map_err(|e| sql_error("could not read the stored offsets of the topics", e))?,
         };
         let is_used = |topic: &String| config.tables.iter().any(|table| publishes_to(table, topic));
         let mark = |(topic, value): (String, String)| {
             let (partition, end) = value.split_once('/')?;
-            Some((topic, OffsetMark { partition: partition.parse().ok()?, end: end.parse().ok()? }))
+            Some((
+                topic,
+                OffsetMark {
+                    partition: partition.parse().ok()?,
+                    end: end.parse().ok()?,
+                },
+            ))
         };
         Ok(TopicNotes {
-            marks: marks.into_iter().filter(|(topic, _)| is_used(topic)).filter_map(mark).collect(),
+            marks: marks
+                .into_iter()
+                .filter(|(topic, _)| is_used(topic))
+                .filter_map(mark)
+                .collect(),
             lost: lost.into_keys().filter(is_used).collect(),
         })
     }
@@ -54,7 +70,10 @@ impl TopicNotes {
         self.marks.retain(|topic, _| !self.lost.contains(topic));
         let unknown = self.marks.keys().cloned().collect();
         let compared = compare_all(&config.kafka, self.marks, limit).await;
-        let mut compared = compared.unwrap_or(ComparedTopics { lost: BTreeSet::new(), unknown });
+        let mut compared = compared.unwrap_or(ComparedTopics {
+            lost: BTreeSet::new(),
+            unknown,
+        });
         compared.lost.extend(self.lost);
         compared
     }
@@ -67,7 +86,9 @@ pub(crate) fn publishes_to(table: &TableConfig, topic: &str) -> bool {
 
 /// Returns whether the topic is the dead-letter topic of one of the tables.
 pub(crate) fn has_dead_letters(tables: &[TableConfig], topic: &str) -> bool {
-    tables.iter().any(|table| matches!(&table.on_poison, OnPoison::DeadLetter(letters) if letters == topic))
+    tables
+        .iter()
+        .any(|table| matches!(&table.on_poison, OnPoison::DeadLetter(letters) if letters == topic))
 }
 
 /// Describes the loss and the operator's two choices.
@@ -78,7 +99,9 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
             "backfill does not republish dead letters, so their outbox rows are the last copy: list them with `outbox-tailer parked`, save those that you need, then run `{accept}` to let prune delete them"
         )
     } else {
-        format!("republish the events with `outbox-tailer backfill` if you need them, then run `{accept}`")
+        format!(
+            "republish the events with `outbox-tailer backfill` if you need them, then run `{accept}`"
+        )
     };
     let message = format!(
         "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their outbox rows"
@@ -88,10 +111,20 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
 
 /// Stores new losses and acknowledged offsets. Losses are written first, so that a crash cannot
 /// leave only the lower offset.
-pub(crate) async fn store(client: &Client, slot: &str, new: &UnstoredOffsets) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn store(
+    client: &Client,
+    slot: &str,
+    new: &UnstoredOffsets,
+) -> Result<(), tokio_postgres::Error> {
     let lost: Vec<&str> = new.lost.keys().map(String::as_str).collect();
     NoteKind::Lost
-        .write(client, slot, lost.iter().map(|topic| (*topic, String::new())).collect::<Vec<_>>())
+        .write(
+            client,
+            slot,
+            lost.iter()
+                .map(|topic| (*topic, String::new()))
+                .collect::<Vec<_>>(),
+        )
         .await?;
     NoteKind::Offset.delete(client, slot, &lost).await?;
     let marks: Vec<_> = new
@@ -122,7 +155,10 @@ pub(crate) async fn delete_offsets(client: &Client, slot: &str) -> Result<()> {
     let failed = |e| sql_error("could not delete the stored offsets of the topics", e);
     let marks = NoteKind::Offset.read(client, slot).await.map_err(failed)?;
     let topics: Vec<&str> = marks.keys().map(String::as_str).collect();
-    NoteKind::Offset.delete(client, slot, &topics).await.map_err(failed)
+    NoteKind::Offset
+        .delete(client, slot, &topics)
+        .await
+        .map_err(failed)
 }
 
 /// Returns whether a worker might have read the stored offsets.
@@ -133,7 +169,12 @@ pub(crate) async fn has_worker(
     transaction: &impl GenericClient,
     slot: &str,
 ) -> Result<bool, tokio_postgres::Error> {
-    transaction.execute("SELECT FROM outbox_tailer.position WHERE slot = $1 FOR SHARE", &[&slot]).await?;
+    transaction
+        .execute(
+            "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR SHARE",
+            &[&slot],
+        )
+        .await?;
     let active = "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active";
     Ok(transaction.query_opt(active, &[&slot]).await?.is_some())
 }

@@ -8,8 +8,7 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::{Error, GenericClient};
 
 /// The hint that accompanies any message about events that were not streamed.
-pub(crate) const HINT: &str =
-    "run `outbox-tailer backfill --not-streamed` to publish those that are still in the outbox table";
+pub(crate) const HINT: &str = "run `outbox-tailer backfill --not-streamed` to publish those that are still in the outbox table";
 
 /// Counting stops here, so that `status` answers in time.
 const COUNT_MAX: i64 = 1_000_000;
@@ -26,8 +25,16 @@ pub(crate) struct NotStreamedCount {
 
 impl fmt::Display for NotStreamedCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let events = if self.events == 1 { "event was" } else { "events were" };
-        let source = if self.is_exact { "" } else { "; estimated from outbox_tailer.audit" };
+        let events = if self.events == 1 {
+            "event was"
+        } else {
+            "events were"
+        };
+        let source = if self.is_exact {
+            ""
+        } else {
+            "; estimated from outbox_tailer.audit"
+        };
         write!(
             f,
             "{} {events} not streamed by this replication slot (ids in outbox_tailer.not_streamed{source})",
@@ -41,16 +48,22 @@ impl fmt::Display for NotStreamedCount {
 /// The worker's documented grants do not include this table. Without SELECT on it, the result is
 /// the number that the audit table reports as recorded, minus the number that `backfill
 /// --not-streamed` has published.
-pub(crate) async fn count(client: &impl GenericClient, slot: &str) -> Result<NotStreamedCount, Error> {
+pub(crate) async fn count(
+    client: &impl GenericClient,
+    slot: &str,
+) -> Result<NotStreamedCount, Error> {
     let readable = "SELECT has_table_privilege('outbox_tailer.not_streamed', 'SELECT')";
     let is_readable: bool = client.query_one(readable, &[]).await?.get(0);
     let mut counted: i64 = 0;
     if is_readable {
-        let sql =
-            "SELECT count(*) FROM (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 LIMIT $2) events";
+        let sql = "SELECT count(*) FROM (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 LIMIT $2) events";
         counted = client.query_one(sql, &[&slot, &COUNT_MAX]).await?.get(0);
         if counted < COUNT_MAX {
-            return Ok(NotStreamedCount { events: counted.unsigned_abs(), is_readable, is_exact: true });
+            return Ok(NotStreamedCount {
+                events: counted.unsigned_abs(),
+                is_readable,
+                is_exact: true,
+            });
         }
     }
     // Both `drop` and `handback` delete the slot's rows.
@@ -61,13 +74,21 @@ pub(crate) async fn count(client: &impl GenericClient, slot: &str) -> Result<Not
                WHERE slot = $1 AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit
                                          WHERE slot = $1 AND action IN ('drop', 'handback'))";
     let estimate: i64 = client.query_one(sql, &[&slot]).await?.get(0);
-    Ok(NotStreamedCount { events: estimate.max(counted).unsigned_abs(), is_readable, is_exact: false })
+    Ok(NotStreamedCount {
+        events: estimate.max(counted).unsigned_abs(),
+        is_readable,
+        is_exact: false,
+    })
 }
 
 /// Returns the message that `init` prints when it has recorded `rows` existing rows as not
 /// streamed.
 pub(crate) fn announcement(rows: u64) -> String {
-    let rows = if rows == 1 { "1 row that is".to_owned() } else { format!("{rows} rows that are") };
+    let rows = if rows == 1 {
+        "1 row that is".to_owned()
+    } else {
+        format!("{rows} rows that are")
+    };
     format!(
         "{rows} already in the outbox table will not be published (recorded in outbox_tailer.not_streamed); {HINT}"
     )
@@ -84,7 +105,11 @@ pub(crate) fn is_recorded(slot: &str, table: &str, id: &str) -> String {
 
 /// Records events as not streamed, and returns how many were new. `events` is a query for their
 /// table OIDs and ids.
-pub(crate) async fn record(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
+pub(crate) async fn record(
+    client: &impl GenericClient,
+    slot: &str,
+    events: &str,
+) -> Result<u64, Error> {
     let sql = format!(
         "INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id)
          SELECT $1::text, events.* FROM ({events}) events ON CONFLICT DO NOTHING"
@@ -94,7 +119,11 @@ pub(crate) async fn record(client: &impl GenericClient, slot: &str, events: &str
 
 /// Deletes events from `outbox_tailer.not_streamed`. `events` names a table with their table OIDs
 /// and ids.
-pub(crate) async fn delete(client: &impl GenericClient, slot: &str, events: &str) -> Result<u64, Error> {
+pub(crate) async fn delete(
+    client: &impl GenericClient,
+    slot: &str,
+    events: &str,
+) -> Result<u64, Error> {
     let sql = format!(
         "DELETE FROM outbox_tailer.not_streamed n USING {events} events
          WHERE n.slot = $1 AND n.table_oid = events.table_oid AND n.event_id = events.event_id"
@@ -109,12 +138,14 @@ pub(crate) async fn delete_ids(
     table: u32,
     ids: &[String],
 ) -> Result<u64, Error> {
-    let sql =
-        "DELETE FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = $2 AND event_id = ANY ($3)";
+    let sql = "DELETE FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = $2 AND event_id = ANY ($3)";
     client.execute(sql, &[&slot, &table, &ids]).await
 }
 
 /// Returns the statement that deletes all rows of a slot from `outbox_tailer.not_streamed`.
 pub(crate) fn delete_sql(slot: &str) -> String {
-    format!("DELETE FROM outbox_tailer.not_streamed WHERE slot = {}", escape_literal(slot))
+    format!(
+        "DELETE FROM outbox_tailer.not_streamed WHERE slot = {}",
+        escape_literal(slot)
+    )
 }

@@ -35,11 +35,14 @@ impl NoteKind {
         client: &impl GenericClient,
         slot: &str,
     ) -> Result<BTreeMap<String, String>, Error> {
-        let sql =
-            "SELECT substr(slot, length($1) + 1) FROM outbox_tailer.watermark WHERE starts_with(slot, $1)";
+        let sql = "SELECT substr(slot, length($1) + 1) FROM outbox_tailer.watermark WHERE starts_with(slot, $1)";
         let rows = client.query(sql, &[&self.prefix(slot)]).await?;
-        let notes = rows.iter().filter_map(|row| row.get::<_, &str>(0).split_once('/'));
-        Ok(notes.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+        let notes = rows
+            .iter()
+            .filter_map(|row| row.get::<_, &str>(0).split_once('/'));
+        Ok(notes
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .collect())
     }
 
     /// Replaces the notes with these names, in one statement. A name must not contain a slash.
@@ -50,8 +53,10 @@ impl NoteKind {
         notes: impl IntoIterator<Item = (&str, String)>,
     ) -> Result<(), Error> {
         let prefix = self.prefix(slot);
-        let (names, rows): (Vec<&str>, Vec<String>) =
-            notes.into_iter().map(|(name, value)| (name, format!("{prefix}{name}/{value}"))).unzip();
+        let (names, rows): (Vec<&str>, Vec<String>) = notes
+            .into_iter()
+            .map(|(name, value)| (name, format!("{prefix}{name}/{value}")))
+            .unzip();
         if names.is_empty() {
             return Ok(());
         }
@@ -60,7 +65,10 @@ impl NoteKind {
                      WHERE starts_with(slot, $1) AND split_part(slot, '/', 3) = ANY ($2) AND slot <> ALL ($3))
                    INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
                    SELECT unnest($3::text[]), '0/0', '1:1:', 'epoch' ON CONFLICT DO NOTHING";
-        client.execute(sql, &[&prefix, &names, &rows]).await.map(drop)
+        client
+            .execute(sql, &[&prefix, &names, &rows])
+            .await
+            .map(drop)
     }
 
     /// Deletes the notes with these names.
@@ -74,7 +82,10 @@ impl NoteKind {
             return Ok(());
         }
         let sql = "DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, $1) AND split_part(slot, '/', 3) = ANY ($2)";
-        client.execute(sql, &[&self.prefix(slot), &names]).await.map(drop)
+        client
+            .execute(sql, &[&self.prefix(slot), &names])
+            .await
+            .map(drop)
     }
 }
 

@@ -49,7 +49,11 @@ fn failed(e: tokio_postgres::Error) -> Error {
 /// Returns whether an operator's request to retry or skip a parked event is pending.
 pub(crate) async fn has_request(client: &Client, slot: &str) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE slot = $1 AND wanted IS NOT NULL)";
-    Ok(client.query_one(sql, &[&slot]).await.map_err(failed)?.get(0))
+    Ok(client
+        .query_one(sql, &[&slot])
+        .await
+        .map_err(failed)?
+        .get(0))
 }
 
 /// The worker's access to parked events. Every change fails once another worker has taken over the
@@ -69,27 +73,49 @@ impl ParkedStore<'_> {
     }
 
     pub(crate) async fn delete_skipped(&self) -> Result<()> {
-        self.change("DELETE FROM outbox_tailer.set_aside WHERE wanted = 'give_up'", &[]).await.map(drop)
+        self.change(
+            "DELETE FROM outbox_tailer.set_aside WHERE wanted = 'give_up'",
+            &[],
+        )
+        .await
+        .map(drop)
     }
 
     /// Returns the keys to retry, the oldest first.
     pub(crate) async fn requested(&self) -> Result<Vec<ParkedKey>> {
-        let sql = "SELECT table_oid::oid, key, array_agg(id ORDER BY id), array_agg(bytes ORDER BY id)
+        let sql =
+            "SELECT table_oid::oid, key, array_agg(id ORDER BY id), array_agg(bytes ORDER BY id)
                    FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'
                    GROUP BY table_oid::oid, key, CASE WHEN key IS NULL THEN id END
                    HAVING bool_or(wanted = 'retry') ORDER BY min(id)";
-        let found = self.client.query(sql, &[&self.slot]).await.map_err(failed)?;
-        let key = |row: &Row| ParkedKey { table: row.get(0), key: row.get(1), ids: row.get(2), sizes: row.get(3) };
+        let found = self
+            .client
+            .query(sql, &[&self.slot])
+            .await
+            .map_err(failed)?;
+        let key = |row: &Row| ParkedKey {
+            table: row.get(0),
+            key: row.get(1),
+            ids: row.get(2),
+            sizes: row.get(3),
+        };
         Ok(found.iter().map(key).collect())
     }
 
     /// Reads the events in `ids` that still exist and were not skipped, adapted to the table's
     /// current columns.
-    pub(crate) async fn read(&self, key: &ParkedKey, ids: &[i64], outbox: &Outbox) -> Result<Vec<ParkedCopy>> {
+    pub(crate) async fn read(
+        &self,
+        key: &ParkedKey,
+        ids: &[i64],
+        outbox: &Outbox,
+    ) -> Result<Vec<ParkedCopy>> {
         let sql =
             "SELECT id, ordinal, committed_at, relation, message, commit_lsn FROM outbox_tailer.set_aside
                    WHERE id = ANY ($1) AND wanted IS DISTINCT FROM 'give_up' ORDER BY id";
-        let columns = added_columns::read(self.client, key.table).await.map_err(failed)?;
+        let columns = added_columns::read(self.client, key.table)
+            .await
+            .map_err(failed)?;
         // A restored dump gives the table another OID, which follows the type byte in both
         // messages.
         let with_oid = |mut message: Vec<u8>| {
@@ -103,7 +129,11 @@ impl ParkedStore<'_> {
             let mut message = with_oid(row.get(4));
             // A copy that `recover` parked has no LSN, and only the columns that were configured
             // then.
-            let columns = if row.get::<_, Lsn>(5) == Lsn::from(0) { &[] } else { &columns[..] };
+            let columns = if row.get::<_, Lsn>(5) == Lsn::from(0) {
+                &[]
+            } else {
+                &columns[..]
+            };
             let missing = added_columns::fill(&mut relation, &mut message, columns, outbox);
             ParkedCopy {
                 id: row.get(0),
@@ -114,12 +144,24 @@ impl ParkedStore<'_> {
                 missing,
             }
         };
-        Ok(self.client.query(sql, &[&ids]).await.map_err(failed)?.into_iter().map(parked).collect())
+        Ok(self
+            .client
+            .query(sql, &[&ids])
+            .await
+            .map_err(failed)?
+            .into_iter()
+            .map(parked)
+            .collect())
     }
 
     pub(crate) async fn delete(&self, events: &[ParkedCopy]) -> Result<()> {
         let ids: Vec<i64> = events.iter().map(|event| event.id).collect();
-        self.change("DELETE FROM outbox_tailer.set_aside WHERE id = ANY ($3)", &[&ids]).await.map(drop)
+        self.change(
+            "DELETE FROM outbox_tailer.set_aside WHERE id = ANY ($3)",
+            &[&ids],
+        )
+        .await
+        .map(drop)
     }
 
     /// Deletes each marked event and the earlier events of its key. Returns their number.
@@ -150,8 +192,16 @@ impl ParkedStore<'_> {
         );
         let parameters = [&[&self.slot as _, &self.epoch as _], parameters].concat();
         let row = self.client.query_opt(&sql, &parameters).await;
-        let taken = || Error::transient(format!("another worker or a command has taken over the position of replication slot {}", self.slot));
-        Ok(row.map_err(|e| sql_error("could not update the parked events", e))?.ok_or_else(taken)?.get(0))
+        let taken = || {
+            Error::transient(format!(
+                "another worker or a command has taken over the position of replication slot {}",
+                self.slot
+            ))
+        };
+        Ok(row
+            .map_err(|e| sql_error("could not update the parked events", e))?
+            .ok_or_else(taken)?
+            .get(0))
     }
 }
 
@@ -204,15 +254,29 @@ pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<QuarantineEn
 
 /// Asks the worker to retry the parked events of a key, or of all keys. Returns the number of
 /// events.
-pub(crate) async fn retry(client: &impl GenericClient, slot: &str, key: Option<&str>) -> Result<u64> {
+pub(crate) async fn retry(
+    client: &impl GenericClient,
+    slot: &str,
+    key: Option<&str>,
+) -> Result<u64> {
     // A key that is not UTF-8 cannot be compared with its displayed text in SQL.
     let parked = "SELECT DISTINCT key FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked' AND key IS NOT NULL";
-    let parked = client.query(parked, &[&slot]).await.map_err(request_failed)?;
+    let parked = client
+        .query(parked, &[&slot])
+        .await
+        .map_err(request_failed)?;
     let is_meant = |stored: &&[u8]| key.is_some_and(|key| texts::display(stored) == key);
-    let keys: Vec<&[u8]> = parked.iter().map(|row| row.get(0)).filter(is_meant).collect();
+    let keys: Vec<&[u8]> = parked
+        .iter()
+        .map(|row| row.get(0))
+        .filter(is_meant)
+        .collect();
     let sql = "UPDATE outbox_tailer.set_aside SET wanted = coalesce(wanted, 'retry')
                WHERE slot = $1 AND way = 'parked' AND ($2::text IS NULL OR key = ANY ($3) OR event_id = $2)";
-    client.execute(sql, &[&slot, &key, &keys]).await.map_err(request_failed)
+    client
+        .execute(sql, &[&slot, &key, &keys])
+        .await
+        .map_err(request_failed)
 }
 
 /// Asks the worker to skip a quarantined event and to retry the others with its key. Returns the
@@ -228,15 +292,23 @@ pub(crate) async fn request_skip(
                    LEFT JOIN pg_class c ON c.oid = a.table_oid LEFT JOIN pg_namespace n ON n.oid = c.relnamespace
                  WHERE a.slot = $1 AND a.message IS NOT NULL
                    AND $2 IN (a.event_id, n.nspname || '.' || c.relname || '/' || a.event_id)";
-    let meant = client.query(meant, &[&slot, &event_id]).await.map_err(request_failed)?;
+    let meant = client
+        .query(meant, &[&slot, &event_id])
+        .await
+        .map_err(request_failed)?;
     let id: i64 = match &meant[..] {
         [] => return Ok(None),
         [one] => one.get(0),
         several => {
             let name = |row: &Row| quote::value(row.get::<_, Option<&str>>(1).unwrap_or_default());
             let names = several.iter().map(name).collect::<Vec<_>>().join(" or ");
-            let message = format!("several quarantined events have the id {}", quote::value(event_id));
-            return Err(Error::usage(Diagnostic::new(message).with_hint(format!("specify {names}"))));
+            let message = format!(
+                "several quarantined events have the id {}",
+                quote::value(event_id)
+            );
+            return Err(Error::usage(
+                Diagnostic::new(message).with_hint(format!("specify {names}")),
+            ));
         }
     };
     let sql = "WITH given_up AS (
@@ -247,7 +319,10 @@ pub(crate) async fn request_skip(
                SELECT jsonb_build_object('event_id', g.event_id, 'table', n.nspname || '.' || c.relname,
                                          'commit_lsn', g.commit_lsn::text, 'ordinal', g.ordinal, 'why', g.why), g.key
                FROM given_up g LEFT JOIN pg_class c ON c.oid = g.table_oid LEFT JOIN pg_namespace n ON n.oid = c.relnamespace";
-    let found = client.query_opt(sql, &[&slot, &id]).await.map_err(request_failed)?;
+    let found = client
+        .query_opt(sql, &[&slot, &id])
+        .await
+        .map_err(request_failed)?;
     Ok(found.map(|row| {
         let mut detail: Value = row.get(0);
         detail["key"] = key_text(row.get(1)).into();
@@ -256,5 +331,8 @@ pub(crate) async fn request_skip(
 }
 
 fn request_failed(e: tokio_postgres::Error) -> Error {
-    sql_error("could not record the request to retry or skip parked events", e)
+    sql_error(
+        "could not record the request to retry or skip parked events",
+        e,
+    )
 }

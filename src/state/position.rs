@@ -48,7 +48,9 @@ pub(crate) async fn insert(
     let settings = &config.postgres;
     let timeline = i64::from(system.timeline);
     let identifier = &system.identifier;
-    let forgotten = client.execute(&watermark::delete_sql(&settings.slot), &[]).await;
+    let forgotten = client
+        .execute(&watermark::delete_sql(&settings.slot), &[])
+        .await;
     forgotten.map_err(|e| sql_error("could not delete old watermarks", e))?;
     ownership::move_cutover_lsn(client, &settings.slot, confirmed).await?;
     client
@@ -109,10 +111,25 @@ pub(crate) async fn acquire(
                WHERE slot = $1 AND epoch = $2 AND confirmed_lsn = $7 RETURNING epoch";
     let timeline = i64::from(timeline);
     let taken = client
-        .query_opt(sql, &[&slot, &row.epoch, &instance, &timeline, &known, &confirmed, &row.confirmed])
+        .query_opt(
+            sql,
+            &[
+                &slot,
+                &row.epoch,
+                &instance,
+                &timeline,
+                &known,
+                &confirmed,
+                &row.confirmed,
+            ],
+        )
         .await
         .map_err(|e| sql_error("could not take over the position row", e))?;
-    let faster = || Error::transient("another worker or a command changed the position row while this worker was starting");
+    let faster = || {
+        Error::transient(
+            "another worker or a command changed the position row while this worker was starting",
+        )
+    };
     Ok(taken.ok_or_else(faster)?.get(0))
 }
 
@@ -126,8 +143,14 @@ pub(crate) fn increment_epoch_sql(slot: &str) -> String {
 }
 
 /// Increments the epoch, which ends the running worker's session.
-pub(crate) async fn increment_epoch(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
-    client.execute(&increment_epoch_sql(slot), &[]).await.map(drop)
+pub(crate) async fn increment_epoch(
+    client: &impl GenericClient,
+    slot: &str,
+) -> Result<(), tokio_postgres::Error> {
+    client
+        .execute(&increment_epoch_sql(slot), &[])
+        .await
+        .map(drop)
 }
 
 /// Increments the epoch and clears a `fence` refusal after a new cutover: the offending row now
@@ -136,16 +159,23 @@ pub(crate) async fn clear_fence_refusal(
     client: &impl GenericClient,
     slot: &str,
 ) -> Result<(), tokio_postgres::Error> {
-    let sql =
-        format!("{INCREMENT_EPOCH}, refusal = CASE WHEN refusal->>'kind' <> $2 THEN refusal END WHERE slot = $1");
-    client.execute(&sql, &[&slot, &Refusal::Fence.name()]).await.map(drop)
+    let sql = format!(
+        "{INCREMENT_EPOCH}, refusal = CASE WHEN refusal->>'kind' <> $2 THEN refusal END WHERE slot = $1"
+    );
+    client
+        .execute(&sql, &[&slot, &Refusal::Fence.name()])
+        .await
+        .map(drop)
 }
 
 /// Increments the epoch when a seal is removed, and moves the position up to the slot's
 /// `confirmed_flush_lsn`.
 ///
 /// Sealing can have advanced the slot beyond the position, over WAL that contained no events.
-pub(crate) async fn unseal(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn unseal(
+    client: &impl GenericClient,
+    slot: &str,
+) -> Result<(), tokio_postgres::Error> {
     let sql = format!(
         "{INCREMENT_EPOCH}, confirmed_lsn = greatest(confirmed_lsn, confirmed_flush_lsn)
          FROM pg_replication_slots WHERE slot = $1 AND slot_name = $1"
@@ -169,18 +199,34 @@ pub(crate) async fn skip_gap(
     );
     let timeline = i64::from(timeline);
     let taken = client
-        .execute(&sql, &[&slot, &resume, &Json(accepted), &read.epoch, &read.confirmed, &timeline])
+        .execute(
+            &sql,
+            &[
+                &slot,
+                &resume,
+                &Json(accepted),
+                &read.epoch,
+                &read.confirmed,
+                &timeline,
+            ],
+        )
         .await?;
     Ok(taken > 0)
 }
 
 /// Returns the statement that deletes the position row.
 pub(crate) fn delete_sql(slot: &str) -> String {
-    format!("DELETE FROM outbox_tailer.position WHERE slot = {}", escape_literal(slot))
+    format!(
+        "DELETE FROM outbox_tailer.position WHERE slot = {}",
+        escape_literal(slot)
+    )
 }
 
 /// Deletes the position row. The caller inserts a new one in the same transaction.
-pub(crate) async fn delete(client: &impl GenericClient, slot: &str) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn delete(
+    client: &impl GenericClient,
+    slot: &str,
+) -> Result<(), tokio_postgres::Error> {
     client.execute(&delete_sql(slot), &[]).await.map(drop)
 }
 
@@ -191,7 +237,10 @@ pub(crate) async fn accept(
     descriptor: &Descriptor,
 ) -> Result<(), tokio_postgres::Error> {
     let sql = "UPDATE outbox_tailer.position SET descriptor = $2 WHERE slot = $1";
-    client.execute(sql, &[&slot, &Json(descriptor)]).await.map(drop)
+    client
+        .execute(sql, &[&slot, &Json(descriptor)])
+        .await
+        .map(drop)
 }
 
 /// Records the publication definition after tables were added or removed, and sets `updated_at`.
@@ -200,8 +249,12 @@ pub(crate) async fn accept_tables(
     slot: &str,
     descriptor: &Descriptor,
 ) -> Result<(), tokio_postgres::Error> {
-    let sql = "UPDATE outbox_tailer.position SET descriptor = $2, updated_at = now() WHERE slot = $1";
-    client.execute(sql, &[&slot, &Json(descriptor)]).await.map(drop)
+    let sql =
+        "UPDATE outbox_tailer.position SET descriptor = $2, updated_at = now() WHERE slot = $1";
+    client
+        .execute(sql, &[&slot, &Json(descriptor)])
+        .await
+        .map(drop)
 }
 
 /// Flushes the WAL like [`crate::state::schema::flush_wal`], but by locking the position row, the
@@ -213,8 +266,7 @@ pub(crate) async fn flush_wal(client: &Client, slot: &str) -> Result<(), tokio_p
 
 /// An expression for the transaction that last wrote the position row, other than to record a refusal. After a failover it
 /// shows which outbox rows are older: see [`crate::state::forks`]. NULL if an earlier release recorded the refusal.
-pub(crate) const WRITTEN_BY_SQL: &str =
-    "CASE WHEN position.refusal IS NULL THEN position.xmin::text ELSE position.refusal->>'row_xmin' END";
+pub(crate) const WRITTEN_BY_SQL: &str = "CASE WHEN position.refusal IS NULL THEN position.xmin::text ELSE position.refusal->>'row_xmin' END";
 
 /// Stores a refusal in the position row for operators and commands, and returns whether it was
 /// written.
@@ -257,8 +309,15 @@ async fn write_kafka(
     let sql = format!(
         "UPDATE outbox_tailer.position SET kafka_cluster = coalesce(nullif($2, ''), kafka_cluster), partitions = {becomes} WHERE slot = $1"
     );
-    let written = client.execute(&sql, &[&slot, &cluster, &Json(partitions)]).await;
-    written.map(drop).map_err(|e| sql_error("could not record the Kafka cluster id in the position row", e))
+    let written = client
+        .execute(&sql, &[&slot, &cluster, &Json(partitions)])
+        .await;
+    written.map(drop).map_err(|e| {
+        sql_error(
+            "could not record the Kafka cluster id in the position row",
+            e,
+        )
+    })
 }
 
 /// Records a different Kafka cluster or recreated topics, and discards the previous partition
@@ -284,10 +343,16 @@ pub(crate) async fn pin_partition_count(
     topic: &str,
     partitions: i32,
 ) -> Result<i32> {
-    let failed = |e| sql_error("could not record the topic's partition count in the position row", e);
+    let failed = |e| {
+        sql_error(
+            "could not record the topic's partition count in the position row",
+            e,
+        )
+    };
     let transaction = client.transaction().await.map_err(failed)?;
     // Workers of other slots might discover the topic at the same moment.
-    let lock = "SELECT pg_advisory_xact_lock(hashtextextended('outbox-tailer topic ' || $1::text, 0))";
+    let lock =
+        "SELECT pg_advisory_xact_lock(hashtextextended('outbox-tailer topic ' || $1::text, 0))";
     transaction.execute(lock, &[&topic]).await.map_err(failed)?;
     let sql = "UPDATE outbox_tailer.position p
                SET partitions = jsonb_build_object($3::text, coalesce(
@@ -295,9 +360,14 @@ pub(crate) async fn pin_partition_count(
                       WHERE o.partitions ? $3::text AND o.kafka_cluster IS NOT DISTINCT FROM p.kafka_cluster LIMIT 1),
                      to_jsonb($4::int))) || p.partitions
                WHERE p.slot = $1 AND p.epoch = $2 RETURNING (p.partitions->>$3::text)::int";
-    let placed = transaction.query_opt(sql, &[&slot, &epoch, &topic, &partitions]).await.map_err(failed)?;
+    let placed = transaction
+        .query_opt(sql, &[&slot, &epoch, &topic, &partitions])
+        .await
+        .map_err(failed)?;
     transaction.commit().await.map_err(failed)?;
-    placed.map(|row| row.get(0)).ok_or_else(|| Error::transient("another worker or a command has taken over the position row"))
+    placed.map(|row| row.get(0)).ok_or_else(|| {
+        Error::transient("another worker or a command has taken over the position row")
+    })
 }
 
 /// Adds new table partitions to the recorded publication definition.
@@ -323,20 +393,29 @@ pub(crate) async fn accept_leaves(
 /// position row.
 pub(crate) async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>> {
     let sql = "SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1";
-    let row = client.query_opt(sql, &[&slot]).await.map_err(|e| sql_error("could not read the position row", e))?;
+    let row = client
+        .query_opt(sql, &[&slot])
+        .await
+        .map_err(|e| sql_error("could not read the position row", e))?;
     Ok(row.map(|row| row.get(0)))
 }
 
 /// Returns the names of the other slots that have a position row in this database.
 pub(crate) async fn other_slots(client: &Client, slot: &str) -> Result<Vec<String>> {
     let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
-    let others = client.query(sql, &[&slot]).await.map_err(|e| sql_error("could not read the position rows", e))?;
+    let others = client
+        .query(sql, &[&slot])
+        .await
+        .map_err(|e| sql_error("could not read the position rows", e))?;
     Ok(others.iter().map(|row| row.get(0)).collect())
 }
 
 /// Returns whether another slot uses this publication.
 pub(crate) async fn is_shared(client: &Client, slot: &str, publication: &str) -> Result<bool> {
-    let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.position WHERE publication = $1 AND slot <> $2)";
+    let sql =
+        "SELECT EXISTS (SELECT FROM outbox_tailer.position WHERE publication = $1 AND slot <> $2)";
     let row = client.query_one(sql, &[&publication, &slot]).await;
-    Ok(row.map_err(|e| sql_error("could not read the position rows", e))?.get(0))
+    Ok(row
+        .map_err(|e| sql_error("could not read the position rows", e))?
+        .get(0))
 }

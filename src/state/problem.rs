@@ -72,41 +72,69 @@ impl StartProblem {
     }
 
     pub(crate) fn explain(self) -> ProblemDescription {
-        const UNMOVED: &str = "a replication slot and a position row that only the worker has advanced";
-        const RECORDED: &str =
-            "the publication definition that `init` recorded; rows written since the change might be missing from the stream";
-        let recover =
-            |what| Error::refusal(Refusal::Gap, Diagnostic::new(what).run(Command::tailer("recover")));
+        const UNMOVED: &str =
+            "a replication slot and a position row that only the worker has advanced";
+        const RECORDED: &str = "the publication definition that `init` recorded; rows written since the change might be missing from the stream";
+        let recover = |what| {
+            Error::refusal(
+                Refusal::Gap,
+                Diagnostic::new(what).run(Command::tailer("recover")),
+            )
+        };
         let (name, needed, error) = match self {
             StartProblem::NotSetUp(what) => (
                 NOT_SET_UP,
                 "a publication, a replication slot and a position row",
                 Error::usage(Diagnostic::new(what).run(Command::tailer("init"))),
             ),
-            StartProblem::Pollers(what) => (NOT_SET_UP, "a publication, a replication slot and a position row", Error::usage(what)),
-            StartProblem::NotReady(what) => ("slot_not_ready", "a replication slot that is ready for streaming", Error::transient(what)),
-            StartProblem::InUse(what) => {
-                ("slot_not_ready", "a replication slot that is ready for streaming", Error::new(ErrorKind::Standby, what))
-            }
+            StartProblem::Pollers(what) => (
+                NOT_SET_UP,
+                "a publication, a replication slot and a position row",
+                Error::usage(what),
+            ),
+            StartProblem::NotReady(what) => (
+                "slot_not_ready",
+                "a replication slot that is ready for streaming",
+                Error::transient(what),
+            ),
+            StartProblem::InUse(what) => (
+                "slot_not_ready",
+                "a replication slot that is ready for streaming",
+                Error::new(ErrorKind::Standby, what),
+            ),
             StartProblem::SlotKind { what, hint } => (
                 "slot_kind",
                 "a permanent logical replication slot in this database that uses pgoutput",
                 Error::refusal(Refusal::Gap, Diagnostic::new(what).with_hint(hint)),
             ),
-            StartProblem::SlotLost(what) => {
-                ("slot_lost", "a replication slot that retains all WAL that has not been streamed", recover(what))
-            }
-            StartProblem::SlotMissing(what) => ("slot_missing", "the replication slot that the position row belongs to", recover(what)),
+            StartProblem::SlotLost(what) => (
+                "slot_lost",
+                "a replication slot that retains all WAL that has not been streamed",
+                recover(what),
+            ),
+            StartProblem::SlotMissing(what) => (
+                "slot_missing",
+                "the replication slot that the position row belongs to",
+                recover(what),
+            ),
             StartProblem::PositionMissing { what, slot } => {
                 let adopt = Command::tailer("init").option("--adopt-slot", slot);
                 let hint = format!(
                     "to take over the slot at its confirmed_flush_lsn, run `{adopt}`; if it belongs to a Debezium connector, run `outbox-tailer adopt` instead"
                 );
                 let diagnostic = Diagnostic::new(what).with_hint(hint).suggesting(adopt);
-                ("position_missing", "a position row for the replication slot", Error::refusal(Refusal::Gap, diagnostic))
+                (
+                    "position_missing",
+                    "a position row for the replication slot",
+                    Error::refusal(Refusal::Gap, diagnostic),
+                )
             }
-            StartProblem::Gap(what) | StartProblem::SlotAhead(what) => ("gap", UNMOVED, recover(what)),
-            StartProblem::ModifiedExternally(what) => ("gap", UNMOVED, recover(what).into_persistent()),
+            StartProblem::Gap(what) | StartProblem::SlotAhead(what) => {
+                ("gap", UNMOVED, recover(what))
+            }
+            StartProblem::ModifiedExternally(what) => {
+                ("gap", UNMOVED, recover(what).into_persistent())
+            }
             StartProblem::Identity(what) => (
                 "identity",
                 "the PostgreSQL server from which events were published so far",
@@ -115,7 +143,12 @@ impl StartProblem {
             StartProblem::Sealed { slot, is_complete } => {
                 let accept = Command::tailer("handover --accept");
                 let (is, hint) = if is_complete {
-                    ("is", format!("run `{accept}` on the server that the worker will use from now on"))
+                    (
+                        "is",
+                        format!(
+                            "run `{accept}` on the server that the worker will use from now on"
+                        ),
+                    )
                 } else {
                     (
                         "is being",
@@ -124,38 +157,69 @@ impl StartProblem {
                         ),
                     )
                 };
-                let what = Diagnostic::new(format!("replication slot {slot} {is} sealed for a move to another server"));
+                let what = Diagnostic::new(format!(
+                    "replication slot {slot} {is} sealed for a move to another server"
+                ));
                 let error =
                     Error::refusal(Refusal::Sealed, what.with_hint(hint).suggesting(accept));
-                ("sealed", "a replication slot that `handover` has not sealed", error)
+                (
+                    "sealed",
+                    "a replication slot that `handover` has not sealed",
+                    error,
+                )
             }
-            StartProblem::PublicationName { slot, configured, recorded } => {
-                let what =
-                    format!("postgres.publication is {configured}, but replication slot {slot} was set up with publication {recorded}");
-                let value = quote::lines(&serde_json::json!(recorded).to_string()).replace('`', r"\u0060");
+            StartProblem::PublicationName {
+                slot,
+                configured,
+                recorded,
+            } => {
+                let what = format!(
+                    "postgres.publication is {configured}, but replication slot {slot} was set up with publication {recorded}"
+                );
+                let value =
+                    quote::lines(&serde_json::json!(recorded).to_string()).replace('`', r"\u0060");
                 let diagnostic = Diagnostic::new(what)
                     .with_hint_after("; set ", format!("postgres.publication = {value}"));
-                ("publication_name", "the publication that the replication slot was set up with", Error::usage(diagnostic))
+                (
+                    "publication_name",
+                    "the publication that the replication slot was set up with",
+                    Error::usage(diagnostic),
+                )
             }
             StartProblem::TableMissing(table) => {
-                let what = Diagnostic::new(format!("table {table} is configured in [[outbox]] but does not exist"));
+                let what = Diagnostic::new(format!(
+                    "table {table} is configured in [[outbox]] but does not exist"
+                ));
                 (
                     "table_missing",
                     "an existing table for each [[outbox]] section",
                     Error::usage(what.with_hint("correct the table name")),
                 )
             }
-            StartProblem::TableMismatch { table, is_configured } => {
+            StartProblem::TableMismatch {
+                table,
+                is_configured,
+            } => {
                 let what = Diagnostic::new(if is_configured {
-                    format!("table {table} is configured in [[outbox]] but has not been set up for this replication slot")
+                    format!(
+                        "table {table} is configured in [[outbox]] but has not been set up for this replication slot"
+                    )
                 } else {
-                    format!("table {table} is set up for this replication slot but is not configured in [[outbox]]")
+                    format!(
+                        "table {table} is set up for this replication slot but is not configured in [[outbox]]"
+                    )
                 });
                 let init = Command::tailer("init");
-                let hint =
-                    format!("run `{init}` to add or remove tables, or correct [[outbox]] and restart the worker");
-                let error = Error::refusal(Refusal::Publication, what.with_hint(hint).suggesting(init));
-                ("outbox_tables", "the same tables in [[outbox]] as were set up for the replication slot", error)
+                let hint = format!(
+                    "run `{init}` to add or remove tables, or correct [[outbox]] and restart the worker"
+                );
+                let error =
+                    Error::refusal(Refusal::Publication, what.with_hint(hint).suggesting(init));
+                (
+                    "outbox_tables",
+                    "the same tables in [[outbox]] as were set up for the replication slot",
+                    error,
+                )
             }
             StartProblem::PublicationAltered(what) => {
                 let hint = "let the worker run: it checks the WAL for rows that the change excluded from the stream, and resumes if there are none";
@@ -168,15 +232,25 @@ impl StartProblem {
             StartProblem::Recorded(record) => {
                 let (name, needed) = match record.kind() {
                     Some(Refusal::Poison) => ("poison", "events that can be published"),
-                    Some(Refusal::Fence) => ("fence", "an ownership column value in every row written since the cutover"),
+                    Some(Refusal::Fence) => (
+                        "fence",
+                        "an ownership column value in every row written since the cutover",
+                    ),
                     Some(Refusal::Publication) => ("publication_changed", RECORDED),
-                    Some(Refusal::Identity) => ("identity", "the PostgreSQL server from which events were published so far"),
+                    Some(Refusal::Identity) => (
+                        "identity",
+                        "the PostgreSQL server from which events were published so far",
+                    ),
                     _ => ("gap", UNMOVED),
                 };
                 (name, needed, record.error())
             }
         };
-        ProblemDescription { name, needed, error }
+        ProblemDescription {
+            name,
+            needed,
+            error,
+        }
     }
 }
 

@@ -7,9 +7,9 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, GenericClient};
 
 use crate::config::Config;
-use crate::core::quarantine::{QuarantinedEvent, Quarantine, Limit, Disposition};
+use crate::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
 use crate::core::quote::Command;
-use crate::core::{Diagnostic, Lsn, EventPosition, UnpublishableEvent};
+use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent};
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::postgres::time::{postgres_micros, system_time};
@@ -48,7 +48,9 @@ pub(crate) async fn table_exists(client: &impl GenericClient) -> Result<bool> {
 /// is missing.
 pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
     if config.uses_quarantine() && !table_exists(client).await? {
-        let missing = Diagnostic::new("on_poison requires table outbox_tailer.set_aside, which does not exist");
+        let missing = Diagnostic::new(
+            "on_poison requires table outbox_tailer.set_aside, which does not exist",
+        );
         return Err(Error::usage(missing.run(Command::tailer("init"))));
     }
     Ok(())
@@ -69,7 +71,10 @@ pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Qu
         match row.get::<_, &str>(1) {
             "parked" => quarantine.record_parked(row.get(0), row.get(2), bytes),
             REFUSED => {
-                let place = EventPosition { commit_lsn: row.get(4), ordinal: row.get::<_, i64>(5).unsigned_abs() };
+                let place = EventPosition {
+                    commit_lsn: row.get(4),
+                    ordinal: row.get::<_, i64>(5).unsigned_abs(),
+                };
                 quarantine.record_rejection(place, row.get(6), row.get(7));
             }
             _ => quarantine.record_dead_letter(postgres_micros(row.get(8)), bytes),
@@ -82,12 +87,20 @@ pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Qu
 /// quarantine table.
 ///
 /// Rows after `position` are from a history that the database has lost.
-pub(crate) async fn last_stored_lsn(client: &Client, slot: &str, position: Lsn) -> Result<Option<Lsn>> {
+pub(crate) async fn last_stored_lsn(
+    client: &Client,
+    slot: &str,
+    position: Lsn,
+) -> Result<Option<Lsn>> {
     if !table_exists(client).await? {
         return Ok(None);
     }
     let sql = "SELECT max(commit_lsn) FROM outbox_tailer.set_aside WHERE slot = $1 AND message IS NOT NULL AND commit_lsn < $2";
-    Ok(client.query_one(sql, &[&slot, &position]).await.map_err(unreadable)?.get(0))
+    Ok(client
+        .query_one(sql, &[&slot, &position])
+        .await
+        .map_err(unreadable)?
+        .get(0))
 }
 
 /// Returns the table OID and the id of each quarantined event. `only_stored` omits those whose dead
@@ -102,7 +115,10 @@ pub(crate) async fn ids(
     }
     let sql = "SELECT table_oid::oid, event_id FROM outbox_tailer.set_aside
                WHERE slot = $1 AND way <> 'refused' AND (message IS NOT NULL OR NOT $2)";
-    let found = client.query(sql, &[&slot, &only_stored]).await.map_err(unreadable)?;
+    let found = client
+        .query(sql, &[&slot, &only_stored])
+        .await
+        .map_err(unreadable)?;
     Ok(found.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
@@ -112,12 +128,19 @@ pub(crate) async fn count_parked(client: &Client, slot: &str) -> Result<i64> {
         return Ok(0);
     }
     let sql = "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'";
-    Ok(client.query_one(sql, &[&slot]).await.map_err(unreadable)?.get(0))
+    Ok(client
+        .query_one(sql, &[&slot])
+        .await
+        .map_err(unreadable)?
+        .get(0))
 }
 
 /// Returns the statement that deletes all quarantined events of a slot, including staged ones.
 pub(crate) fn delete_sql(slot: &str) -> String {
-    format!("DELETE FROM outbox_tailer.set_aside WHERE split_part(slot, '/', 1) = {}", escape_literal(slot))
+    format!(
+        "DELETE FROM outbox_tailer.set_aside WHERE split_part(slot, '/', 1) = {}",
+        escape_literal(slot)
+    )
 }
 
 /// Returns how many of the events with these sizes fit into one statement of [`BATCH_BYTES`], but
@@ -132,10 +155,15 @@ pub(crate) fn batch_len(sizes: impl Iterator<Item = u64>) -> usize {
 }
 
 /// Inserts events in their order, with several statements if they are large.
-pub(crate) async fn insert(client: &impl GenericClient, slot: &str, mut quarantine: &[Arc<QuarantinedEvent>]) -> Result<()> {
+pub(crate) async fn insert(
+    client: &impl GenericClient,
+    slot: &str,
+    mut quarantine: &[Arc<QuarantinedEvent>],
+) -> Result<()> {
     while !quarantine.is_empty() {
         let inserted = insert_batch(client, slot, quarantine).await;
-        quarantine = &quarantine[inserted.map_err(|e| sql_error("could not write to outbox_tailer.set_aside", e))?..];
+        quarantine = &quarantine
+            [inserted.map_err(|e| sql_error("could not write to outbox_tailer.set_aside", e))?..];
     }
     Ok(())
 }
@@ -146,8 +174,14 @@ pub(crate) async fn insert_batch(
     slot: &str,
     quarantine: &[Arc<QuarantinedEvent>],
 ) -> Result<usize, tokio_postgres::Error> {
-    fn column<'a, T>(quarantine: &'a [Arc<QuarantinedEvent>], value: impl Fn(&'a QuarantinedEvent) -> T) -> Vec<T> {
-        quarantine.iter().map(|quarantined| value(quarantined)).collect()
+    fn column<'a, T>(
+        quarantine: &'a [Arc<QuarantinedEvent>],
+        value: impl Fn(&'a QuarantinedEvent) -> T,
+    ) -> Vec<T> {
+        quarantine
+            .iter()
+            .map(|quarantined| value(quarantined))
+            .collect()
     }
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, key, commit_lsn, ordinal, committed_at, way, why, bytes, relation, message)
@@ -165,12 +199,18 @@ pub(crate) async fn insert_batch(
         &column(batch, |quarantined| &quarantined.key),
         &column(batch, |quarantined| quarantined.place.commit_lsn),
         &column(batch, |quarantined| quarantined.place.ordinal as i64),
-        &column(batch, |quarantined| system_time(quarantined.commit_time_micros)),
+        &column(batch, |quarantined| {
+            system_time(quarantined.commit_time_micros)
+        }),
         &column(batch, |quarantined| name(quarantined.way)),
         &column(batch, |quarantined| quarantined.why.as_deref().map(text)),
         &column(batch, |quarantined| quarantined.bytes as i64),
-        &column(batch, |quarantined| quarantined.messages.as_ref().map(|(relation, _)| relation)),
-        &column(batch, |quarantined| quarantined.messages.as_ref().map(|(_, message)| message)),
+        &column(batch, |quarantined| {
+            quarantined.messages.as_ref().map(|(relation, _)| relation)
+        }),
+        &column(batch, |quarantined| {
+            quarantined.messages.as_ref().map(|(_, message)| message)
+        }),
     ];
     client.execute(sql, &parameters).await.map(|_| batch.len())
 }
@@ -199,15 +239,30 @@ forgotten AS (
     AND (a.way = 'refused' OR a.way = 'dead_letter' AND a.message IS NULL AND a.committed_at < now() - interval '30 days'))";
 
 /// Records that the broker rejected an event, so that the next session quarantines it.
-pub(crate) async fn record_rejection(client: &Client, slot: &str, unpublishable: &UnpublishableEvent) -> Result<()> {
+pub(crate) async fn record_rejection(
+    client: &Client,
+    slot: &str,
+    unpublishable: &UnpublishableEvent,
+) -> Result<()> {
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, commit_lsn, ordinal, committed_at, way, why, bytes)
                SELECT $1, c.oid, $3, $4, $5, now(), 'refused', $6, 0
                FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname || '.' || c.relname = $2 AND c.relkind IN ('r', 'p')";
-    let EventPosition { commit_lsn, ordinal } = unpublishable.place;
-    let parameters: [&(dyn ToSql + Sync); 6] =
-        [&slot, &unpublishable.table, &unpublishable.event_id, &commit_lsn, &(ordinal as i64), &unpublishable.why.to_string()];
+    let EventPosition {
+        commit_lsn,
+        ordinal,
+    } = unpublishable.place;
+    let parameters: [&(dyn ToSql + Sync); 6] = [
+        &slot,
+        &unpublishable.table,
+        &unpublishable.event_id,
+        &commit_lsn,
+        &(ordinal as i64),
+        &unpublishable.why.to_string(),
+    ];
     let noted = client.execute(sql, &parameters).await;
-    noted.map(drop).map_err(|e| sql_error("could not record that the broker rejected an event", e))
+    noted
+        .map(drop)
+        .map_err(|e| sql_error("could not record that the broker rejected an event", e))
 }

@@ -6,8 +6,8 @@ use tokio_postgres::Client;
 
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
-use crate::core::{Diagnostic, Lsn, EventPosition, UnpublishableEvent};
-use crate::error::{Error, RENAMED_AT, Refusal, Result, LAST_EVENT_NOT_REPLAYED, halted_at};
+use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent};
+use crate::error::{Error, LAST_EVENT_NOT_REPLAYED, RENAMED_AT, Refusal, Result, halted_at};
 use crate::state::audit;
 
 /// The last refusal of a worker. Other releases read this JSON too, so its keys must not change.
@@ -39,14 +39,21 @@ pub(crate) struct HaltedEvent {
 
 impl HaltedEvent {
     fn place(&self) -> Option<EventPosition> {
-        Some(EventPosition { commit_lsn: self.commit_lsn.as_ref()?.parse().ok()?, ordinal: self.ordinal? })
+        Some(EventPosition {
+            commit_lsn: self.commit_lsn.as_ref()?.parse().ok()?,
+            ordinal: self.ordinal?,
+        })
     }
 
     /// Returns whether the argument of `skip` identifies this event: by its id, its escaped id, or
     /// its position in the WAL.
     pub(crate) fn is_named(&self, argument: &str) -> bool {
-        self.id.as_ref().is_some_and(|id| quote::denotes(argument, id))
-            || self.place().is_some_and(|place| place.to_string() == argument)
+        self.id
+            .as_ref()
+            .is_some_and(|id| quote::denotes(argument, id))
+            || self
+                .place()
+                .is_some_and(|place| place.to_string() == argument)
     }
 }
 
@@ -71,16 +78,35 @@ impl LastRefusal {
 
     pub(crate) fn error(&self) -> Error {
         let kind = self.kind().unwrap_or(Refusal::Gap);
-        Error::refusal(kind, self.diagnostic.clone().unwrap_or_else(|| self.legacy_diagnostic(kind)))
+        Error::refusal(
+            kind,
+            self.diagnostic
+                .clone()
+                .unwrap_or_else(|| self.legacy_diagnostic(kind)),
+        )
     }
 
     fn legacy_diagnostic(&self, kind: Refusal) -> Diagnostic {
         let event = self.event();
-        match (event.place(), event.id, event.table, self.detail["why"].as_str()) {
+        match (
+            event.place(),
+            event.id,
+            event.table,
+            self.detail["why"].as_str(),
+        ) {
             // The stored line has the id unquoted and the key unescaped, so it is rebuilt.
             (Some(place), Some(event_id), Some(table), Some(why)) => {
                 let unknown = Unpublishable::Refused(String::new());
-                halted_at(&UnpublishableEvent { table, event_id, key: event.key, place, why: unknown }, why)
+                halted_at(
+                    &UnpublishableEvent {
+                        table,
+                        event_id,
+                        key: event.key,
+                        place,
+                        why: unknown,
+                    },
+                    why,
+                )
             }
             _ if matches!(kind, Refusal::Gap | Refusal::Publication) => {
                 self.split_message().suggesting(Command::tailer("recover"))
@@ -94,7 +120,9 @@ impl LastRefusal {
         let line = &self.message;
         let advice = line.rfind("run `outbox-tailer recover");
         match advice.and_then(|at| line[..at].rfind(": ").max(line[..at].rfind("; "))) {
-            Some(at) => Diagnostic::new(&line[..at]).with_hint_after(&line[at..at + 2], &line[at + 2..]),
+            Some(at) => {
+                Diagnostic::new(&line[..at]).with_hint_after(&line[at..at + 2], &line[at + 2..])
+            }
             None => Diagnostic::new(line),
         }
     }
@@ -137,7 +165,11 @@ impl LastRefusal {
 
 /// Converts an error to the refusal that the position row stores. `decision` is the id of the
 /// newest audit record.
-pub(crate) fn refusal_record(refusal: Refusal, error: &Error, decision: Option<i64>) -> LastRefusal {
+pub(crate) fn refusal_record(
+    refusal: Refusal,
+    error: &Error,
+    decision: Option<i64>,
+) -> LastRefusal {
     LastRefusal {
         kind: refusal.name().to_owned(),
         message: error.line(),
@@ -157,7 +189,9 @@ pub(crate) async fn unresolved_refusal(
     if !record.is_persistent() {
         return Ok(None);
     }
-    let Some(decision) = record.decision else { return Ok(None) };
+    let Some(decision) = record.decision else {
+        return Ok(None);
+    };
     // The refusal might have been stored while a command was resetting the position.
     let (_, started_over) = audit::last_decision(client, slot, decision).await?;
     Ok((!started_over).then(|| record.error().into_persistent()))
@@ -167,7 +201,10 @@ pub(crate) fn publication_refusal(what: &(impl Into<Diagnostic> + Clone)) -> Err
     let detail = "rows written since the change might be missing from the stream, and reverting the change does not restore them";
     Error::refusal(
         Refusal::Publication,
-        what.clone().into().with_detail(detail).run(Command::tailer("recover")),
+        what.clone()
+            .into()
+            .with_detail(detail)
+            .run(Command::tailer("recover")),
     )
 }
 
@@ -179,18 +216,32 @@ mod tests {
 
     #[test]
     fn a_refusal_is_stored_in_the_format_of_other_releases() {
-        let changed = Diagnostic::new("changed").with_hint_after(": ", "run `outbox-tailer recover`");
-        let error = Error::persistent_refusal(Refusal::Gap, changed.suggesting(Command::tailer("recover")));
-        let mut stored = serde_json::to_value(refusal_record(Refusal::Gap, &error, Some(7))).unwrap();
-        assert_eq!(LastRefusal::read(stored.clone()).error().diagnostic(), error.diagnostic());
+        let changed =
+            Diagnostic::new("changed").with_hint_after(": ", "run `outbox-tailer recover`");
+        let error =
+            Error::persistent_refusal(Refusal::Gap, changed.suggesting(Command::tailer("recover")));
+        let mut stored =
+            serde_json::to_value(refusal_record(Refusal::Gap, &error, Some(7))).unwrap();
+        assert_eq!(
+            LastRefusal::read(stored.clone()).error().diagnostic(),
+            error.diagnostic()
+        );
         stored.as_object_mut().unwrap().remove("diagnostic");
         let released = json!({ "kind": "gap", "message": "changed: run `outbox-tailer recover`", "detail": { "lasting": true }, "decision": 7 });
         assert_eq!(stored, released);
         let read = LastRefusal::read(released);
-        assert!(read.is(Refusal::Gap) && read.is_persistent() && read.is_decided(8) && !read.is_decided(7));
+        assert!(
+            read.is(Refusal::Gap)
+                && read.is_persistent()
+                && read.is_decided(8)
+                && !read.is_decided(7)
+        );
         assert_eq!(read.error().line(), error.line());
         assert_eq!(read.error().cause(), "changed");
-        assert_eq!(read.error().diagnostic().commands(), error.diagnostic().commands());
+        assert_eq!(
+            read.error().diagnostic().commands(),
+            error.diagnostic().commands()
+        );
     }
 
     #[test]
@@ -198,19 +249,27 @@ mod tests {
         let detail = json!({ "event_id": "x; id", "table": "t", "key": "k", "commit_lsn": "0/1", "ordinal": 0, "why": "too large" });
         let stored = json!({ "kind": "poison", "message": "to go past it: outbox-tailer skip x; id", "detail": detail });
         let line = LastRefusal::read(stored).error().line();
-        assert!(line.starts_with("event 'x; id' ") && line.contains("too large"), "{line}");
-        assert!(line.contains("outbox-tailer skip 'x; id'") && !line.contains("skip x"), "{line}");
+        assert!(
+            line.starts_with("event 'x; id' ") && line.contains("too large"),
+            "{line}"
+        );
+        assert!(
+            line.contains("outbox-tailer skip 'x; id'") && !line.contains("skip x"),
+            "{line}"
+        );
     }
 
     #[test]
     fn a_refusal_with_missing_or_unknown_fields_is_parsed() {
-        for stored in
-            [json!({ "kind": "poison", "message": "event 1" }), json!({ "kind": "poison", "detail": null })]
-        {
+        for stored in [
+            json!({ "kind": "poison", "message": "event 1" }),
+            json!({ "kind": "poison", "detail": null }),
+        ] {
             let read = LastRefusal::read(stored);
             assert!(read.is(Refusal::Poison) && read.event().id.is_none() && !read.is_decided(1));
         }
-        let unknown = LastRefusal::read(json!({ "kind": "of a later release", "message": "m", "more": 1 }));
+        let unknown =
+            LastRefusal::read(json!({ "kind": "of a later release", "message": "m", "more": 1 }));
         assert_eq!((unknown.kind(), unknown.message()), (None, "m"));
     }
 }

@@ -17,7 +17,11 @@ pub(crate) async fn exists(client: &Client) -> Result<bool> {
     // `to_regclass` would need USAGE on the schema.
     let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname = 'outbox_tailer' AND c.relname = 'schema_version')";
-    Ok(client.query_one(sql, &[]).await.map_err(|e| sql_error("could not read the system catalogs", e))?.get(0))
+    Ok(client
+        .query_one(sql, &[])
+        .await
+        .map_err(|e| sql_error("could not read the system catalogs", e))?
+        .get(0))
 }
 
 /// Returns whether the schema has at least version `needed`, even if a DBA applied the migrations
@@ -27,7 +31,10 @@ pub(crate) async fn is_current(client: &Client, needed: i32) -> Result<bool> {
         return Ok(false);
     }
     let sql = "SELECT coalesce(max(version), 0) FROM outbox_tailer.schema_version";
-    let row = client.query_one(sql, &[]).await.map_err(|e| sql_error("could not read the schema version", e))?;
+    let row = client
+        .query_one(sql, &[])
+        .await
+        .map_err(|e| sql_error("could not read the schema version", e))?;
     Ok(row.get::<_, i32>(0) >= needed)
 }
 
@@ -61,5 +68,7 @@ pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
 /// A logical decoding message would also work, but if the slot returns to a Debezium connector,
 /// that would publish the message to a topic of its own.
 pub(crate) async fn flush_wal(client: &Client) -> Result<(), tokio_postgres::Error> {
-    client.batch_execute("SELECT FROM outbox_tailer.schema_version FOR KEY SHARE").await
+    client
+        .batch_execute("SELECT FROM outbox_tailer.schema_version FOR KEY SHARE")
+        .await
 }

@@ -37,19 +37,28 @@ impl SlotState {
     /// because of possible data loss.
     pub(crate) async fn find(client: &Client, name: &str) -> Result<Self> {
         let snapshot = StateSnapshot::read(client, name, SnapshotScope::default()).await?;
-        if let Some(problem) =
-            snapshot.problems().into_iter().find(|problem| !matches!(problem, StartProblem::Recorded(_)))
+        if let Some(problem) = snapshot
+            .problems()
+            .into_iter()
+            .find(|problem| !matches!(problem, StartProblem::Recorded(_)))
         {
             return Err(problem.error());
         }
-        let (Some(row), Some(confirmed)) = (snapshot.row, snapshot.slot.and_then(|slot| slot.confirmed))
+        let (Some(row), Some(confirmed)) =
+            (snapshot.row, snapshot.slot.and_then(|slot| slot.confirmed))
         else {
-            return Err(Error::bug("the start check passed although the replication slot or its position row is missing"));
+            return Err(Error::bug(
+                "the start check passed although the replication slot or its position row is missing",
+            ));
         };
         if let Some(refusal) = standing_refusal(name, &row) {
             return Err(refusal);
         }
-        Ok(SlotState { slot: name.to_owned(), row, confirmed })
+        Ok(SlotState {
+            slot: name.to_owned(),
+            row,
+            confirmed,
+        })
     }
 }
 
@@ -61,5 +70,11 @@ fn standing_refusal(slot: &str, row: &PositionRow) -> Option<Error> {
     if matches!(kind, Refusal::Poison | Refusal::Columns | Refusal::Fence) {
         return None;
     }
-    Some(Error::refusal(kind, format!("the worker of replication slot {slot} has halted: {}", refusal.message())))
+    Some(Error::refusal(
+        kind,
+        format!(
+            "the worker of replication slot {slot} has halted: {}",
+            refusal.message()
+        ),
+    ))
 }

@@ -58,14 +58,26 @@ impl<'a> StateSnapshot<'a> {
         config: &'a Config,
         witness: Option<&mut ReplicationSession>,
     ) -> Result<Self> {
-        Self::read(client, &config.postgres.slot, SnapshotScope { config: Some(config), witness, before_init: false })
-            .await
+        Self::read(
+            client,
+            &config.postgres.slot,
+            SnapshotScope {
+                config: Some(config),
+                witness,
+                before_init: false,
+            },
+        )
+        .await
     }
 
     /// Reads the slot, the witness record, the position row and the end of the WAL, in that order.
     ///
     /// A running worker updates them in the opposite order, so its progress never looks like a gap.
-    pub(crate) async fn read(client: &Client, slot_name: &'a str, scope: SnapshotScope<'a, '_>) -> Result<Self> {
+    pub(crate) async fn read(
+        client: &Client,
+        slot_name: &'a str,
+        scope: SnapshotScope<'a, '_>,
+    ) -> Result<Self> {
         let slot = read_slot(client, slot_name).await?;
         let mut witness = None;
         let mut identified = None;
@@ -75,9 +87,16 @@ impl<'a> StateSnapshot<'a> {
             identified = Some((session, server));
         }
         let has_tables = !scope.before_init || schema::exists(client).await?;
-        let row = if has_tables { position::read(client, slot_name).await? } else { None };
+        let row = if has_tables {
+            position::read(client, slot_name).await?
+        } else {
+            None
+        };
         let server = match identified {
-            Some((session, server)) => Server { system: session.identify_system().await?, ..server },
+            Some((session, server)) => Server {
+                system: session.identify_system().await?,
+                ..server
+            },
             None => identify_by_sql(client).await?,
         };
         let (witness, witness_error) = match witness.transpose() {
@@ -86,20 +105,27 @@ impl<'a> StateSnapshot<'a> {
         };
         // Not every command's role may read this table.
         let needs_owner = has_tables && (scope.config.is_some() || row.is_none());
-        let ownership =
-            if needs_owner { Ownership::read(client, slot_name).await.ok().flatten() } else { None };
+        let ownership = if needs_owner {
+            Ownership::read(client, slot_name).await.ok().flatten()
+        } else {
+            None
+        };
         let pollers = match &ownership {
-            Some(ownership) if slot.is_none() && row.is_none() => ownership.allows_stream(client).await.err(),
+            Some(ownership) if slot.is_none() && row.is_none() => {
+                ownership.allows_stream(client).await.err()
+            }
             _ => None,
         };
-        let (has_lasting_refusal, has_open_refusal) = match row.as_ref().and_then(|row| row.refusal.as_ref())
-        {
-            Some(record) => (
-                refusal::unresolved_refusal(client, slot_name, record).await?.is_some(),
-                !record.is_decided(audit::last_decision(client, slot_name, i64::MAX).await?.0),
-            ),
-            None => (false, false),
-        };
+        let (has_lasting_refusal, has_open_refusal) =
+            match row.as_ref().and_then(|row| row.refusal.as_ref()) {
+                Some(record) => (
+                    refusal::unresolved_refusal(client, slot_name, record)
+                        .await?
+                        .is_some(),
+                    !record.is_decided(audit::last_decision(client, slot_name, i64::MAX).await?.0),
+                ),
+                None => (false, false),
+            };
         let catalog = match scope.config {
             Some(config) => Some((config, describe(client, config).await?)),
             None => None,

@@ -35,7 +35,10 @@ pub(crate) async fn take(client: &Client, slot: &str) -> Result<Lsn, tokio_postg
 
 /// Returns the statement that deletes all watermarks of a slot.
 pub(crate) fn delete_sql(slot: &str) -> String {
-    format!("DELETE FROM outbox_tailer.watermark WHERE slot = {}", escape_literal(slot))
+    format!(
+        "DELETE FROM outbox_tailer.watermark WHERE slot = {}",
+        escape_literal(slot)
+    )
 }
 
 /// Proves that every committed transaction older than `xid` has its commit record before `lsn`.
@@ -63,9 +66,15 @@ impl Watermark {
                    SELECT lsn, pg_snapshot_xmin(snapshot)::text::bigint, date_trunc('second', taken_at)::text
                    FROM mine WHERE lsn <= $2 AND lsn < ALL (SELECT lsn FROM mine WHERE young)
                    ORDER BY lsn DESC LIMIT 1";
-        let found = client.query_opt(sql, &[&slot, &confirmed, &retention.as_secs_f64()]).await;
+        let found = client
+            .query_opt(sql, &[&slot, &confirmed, &retention.as_secs_f64()])
+            .await;
         let found = found.map_err(|e| sql_error("could not read the watermarks", e))?;
-        Ok(found.map(|row| Watermark { lsn: row.get(0), xid: row.get(1), taken_at: row.get(2) }))
+        Ok(found.map(|row| Watermark {
+            lsn: row.get(0),
+            xid: row.get(1),
+            taken_at: row.get(2),
+        }))
     }
 
     /// Returns an SQL condition that the transaction which wrote a row had ended before the
@@ -88,10 +97,16 @@ impl Watermark {
 
     /// Returns the latest known time at which only transactions covered by this watermark had
     /// started.
-    pub(crate) async fn proves_all_until(&self, client: &Client, slot: &str) -> Result<Option<SystemTime>> {
+    pub(crate) async fn proves_all_until(
+        &self,
+        client: &Client,
+        slot: &str,
+    ) -> Result<Option<SystemTime>> {
         let sql = "SELECT max(taken_at) FROM outbox_tailer.watermark
                    WHERE slot = $1 AND pg_snapshot_xmax(snapshot)::text::bigint <= $2";
         let row = client.query_one(sql, &[&slot, &self.xid]).await;
-        Ok(row.map_err(|e| sql_error("could not read the watermarks", e))?.get(0))
+        Ok(row
+            .map_err(|e| sql_error("could not read the watermarks", e))?
+            .get(0))
     }
 }

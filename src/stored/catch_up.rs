@@ -27,7 +27,9 @@ pub(crate) async fn wait_until_published(
             return Ok(());
         }
         if waiting.needs_note(NUDGE_AFTER) {
-            waiting.note_once("", || format!("waiting for the worker to publish the events committed before LSN {end}"));
+            waiting.note_once("", || {
+                format!("waiting for the worker to publish the events committed before LSN {end}")
+            });
             nudge(client).await?;
         }
         let given_up = || {
@@ -44,5 +46,9 @@ pub(crate) async fn wait_until_published(
 /// has been written.
 pub(crate) async fn nudge(client: &Client) -> Result<()> {
     let sql = "SELECT pg_logical_emit_message(true, 'outbox-tailer', repeat(' ', 65536))";
-    client.query_one(sql, &[]).await.map(drop).map_err(|e| sql_error("could not write a logical decoding message to the WAL", e))
+    client
+        .query_one(sql, &[])
+        .await
+        .map(drop)
+        .map_err(|e| sql_error("could not write a logical decoding message to the WAL", e))
 }

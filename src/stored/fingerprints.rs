@@ -26,10 +26,15 @@ pub(crate) struct Fingerprinter {
 impl Fingerprinter {
     pub(crate) fn new(source: &Source) -> Self {
         let find = |names: &ColumnName| {
-            let found = names.0.iter().find_map(|name| source.columns.iter().find(|c| c.name == *name));
+            let found = names
+                .0
+                .iter()
+                .find_map(|name| source.columns.iter().find(|c| c.name == *name));
             found.cloned().unwrap_or_default()
         };
-        let Source { outbox, columns, .. } = source;
+        let Source {
+            outbox, columns, ..
+        } = source;
         Fingerprinter {
             has_ids: outbox.has_ids(columns),
             id: find(&outbox.id),
@@ -47,14 +52,27 @@ impl Fingerprinter {
     /// Returns the SQL select list that [`Fingerprinter::read`] needs: the key, the id, then the
     /// topic columns.
     pub(crate) fn columns(&self, table: &StoredTable) -> Vec<String> {
-        let topic = self.outbox.topic.columns().map(|column| format!("r.{}", escape_identifier(column)));
-        [table.key.clone(), table.id.clone()].into_iter().chain(topic).collect()
+        let topic = self
+            .outbox
+            .topic
+            .columns()
+            .map(|column| format!("r.{}", escape_identifier(column)));
+        [table.key.clone(), table.id.clone()]
+            .into_iter()
+            .chain(topic)
+            .collect()
     }
 
     /// Returns the topic and the fingerprint of a row's record, or `None` if the row is
     /// unpublishable. `first` is the index in `row` of the first of [`Fingerprinter::columns`].
     pub(crate) fn read(&mut self, row: &Row, first: usize) -> Option<(Cow<'_, str>, Digest)> {
-        let Fingerprinter { outbox, id, key, buffers: [id_buffer, key_buffer], .. } = self;
+        let Fingerprinter {
+            outbox,
+            id,
+            key,
+            buffers: [id_buffer, key_buffer],
+            ..
+        } = self;
         let value = |at: usize| row.get::<_, Option<&[u8]>>(first + at);
         if value(1).is_none() || (value(0).is_none() && outbox.null_key == NullKey::Refuse) {
             return None;

@@ -41,8 +41,14 @@ struct NumberGap {
 
 impl NumberGaps {
     /// Finds the gaps in the event numbers that precede the rows matching `condition`.
-    pub(crate) async fn read(client: &impl GenericClient, table: &StoredTable, condition: &str) -> Result<Self> {
-        let (Some(_), [number]) = (&table.number_header, &*table.order) else { return Ok(NumberGaps::default()) };
+    pub(crate) async fn read(
+        client: &impl GenericClient,
+        table: &StoredTable,
+        condition: &str,
+    ) -> Result<Self> {
+        let (Some(_), [number]) = (&table.number_header, &*table.order) else {
+            return Ok(NumberGaps::default());
+        };
         // If most numbers are not their predecessor plus one, the column is not a per-key counter,
         // and no gaps are reported.
         let sql = format!(
@@ -61,8 +67,10 @@ impl NumberGaps {
             GAPS_MAX + 1,
             key = table.key
         );
-        let rows =
-            client.query(&sql, &[]).await.map_err(|e| sql_error("could not check for gaps in the event numbers", e))?;
+        let rows = client
+            .query(&sql, &[])
+            .await
+            .map_err(|e| sql_error("could not check for gaps in the event numbers", e))?;
         if rows.len() > GAPS_MAX {
             note(&format!(
                 "table {} has too many gaps in its per-key event numbers to determine which events are missing",
@@ -71,7 +79,13 @@ impl NumberGaps {
             return Ok(NumberGaps::default());
         }
         let gap = |row: &tokio_postgres::Row| {
-            ((row.get(0), row.get(2)), NumberGap { after: row.get(1), published: Vec::new() })
+            (
+                (row.get(0), row.get(2)),
+                NumberGap {
+                    after: row.get(1),
+                    published: Vec::new(),
+                },
+            )
         };
         Ok(NumberGaps(rows.iter().map(gap).collect()))
     }
@@ -82,8 +96,13 @@ impl NumberGaps {
 
     /// Records that the event with this key and number is in the topic.
     pub(crate) fn published(&mut self, key: &[u8], number: i64) {
-        let next = self.0.range_mut((Excluded((key.to_vec(), number)), Unbounded)).next();
-        let Some(((_, _), gap)) = next.filter(|((of, _), _)| of == key) else { return };
+        let next = self
+            .0
+            .range_mut((Excluded((key.to_vec(), number)), Unbounded))
+            .next();
+        let Some(((_, _), gap)) = next.filter(|((of, _), _)| of == key) else {
+            return;
+        };
         if gap.after.is_some_and(|after| number <= after) {
             return;
         }
@@ -102,12 +121,20 @@ impl NumberGaps {
         for ((key, end), mut gap) in self.0 {
             gap.published.sort_unstable();
             let first = gap.published.first().map(|(from, _)| *from);
-            let known = gap.after.map(|after| after + 1).or(if is_complete { Some(1) } else { first });
+            let known =
+                gap.after
+                    .map(|after| after + 1)
+                    .or(if is_complete { Some(1) } else { first });
             let Some(mut next) = known else { continue };
             for (from, to) in gap.published.into_iter().chain([(end, end)]) {
                 if from > next {
                     let key = String::from_utf8_lossy(&key).into_owned();
-                    missing.push(MissingRange { table: table.to_owned(), key, from: next, to: from - 1 });
+                    missing.push(MissingRange {
+                        table: table.to_owned(),
+                        key,
+                        from: next,
+                        to: from - 1,
+                    });
                 }
                 next = next.max(to + 1);
             }
@@ -120,11 +147,32 @@ impl NumberGaps {
 mod tests {
     use super::*;
 
-    fn check(after: Option<i64>, end: i64, published: &[i64], whole: bool, expected: &[(i64, i64)]) {
-        let mut gaps = NumberGaps([((b"k".to_vec(), end), NumberGap { after, published: Vec::new() })].into());
-        published.iter().for_each(|number| gaps.published(b"k", *number));
+    fn check(
+        after: Option<i64>,
+        end: i64,
+        published: &[i64],
+        whole: bool,
+        expected: &[(i64, i64)],
+    ) {
+        let mut gaps = NumberGaps(
+            [(
+                (b"k".to_vec(), end),
+                NumberGap {
+                    after,
+                    published: Vec::new(),
+                },
+            )]
+            .into(),
+        );
+        published
+            .iter()
+            .for_each(|number| gaps.published(b"k", *number));
         gaps.published(b"other", 1);
-        let found: Vec<_> = gaps.missing("t", whole).iter().map(|m| (m.from, m.to)).collect();
+        let found: Vec<_> = gaps
+            .missing("t", whole)
+            .iter()
+            .map(|m| (m.from, m.to))
+            .collect();
         assert_eq!(found, expected, "({after:?}, {end}) without {published:?}");
     }
 

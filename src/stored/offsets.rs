@@ -26,10 +26,15 @@ pub(crate) async fn high_watermarks(
     let read = spawn_blocking(move || {
         TopicReader::uncommitted(&kafka)?.end_offsets(required.union(&optional), |topic, e| {
             tracing::debug!("{}", e.line());
-            if required.contains(topic) { Err(e) } else { Ok(()) }
+            if required.contains(topic) {
+                Err(e)
+            } else {
+                Ok(())
+            }
         })
     });
-    read.await.map_err(|e| Error::bug("the task that reads end offsets failed").with_source(e))?
+    read.await
+        .map_err(|e| Error::bug("the task that reads end offsets failed").with_source(e))?
 }
 
 /// Waits until every record below `ends` is committed or aborted. If that takes longer than `limit`, returns a description of a
@@ -45,9 +50,12 @@ pub(crate) async fn wait_until_stable(
     let mut waiting = Waiter::new(limit);
     let mut reader = TopicReader::new(kafka)?;
     let open = loop {
-        let polled = spawn_blocking(move || (first_unstable(&reader, &mut ends), reader, ends)).await;
+        let polled =
+            spawn_blocking(move || (first_unstable(&reader, &mut ends), reader, ends)).await;
         let open;
-        (open, reader, ends) = polled.map_err(|e| Error::bug("the task that reads last stable offsets failed").with_source(e))?;
+        (open, reader, ends) = polled.map_err(|e| {
+            Error::bug("the task that reads last stable offsets failed").with_source(e)
+        })?;
         match open {
             Ok(Some(open)) if !waiting.has_timed_out() => {
                 if waiting.needs_note(Duration::from_secs(2)) {

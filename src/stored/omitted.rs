@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
-use crate::state::{quarantine, audit};
+use crate::state::{audit, quarantine};
 use crate::stored::reading::unreadable;
 use crate::stored::rows::StoredTable;
 
@@ -17,11 +17,20 @@ const REASONS: [(&str, &str); 6] = [
         "dead_letter",
         "dead letters, which backfill does not republish; if the dead-letter topic has lost them, the rows are the last copy (`outbox-tailer parked` lists them)",
     ),
-    ("parked", "parked; `outbox-tailer parked --retry` publishes them"),
-    ("skipped", "skipped by an operator; outbox_tailer.audit has their ids"),
+    (
+        "parked",
+        "parked; `outbox-tailer parked --retry` publishes them",
+    ),
+    (
+        "skipped",
+        "skipped by an operator; outbox_tailer.audit has their ids",
+    ),
     ("no_id_or_key", "the id or the key is NULL"),
     ("not_utf8", "the id cannot be converted to UTF-8"),
-    ("pollers", "poller-owned rows that the pollers have not published yet"),
+    (
+        "pollers",
+        "poller-owned rows that the pollers have not published yet",
+    ),
 ];
 
 #[derive(Debug, Default)]
@@ -41,12 +50,20 @@ impl BackfillCounts {
         table: &StoredTable,
         condition: &str,
     ) -> Result<()> {
-        let StoredTable { id, key, from, oid, .. } = table;
+        let StoredTable {
+            id, key, from, oid, ..
+        } = table;
         let mut recorded = audit::SKIPPED_WITH_REASON.to_owned();
         if quarantine::table_exists(client).await? {
-            recorded = format!("{recorded} UNION ALL {}", quarantine::ids_with_disposition(*oid));
+            recorded = format!(
+                "{recorded} UNION ALL {}",
+                quarantine::ids_with_disposition(*oid)
+            );
         }
-        let is_settled = table.owner_column.as_ref().map_or("true".to_owned(), |column| column.is_settled());
+        let is_settled = table
+            .owner_column
+            .as_ref()
+            .map_or("true".to_owned(), |column| column.is_settled());
         let is_readable = table.without_unconvertible("true");
         let sql = format!(
             "SELECT CASE WHEN o.reason IS NOT NULL THEN o.reason
@@ -57,14 +74,17 @@ impl BackfillCounts {
                ON o.id = format('%s', {id})
              WHERE {condition} GROUP BY 1"
         );
-        let groups = client.query(&sql, &[&slot, &table.name]).await.map_err(|e| {
-            // Class 22, data exception.
-            if e.code().is_some_and(|code| code.code().starts_with("22")) {
-                Error::usage(sql_error("invalid row selection", e).line())
-            } else {
-                unreadable(e)
-            }
-        })?;
+        let groups = client
+            .query(&sql, &[&slot, &table.name])
+            .await
+            .map_err(|e| {
+                // Class 22, data exception.
+                if e.code().is_some_and(|code| code.code().starts_with("22")) {
+                    Error::usage(sql_error("invalid row selection", e).line())
+                } else {
+                    unreadable(e)
+                }
+            })?;
         for group in groups {
             let count = match group.get(0) {
                 None => &mut self.events,
@@ -77,12 +97,17 @@ impl BackfillCounts {
 
     /// Returns the number of omitted rows for every reason.
     pub(crate) fn omitted_json(&self) -> Value {
-        REASONS.iter().map(|(key, _)| (*key, self.omitted.get(*key).copied().unwrap_or(0))).collect()
+        REASONS
+            .iter()
+            .map(|(key, _)| (*key, self.omitted.get(*key).copied().unwrap_or(0)))
+            .collect()
     }
 
     /// Returns one line of output for each reason for which rows were omitted.
     pub(crate) fn omitted_lines(&self) -> String {
-        let line = |(key, why): &(&str, &str)| Some(format!("omitted {}: {why}\n", self.omitted.get(*key)?));
+        let line = |(key, why): &(&str, &str)| {
+            Some(format!("omitted {}: {why}\n", self.omitted.get(*key)?))
+        };
         REASONS.iter().filter_map(line).collect()
     }
 }

@@ -37,9 +37,9 @@ impl EventOrder {
     /// Returns the names of the columns that order the events.
     pub(crate) fn columns(&self) -> &[String] {
         match self {
-            EventOrder::Configured(column) | EventOrder::Unreliable(column, _) | EventOrder::Column(column) => {
-                std::slice::from_ref(column)
-            }
+            EventOrder::Configured(column)
+            | EventOrder::Unreliable(column, _)
+            | EventOrder::Column(column) => std::slice::from_ref(column),
             EventOrder::PrimaryKey(columns) => columns,
             EventOrder::CommitTimes | EventOrder::Unknown => &[],
         }
@@ -50,23 +50,39 @@ impl fmt::Display for EventOrder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             EventOrder::Configured(column) => {
-                write!(f, "the configured column {column} orders the events of each key")
+                write!(
+                    f,
+                    "the configured column {column} orders the events of each key"
+                )
             }
             EventOrder::Unreliable(column, why) => {
-                write!(f, "column {column} is configured to order the events of each key, but {why}; {ORDER_HINT}")
+                write!(
+                    f,
+                    "column {column} is configured to order the events of each key, but {why}; {ORDER_HINT}"
+                )
             }
             EventOrder::Column(column) => {
-                write!(f, "column {column}, which is assigned on insert, orders the events of each key")
+                write!(
+                    f,
+                    "column {column}, which is assigned on insert, orders the events of each key"
+                )
             }
             EventOrder::PrimaryKey(columns) => {
-                write!(f, "the primary key ({}) orders the events of each key", columns.join(", "))
+                write!(
+                    f,
+                    "the primary key ({}) orders the events of each key",
+                    columns.join(", ")
+                )
             }
             EventOrder::CommitTimes => write!(
                 f,
                 "commit timestamps order the events of each key, but only if no row is updated and no two events of a key are written in one transaction; {ORDER_HINT}"
             ),
             EventOrder::Unknown => {
-                write!(f, "no column orders the events of each key, so at most one missing event per key can be republished; {ORDER_HINT}")
+                write!(
+                    f,
+                    "no column orders the events of each key, so at most one missing event per key can be republished; {ORDER_HINT}"
+                )
             }
         }
     }
@@ -80,7 +96,11 @@ const DEFAULT_IS_RANDOM: &str = "its default is random";
 
 /// Determines from the system catalogs what orders a table's events. Fails if the configured
 /// `order` column does not exist.
-pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, oid: u32) -> Result<EventOrder> {
+pub(crate) async fn order_of(
+    client: &impl GenericClient,
+    table: &TableConfig,
+    oid: u32,
+) -> Result<EventOrder> {
     let sql = "SELECT a.attname::text, k.place IS NOT NULL, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype),
                       a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype),
                       coalesce(CASE WHEN s.seqrelid IS NOT NULL THEN s.seqcache = 1 AND s.seqincrement = 1 AND NOT s.seqcycle
@@ -100,12 +120,23 @@ pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, o
                LEFT JOIN LATERAL (SELECT array_position(i.indkey::int2[], a.attnum) AS place) k ON true
                WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped
                ORDER BY k.place, a.attnum";
-    let found = client.query(sql, &[&oid]).await.map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
+    let found = client
+        .query(sql, &[&oid])
+        .await
+        .map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
     let name_of = |row: &tokio_postgres::Row| row.get::<_, String>(0);
     let is = |row: &tokio_postgres::Row, what: usize| row.get::<_, bool>(what);
     if let Some(column) = &table.order {
-        let configured = column.0.iter().find_map(|name| found.iter().find(|row| name_of(row) == *name));
-        let missing = || Error::usage(table.with_preset_hint(column, format!("table {} has no column {column}", table.name())));
+        let configured = column
+            .0
+            .iter()
+            .find_map(|name| found.iter().find(|row| name_of(row) == *name));
+        let missing = || {
+            Error::usage(table.with_preset_hint(
+                column,
+                format!("table {} has no column {column}", table.name()),
+            ))
+        };
         let row = configured.ok_or_else(missing)?;
         return Ok(match (is(row, 6), is(row, 7)) {
             (true, _) => EventOrder::Unreliable(name_of(row), DEFAULT_IS_START_TIME),
@@ -121,15 +152,28 @@ pub(crate) async fn order_of(client: &impl GenericClient, table: &TableConfig, o
     // Accept a primary key of the event's key, per-key integers, and any timestamps that
     // partitioning requires. Table-wide ids do not qualify: each application process may take its
     // own block of them (Hibernate's pooled optimizer).
-    let counts_a_key = found.iter().any(|row| is(row, 1) && table.key.0.contains(&name_of(row)));
-    let primary = || found.iter().filter(|row| is(row, 1) && !table.key.0.contains(&name_of(row)));
+    let counts_a_key = found
+        .iter()
+        .any(|row| is(row, 1) && table.key.0.contains(&name_of(row)));
+    let primary = || {
+        found
+            .iter()
+            .filter(|row| is(row, 1) && !table.key.0.contains(&name_of(row)))
+    };
     let numbers: Vec<String> = primary().filter(|row| is(row, 2)).map(name_of).collect();
-    if counts_a_key && !numbers.is_empty() && primary().all(|row| (is(row, 2) || is(row, 3)) && !is(row, 5)) {
+    if counts_a_key
+        && !numbers.is_empty()
+        && primary().all(|row| (is(row, 2) || is(row, 3)) && !is(row, 5))
+    {
         return Ok(EventOrder::PrimaryKey(numbers));
     }
     let times = "SELECT current_setting('track_commit_timestamp')::boolean AND current_setting('is_superuser')::boolean
                    AND EXISTS (SELECT FROM pg_available_extensions WHERE name = 'pageinspect')";
     let times = client.query_one(times, &[]).await;
     let times = times.map_err(|e| sql_error("could not read the server settings", e))?;
-    Ok(if times.get(0) { EventOrder::CommitTimes } else { EventOrder::Unknown })
+    Ok(if times.get(0) {
+        EventOrder::CommitTimes
+    } else {
+        EventOrder::Unknown
+    })
 }

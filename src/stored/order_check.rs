@@ -48,9 +48,14 @@ impl StoredTable {
                 format!("CASE WHEN num_nulls({columns}) = 0 THEN ROW({columns})::text END")
             }
             EventOrder::Unknown => "NULL::text".to_owned(),
-            EventOrder::CommitTimes => return self.check_times(config, transaction, condition, is_wanted).await,
+            EventOrder::CommitTimes => {
+                return self
+                    .check_times(config, transaction, condition, is_wanted)
+                    .await;
+            }
         };
-        self.check_sort_key(transaction, &sort_key, condition, is_wanted).await
+        self.check_sort_key(transaction, &sort_key, condition, is_wanted)
+            .await
     }
 
     /// Returns whether a unique index guarantees that no two events of a key have the same order
@@ -61,7 +66,11 @@ impl StoredTable {
                           WHERE a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey::int2[])))";
         let mut columns = self.order_source.columns().to_vec();
         columns.push(self.columns[self.key_at].name.clone());
-        Ok(client.query_one(sql, &[&self.oid, &columns]).await.map_err(unreadable)?.get(0))
+        Ok(client
+            .query_one(sql, &[&self.oid, &columns])
+            .await
+            .map_err(unreadable)?
+            .get(0))
     }
 
     /// Checks the order by commit timestamps. Row headers need `pageinspect`, which is created in a
@@ -73,7 +82,10 @@ impl StoredTable {
         condition: &str,
         is_wanted: impl Fn(&[u8], &[u8]) -> bool,
     ) -> Result<()> {
-        let snapshot = transaction.query_one("SELECT pg_export_snapshot()", &[]).await.map_err(unreadable)?;
+        let snapshot = transaction
+            .query_one("SELECT pg_export_snapshot()", &[])
+            .await
+            .map_err(unreadable)?;
         let mut connection = postgres::connect(&config.postgres).await?;
         let inspection = connection.client.transaction().await.map_err(unreadable)?;
         let enter = format!(
@@ -81,12 +93,24 @@ impl StoredTable {
              CREATE SCHEMA IF NOT EXISTS outbox_tailer; CREATE EXTENSION IF NOT EXISTS pageinspect SCHEMA outbox_tailer",
             snapshot.get::<_, String>(0)
         );
-        inspection.batch_execute(&enter).await.map_err(|e| sql_error("could not inspect the row headers with pageinspect", e))?;
+        inspection
+            .batch_execute(&enter)
+            .await
+            .map_err(|e| sql_error("could not inspect the row headers with pageinspect", e))?;
         crate::stored::reading::disable_timeouts(&inspection).await?;
-        let schema =
-            "SELECT extnamespace::regnamespace::text FROM pg_extension WHERE extname = 'pageinspect'";
-        let schema: String = inspection.query_one(schema, &[]).await.map_err(unreadable)?.get(0);
-        self.check_sort_key(&inspection, &COMMIT_TIME_SQL.replace("$SCHEMA", &schema), condition, is_wanted).await
+        let schema = "SELECT extnamespace::regnamespace::text FROM pg_extension WHERE extname = 'pageinspect'";
+        let schema: String = inspection
+            .query_one(schema, &[])
+            .await
+            .map_err(unreadable)?
+            .get(0);
+        self.check_sort_key(
+            &inspection,
+            &COMMIT_TIME_SQL.replace("$SCHEMA", &schema),
+            condition,
+            is_wanted,
+        )
+        .await
     }
 
     /// Fails if a key has several events and their values of the SQL expression `sort_key` are
@@ -104,8 +128,10 @@ impl StoredTable {
         let mut named = Vec::new();
         let mut keys = 0;
         while let Some(row) = next(&mut found).await? {
-            let (Some(key), Some(id)) = (row.get::<_, Option<&[u8]>>(0), row.get::<_, Option<&[u8]>>(1))
-            else {
+            let (Some(key), Some(id)) = (
+                row.get::<_, Option<&[u8]>>(0),
+                row.get::<_, Option<&[u8]>>(1),
+            ) else {
                 continue;
             };
             if !is_wanted(key, id) {
@@ -115,7 +141,11 @@ impl StoredTable {
             let is_ambiguous = last.as_ref().is_some_and(|(before, at)| {
                 before == key && (at.is_none() || *at == value || value.is_none())
             });
-            if is_ambiguous && named.last().is_none_or(|(last, _): &(Vec<u8>, String)| last != key) {
+            if is_ambiguous
+                && named
+                    .last()
+                    .is_none_or(|(last, _): &(Vec<u8>, String)| last != key)
+            {
                 keys += 1;
                 named.truncate(KEYS_SHOWN);
                 named.push((key.to_vec(), quote::value(&String::from_utf8_lossy(key))));
@@ -125,11 +155,25 @@ impl StoredTable {
         if keys == 0 {
             return Ok(());
         }
-        let names: Vec<String> = named.into_iter().take(KEYS_SHOWN).map(|(_, name)| name).collect();
+        let names: Vec<String> = named
+            .into_iter()
+            .take(KEYS_SHOWN)
+            .map(|(_, name)| name)
+            .collect();
         let more = if keys > names.len() { ", ..." } else { "" };
-        let message = format!("could not determine the order of each key's events in table {}", self.name);
+        let message = format!(
+            "could not determine the order of each key's events in table {}",
+            self.name
+        );
         let keys = counted_as(keys, "key has", "keys have");
-        let detail = format!("{keys} several events to publish ({}{more})", names.join(", "));
-        Err(Error::usage(Diagnostic::new(message).with_detail(detail).with_hint(ORDER_HINT)))
+        let detail = format!(
+            "{keys} several events to publish ({}{more})",
+            names.join(", ")
+        );
+        Err(Error::usage(
+            Diagnostic::new(message)
+                .with_detail(detail)
+                .with_hint(ORDER_HINT),
+        ))
     }
 }

@@ -10,15 +10,17 @@ use tokio_postgres::{Client, Row};
 
 use crate::catalog::tables::topic;
 use crate::config::Config;
-use crate::core::quarantine::QuarantinedEvent;
-use crate::core::driver::{Driver, DeliveryFault, Goal, NextStep, Outcome, Report};
+use crate::core::driver::{DeliveryFault, Driver, Goal, NextStep, Outcome, Report};
 use crate::core::pgoutput::{Message, Relation, decode};
-use crate::core::routing::{RouterOptions, Router};
+use crate::core::quarantine::QuarantinedEvent;
+use crate::core::routing::{Router, RouterOptions};
 use crate::core::row::{self, Event, EventOrigin, RowFormat};
 use crate::core::window::WindowLimits;
-use crate::core::{Diagnostic, UnpublishableEvent, Sources, quote};
+use crate::core::{Diagnostic, Sources, UnpublishableEvent, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::transactions::{CommitOutcome, TRANSACTION_MAX, EncodedWitness, transactional_id};
+use crate::kafka::transactions::{
+    CommitOutcome, EncodedWitness, TRANSACTION_MAX, transactional_id,
+};
 use crate::kafka::{self, ClusterMetadata, Producer};
 use crate::output::{Waiter, note};
 use crate::postgres;
@@ -83,7 +85,12 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     /// Creates a publisher that sends at most `rate` events per second.
-    pub(crate) fn new(config: &Config, sources: Sources, mut producer: Producer, rate: Option<u32>) -> Self {
+    pub(crate) fn new(
+        config: &Config,
+        sources: Sources,
+        mut producer: Producer,
+        rate: Option<u32>,
+    ) -> Self {
         let began = Instant::now();
         Publisher {
             driver: new_driver(config, &sources, Some(&mut producer), false),
@@ -112,13 +119,20 @@ impl Publisher {
     }
 
     /// Works like [`Publisher::publish`], for a row encoded by [`StoredTable::insert`].
-    pub(crate) async fn publish_encoded(&mut self, table: &StoredTable, insert: Vec<u8>) -> Result<()> {
+    pub(crate) async fn publish_encoded(
+        &mut self,
+        table: &StoredTable,
+        insert: Vec<u8>,
+    ) -> Result<()> {
         self.keep_pace().await;
         if !self.formats.contains_key(&table.oid) {
             let format = self.bind(table.relation())?;
             self.formats.insert(table.oid, Arc::new(format));
         }
-        self.resend.pending.push_back(QueuedRow { format: Arc::clone(&self.formats[&table.oid]), insert });
+        self.resend.pending.push_back(QueuedRow {
+            format: Arc::clone(&self.formats[&table.oid]),
+            insert,
+        });
         self.send_pending(false).await
     }
 
@@ -152,16 +166,27 @@ impl Publisher {
         if result.is_ok() || self.fenced.is_none() {
             result = result.and(self.wait(Goal::Drained, witness).await);
         }
-        (usize::try_from(self.acknowledged().saturating_sub(before)).unwrap_or(0), result)
+        (
+            usize::try_from(self.acknowledged().saturating_sub(before)).unwrap_or(0),
+            result,
+        )
     }
 
     async fn submit_parked(&mut self, parked: &[ParkedCopy]) -> Result<()> {
         for event in parked {
             let Ok(Message::Relation(relation)) = decode(&event.relation) else {
-                return Err(Error::bug("could not decode the column definitions of a parked event"));
+                return Err(Error::bug(
+                    "could not decode the column definitions of a parked event",
+                ));
             };
             let format = self.bind(relation)?;
-            self.submit(&format, &event.message, event.committed_at, Goal::RoomWithoutCommit).await?;
+            self.submit(
+                &format,
+                &event.message,
+                event.committed_at,
+                Goal::RoomWithoutCommit,
+            )
+            .await?;
         }
         Ok(())
     }
@@ -169,7 +194,11 @@ impl Publisher {
     /// Commits the Kafka transaction if it has been open long enough. Call this periodically while
     /// nothing is published, or the broker aborts the transaction.
     pub(crate) async fn commit_if_due(&mut self) -> Result<()> {
-        if self.driver.window.is_commit_due(self.began.elapsed()) { self.flush().await } else { Ok(()) }
+        if self.driver.window.is_commit_due(self.began.elapsed()) {
+            self.flush().await
+        } else {
+            Ok(())
+        }
     }
 
     /// Fences other producers with the same `transactional.id`, unless that is already done. It
@@ -177,9 +206,16 @@ impl Publisher {
     pub(crate) async fn fence(&mut self) -> Result<()> {
         if self.fenced == Some(false) {
             let mut fence = std::pin::pin!(self.producer.fence());
-            while timeout(NOTE_INTERVAL, &mut fence).await.ok().transpose()?.is_none() {
+            while timeout(NOTE_INTERVAL, &mut fence)
+                .await
+                .ok()
+                .transpose()?
+                .is_none()
+            {
                 self.producer.check()?;
-                note("waiting for Kafka's transaction coordinator, which does not answer; run `outbox-tailer check` to see why");
+                note(
+                    "waiting for Kafka's transaction coordinator, which does not answer; run `outbox-tailer check` to see why",
+                );
             }
             self.fenced = Some(true);
         }
@@ -193,12 +229,17 @@ impl Publisher {
             match self.driver.next_step(goal, self.began.elapsed()) {
                 NextStep::Done => return Ok(()),
                 NextStep::Failed => {
-                    return Err(Error::transient("nothing can be published after a failed delivery"));
+                    return Err(Error::transient(
+                        "nothing can be published after a failed delivery",
+                    ));
                 }
                 NextStep::Commit => self.commit(witness.take()).await?,
                 NextStep::AwaitReport => {
                     self.producer.dispatch(false);
-                    if timeout(NOTE_INTERVAL, self.producer.reported()).await.is_err() {
+                    if timeout(NOTE_INTERVAL, self.producer.reported())
+                        .await
+                        .is_err()
+                    {
                         self.producer.check()?;
                         note("waiting for Kafka to acknowledge the events in flight");
                     }
@@ -241,11 +282,14 @@ impl Publisher {
             Ok(Message::Insert { new, .. }) => Event::new(format, row::RawRow::Tuple(new), origin),
             _ => None,
         };
-        let event = event.ok_or_else(|| Error::bug("a stored row does not match its table's column definitions"))?;
+        let event = event.ok_or_else(|| {
+            Error::bug("a stored row does not match its table's column definitions")
+        })?;
         let quarantined = loop {
             self.wait(room, None).await?;
             self.fence().await?;
-            let (seq, record, quarantined) = match self.driver.submit(&event, self.began.elapsed()) {
+            let (seq, record, quarantined) = match self.driver.submit(&event, self.began.elapsed())
+            {
                 Outcome::Publish { seq, record } => (seq, record, None),
                 Outcome::DeadLetter { seq, record, event } => (seq, record, Some(event)),
                 Outcome::Parked(event) => break Some(event),
@@ -258,7 +302,9 @@ impl Publisher {
                 }
             };
             if self.only_checks {
-                self.driver.report(Report::Acked(seq)).expect("an acknowledgement cannot fail");
+                self.driver
+                    .report(Report::Acked(seq))
+                    .expect("an acknowledgement cannot fail");
             } else {
                 self.producer.send(seq, &record);
                 self.producer.dispatch(true);
@@ -279,13 +325,18 @@ impl Publisher {
     pub(crate) async fn add_topics(&mut self, topics: BTreeSet<String>) -> Result<()> {
         let config = &self.config;
         let named = self.config.topics();
-        let is_new = |topic: &String| !named.contains(topic) && !self.partition_counts.contains_key(topic);
+        let is_new =
+            |topic: &String| !named.contains(topic) && !self.partition_counts.contains_key(topic);
         let mut topics: Vec<String> = topics.into_iter().filter(is_new).collect();
         if topics.is_empty() {
             return Ok(());
         }
         let mut found = kafka::existing_topics(&config.kafka, topics.clone()).await?;
-        for topic in topics.clone().into_iter().filter(|topic| !found.topics.contains_key(topic)) {
+        for topic in topics
+            .clone()
+            .into_iter()
+            .filter(|topic| !found.topics.contains_key(topic))
+        {
             if let Some(why) = kafka::collision(&config.kafka, &topic).await {
                 topics.retain(|other| *other != topic);
                 self.driver.router.reject_topic(topic.clone(), why.clone());
@@ -303,7 +354,14 @@ impl Publisher {
             let partitions = match &row {
                 Some(row) if row.partitions.contains_key(name) => row.partitions[name],
                 Some(row) => {
-                    position::pin_partition_count(&mut sql.client, slot, row.epoch, name, facts.partitions).await?
+                    position::pin_partition_count(
+                        &mut sql.client,
+                        slot,
+                        row.epoch,
+                        name,
+                        facts.partitions,
+                    )
+                    .await?
                 }
                 None => facts.partitions,
             };
@@ -343,11 +401,16 @@ impl Publisher {
 
     /// Returns the number of leading rows that have all been acknowledged.
     pub(crate) fn acknowledged(&self) -> u64 {
-        self.driver.progress().front().map_or(self.rows, |oldest| u64::from(oldest.place.commit_lsn) - 1)
+        self.driver
+            .progress()
+            .front()
+            .map_or(self.rows, |oldest| u64::from(oldest.place.commit_lsn) - 1)
     }
 
     async fn keep_pace(&mut self) {
-        let Some((pause, due)) = &mut self.pace else { return };
+        let Some((pause, due)) = &mut self.pace else {
+            return;
+        };
         let now = Instant::now();
         // Timers have a resolution of one millisecond, so a few events are sent at a time.
         if *due > now + Duration::from_millis(2) {
@@ -362,7 +425,10 @@ impl Publisher {
             return Ok(());
         }
         self.producer.take_reports(&mut self.reports);
-        let reported = self.reports.drain(..).try_for_each(|report| self.driver.report(report));
+        let reported = self
+            .reports
+            .drain(..)
+            .try_for_each(|report| self.driver.report(report));
         let Err(fault) = reported else {
             self.producer.dispatch(true);
             return Ok(());
@@ -381,10 +447,21 @@ fn new_driver(
     apply_on_poison: bool,
 ) -> Driver {
     // A parked copy can hold a value that could not be converted to UTF-8.
-    let router =
-        Router::new(sources.clone(), RouterOptions { check_text: true, apply_on_poison, ..RouterOptions::default() });
-    let Some(producer) = producer else { return Driver::new(router, None) };
-    sources.topics.iter().for_each(|topic| producer.add_topic(topic));
+    let router = Router::new(
+        sources.clone(),
+        RouterOptions {
+            check_text: true,
+            apply_on_poison,
+            ..RouterOptions::default()
+        },
+    );
+    let Some(producer) = producer else {
+        return Driver::new(router, None);
+    };
+    sources
+        .topics
+        .iter()
+        .for_each(|topic| producer.add_topic(topic));
     let (events, bytes) = kafka::window(&config.kafka, &config.worker);
     let limits = WindowLimits {
         events,
@@ -407,11 +484,15 @@ async fn fetch_or_create_topics(config: &Config, topics: Vec<String>) -> Result<
             Err(e) if e.kind == ErrorKind::Transient && config.kafka.new_topics.is_some() => e,
             found => return found,
         };
-        let existing = kafka::existing_topics(&config.kafka, topics.clone()).await?.topics;
+        let existing = kafka::existing_topics(&config.kafka, topics.clone())
+            .await?
+            .topics;
         for topic in topics.iter().filter(|topic| !existing.contains_key(*topic)) {
             kafka::create_topic(&config.kafka, topic).await?;
         }
-        waiting.pause(Duration::from_millis(100), || missing.line()).await?;
+        waiting
+            .pause(Duration::from_millis(100), || missing.line())
+            .await?;
     }
 }
 
@@ -430,10 +511,19 @@ fn failed(fault: DeliveryFault, producer: &Producer) -> Error {
 
 /// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
 fn unpublishable_error(unpublishable: &UnpublishableEvent) -> Error {
-    let UnpublishableEvent { event_id, table, key, why, .. } = unpublishable;
+    let UnpublishableEvent {
+        event_id,
+        table,
+        key,
+        why,
+        ..
+    } = unpublishable;
     let id = quote::value(event_id);
     let key = quote::value(key.as_deref().unwrap_or("NULL"));
-    let text = format!("event {id} of table {} (key {key}) cannot be published: {why}", quote::text(table));
+    let text = format!(
+        "event {id} of table {} (key {key}) cannot be published: {why}",
+        quote::text(table)
+    );
     Error::refusal(Refusal::Poison, text)
         .with_detail(json!({ "event_id": event_id, "table": table, "why": why.to_string() }))
 }

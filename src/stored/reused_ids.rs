@@ -74,7 +74,10 @@ struct IdSequence {
 }
 
 /// Returns the outbox tables whose ids can recur. Reads only the system catalogs.
-pub(crate) async fn numbered_tables(client: &Client, config: &Config) -> Result<Vec<NumberedTable>> {
+pub(crate) async fn numbered_tables(
+    client: &Client,
+    config: &Config,
+) -> Result<Vec<NumberedTable>> {
     // The sequence of an identity column depends on the column; a default depends on the sequence that it calls (`pg_depend`).
     let sql = "SELECT a.attname::text, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype, 'numeric'::regtype),
                       s.seqrelid, s.name, s.seqincrement > 0,
@@ -95,19 +98,34 @@ pub(crate) async fn numbered_tables(client: &Client, config: &Config) -> Result<
                ORDER BY array_position($3, a.attname::text) LIMIT 1";
     let mut numbered = Vec::new();
     for table in &config.tables {
-        let row = client.query_opt(sql, &[&table.schema, &table.table, &table.id.0]).await;
-        let Some(row) = row.map_err(|e| sql_error("could not look up the sequence that generates the event ids", e))? else {
+        let row = client
+            .query_opt(sql, &[&table.schema, &table.table, &table.id.0])
+            .await;
+        let Some(row) = row.map_err(|e| {
+            sql_error(
+                "could not look up the sequence that generates the event ids",
+                e,
+            )
+        })?
+        else {
             continue;
         };
-        let sequence =
-            row.get::<_, Option<u32>>(2).map(|oid| IdSequence { oid, name: row.get(3), ascends: row.get(4) });
+        let sequence = row.get::<_, Option<u32>>(2).map(|oid| IdSequence {
+            oid,
+            name: row.get(3),
+            ascends: row.get(4),
+        });
         if sequence.is_some() || row.get(1) {
             let columns: Vec<String> = row.get(5);
             let [key, payload] = [&table.key, &table.payload]
                 .map(|names| names.0.iter().find(|name| columns.contains(name)).cloned());
-            let is_plain =
-                table.key_form == Format::Text && table.payload_form == Format::Text && table.envelope.is_empty();
-            let content_columns = key.zip(payload).filter(|_| is_plain).map(<[String; 2]>::from);
+            let is_plain = table.key_form == Format::Text
+                && table.payload_form == Format::Text
+                && table.envelope.is_empty();
+            let content_columns = key
+                .zip(payload)
+                .filter(|_| is_plain)
+                .map(<[String; 2]>::from);
             numbered.push(NumberedTable {
                 table: table.clone(),
                 id_column: row.get(0),
@@ -122,20 +140,27 @@ pub(crate) async fn numbered_tables(client: &Client, config: &Config) -> Result<
 /// Returns the cluster's topics that match a topic pattern with a column in it. The database does
 /// not know the topics that only the lost history used.
 pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
-    let patterns: Vec<_> =
-        config.tables.iter().map(|table| &table.topic).filter(|topic| topic.fixed().is_none()).collect();
+    let patterns: Vec<_> = config
+        .tables
+        .iter()
+        .map(|table| &table.topic)
+        .filter(|topic| topic.fixed().is_none())
+        .collect();
     if patterns.is_empty() {
         return Ok(BTreeSet::new());
     }
     let kafka = config.kafka.clone();
     let all = tokio::task::spawn_blocking(move || TopicReader::new(&kafka)?.topics()).await;
     let is_internal = |name: &String| {
-        name.starts_with("__") || matches!(&config.witness, WitnessConfig::Kafka { topic } if topic == name)
+        name.starts_with("__")
+            || matches!(&config.witness, WitnessConfig::Kafka { topic } if topic == name)
     };
     let all = all.map_err(|e| Error::bug("the task that lists topics failed").with_source(e))??;
     Ok(all
         .into_keys()
-        .filter(|name| !is_internal(name) && patterns.iter().any(|pattern| pattern.may_route_to(name)))
+        .filter(|name| {
+            !is_internal(name) && patterns.iter().any(|pattern| pattern.may_route_to(name))
+        })
         .collect())
 }
 
@@ -178,30 +203,50 @@ pub(crate) async fn find_reused_ids(
     let mut all = Vec::new();
     for (at, table) in tables.iter().enumerate() {
         let incomplete = match &mut sql {
-            Ok(sql) => {
-                table.add_new_rows(&mut sql.client, &forks, at, &mut rows).await.err().map(|e| e.line())
-            }
+            Ok(sql) => table
+                .add_new_rows(&mut sql.client, &forks, at, &mut rows)
+                .await
+                .err()
+                .map(|e| e.line()),
             Err(e) => Some(e.line()),
         };
-        let limited = (rows.len() >= ROWS_MAX).then(|| format!("only {ROWS_MAX} rows were compared"));
+        let limited =
+            (rows.len() >= ROWS_MAX).then(|| format!("only {ROWS_MAX} rows were compared"));
         let incomplete = incomplete.or(limited);
-        all.push(ReusedIds { table: table.table.name(), is_certain, incomplete, ..ReusedIds::default() });
+        all.push(ReusedIds {
+            table: table.table.name(),
+            is_certain,
+            incomplete,
+            ..ReusedIds::default()
+        });
     }
     let tables = Arc::new(tables);
     let config = config.clone();
     let scanned = Arc::clone(&tables);
     let topics = topics.clone();
     let scans =
-        tokio::task::spawn_blocking(move || scan(&config, &scanned, &topics, since, &forks, &rows)).await;
-    let scans = scans.unwrap_or_else(|e| Err(Error::bug("the task that reads topics failed").with_source(e)));
-    let scans =
-        scans.unwrap_or_else(|e| vec![IdScan { error: Some(e.line()), ..IdScan::default() }; tables.len()]);
+        tokio::task::spawn_blocking(move || scan(&config, &scanned, &topics, since, &forks, &rows))
+            .await;
+    let scans = scans
+        .unwrap_or_else(|e| Err(Error::bug("the task that reads topics failed").with_source(e)));
+    let scans = scans.unwrap_or_else(|e| {
+        vec![
+            IdScan {
+                error: Some(e.line()),
+                ..IdScan::default()
+            };
+            tables.len()
+        ]
+    });
     for ((found, table), scan) in all.iter_mut().zip(&*tables).zip(scans) {
         found.possible_ids = ranges(&scan.matching - &scan.differing);
         found.ids = ranges(scan.differing);
         found.last_published_id = scan.last;
         found.incomplete = scan.error.or(found.incomplete.take());
-        found.setval = table.sequence.as_ref().map(|sequence| sequence.setval(scan.last));
+        found.setval = table
+            .sequence
+            .as_ref()
+            .map(|sequence| sequence.setval(scan.last));
         if let (Some(sequence), Some(last), Ok(sql)) = (&table.sequence, scan.last, &sql) {
             found.is_sequence_behind = sequence.is_behind(&sql.client, last).await.unwrap_or(false);
         }
@@ -219,23 +264,42 @@ impl NumberedTable {
         at: usize,
         new: &mut NewRows,
     ) -> Result<()> {
-        let first_new = |fork: &Fork| fork.last_update.map_or(0, |last| last.xid).max(fork.shared_below_xid);
+        let first_new = |fork: &Fork| {
+            fork.last_update
+                .map_or(0, |last| last.xid)
+                .max(fork.shared_below_xid)
+        };
         let first = forks.iter().map(first_new).min().unwrap_or(i64::MAX);
-        let columns = [&self.id_column].into_iter().chain(self.content_columns.iter().flatten());
-        let columns: Vec<String> =
-            columns.map(|name| reading::text(&format!("r.{}", escape_identifier(name)))).collect();
+        let columns = [&self.id_column]
+            .into_iter()
+            .chain(self.content_columns.iter().flatten());
+        let columns: Vec<String> = columns
+            .map(|name| reading::text(&format!("r.{}", escape_identifier(name))))
+            .collect();
         let columns = columns.join(", ");
         let xid = full_xid("r.xmin");
         let table = qualified(&self.table);
         let limit = ROWS_MAX - new.len();
-        let query = format!("SELECT {xid}, {columns} FROM {table} r WHERE {xid} >= {first} LIMIT {limit}");
+        let query =
+            format!("SELECT {xid}, {columns} FROM {table} r WHERE {xid} >= {first} LIMIT {limit}");
         let transaction = client.transaction().await.map_err(reading::unreadable)?;
         reading::disable_timeouts(&transaction).await?;
         let mut rows = pin!(reading::rows(&transaction, &query).await?);
         while let Some(row) = reading::next(&mut rows).await? {
-            let content = self.content_columns.is_some().then(|| content(row.get(2), row.get(3)));
+            let content = self
+                .content_columns
+                .is_some()
+                .then(|| content(row.get(2), row.get(3)));
             let id = row.get::<_, Option<&[u8]>>(1).and_then(number);
-            new.extend(id.map(|id| ((id, at), NewRow { xid: row.get(0), content })));
+            new.extend(id.map(|id| {
+                (
+                    (id, at),
+                    NewRow {
+                        xid: row.get(0),
+                        content,
+                    },
+                )
+            }));
         }
         Ok(())
     }
@@ -264,14 +328,15 @@ fn scan(
     let mut starts = BTreeMap::new();
     for topic in topics {
         let has_column_timestamps = has_column_timestamps(config, topic);
-        for (at, NumberedTable { table, .. }) in
-            tables.iter().enumerate().filter(|(_, t)| t.table.topic.may_route_to(topic))
+        for (at, NumberedTable { table, .. }) in tables
+            .iter()
+            .enumerate()
+            .filter(|(_, t)| t.table.topic.may_route_to(topic))
         {
             let groups = writers.entry(topic).or_default();
-            match groups
-                .iter_mut()
-                .find(|w| w.first.id_header == table.id_header && w.first.header_form == table.header_form)
-            {
+            match groups.iter_mut().find(|w| {
+                w.first.id_header == table.id_header && w.first.header_form == table.header_form
+            }) {
                 Some(group) => drop(group.tables.insert(at)),
                 None => groups.push(TableGroup {
                     first: table,
@@ -282,7 +347,9 @@ fn scan(
             }
             starts.insert(
                 topic.clone(),
-                since.filter(|_| !has_column_timestamps).map_or(ReadStart::Beginning, ReadStart::Time),
+                since
+                    .filter(|_| !has_column_timestamps)
+                    .map_or(ReadStart::Beginning, ReadStart::Time),
             );
         }
     }
@@ -291,16 +358,32 @@ fn scan(
         for group in writers.get_mut(message.topic()).into_iter().flatten() {
             let record = origin(message, group.has_column_timestamps);
             let id = header(message, &group.first.id_header);
-            let Some(id) = id.and_then(|id| number(&group.first.outbox.plain_header(id))) else { continue };
+            let Some(id) = id.and_then(|id| number(&group.first.outbox.plain_header(id))) else {
+                continue;
+            };
             if !forks.iter().all(|fork| fork.precedes(record)) {
-                group.older = Some(group.older.map_or((id, id), |(low, high)| (low.min(id), high.max(id))));
+                group.older = Some(
+                    group
+                        .older
+                        .map_or((id, id), |(low, high)| (low.min(id), high.max(id))),
+                );
             }
             for ((_, at), row) in rows.range((id, 0)..=(id, usize::MAX)) {
                 if group.tables.contains(at)
-                    && !proves(forks, RowOrigin { xid: row.xid, has_random_id: false }, record)
+                    && !proves(
+                        forks,
+                        RowOrigin {
+                            xid: row.xid,
+                            has_random_id: false,
+                        },
+                        record,
+                    )
                 {
                     scans[*at].matching.insert(id);
-                    if row.content.is_some_and(|row| row != content(message.key(), message.payload())) {
+                    if row
+                        .content
+                        .is_some_and(|row| row != content(message.key(), message.payload()))
+                    {
                         scans[*at].differing.insert(id);
                     }
                 }
@@ -311,13 +394,26 @@ fn scan(
     TopicReader::new(&config.kafka)?.read(&starts, take, |topic, e| {
         denied.insert(topic.to_owned(), e.line());
         // A pattern can match a topic of another application, which this user may not read.
-        if e.kind == ErrorKind::Usage { Ok(()) } else { Err(e) }
+        if e.kind == ErrorKind::Usage {
+            Ok(())
+        } else {
+            Err(e)
+        }
     })?;
     for (topic, groups) in writers {
-        for (at, older) in groups.iter().flat_map(|group| group.tables.iter().map(|at| (*at, group.older))) {
+        for (at, older) in groups
+            .iter()
+            .flat_map(|group| group.tables.iter().map(|at| (*at, group.older)))
+        {
             let scan = &mut scans[at];
-            let ids = older.into_iter().flat_map(<[i64; 2]>::from).chain(scan.last);
-            let ascends = tables[at].sequence.as_ref().is_none_or(|sequence| sequence.ascends);
+            let ids = older
+                .into_iter()
+                .flat_map(<[i64; 2]>::from)
+                .chain(scan.last);
+            let ascends = tables[at]
+                .sequence
+                .as_ref()
+                .is_none_or(|sequence| sequence.ascends);
             scan.last = if ascends { ids.max() } else { ids.min() };
             scan.error = denied.get(topic).cloned().or(scan.error.take());
         }
@@ -327,7 +423,10 @@ fn scan(
 
 /// Returns whether the timestamps of records in `topic` can come from a column.
 pub(crate) fn has_column_timestamps(config: &Config, topic: &str) -> bool {
-    config.tables.iter().any(|table| table.topic.may_route_to(topic) && matches!(table.timestamp, Time::Column(..)))
+    config
+        .tables
+        .iter()
+        .any(|table| table.topic.may_route_to(topic) && matches!(table.timestamp, Time::Column(..)))
 }
 
 impl IdSequence {
@@ -340,8 +439,15 @@ impl IdSequence {
     }
 
     async fn is_behind(&self, client: &Client, id: i64) -> Result<bool> {
-        let row = client.query_one("SELECT pg_sequence_last_value($1::oid::regclass)", &[&self.oid]).await;
-        let last: Option<i64> = row.map_err(|e| sql_error("could not read the sequence", e))?.get(0);
+        let row = client
+            .query_one(
+                "SELECT pg_sequence_last_value($1::oid::regclass)",
+                &[&self.oid],
+            )
+            .await;
+        let last: Option<i64> = row
+            .map_err(|e| sql_error("could not read the sequence", e))?
+            .get(0);
         Ok(last.is_none_or(|last| if self.ascends { last < id } else { last > id }))
     }
 }
@@ -349,12 +455,19 @@ impl IdSequence {
 impl ReusedIds {
     /// Returns whether anything suggests that ids were reused, or will be.
     pub(crate) fn is_suspected(&self) -> bool {
-        self.is_certain || self.is_sequence_behind || !self.ids.is_empty() || !self.possible_ids.is_empty()
+        self.is_certain
+            || self.is_sequence_behind
+            || !self.ids.is_empty()
+            || !self.possible_ids.is_empty()
     }
 
     /// Returns the warning for an operator, as one line.
     pub(crate) fn warning(&self) -> String {
-        let lost = if self.is_certain || self.is_sequence_behind { "has lost" } else { "might have lost" };
+        let lost = if self.is_certain || self.is_sequence_behind {
+            "has lost"
+        } else {
+            "might have lost"
+        };
         let mut text = format!(
             "table {} has numeric ids, and the database {lost} events that are in Kafka. A sequence then issues their ids again, and consumers that deduplicate by id will drop new events.",
             quote::text(&self.table)
@@ -387,10 +500,25 @@ impl ReusedIds {
 }
 
 fn list(ids: &[(i64, i64)]) -> String {
-    let range =
-        |(from, to): &(i64, i64)| if from == to { from.to_string() } else { format!("{from} to {to}") };
-    let shown = ids.iter().take(RANGES_SHOWN).map(range).collect::<Vec<_>>().join(", ");
-    match ids.iter().skip(RANGES_SHOWN).map(|(from, to)| to.abs_diff(*from) + 1).sum::<u64>() {
+    let range = |(from, to): &(i64, i64)| {
+        if from == to {
+            from.to_string()
+        } else {
+            format!("{from} to {to}")
+        }
+    };
+    let shown = ids
+        .iter()
+        .take(RANGES_SHOWN)
+        .map(range)
+        .collect::<Vec<_>>()
+        .join(", ");
+    match ids
+        .iter()
+        .skip(RANGES_SHOWN)
+        .map(|(from, to)| to.abs_diff(*from) + 1)
+        .sum::<u64>()
+    {
         0 => shown,
         hidden => format!("{shown} and {hidden} more"),
     }
@@ -420,14 +548,28 @@ mod tests {
 
     #[test]
     fn ids_are_parsed_and_listed_as_ranges() {
-        let ids = ["3", "-1", "evt-4", "5", "9", "none", ""].iter().filter_map(|id| number(id.as_bytes()));
-        let found = ReusedIds { is_certain: true, ids: ranges(ids.collect()), ..ReusedIds::default() };
-        assert!(found.warning().contains(" Reused ids: -1, 3 to 5, 9. "), "{}", found.warning());
+        let ids = ["3", "-1", "evt-4", "5", "9", "none", ""]
+            .iter()
+            .filter_map(|id| number(id.as_bytes()));
+        let found = ReusedIds {
+            is_certain: true,
+            ids: ranges(ids.collect()),
+            ..ReusedIds::default()
+        };
+        assert!(
+            found.warning().contains(" Reused ids: -1, 3 to 5, 9. "),
+            "{}",
+            found.warning()
+        );
     }
 
     #[test]
     fn setval_never_moves_a_sequence_back() {
-        let sequence = |ascends| IdSequence { oid: 1, name: "public.\"it's\"".to_owned(), ascends };
+        let sequence = |ascends| IdSequence {
+            oid: 1,
+            name: "public.\"it's\"".to_owned(),
+            ascends,
+        };
         let name = "'public.\"it''s\"'";
         assert_eq!(
             sequence(true).setval(Some(7)),

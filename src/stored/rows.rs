@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 use crate::ownership::OwnerColumn;
 use crate::postgres::sql_error;
 use crate::state::not_streamed::is_recorded;
-use crate::state::{quarantine, audit};
+use crate::state::{audit, quarantine};
 use crate::stored::order::{EventOrder, order_of};
 use crate::stored::reading::{text, unreadable};
 use crate::stored::topic_events::EventIdentity;
@@ -77,8 +77,17 @@ impl StoredTable {
         let described = Self::describe(client, slot, table, oid).await?;
         let mut skipped = audit::skipped_ids(client, slot, &described.name).await?;
         let quarantined = quarantine::ids(client, slot, false).await?;
-        skipped.extend(quarantined.into_iter().filter(|(table, _)| *table == oid).map(|(_, id)| id));
-        Ok(StoredTable { owner_column: OwnerColumn::of(client, oid).await?, skipped, ..described })
+        skipped.extend(
+            quarantined
+                .into_iter()
+                .filter(|(table, _)| *table == oid)
+                .map(|(_, id)| id),
+        );
+        Ok(StoredTable {
+            owner_column: OwnerColumn::of(client, oid).await?,
+            skipped,
+            ..described
+        })
     }
 
     /// Works like [`StoredTable::read`], but reads only the system catalogs, so it works before
@@ -94,12 +103,19 @@ impl StoredTable {
                                     AND i.indnkeyatts = 1 AND i.indkey[0] = a.attnum),
                           format_type(a.atttypid, a.atttypmod) -- without its length, char(36) would be char(1)
                    FROM pg_attribute a WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
-        let found = client.query(sql, &[&oid]).await.map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
+        let found = client
+            .query(sql, &[&oid])
+            .await
+            .map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
         let name = table.name();
         let find = |column: &ColumnName| {
             let place = |name: &String| found.iter().position(|row| row.get::<_, &str>(0) == name);
             let at = column.0.iter().find_map(place);
-            at.ok_or_else(|| Error::usage(table.with_preset_hint(column, format!("table {name} has no column {column}"))))
+            at.ok_or_else(|| {
+                Error::usage(
+                    table.with_preset_hint(column, format!("table {name} has no column {column}")),
+                )
+            })
         };
         let quoted = |at: usize| format!("r.{}", escape_identifier(found[at].get(0)));
         let mut wanted = table
@@ -115,23 +131,45 @@ impl StoredTable {
         let known_by = order_of(client, table, oid).await?;
         let order = match &known_by {
             EventOrder::CommitTimes => vec!["pg_xact_commit_timestamp(r.xmin)".to_owned()],
-            known_by => known_by.columns().iter().map(|c| format!("r.{}", escape_identifier(c))).collect(),
+            known_by => known_by
+                .columns()
+                .iter()
+                .map(|c| format!("r.{}", escape_identifier(c)))
+                .collect(),
         };
         // A column that is unique across the table is not a per-key counter: every key would have
         // gaps.
-        let counts = |at: usize| INTEGERS.contains(&found[at].get(1)) && !found[at].get::<_, bool>(2);
-        let number = table.order.as_ref().map(find).transpose()?.filter(|at| counts(*at));
+        let counts =
+            |at: usize| INTEGERS.contains(&found[at].get(1)) && !found[at].get::<_, bool>(2);
+        let number = table
+            .order
+            .as_ref()
+            .map(find)
+            .transpose()?
+            .filter(|at| counts(*at));
         let number_header = number.and_then(|at| {
             let header = table.headers.iter().find(|header| {
-                let column = if let Header::Column(_, column) = header { Some(column) } else { None };
+                let column = if let Header::Column(_, column) = header {
+                    Some(column)
+                } else {
+                    None
+                };
                 column.is_some_and(|column| find(column).is_ok_and(|found| found == at))
             });
             header.map(|header| header.name().to_owned())
         });
-        let at = |column| wanted.iter().position(|at| *at == column).unwrap_or_default();
+        let at = |column| {
+            wanted
+                .iter()
+                .position(|at| *at == column)
+                .unwrap_or_default()
+        };
         let id_at = at(id);
         let key_at = at(key);
-        let column = |at: &usize| Column { name: found[*at].get(0), type_oid: found[*at].get(1) };
+        let column = |at: &usize| Column {
+            name: found[*at].get(0),
+            type_oid: found[*at].get(1),
+        };
         Ok(StoredTable {
             topic: table.topic.clone(),
             owner_column: None,
@@ -180,7 +218,11 @@ impl StoredTable {
     /// progress of a scan.
     #[must_use]
     pub(crate) fn keyless(self) -> Self {
-        StoredTable { key: self.id.clone(), key_at: self.id_at, ..self }
+        StoredTable {
+            key: self.id.clone(),
+            key_at: self.id_at,
+            ..self
+        }
     }
 
     /// Appends `value` to every row, as an unnamed column.
@@ -190,8 +232,14 @@ impl StoredTable {
 
     /// Returns a query for the rows that match `condition`, grouped by key and in event order.
     pub(crate) fn select(&self, condition: &str) -> String {
-        let columns = self.columns.iter().map(|c| text(&format!("r.{}", escape_identifier(&c.name))));
-        self.in_order(&columns.collect::<Vec<_>>().join(", "), &self.without_unconvertible(condition))
+        let columns = self
+            .columns
+            .iter()
+            .map(|c| text(&format!("r.{}", escape_identifier(&c.name))));
+        self.in_order(
+            &columns.collect::<Vec<_>>().join(", "),
+            &self.without_unconvertible(condition),
+        )
     }
 
     /// Extends `condition` so that it excludes the rows that the server cannot convert to UTF-8.
@@ -199,9 +247,20 @@ impl StoredTable {
         if self.unconvertible.is_empty() {
             return condition.to_owned();
         }
-        let hex = |id: &Vec<u8>| id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        let ids: Vec<String> = self.unconvertible.iter().map(|id| format!("'{}'", hex(id))).collect();
-        let stored = format!("encode(convert_to(format('%s', {}), getdatabaseencoding()), 'hex')", self.id);
+        let hex = |id: &Vec<u8>| {
+            id.iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>()
+        };
+        let ids: Vec<String> = self
+            .unconvertible
+            .iter()
+            .map(|id| format!("'{}'", hex(id)))
+            .collect();
+        let stored = format!(
+            "encode(convert_to(format('%s', {}), getdatabaseencoding()), 'hex')",
+            self.id
+        );
         format!("{condition} AND {stored} NOT IN ({})", ids.join(", "))
     }
 
@@ -209,9 +268,17 @@ impl StoredTable {
     /// event order.
     pub(crate) fn in_order(&self, columns: &str, condition: &str) -> String {
         // The id makes the order deterministic if two events have the same order value.
-        let order: Vec<&str> =
-            [&self.key].into_iter().chain(&self.order).chain([&self.id]).map(String::as_str).collect();
-        format!("SELECT {columns} FROM {} WHERE {condition} ORDER BY {}", self.from, order.join(", "))
+        let order: Vec<&str> = [&self.key]
+            .into_iter()
+            .chain(&self.order)
+            .chain([&self.id])
+            .map(String::as_str)
+            .collect();
+        format!(
+            "SELECT {columns} FROM {} WHERE {condition} ORDER BY {}",
+            self.from,
+            order.join(", ")
+        )
     }
 
     /// Returns a checksum of the rows' ids. It is independent of row order and server, so it shows
@@ -221,13 +288,21 @@ impl StoredTable {
             "SELECT count(*) || '/' || coalesce(sum(hashtextextended(format('%s', {}), 0)), 0) FROM {}",
             self.id, self.from
         );
-        Ok(client.query_one(&sql, &[]).await.map_err(unreadable)?.get(0))
+        Ok(client
+            .query_one(&sql, &[])
+            .await
+            .map_err(unreadable)?
+            .get(0))
     }
 
     /// Returns a SQL condition, valid in this transaction, for the rows that an earlier checksum
     /// covered; all other rows were written later. Returns `None` if some covered rows were
     /// deleted, or were updated after newer rows were written.
-    pub(crate) async fn checksum_condition(&self, transaction: &Transaction<'_>, sum: &str) -> Result<Option<String>> {
+    pub(crate) async fn checksum_condition(
+        &self,
+        transaction: &Transaction<'_>,
+        sum: &str,
+    ) -> Result<Option<String>> {
         if sum == "0/0" {
             return Ok(Some("false".to_owned()));
         }
@@ -242,7 +317,10 @@ impl StoredTable {
              WHERE sum = $1",
             self.id, self.from
         );
-        let found = transaction.query_opt(&sql, &[&sum]).await.map_err(unreadable)?;
+        let found = transaction
+            .query_opt(&sql, &[&sum])
+            .await
+            .map_err(unreadable)?;
         Ok(found.map(|row| format!("age(r.xmin) >= {}", row.get::<_, i32>(0))))
     }
 
@@ -255,7 +333,11 @@ impl StoredTable {
     /// `first`, followed by the id.
     pub(crate) fn identity_of<'a>(&self, row: &'a Row, first: usize) -> Option<EventIdentity<'a>> {
         let key = row.get::<_, Option<&[u8]>>(first).unwrap_or_default();
-        Some(EventIdentity { table: self.oid, key, id: row.get::<_, Option<&[u8]>>(first + 1)? })
+        Some(EventIdentity {
+            table: self.oid,
+            key,
+            id: row.get::<_, Option<&[u8]>>(first + 1)?,
+        })
     }
 
     pub(crate) fn id_of<'a>(&self, row: &'a Row) -> Option<&'a [u8]> {
@@ -270,14 +352,24 @@ impl StoredTable {
     /// row.
     pub(crate) fn relation(&self) -> Relation {
         let mut columns = self.columns.clone();
-        columns.extend(self.extra_value.iter().map(|_| Column { name: String::new(), type_oid: 0 }));
-        Relation { oid: self.oid, schema: self.schema.clone(), name: self.table.clone(), columns }
+        columns.extend(self.extra_value.iter().map(|_| Column {
+            name: String::new(),
+            type_oid: 0,
+        }));
+        Relation {
+            oid: self.oid,
+            schema: self.schema.clone(),
+            name: self.table.clone(),
+            columns,
+        }
     }
 
     /// Returns the values of a row, in the column order of [`StoredTable::relation`].
     pub(crate) fn values<'a>(&'a self, row: &'a Row) -> Vec<Option<&'a [u8]>> {
         let columns = (0..self.columns.len()).map(|at| row.get(at));
-        columns.chain(self.extra_value.iter().map(|mark| Some(mark.as_bytes()))).collect()
+        columns
+            .chain(self.extra_value.iter().map(|mark| Some(mark.as_bytes())))
+            .collect()
     }
 
     pub(crate) fn insert(&self, row: &Row, out: &mut Vec<u8>) {
@@ -303,8 +395,14 @@ mod tests {
             schema: "public".into(),
             table: "o".into(),
             columns: vec![
-                Column { name: "id".into(), type_oid: 2950 },
-                Column { name: "k".into(), type_oid: 20 },
+                Column {
+                    name: "id".into(),
+                    type_oid: 2950,
+                },
+                Column {
+                    name: "k".into(),
+                    type_oid: 20,
+                },
             ],
             id_at: 0,
             key_at: 1,
@@ -320,14 +418,24 @@ mod tests {
     #[test]
     fn the_relation_matches_what_pgoutput_would_send() {
         let relation = stored(Some("5")).relation();
-        assert_eq!((relation.oid, &*relation.schema, &*relation.name), (7, "public", "o"));
-        let columns: Vec<_> = relation.columns.iter().map(|c| (&*c.name, c.type_oid)).collect();
+        assert_eq!(
+            (relation.oid, &*relation.schema, &*relation.name),
+            (7, "public", "o")
+        );
+        let columns: Vec<_> = relation
+            .columns
+            .iter()
+            .map(|c| (&*c.name, c.type_oid))
+            .collect();
         assert_eq!(columns, [("id", 2950), ("k", 20), ("", 0)]);
     }
 
     #[test]
     fn rows_are_sorted_by_key_then_order_column_then_id() {
         let sql = stored(None).select("true");
-        assert!(sql.ends_with(r#"FROM "public"."o" r WHERE true ORDER BY r."k", r."n", r."id""#), "{sql}");
+        assert!(
+            sql.ends_with(r#"FROM "public"."o" r WHERE true ORDER BY r."k", r."n", r."id""#),
+            "{sql}"
+        );
     }
 }

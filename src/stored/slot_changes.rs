@@ -61,23 +61,47 @@ async fn decoded_events(
 ) -> Result<u64> {
     let slot = &config.postgres.slot;
     let publication = &config.postgres.publication;
-    let failed = |e| sql_error(&format!("could not peek at the changes in replication slot {slot}"), e);
+    let failed = |e| {
+        sql_error(
+            &format!("could not peek at the changes in replication slot {slot}"),
+            e,
+        )
+    };
     // An asynchronous commit is visible before it can be decoded. A synchronous commit flushes it
     // to the WAL on disk.
     schema::flush_wal(client).await.map_err(failed)?;
     let transaction = client.transaction().await.map_err(failed)?;
     disable_timeouts(&transaction).await?;
-    transaction.batch_execute(AS_STORED_SQL).await.map_err(failed)?;
+    transaction
+        .batch_execute(AS_STORED_SQL)
+        .await
+        .map_err(failed)?;
     let peek = "SELECT data FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL,
                   'proto_version', '1', 'publication_names', quote_ident($2))";
-    let portal = transaction.bind(peek, &[slot, publication]).await.map_err(failed)?;
-    let tables = config.tables.iter().filter_map(|table| Some((publication_definition.table(&table.name())?.oid, &table.id)));
-    let mut inserts = InsertDecoder { tables: tables.collect(), ids: BTreeMap::new(), is_in_range: false, from };
+    let portal = transaction
+        .bind(peek, &[slot, publication])
+        .await
+        .map_err(failed)?;
+    let tables = config
+        .tables
+        .iter()
+        .filter_map(|table| Some((publication_definition.table(&table.name())?.oid, &table.id)));
+    let mut inserts = InsertDecoder {
+        tables: tables.collect(),
+        ids: BTreeMap::new(),
+        is_in_range: false,
+        from,
+    };
     let mut all = 0;
     loop {
-        let rows = transaction.query_portal(&portal, FETCH_SIZE).await.map_err(failed)?;
+        let rows = transaction
+            .query_portal(&portal, FETCH_SIZE)
+            .await
+            .map_err(failed)?;
         let is_last = rows.len() < FETCH_SIZE.unsigned_abs() as usize;
-        let events = rows.iter().filter_map(|row| inserts.message(row.get(0)).transpose());
+        let events = rows
+            .iter()
+            .filter_map(|row| inserts.message(row.get(0)).transpose());
         let events = events.collect::<Result<Vec<PendingEventId>>>()?;
         all += events.len() as u64;
         take(events).await?;
@@ -99,18 +123,28 @@ struct InsertDecoder<'a> {
 
 impl InsertDecoder<'_> {
     fn message(&mut self, bytes: &[u8]) -> Result<Option<PendingEventId>> {
-        let unreadable = |e| Error::transient("could not decode a pgoutput message from the replication slot").with_source(e);
+        let unreadable = |e| {
+            Error::transient("could not decode a pgoutput message from the replication slot")
+                .with_source(e)
+        };
         match pgoutput::decode(bytes).map_err(unreadable)? {
             Message::Begin(begin) => self.is_in_range = begin.commit_lsn >= self.from,
             Message::Relation(relation) => {
                 let names = self.tables.get(&relation.oid).map_or(&[][..], |id| &id.0);
-                let place = |name: &String| relation.columns.iter().position(|column| column.name == *name);
+                let place = |name: &String| {
+                    relation
+                        .columns
+                        .iter()
+                        .position(|column| column.name == *name)
+                };
                 if let Some(at) = names.iter().find_map(place) {
                     self.ids.insert(relation.oid, at);
                 }
             }
             Message::Insert { relation, new } if self.is_in_range => {
-                let Some(&at) = self.ids.get(&relation) else { return Ok(None) };
+                let Some(&at) = self.ids.get(&relation) else {
+                    return Ok(None);
+                };
                 let id = match new.values().nth(at) {
                     Some(Value::Text(id)) => String::from_utf8_lossy(id).into_owned(),
                     _ => String::new(),
@@ -132,9 +166,17 @@ pub(crate) async fn store_pending_ids(
     publication_definition: &Descriptor,
     from: Lsn,
 ) -> Result<()> {
-    let failed = |e| sql_error("could not store the ids of the replication slot's pending events in a temporary table", e);
+    let failed = |e| {
+        sql_error(
+            "could not store the ids of the replication slot's pending events in a temporary table",
+            e,
+        )
+    };
     disable_timeouts(transaction).await?;
-    transaction.batch_execute(CREATE_ID_TABLES).await.map_err(failed)?;
+    transaction
+        .batch_execute(CREATE_ID_TABLES)
+        .await
+        .map_err(failed)?;
     fill(transaction, reader, config, publication_definition, from).await
 }
 
@@ -145,13 +187,28 @@ async fn fill(
     publication_definition: &Descriptor,
     from: Lsn,
 ) -> Result<()> {
-    let failed = |e| sql_error("could not store the ids of the replication slot's pending events in a temporary table", e);
+    let failed = |e| {
+        sql_error(
+            "could not store the ids of the replication slot's pending events in a temporary table",
+            e,
+        )
+    };
     let add = "INSERT INTO pg_temp.coming SELECT * FROM unnest($1::oid[], $2::text[])";
     let add = transaction.prepare(add).await.map_err(failed)?;
-    decoded_events(reader, config, publication_definition, from, async |coming| {
-        let (tables, ids): (Vec<u32>, Vec<String>) = coming.into_iter().unzip();
-        transaction.execute(&add, &[&tables, &ids]).await.map_err(failed).map(drop)
-    })
+    decoded_events(
+        reader,
+        config,
+        publication_definition,
+        from,
+        async |coming| {
+            let (tables, ids): (Vec<u32>, Vec<String>) = coming.into_iter().unzip();
+            transaction
+                .execute(&add, &[&tables, &ids])
+                .await
+                .map_err(failed)
+                .map(drop)
+        },
+    )
     .await
     .map(drop)
 }
@@ -170,21 +227,33 @@ pub(crate) async fn record_not_streamed(
     proof: Option<&DeliveryProof>,
 ) -> Result<u64> {
     let slot = &config.postgres.slot;
-    let failed = |e| sql_error("could not record which rows the replication slot will not stream", e);
+    let failed = |e| {
+        sql_error(
+            "could not record which rows the replication slot will not stream",
+            e,
+        )
+    };
     disable_timeouts(transaction).await?;
-    transaction.batch_execute(CREATE_ID_TABLES).await.map_err(failed)?;
+    transaction
+        .batch_execute(CREATE_ID_TABLES)
+        .await
+        .map_err(failed)?;
     let mut stored = 0;
     let filters = RowFilters::read(transaction, &[&config.postgres.publication]).await?;
     for table in &config.tables {
         for heap in Heap::of(transaction, table, publication_definition).await? {
             let (condition, parameters): (String, Vec<&(dyn ToSql + Sync)>) = match proof {
-                Some(proof) if proof.covers(&heap, publication_definition) => {
-                    (format!("NOT {}", proof.proven(&heap)), proof.parameters(&heap).to_vec())
-                }
+                Some(proof) if proof.covers(&heap, publication_definition) => (
+                    format!("NOT {}", proof.proven(&heap)),
+                    proof.parameters(&heap).to_vec(),
+                ),
                 _ => ("true".to_owned(), Vec::new()),
             };
             // Poller-owned rows are not the worker's to publish.
-            let stream_owned = heap.owner_column.as_ref().map_or("true".to_owned(), OwnerColumn::is_stream_owned);
+            let stream_owned = heap
+                .owner_column
+                .as_ref()
+                .map_or("true".to_owned(), OwnerColumn::is_stream_owned);
             let insert = format!(
                 "INSERT INTO pg_temp.stored
                  SELECT {}, r.{id}::text FROM ONLY {} r WHERE r.{id} IS NOT NULL AND {stream_owned} AND {} AND {condition}",
@@ -193,7 +262,10 @@ pub(crate) async fn record_not_streamed(
                 filters.condition(heap.root),
                 id = heap.id,
             );
-            stored += transaction.execute(&insert, &parameters).await.map_err(failed)?;
+            stored += transaction
+                .execute(&insert, &parameters)
+                .await
+                .map_err(failed)?;
         }
     }
     // Read the slot only after the rows, so that it includes every commit that the scan of the rows
@@ -201,9 +273,13 @@ pub(crate) async fn record_not_streamed(
     if let Some(from) = from.filter(|_| stored > 0) {
         fill(transaction, reader, config, publication_definition, from).await?;
     }
-    not_streamed::delete(transaction, slot, "pg_temp.coming").await.map_err(failed)?;
+    not_streamed::delete(transaction, slot, "pg_temp.coming")
+        .await
+        .map_err(failed)?;
     let rest = "SELECT table_oid, event_id FROM pg_temp.stored s
                 WHERE NOT EXISTS (SELECT FROM pg_temp.coming c WHERE c.table_oid = s.table_oid AND c.event_id = s.event_id)
                 ORDER BY table_oid, event_id"; // inserting in index order is four times as fast
-    not_streamed::record(transaction, slot, rest).await.map_err(failed)
+    not_streamed::record(transaction, slot, rest)
+        .await
+        .map_err(failed)
 }

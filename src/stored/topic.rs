@@ -45,7 +45,8 @@ pub fn read_topic(
     start: ReadStart,
     take: impl FnMut(&BorrowedMessage<'_>),
 ) -> Result<bool> {
-    let read = TopicReader::new(kafka)?.read(&[(topic.to_owned(), start)].into(), take, |_, e| Err(e))?;
+    let read =
+        TopicReader::new(kafka)?.read(&[(topic.to_owned(), start)].into(), take, |_, e| Err(e))?;
     let missing = || Error::transient(format!("could not read topic {topic}: it does not exist"));
     Ok(read.get(topic).ok_or_else(missing)?.is_complete(false))
 }
@@ -76,7 +77,10 @@ impl TopicReader {
     pub(crate) fn new(kafka: &KafkaConfig) -> Result<Self> {
         // Records of aborted transactions do not count as delivered. The fetch wait is short
         // because later requests to the same broker queue behind a fetch at the end of a topic.
-        let settings = [("isolation.level", "read_committed"), ("fetch.wait.max.ms", "10")];
+        let settings = [
+            ("isolation.level", "read_committed"),
+            ("fetch.wait.max.ms", "10"),
+        ];
         kafka::consumer(kafka, &settings).map(TopicReader)
     }
 
@@ -93,7 +97,10 @@ impl TopicReader {
         mut on_error: impl FnMut(&str, Error) -> Result<()>,
     ) -> Result<BTreeMap<String, Vec<i64>>> {
         let topics: Vec<&String> = topics.into_iter().collect();
-        let mut ends: BTreeMap<_, _> = topics.iter().map(|topic| ((*topic).clone(), Vec::new())).collect();
+        let mut ends: BTreeMap<_, _> = topics
+            .iter()
+            .map(|topic| ((*topic).clone(), Vec::new()))
+            .collect();
         let mut unreadable = Vec::new();
         let request = |batch: &[Partitioned<'_>]| {
             let names = batch.iter().map(|(topic, _)| (*topic).to_owned());
@@ -116,20 +123,37 @@ impl TopicReader {
         mut request: impl FnMut(&[Partitioned<'_>]) -> Result<()>,
         mut on_error: impl FnMut(&str, Error) -> Result<()>,
     ) -> Result<()> {
-        let listed = if topics.len() > LIST_ALL_ABOVE { self.topics()? } else { BTreeMap::new() };
+        let listed = if topics.len() > LIST_ALL_ABOVE {
+            self.topics()?
+        } else {
+            BTreeMap::new()
+        };
         let mut attempt = |batch: &[&String]| {
             let mut existing = Vec::new();
             for topic in batch {
                 // The list also omits the topics that this user may not describe.
-                let listed = listed.get(*topic).copied().filter(|partitions| *partitions > 0);
-                let partitions = if listed.is_some() { listed } else { self.partitions(topic)? };
+                let listed = listed
+                    .get(*topic)
+                    .copied()
+                    .filter(|partitions| *partitions > 0);
+                let partitions = if listed.is_some() {
+                    listed
+                } else {
+                    self.partitions(topic)?
+                };
                 existing.extend(partitions.map(|partitions| (topic.as_str(), partitions)));
             }
-            if existing.is_empty() { Ok(()) } else { request(&existing) }
+            if existing.is_empty() {
+                Ok(())
+            } else {
+                request(&existing)
+            }
         };
         for batch in topics.chunks(BATCH_TOPICS) {
             if batch.len() == 1 || attempt(batch).is_err() {
-                batch.iter().try_for_each(|topic| attempt(&[topic]).or_else(|e| on_error(topic, e)))?;
+                batch
+                    .iter()
+                    .try_for_each(|topic| attempt(&[topic]).or_else(|e| on_error(topic, e)))?;
             }
         }
         Ok(())
@@ -137,48 +161,77 @@ impl TopicReader {
 
     /// Resolves a timestamp in each partition, with one request per broker; -1 if no record is that new. ListOffsets takes the
     /// values of `Offset::Beginning` and `Offset::End`, -2 and -1, as timestamps too.
-    fn offsets(&self, batch: &[Partitioned<'_>], time: impl Fn(&str) -> Offset) -> Result<Vec<Vec<i64>>> {
+    fn offsets(
+        &self,
+        batch: &[Partitioned<'_>],
+        time: impl Fn(&str) -> Offset,
+    ) -> Result<Vec<Vec<i64>>> {
         let failed = |e| failed(batch[0].0, e);
         let mut wanted = TopicPartitionList::new();
         for &(topic, partitions) in batch {
             for partition in 0..partitions {
-                wanted.add_partition(topic, partition).set_offset(time(topic)).map_err(failed)?;
+                wanted
+                    .add_partition(topic, partition)
+                    .set_offset(time(topic))
+                    .map_err(failed)?;
             }
         }
-        let found = self.0.offsets_for_times(wanted, REQUEST_TIMEOUT).map_err(failed)?;
+        let found = self
+            .0
+            .offsets_for_times(wanted, REQUEST_TIMEOUT)
+            .map_err(failed)?;
         let offset = |topic: &str, partition| {
             let element = found.find_partition(topic, partition);
-            element.iter().try_for_each(|element| element.error()).map_err(failed)?;
+            element
+                .iter()
+                .try_for_each(|element| element.error())
+                .map_err(failed)?;
             match (element.map(|element| element.offset()), time(topic)) {
                 (Some(Offset::Offset(offset)), _) => Ok(offset),
                 (Some(Offset::End), Offset::Offset(_)) => Ok(-1),
-                _ => Err(Error::transient(format!("could not read topic {topic}: the broker returned no offset"))),
+                _ => Err(Error::transient(format!(
+                    "could not read topic {topic}: the broker returned no offset"
+                ))),
             }
         };
-        batch.iter().map(|&(topic, partitions)| (0..partitions).map(|n| offset(topic, n)).collect()).collect()
+        batch
+            .iter()
+            .map(|&(topic, partitions)| (0..partitions).map(|n| offset(topic, n)).collect())
+            .collect()
     }
 
     /// Returns the number of partitions of all topics that this user may describe.
     pub(crate) fn topics(&self) -> Result<BTreeMap<String, i32>> {
         let metadata = self.0.fetch_metadata(None, REQUEST_TIMEOUT);
-        let metadata = metadata.map_err(|e| Error::transient("could not list the Kafka topics").with_source(e))?;
+        let metadata = metadata
+            .map_err(|e| Error::transient("could not list the Kafka topics").with_source(e))?;
         let topics = metadata.topics().iter();
         Ok(topics
-            .map(|topic| (topic.name().to_owned(), topic.partitions().len().try_into().unwrap_or(0)))
+            .map(|topic| {
+                (
+                    topic.name().to_owned(),
+                    topic.partitions().len().try_into().unwrap_or(0),
+                )
+            })
             .collect())
     }
 
     /// Returns the number of partitions of a topic, or `None` if it does not exist.
     pub(crate) fn partitions(&self, topic: &str) -> Result<Option<i32>> {
-        let metadata = self.0.fetch_metadata(Some(topic), REQUEST_TIMEOUT).map_err(|e| failed(topic, e))?;
+        let metadata = self
+            .0
+            .fetch_metadata(Some(topic), REQUEST_TIMEOUT)
+            .map_err(|e| failed(topic, e))?;
         let found = metadata.topics().iter().find(|found| found.name() == topic);
-        let error = found.and_then(|found| found.error()).map(RDKafkaErrorCode::from);
+        let error = found
+            .and_then(|found| found.error())
+            .map(RDKafkaErrorCode::from);
         match found.map_or(0, |found| found.partitions().len()) {
             _ if error == Some(RDKafkaErrorCode::UnknownTopicOrPartition) => Ok(None),
             partitions if partitions > 0 && error.is_none() => Ok(i32::try_from(partitions).ok()),
-            _ => {
-                Err(Error::transient(format!("could not read topic {topic}: Kafka returned no partitions for it")))
-            }
+            _ => Err(Error::transient(format!(
+                "could not read topic {topic}: Kafka returned no partitions for it"
+            ))),
         }
     }
 
@@ -199,7 +252,12 @@ impl TopicReader {
                 records += 1;
                 progress.update(records);
             })?;
-            read.extend(batch.iter().map(|(topic, _)| (*topic).to_owned()).zip(coverage));
+            read.extend(
+                batch
+                    .iter()
+                    .map(|(topic, _)| (*topic).to_owned())
+                    .zip(coverage),
+            );
             Ok(())
         };
         self.in_batches(&Vec::from_iter(topics.keys()), request, on_error)?;
@@ -215,7 +273,9 @@ impl TopicReader {
         let failed = |e| failed(batch[0].0, e);
         let firsts = self.offsets(batch, |topic| match starts[topic] {
             ReadStart::Time(since) => {
-                let since = since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+                let since = since
+                    .duration_since(SystemTime::UNIX_EPOCH)
+                    .unwrap_or_default();
                 Offset::Offset(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
             }
             ReadStart::Beginning | ReadStart::Last(_) => Offset::Beginning,
@@ -225,16 +285,25 @@ impl TopicReader {
         let mut assigned = Vec::new();
         for ((&(topic, _), firsts), ends) in batch.iter().zip(firsts).zip(&ends) {
             for (partition, (first, &end)) in (0..).zip(firsts.into_iter().zip(ends)) {
-                let first = if let ReadStart::Last(last) = starts[topic] { first.max(end - last) } else { first };
+                let first = if let ReadStart::Last(last) = starts[topic] {
+                    first.max(end - last)
+                } else {
+                    first
+                };
                 if (0..end).contains(&first) {
-                    from.add_partition(topic, partition).set_offset(Offset::Offset(first)).map_err(failed)?;
+                    from.add_partition(topic, partition)
+                        .set_offset(Offset::Offset(first))
+                        .map_err(failed)?;
                     assigned.push((topic, partition, end));
                 }
             }
         }
         let mut counts: BTreeMap<&str, i64> = batch.iter().map(|(topic, _)| (*topic, 0)).collect();
         let all = self.0.read(&from, IDLE_TIMEOUT, |message| {
-            counts.get_mut(message.topic()).into_iter().for_each(|count| *count += 1);
+            counts
+                .get_mut(message.topic())
+                .into_iter()
+                .for_each(|count| *count += 1);
             take(message);
             ControlFlow::Continue(())
         });
@@ -242,17 +311,31 @@ impl TopicReader {
         if batch.len() > 1 {
             // A partition that grows reports its end again, which can pass for the end of another topic's partition.
             let positions = self.0.position().map_err(failed)?;
-            let position = |topic, partition| positions.find_partition(topic, partition)?.offset().to_raw();
-            if assigned.iter().any(|&(topic, partition, end)| position(topic, partition) < Some(end)) {
-                return Err(Error::transient("a topic partition was not read to its end offset"));
+            let position = |topic, partition| {
+                positions
+                    .find_partition(topic, partition)?
+                    .offset()
+                    .to_raw()
+            };
+            if assigned
+                .iter()
+                .any(|&(topic, partition, end)| position(topic, partition) < Some(end))
+            {
+                return Err(Error::transient(
+                    "a topic partition was not read to its end offset",
+                ));
             }
         }
         // Retention deletes records at the beginning, also while they are being read; compaction deletes them anywhere.
         let firsts = self.offsets(batch, |_| Offset::Beginning)?;
-        let coverage = batch.iter().zip(firsts).zip(ends).map(|(((topic, _), firsts), ends)| Coverage {
-            is_trimmed: firsts.iter().any(|first| *first > 0),
-            is_dense: counts[topic] >= ends.iter().sum(),
-        });
+        let coverage = batch
+            .iter()
+            .zip(firsts)
+            .zip(ends)
+            .map(|(((topic, _), firsts), ends)| Coverage {
+                is_trimmed: firsts.iter().any(|first| *first > 0),
+                is_dense: counts[topic] >= ends.iter().sum(),
+            });
         Ok(coverage.collect())
     }
 }
@@ -260,29 +343,41 @@ impl TopicReader {
 fn failed(topic: &str, e: KafkaError) -> Error {
     match e.rdkafka_error_code() {
         Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::usage(
-            Diagnostic::new(format!("this Kafka user is not authorized to read topic {topic}"))
-                .with_detail("the topic is read to find out which events were delivered")
-                .with_hint("grant the Read ACL on it"),
+            Diagnostic::new(format!(
+                "this Kafka user is not authorized to read topic {topic}"
+            ))
+            .with_detail("the topic is read to find out which events were delivered")
+            .with_hint("grant the Read ACL on it"),
         ),
-        Some(RDKafkaErrorCode::OperationTimedOut) => {
-            Error::transient(format!("could not read topic {topic}: Kafka does not answer"))
-        }
+        Some(RDKafkaErrorCode::OperationTimedOut) => Error::transient(format!(
+            "could not read topic {topic}: Kafka does not answer"
+        )),
         _ => Error::transient(format!("could not read topic {topic}")).with_source(e),
     }
 }
 
 /// Returns where and when a record was written. `has_column_timestamps`: its timestamp does not say when.
-pub(crate) fn origin<'a>(message: &'a BorrowedMessage<'_>, has_column_timestamps: bool) -> RecordOrigin<'a> {
+pub(crate) fn origin<'a>(
+    message: &'a BorrowedMessage<'_>,
+    has_column_timestamps: bool,
+) -> RecordOrigin<'a> {
     RecordOrigin {
         topic: message.topic(),
         partition: message.partition(),
         offset: message.offset(),
-        timestamp_ms: message.timestamp().to_millis().filter(|_| !has_column_timestamps),
+        timestamp_ms: message
+            .timestamp()
+            .to_millis()
+            .filter(|_| !has_column_timestamps),
     }
 }
 
 /// Returns the value of a record's header.
 pub(crate) fn header<'a>(message: &'a BorrowedMessage<'_>, name: &str) -> Option<&'a [u8]> {
     use rdkafka::message::Headers as _;
-    message.headers()?.iter().find(|header| header.key == name)?.value
+    message
+        .headers()?
+        .iter()
+        .find(|header| header.key == name)?
+        .value
 }

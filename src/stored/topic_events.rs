@@ -38,7 +38,11 @@ pub(crate) struct EventIdentity<'a> {
 
 impl EventIdentity<'_> {
     fn digest(&self) -> Digest {
-        digest([Some(&self.table.to_be_bytes()[..]), Some(self.key), Some(self.id)])
+        digest([
+            Some(&self.table.to_be_bytes()[..]),
+            Some(self.key),
+            Some(self.id),
+        ])
     }
 }
 
@@ -67,12 +71,20 @@ pub(crate) struct DeliveryTracker {
 
 impl DeliveryTracker {
     pub(crate) fn new(forks: &[Fork]) -> Self {
-        DeliveryTracker { forks: forks.to_vec(), ..DeliveryTracker::default() }
+        DeliveryTracker {
+            forks: forks.to_vec(),
+            ..DeliveryTracker::default()
+        }
     }
 
     /// Adds an event to search the topics for. `fingerprint` identifies its record, and is `None`
     /// if it cannot be computed.
-    pub(crate) fn add(&mut self, event: EventIdentity<'_>, fingerprint: Option<Digest>, origin: RowOrigin) {
+    pub(crate) fn add(
+        &mut self,
+        event: EventIdentity<'_>,
+        fingerprint: Option<Digest>,
+        origin: RowOrigin,
+    ) {
         let event = event.digest();
         self.rows.entry(event).or_insert(DeliveryState::Missing);
         let Some(label) = fingerprint else { return };
@@ -95,7 +107,12 @@ impl DeliveryTracker {
     /// Registers a row that is not searched for. A tracked event with the same fingerprint becomes
     /// ambiguous.
     pub(crate) fn add_untracked(&mut self, event: EventIdentity<'_>, fingerprint: Digest) {
-        if let Some(other) = self.fingerprints.get(&fingerprint).copied().filter(|other| *other != event.digest()) {
+        if let Some(other) = self
+            .fingerprints
+            .get(&fingerprint)
+            .copied()
+            .filter(|other| *other != event.digest())
+        {
             self.mark_ambiguous(other);
         }
     }
@@ -108,10 +125,20 @@ impl DeliveryTracker {
 
     /// Records that a topic holds a record with this fingerprint.
     pub(crate) fn record_found(&mut self, fingerprint: Digest, record: RecordOrigin<'_>) {
-        let state = self.fingerprints.get(&fingerprint).and_then(|event| self.rows.get_mut(event));
+        let state = self
+            .fingerprints
+            .get(&fingerprint)
+            .and_then(|event| self.rows.get_mut(event));
         if let Some(state @ (DeliveryState::Missing | DeliveryState::Unproven)) = state {
-            let is_proof = self.origins.get(&fingerprint).is_none_or(|row| proves(&self.forks, *row, record));
-            *state = if is_proof { DeliveryState::Delivered } else { DeliveryState::Unproven };
+            let is_proof = self
+                .origins
+                .get(&fingerprint)
+                .is_none_or(|row| proves(&self.forks, *row, record));
+            *state = if is_proof {
+                DeliveryState::Delivered
+            } else {
+                DeliveryState::Unproven
+            };
         }
     }
 
@@ -129,16 +156,25 @@ impl DeliveryTracker {
     }
 
     pub(crate) fn count(&self, delivered: bool) -> u64 {
-        self.rows.values().filter(|state| (**state == DeliveryState::Delivered) == delivered).count() as u64
+        self.rows
+            .values()
+            .filter(|state| (**state == DeliveryState::Delivered) == delivered)
+            .count() as u64
     }
 
     /// Returns the number of events whose only matching records might be from a lost history.
     pub(crate) fn unproven(&self) -> u64 {
-        self.rows.values().filter(|state| **state == DeliveryState::Unproven).count() as u64
+        self.rows
+            .values()
+            .filter(|state| **state == DeliveryState::Unproven)
+            .count() as u64
     }
 
     pub(crate) fn ambiguous(&self) -> u64 {
-        self.rows.values().filter(|state| **state == DeliveryState::Ambiguous).count() as u64
+        self.rows
+            .values()
+            .filter(|state| **state == DeliveryState::Ambiguous)
+            .count() as u64
     }
 }
 
@@ -146,12 +182,23 @@ impl DeliveryTracker {
 mod tests {
     use super::*;
 
-    const ROW: RowOrigin = RowOrigin { xid: 1, has_random_id: false };
-    const RECORD: RecordOrigin<'static> =
-        RecordOrigin { topic: "t", partition: 0, offset: 0, timestamp_ms: None };
+    const ROW: RowOrigin = RowOrigin {
+        xid: 1,
+        has_random_id: false,
+    };
+    const RECORD: RecordOrigin<'static> = RecordOrigin {
+        topic: "t",
+        partition: 0,
+        offset: 0,
+        timestamp_ms: None,
+    };
 
     fn event(table: u32, id: &str) -> EventIdentity<'_> {
-        EventIdentity { table, key: b"k", id: id.as_bytes() }
+        EventIdentity {
+            table,
+            key: b"k",
+            id: id.as_bytes(),
+        }
     }
 
     fn fingerprint_of(topic: &str, id: &str) -> Digest {
@@ -170,8 +217,15 @@ mod tests {
         events.record_found(fingerprint_of("t", "other"), RECORD);
         events.add(event(1, "a"), Some(fingerprint_of("t", "a")), ROW);
         assert!(events.is_delivered(event(1, "a")));
-        assert!(["b", "c", "x"].iter().all(|id| !events.is_delivered(event(1, id))));
-        assert_eq!((events.count(true), events.count(false), events.ambiguous()), (1, 2, 0));
+        assert!(
+            ["b", "c", "x"]
+                .iter()
+                .all(|id| !events.is_delivered(event(1, id)))
+        );
+        assert_eq!(
+            (events.count(true), events.count(false), events.ambiguous()),
+            (1, 2, 0)
+        );
         events.published(event(1, "c"));
         assert!(events.is_delivered(event(1, "c")));
     }
@@ -185,7 +239,9 @@ mod tests {
         events.add_untracked(event(1, "b"), fingerprint_of("t", "b"));
         events.add(event(1, "c"), Some(fingerprint_of("t", "c")), ROW);
         events.add_untracked(event(2, "c"), fingerprint_of("t", "c"));
-        ["a", "b", "c"].iter().for_each(|id| events.record_found(fingerprint_of("t", id), RECORD));
+        ["a", "b", "c"]
+            .iter()
+            .for_each(|id| events.record_found(fingerprint_of("t", id), RECORD));
         assert!(events.is_delivered(event(1, "b")));
         assert_eq!((events.count(true), events.ambiguous()), (1, 3));
     }

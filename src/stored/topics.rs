@@ -19,10 +19,17 @@ const SAMPLE_ROWS: u32 = 100_000;
 
 /// Returns the topics that a sample of the stored rows is routed to, except those that the
 /// configuration names. Rows without a valid topic are ignored.
-pub(crate) async fn topics_of_rows(client: &impl GenericClient, config: &Config) -> Result<BTreeSet<String>> {
+pub(crate) async fn topics_of_rows(
+    client: &impl GenericClient,
+    config: &Config,
+) -> Result<BTreeSet<String>> {
     let named = config.topics();
     let mut topics = BTreeSet::new();
-    for table in config.tables.iter().filter(|table| table.topic.fixed().is_none()) {
+    for table in config
+        .tables
+        .iter()
+        .filter(|table| table.topic.fixed().is_none())
+    {
         topics.extend(topics_of(client, table).await?);
     }
     topics.retain(|topic| !named.contains(topic));
@@ -37,7 +44,11 @@ pub(crate) fn topic_columns(table: &TableConfig) -> String {
 }
 
 async fn topics_of(client: &impl GenericClient, table: &TableConfig) -> Result<BTreeSet<String>> {
-    let from = format!("(SELECT {} FROM {} LIMIT {SAMPLE_ROWS}) r", topic_columns(table), qualified(table));
+    let from = format!(
+        "(SELECT {} FROM {} LIMIT {SAMPLE_ROWS}) r",
+        topic_columns(table),
+        qualified(table)
+    );
     let mut topics = BTreeSet::new();
     for_each_topic(client, &table.topic, &from, "true", |topic| {
         topics.insert(topic);
@@ -75,9 +86,14 @@ async fn for_each_topic(
     condition: &str,
     mut take: impl FnMut(String) -> Result<()>,
 ) -> Result<()> {
-    let columns: Vec<String> =
-        topic.columns().map(|column| text(&format!("r.{}", escape_identifier(column)))).collect();
-    let sql = format!("SELECT DISTINCT {} FROM {from} WHERE {condition}", columns.join(", "));
+    let columns: Vec<String> = topic
+        .columns()
+        .map(|column| text(&format!("r.{}", escape_identifier(column))))
+        .collect();
+    let sql = format!(
+        "SELECT DISTINCT {} FROM {from} WHERE {condition}",
+        columns.join(", ")
+    );
     let none: [&(dyn ToSql + Sync); 0] = [];
     let mut rows = pin!(client.query_raw(&sql, none).await.map_err(unreadable)?);
     while let Some(row) = rows.try_next().await.map_err(unreadable)? {
@@ -99,7 +115,10 @@ pub(crate) fn check_topic_count(config: &Config, topics: &BTreeSet<String>) -> R
     if others <= config.kafka.topics_max {
         return Ok(());
     }
-    Err(Error::refusal(Refusal::Kafka, too_many_topics(config, others)))
+    Err(Error::refusal(
+        Refusal::Kafka,
+        too_many_topics(config, others),
+    ))
 }
 
 /// Returns the error message for stored rows whose topics exceed `kafka.topics_max`.

@@ -14,7 +14,7 @@ use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres;
 use crate::postgres::encoding::{AS_STORED_SQL, Utf8Converter};
-use crate::stored::reading::{next, text, unreadable, disable_timeouts};
+use crate::stored::reading::{disable_timeouts, next, text, unreadable};
 use crate::stored::rows::StoredTable;
 
 /// An event that is unpublishable because one of its columns cannot be converted to UTF-8.
@@ -28,7 +28,9 @@ pub(crate) struct UnconvertibleEvent {
 
 impl UnconvertibleEvent {
     pub(crate) fn refusal(&self, table: &str) -> Error {
-        let UnconvertibleEvent { id, key, column, .. } = self;
+        let UnconvertibleEvent {
+            id, key, column, ..
+        } = self;
         let text = format!(
             "event {} of table {} (key {}) cannot be published: column {column:?} contains bytes that cannot be converted to UTF-8",
             quote::value(id),
@@ -52,21 +54,42 @@ impl StoredTable {
         let transaction = sql.client.transaction().await.map_err(unreadable)?;
         disable_timeouts(&transaction).await?;
         // The statement is UTF-8, so it has to be parsed while the server still converts what it receives.
-        let portal = transaction.bind(self.select(condition).as_str(), &[]).await.map_err(unreadable)?;
-        transaction.batch_execute(AS_STORED_SQL).await.map_err(unreadable)?;
-        postgres::use_walsender_search_path(&transaction, true).await.map_err(unreadable)?;
-        let mut rows = pin!(transaction.query_portal_raw(&portal, 0).await.map_err(unreadable)?);
+        let portal = transaction
+            .bind(self.select(condition).as_str(), &[])
+            .await
+            .map_err(unreadable)?;
+        transaction
+            .batch_execute(AS_STORED_SQL)
+            .await
+            .map_err(unreadable)?;
+        postgres::use_walsender_search_path(&transaction, true)
+            .await
+            .map_err(unreadable)?;
+        let mut rows = pin!(
+            transaction
+                .query_portal_raw(&portal, 0)
+                .await
+                .map_err(unreadable)?
+        );
         let mut events = Vec::new();
         while let Some(row) = next(&mut rows).await? {
             for (at, column) in self.columns.iter().enumerate() {
-                let Some(value) = row.get::<_, Option<&[u8]>>(at).filter(|value| !value.is_ascii()) else {
+                let Some(value) = row
+                    .get::<_, Option<&[u8]>>(at)
+                    .filter(|value| !value.is_ascii())
+                else {
                     continue;
                 };
                 if encoding.text(value).await?.is_none() {
                     let stored_id = self.id_of(&row).unwrap_or_default().to_vec();
                     let id = display_name(encoding, &stored_id).await?;
                     let key = display_name(encoding, self.key_of(&row).unwrap_or_default()).await?;
-                    events.push(UnconvertibleEvent { id, stored_id, key, column: column.name.clone() });
+                    events.push(UnconvertibleEvent {
+                        id,
+                        stored_id,
+                        key,
+                        column: column.name.clone(),
+                    });
                     break;
                 }
             }
@@ -101,5 +124,8 @@ impl StoredTable {
 
 /// Returns a stored key or id as the worker shows it, so that `skip` and `parked` name the same event.
 pub(crate) async fn display_name(encoding: &Utf8Converter, stored: &[u8]) -> Result<String> {
-    Ok(encoding.text(stored).await?.unwrap_or_else(|| display(&marked(stored)).into_owned()))
+    Ok(encoding
+        .text(stored)
+        .await?
+        .unwrap_or_else(|| display(&marked(stored)).into_owned()))
 }

@@ -11,9 +11,9 @@ use std::time::{Duration, SystemTime};
 use tokio_postgres::Client;
 
 use crate::core::Lsn;
-use crate::state::forks::CLOCK_SKEW;
 use crate::error::Result;
 use crate::ownership::OwnerColumn;
+use crate::state::forks::CLOCK_SKEW;
 use crate::state::watermark::Watermark;
 use crate::stored::rows::StoredTable;
 
@@ -41,24 +41,46 @@ impl PassedWatermark {
         // The watermark proves nothing about transactions that were open when it was taken. Before
         // the first of those began, none of their events or later ones can have been published.
         let taken_at = watermark.proves_all_until(client, slot).await?;
-        let since = taken_at.filter(|_| doubtful.is_empty()).map(|taken_at| taken_at - CLOCK_SKEW);
-        Ok(Some(PassedWatermark { watermark, since, reattached: doubtful }))
+        let since = taken_at
+            .filter(|_| doubtful.is_empty())
+            .map(|taken_at| taken_at - CLOCK_SKEW);
+        Ok(Some(PassedWatermark {
+            watermark,
+            since,
+            reattached: doubtful,
+        }))
     }
 }
 
 /// Returns the SQL condition for rows that had to be delivered and that no watermark covers. It
 /// excludes poller-owned rows and rows that the slot never had to stream. If `unstamped` is set,
 /// the pollers have stopped, so pending rows bypassed the cutover trigger and are included.
-pub(crate) fn unproven(table: &StoredTable, passed: Option<&PassedWatermark>, unstamped: bool) -> String {
-    let ours = table.owner_column.as_ref().map_or("true".to_owned(), OwnerColumn::is_stream_owned);
+pub(crate) fn unproven(
+    table: &StoredTable,
+    passed: Option<&PassedWatermark>,
+    unstamped: bool,
+) -> String {
+    let ours = table
+        .owner_column
+        .as_ref()
+        .map_or("true".to_owned(), OwnerColumn::is_stream_owned);
     let unproven = match passed {
         None => ours,
-        Some(PassedWatermark { watermark, reattached: doubtful, .. }) => {
-            let doubtful = doubtful.iter().map(|oid| format!(" OR r.tableoid = {oid}")).collect::<String>();
+        Some(PassedWatermark {
+            watermark,
+            reattached: doubtful,
+            ..
+        }) => {
+            let doubtful = doubtful
+                .iter()
+                .map(|oid| format!(" OR r.tableoid = {oid}"))
+                .collect::<String>();
             format!("{ours} AND (NOT ({}){doubtful})", watermark.covers("r"))
         }
     };
     let astray = table.owner_column.as_ref().filter(|_| unstamped);
-    let unstamped = astray.map_or(String::new(), |column| format!(" OR {}", column.is_pending()));
+    let unstamped = astray.map_or(String::new(), |column| {
+        format!(" OR {}", column.is_pending())
+    });
     format!("({unproven}{unstamped}) AND NOT {}", table.not_streamed)
 }

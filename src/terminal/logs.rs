@@ -13,7 +13,11 @@ use crate::core::quote;
 pub(crate) struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {
-    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'w>,
+        fields: R,
+    ) -> std::fmt::Result {
         let mut line = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut line), fields)?;
         writer.write_str(&with_config_file(&quote::visible(&line)))

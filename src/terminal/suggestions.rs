@@ -22,12 +22,16 @@ pub(crate) fn set_config_file(path: &Path) {
 
 /// Returns `text` with the configuration file, if one was set, in each suggested command.
 pub(crate) fn with_config_file(text: &str) -> Cow<'_, str> {
-    CONFIG_OPTION.get().map_or(text.into(), |option| insert(text, option).into())
+    CONFIG_OPTION
+        .get()
+        .map_or(text.into(), |option| insert(text, option).into())
 }
 
 /// Works like [`with_config_file`], for messages inside JSON strings.
 pub(crate) fn with_config_file_in_json(json: &str) -> Cow<'_, str> {
-    let Some(option) = CONFIG_OPTION.get() else { return json.into() };
+    let Some(option) = CONFIG_OPTION.get() else {
+        return json.into();
+    };
     let quoted = serde_json::Value::from(option.as_str()).to_string();
     insert(json, &quoted[1..quoted.len() - 1]).into()
 }
@@ -53,7 +57,8 @@ mod tests {
 
     #[test]
     fn only_commands_without_a_file_get_the_option() {
-        let text = "outbox-tailer: `outbox-tailer skip -- -c`, `psql`, `outbox-tailer --config b run`";
+        let text =
+            "outbox-tailer: `outbox-tailer skip -- -c`, `psql`, `outbox-tailer --config b run`";
         let expected = "outbox-tailer: `outbox-tailer -c a skip -- -c`, `psql`, `outbox-tailer --config b run`";
         assert_eq!(insert(text, "-c a"), expected);
     }

@@ -26,7 +26,8 @@ pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> Pend
     let kafka = config.kafka.clone();
     let worker = config.worker.clone();
     let topics = config.topics();
-    let connect = async move { Producer::with_transactions(&kafka, &worker, topics, transactional_id).await };
+    let connect =
+        async move { Producer::with_transactions(&kafka, &worker, topics, transactional_id).await };
     AbortOnDrop(tokio::spawn(connect))
 }
 
@@ -50,18 +51,31 @@ impl Destination {
         let (producer, mut kafka) = connecting.result().await?;
         let discovered = row.discovered_topics(config);
         if !discovered.is_empty() {
-            kafka.topics.extend(producer.fetch_topics(&config.kafka, discovered).await?);
+            kafka
+                .topics
+                .extend(producer.fetch_topics(&config.kafka, discovered).await?);
         }
-        let placement = kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &kafka)?;
+        let placement =
+            kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &kafka)?;
         let is_known = |topic: &&String| row.partitions.contains_key(*topic);
         if row.kafka_cluster.is_none()
-            || placement.iter().any(|(topic, n)| row.partitions.get(topic) != Some(n))
+            || placement
+                .iter()
+                .any(|(topic, n)| row.partitions.get(topic) != Some(n))
         {
-            let is_meant = |topic: &&String| config.dead_letter_topics().any(|other| other == *topic);
-            if let Some(topic) = placement.keys().find(|topic| !is_known(topic) && !is_meant(topic))
+            let is_meant =
+                |topic: &&String| config.dead_letter_topics().any(|other| other == *topic);
+            if let Some(topic) = placement
+                .keys()
+                .find(|topic| !is_known(topic) && !is_meant(topic))
                 && !row.partitions.is_empty()
             {
-                let so_far = row.partitions.keys().cloned().collect::<Vec<_>>().join(", ");
+                let so_far = row
+                    .partitions
+                    .keys()
+                    .cloned()
+                    .collect::<Vec<_>>()
+                    .join(", ");
                 tracing::warn!(
                     topic,
                     so_far,
@@ -70,7 +84,11 @@ impl Destination {
             }
             position::record_kafka(client, slot, &kafka.cluster, &placement).await?;
         }
-        Ok(Destination { producer, kafka, placement })
+        Ok(Destination {
+            producer,
+            kafka,
+            placement,
+        })
     }
 
     /// Returns the outbox tables together with the topics that are already known.
@@ -81,7 +99,15 @@ impl Destination {
         accepted: &Descriptor,
     ) -> Result<Sources> {
         let client_limit = self.producer.max_message_bytes;
-        tables(client, config, accepted, &self.kafka, &self.placement, client_limit).await
+        tables(
+            client,
+            config,
+            accepted,
+            &self.kafka,
+            &self.placement,
+            client_limit,
+        )
+        .await
     }
 
     /// Creates the relay that turns the replication stream into records. `check_text` means that
@@ -99,7 +125,15 @@ impl Destination {
         if let Some(ownership) = ownership {
             ownership.apply(&mut tables.tables);
         }
-        Ok(Relay::with_options(tables, RouterOptions { skips, check_text, apply_on_poison: true }, true))
+        Ok(Relay::with_options(
+            tables,
+            RouterOptions {
+                skips,
+                check_text,
+                apply_on_poison: true,
+            },
+            true,
+        ))
     }
 
     /// Returns the topics whose metadata is polled during the session.
@@ -114,8 +148,18 @@ impl Destination {
 
     pub(crate) fn partitions(&self) -> BTreeMap<String, PartitionCounts> {
         let partitions = |(topic, facts): (&String, &kafka::TopicDescription)| {
-            let placed = self.placement.get(topic).copied().unwrap_or(facts.partitions);
-            (topic.clone(), PartitionCounts { current: facts.partitions, used: placed })
+            let placed = self
+                .placement
+                .get(topic)
+                .copied()
+                .unwrap_or(facts.partitions);
+            (
+                topic.clone(),
+                PartitionCounts {
+                    current: facts.partitions,
+                    used: placed,
+                },
+            )
         };
         self.kafka.topics.iter().map(partitions).collect()
     }

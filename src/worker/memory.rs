@@ -59,19 +59,34 @@ impl CrossSessionState {
         if let Some((topic, bytes)) = &outcome.batch_limit {
             // Halving ends at batches that fit, or at one event that does not, and is much faster
             // than sending events singly.
-            tracing::info!(topic, bytes, "reducing the batch size for this topic, because the broker rejected a larger batch");
+            tracing::info!(
+                topic,
+                bytes,
+                "reducing the batch size for this topic, because the broker rejected a larger batch"
+            );
             self.batch_limits.insert(topic.clone(), *bytes);
             line.batch_refused = false;
         }
         self.startup.ended(line);
-        self.suspects_until = outcome.last_sent.max(self.suspects_until).filter(|_| outcome.is_rejected);
-        self.blocked_reason = outcome.result.as_ref().err().filter(|_| outcome.is_rejected).map(Error::diagnostic);
+        self.suspects_until = outcome
+            .last_sent
+            .max(self.suspects_until)
+            .filter(|_| outcome.is_rejected);
+        self.blocked_reason = outcome
+            .result
+            .as_ref()
+            .err()
+            .filter(|_| outcome.is_rejected)
+            .map(Error::diagnostic);
         self.witness_failed = outcome.witness_failed;
         self.published = outcome.published;
         self.uses_database_encoding |= outcome.result.as_ref().is_err_and(is_untranslatable);
         self.silences = match outcome {
             SessionOutcome { advanced: true, .. } => 0,
-            SessionOutcome { server_silent: true, .. } => (self.silences + 1).min(SILENCES_MAX),
+            SessionOutcome {
+                server_silent: true,
+                ..
+            } => (self.silences + 1).min(SILENCES_MAX),
             _ => self.silences,
         };
     }

@@ -89,7 +89,10 @@ pub(crate) async fn accept_if_none_missed(
         // Another worker has the slot.
         Err(e) if e.sqlstate() == Some(SqlState::OBJECT_IN_USE.code()) => return Err(e),
         Ok(MissedRows { rows, .. }) => {
-            tracing::warn!(rows, "the publication change excluded outbox rows from the replication stream");
+            tracing::warn!(
+                rows,
+                "the publication change excluded outbox rows from the replication stream"
+            );
             return Ok(None);
         }
         Err(e) => {
@@ -101,9 +104,18 @@ pub(crate) async fn accept_if_none_missed(
         }
     }
     let publication = now.publication.clone();
-    let accepted = Descriptor { publication, tables: now.tables.clone(), ..accepted.clone() };
+    let accepted = Descriptor {
+        publication,
+        tables: now.tables.clone(),
+        ..accepted.clone()
+    };
     let recorded = position::accept(client, slot, &accepted).await;
-    recorded.map_err(|e| sql_error("could not record the changed publication definition in the position row", e))?;
+    recorded.map_err(|e| {
+        sql_error(
+            "could not record the changed publication definition in the position row",
+            e,
+        )
+    })?;
     Ok(Some(accepted))
 }
 
@@ -114,13 +126,27 @@ struct MissedRows {
     open: i64,
 }
 
-async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &Descriptor) -> Result<MissedRows> {
+async fn missed(
+    client: &Client,
+    config: &Config,
+    accepted: &Descriptor,
+    now: &Descriptor,
+) -> Result<MissedRows> {
     let slot = &config.postgres.slot;
     let publication = &config.postgres.publication;
-    let tables: Vec<u32> = now.tables.values().flatten().map(|table| table.oid).collect();
+    let tables: Vec<u32> = now
+        .tables
+        .values()
+        .flatten()
+        .map(|table| table.oid)
+        .collect();
     // A partition might have been detached since.
     let leaves = |of: &Descriptor| -> Vec<u32> {
-        now.tables.keys().flat_map(|table| of.partitions_of(table)).map(|(oid, _, _)| oid).collect()
+        now.tables
+            .keys()
+            .flat_map(|table| of.partitions_of(table))
+            .map(|(oid, _, _)| oid)
+            .collect()
     };
     let heaps = [tables.clone(), leaves(accepted), leaves(now)].concat();
     let failed = |e| sql_error("could not inspect the WAL", e);
@@ -129,21 +155,33 @@ async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &D
     position::flush_wal(client, slot).await.map_err(failed)?;
     let copy = format!("outbox_tailer_look_{:016x}", fastrand::u64(..));
     // The temporary copy is dropped explicitly below, because the worker keeps this SQL session.
-    let make =
-        "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, true, 'test_decoding')";
+    let make = "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, true, 'test_decoding')";
     client.execute(make, &[slot, &copy]).await.map_err(failed)?;
     client.batch_execute(SET_SCAN_LIMIT).await.map_err(failed)?;
-    let scanned = client.query_one(MISSED_SQL, &[slot, &copy, publication, &tables, &heaps, &writers]).await;
-    client.batch_execute(RESET_SCAN_LIMIT).await.map_err(failed)?;
+    let scanned = client
+        .query_one(
+            MISSED_SQL,
+            &[slot, &copy, publication, &tables, &heaps, &writers],
+        )
+        .await;
+    client
+        .batch_execute(RESET_SCAN_LIMIT)
+        .await
+        .map_err(failed)?;
     // After an error, the server might already have dropped the copy.
     let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1::text::name";
     let dropped = client.execute(drop, &[&copy]).await;
     let looked = scanned.map_err(failed)?;
     dropped.map_err(failed)?;
     if looked.get(1) {
-        return Err(Error::transient("the WAL contains inserts into a table that has since been dropped or renamed"));
+        return Err(Error::transient(
+            "the WAL contains inserts into a table that has since been dropped or renamed",
+        ));
     }
-    Ok(MissedRows { rows: looked.get(0), open: looked.get(2) })
+    Ok(MissedRows {
+        rows: looked.get(0),
+        open: looked.get(2),
+    })
 }
 
 /// Waits briefly for the outbox's current writers. Returns those that are still open, or are
@@ -153,7 +191,11 @@ async fn missed(client: &Client, config: &Config, accepted: &Descriptor, now: &D
 async fn wait_for_writers(client: &Client, heaps: &[u32]) -> Result<Vec<String>> {
     let writers = async || -> Result<BTreeSet<String>> {
         let found = client.query(WRITERS_SQL, &[&heaps]).await;
-        Ok(found.map_err(|e| sql_error("could not read pg_locks", e))?.iter().map(|row| row.get(0)).collect())
+        Ok(found
+            .map_err(|e| sql_error("could not read pg_locks", e))?
+            .iter()
+            .map(|row| row.get(0))
+            .collect())
     };
     let mut open = writers().await?;
     let waiting = Waiter::new(WRITERS_TIMEOUT);

@@ -16,7 +16,7 @@ use crate::config::{Config, KafkaConfig};
 use crate::core::Diagnostic;
 use crate::core::router::TopicMetadata;
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::{self, MetadataClient, ClusterMetadata, TopicDescription, WatchedTopics};
+use crate::kafka::{self, ClusterMetadata, MetadataClient, TopicDescription, WatchedTopics};
 use crate::output::{Throttle, bytes, seconds};
 use crate::postgres::{self, SqlSession};
 use crate::state::position;
@@ -104,9 +104,17 @@ impl TopicResolver {
         })?;
         let ask = self.context.clone();
         let why = self.wait_reason.clone();
-        let others = if std::mem::replace(&mut self.has_prefetched, true) { 0 } else { self.remaining };
+        let others = if std::mem::replace(&mut self.has_prefetched, true) {
+            0
+        } else {
+            self.remaining
+        };
         why.send_replace(String::new());
-        let mut open = self.idle_connections.take().map(|(open, _)| open).unwrap_or_default();
+        let mut open = self
+            .idle_connections
+            .take()
+            .map(|(open, _)| open)
+            .unwrap_or_default();
         self.task = Some(AbortOnDrop(tokio::spawn(async move {
             let facts = match wait_for(&ask.config, &name, &mut open, &why).await? {
                 Ok(facts) => facts,
@@ -117,7 +125,11 @@ impl TopicResolver {
                 None => postgres::connect(&ask.config.postgres).await?,
             };
             let mut topics = vec![ask.pin_partition_count(&mut sql, &name, &facts).await?];
-            tracing::info!(topic = name, partitions = topics[0].0.partitions, "publishing the first event to this topic");
+            tracing::info!(
+                topic = name,
+                partitions = topics[0].0.partitions,
+                "publishing the first event to this topic"
+            );
             for (name, facts) in ask.prefetch(&sql, &name, others).await {
                 topics.push(ask.pin_partition_count(&mut sql, &name, &facts).await?);
             }
@@ -133,12 +145,15 @@ impl TopicResolver {
 
     /// Closes the connections once they have been idle for [`IDLE_TIMEOUT`].
     pub(crate) fn tick(&mut self) {
-        self.idle_connections.take_if(|(_, since)| since.elapsed() > IDLE_TIMEOUT);
+        self.idle_connections
+            .take_if(|(_, since)| since.elapsed() > IDLE_TIMEOUT);
     }
 
     /// Returns `true` once when the relay should forget the rejected topics.
     pub(crate) fn rejections_expired(&mut self) -> bool {
-        self.rejected_at.take_if(|at| at.elapsed() > REJECTION_TTL).is_some()
+        self.rejected_at
+            .take_if(|at| at.elapsed() > REJECTION_TTL)
+            .is_some()
     }
 
     /// Returns why the stream is waiting for a topic, if it is.
@@ -152,7 +167,9 @@ impl TopicResolver {
     ///
     /// Fails with a refusal if the topic has fewer partitions than were recorded.
     pub(crate) async fn resolved(&mut self) -> Result<TopicResolution> {
-        let Some(asking) = &mut self.task else { return std::future::pending().await };
+        let Some(asking) = &mut self.task else {
+            return std::future::pending().await;
+        };
         let resolution = asking.join().await;
         self.task = None;
         let resolution = resolution.map(|(met, open)| {
@@ -161,7 +178,9 @@ impl TopicResolver {
         });
         match &resolution {
             Ok(TopicResolution::Topics(topics)) => {
-                topics.iter().for_each(|(topic, _)| self.watched.add(topic.name.clone(), false));
+                topics
+                    .iter()
+                    .for_each(|(topic, _)| self.watched.add(topic.name.clone(), false));
                 self.remaining = self.remaining.saturating_sub(topics.len() - 1);
             }
             Ok(TopicResolution::Rejected { .. }) => {
@@ -188,29 +207,60 @@ impl ResolverConnections {
 
 impl ResolverContext {
     /// Commits the partition count that the partitioner uses for the topic.
-    async fn pin_partition_count(&self, sql: &mut SqlSession, name: &str, facts: &TopicDescription) -> Result<NewTopic> {
+    async fn pin_partition_count(
+        &self,
+        sql: &mut SqlSession,
+        name: &str,
+        facts: &TopicDescription,
+    ) -> Result<NewTopic> {
         let config = &self.config;
         let there = facts.partitions;
         let slot = &config.postgres.slot;
-        let partitions = position::pin_partition_count(&mut sql.client, slot, self.epoch, name, there).await?;
+        let partitions =
+            position::pin_partition_count(&mut sql.client, slot, self.epoch, name, there).await?;
         if partitions > there {
             return Err(kafka::topics::fewer_partitions(name, there, partitions));
         }
-        Ok((topic(config, name, partitions, facts.max_message_bytes, self.client_limit_bytes), there))
+        Ok((
+            topic(
+                config,
+                name,
+                partitions,
+                facts.max_message_bytes,
+                self.client_limit_bytes,
+            ),
+            there,
+        ))
     }
 
     /// Fetches the metadata of the other topics to which stored rows are routed, so that the stream
     /// need not pause for each.
     ///
     /// On any failure it returns nothing, and each topic is resolved at its first event.
-    async fn prefetch(&self, sql: &SqlSession, known: &str, most: usize) -> BTreeMap<String, TopicDescription> {
+    async fn prefetch(
+        &self,
+        sql: &SqlSession,
+        known: &str,
+        most: usize,
+    ) -> BTreeMap<String, TopicDescription> {
         let found = async {
             let mut topics = topics_of_rows(&sql.client, &self.config).await.ok()?;
             topics.remove(known);
             let topics: Vec<String> = topics.into_iter().take(most).collect();
-            if topics.is_empty() { None } else { kafka::existing_topics(&self.config.kafka, topics).await.ok() }
+            if topics.is_empty() {
+                None
+            } else {
+                kafka::existing_topics(&self.config.kafka, topics)
+                    .await
+                    .ok()
+            }
         };
-        timeout(PREFETCH_TIMEOUT, found).await.ok().flatten().map(|found| found.topics).unwrap_or_default()
+        timeout(PREFETCH_TIMEOUT, found)
+            .await
+            .ok()
+            .flatten()
+            .map(|found| found.topics)
+            .unwrap_or_default()
     }
 }
 
@@ -255,8 +305,12 @@ async fn wait_for(
         };
         let waited = seconds(began.elapsed().as_secs_f64());
         let behind = waiting_bytes(config, &mut open.sql).await;
-        let behind =
-            behind.map_or(String::new(), |count| format!(", and the replication slot has {} of unconfirmed WAL", bytes(count)));
+        let behind = behind.map_or(String::new(), |count| {
+            format!(
+                ", and the replication slot has {} of unconfirmed WAL",
+                bytes(count)
+            )
+        });
         let text = format!("{line}; an event has been waiting for this topic for {waited}{behind}");
         if log.allows(&line) {
             if let Some(why) = kafka::collision(&config.kafka, name).await {
@@ -274,5 +328,7 @@ async fn waiting_bytes(config: &Config, sql: &mut Option<SqlSession>) -> Option<
     if sql.as_ref().is_none_or(|sql| sql.client.is_closed()) {
         *sql = postgres::connect(&config.postgres).await.ok();
     }
-    unconfirmed_bytes(&sql.as_ref()?.client, &config.postgres.slot).await.ok()?
+    unconfirmed_bytes(&sql.as_ref()?.client, &config.postgres.slot)
+        .await
+        .ok()?
 }

@@ -200,7 +200,11 @@ impl SharedStatus {
             kafka: ProducerStatistics::default(),
             last_events: VecDeque::new(),
         };
-        Arc::new(SharedStatus { started: now, snapshot: Mutex::new(snapshot), heartbeat: Mutex::new(now) })
+        Arc::new(SharedStatus {
+            started: now,
+            snapshot: Mutex::new(snapshot),
+            heartbeat: Mutex::new(now),
+        })
     }
 
     pub(crate) fn snapshot(&self) -> StatusSnapshot {
@@ -236,8 +240,12 @@ impl SharedStatus {
     pub(crate) fn record_failure(&self, error: &Error) {
         let mut snapshot = self.lock();
         // The in-flight window ended with the session.
-        snapshot.progress =
-            StreamProgress { in_flight_events: 0, in_flight_bytes: 0, oldest_commit_micros: None, ..snapshot.progress };
+        snapshot.progress = StreamProgress {
+            in_flight_events: 0,
+            in_flight_bytes: 0,
+            oldest_commit_micros: None,
+            ..snapshot.progress
+        };
         drop(snapshot);
         match error.kind {
             ErrorKind::Refusal(refusal) => {
@@ -250,7 +258,9 @@ impl SharedStatus {
                 self.set_state(WorkerState::Standby, error.diagnostic());
                 self.lock().progress.parked_events = 0; // the active worker reports them
             }
-            ErrorKind::Usage | ErrorKind::Transient | ErrorKind::Bug => self.set_state(WorkerState::Disconnected, error.diagnostic()),
+            ErrorKind::Usage | ErrorKind::Transient | ErrorKind::Bug => {
+                self.set_state(WorkerState::Disconnected, error.diagnostic())
+            }
         }
     }
 
@@ -266,7 +276,11 @@ impl SharedStatus {
     pub(crate) fn set_progress(&self, flow: StreamProgress) {
         let mut snapshot = self.lock();
         let session = snapshot.sessions;
-        for shown in snapshot.last_events.iter_mut().filter(|shown| !shown.acknowledged) {
+        for shown in snapshot
+            .last_events
+            .iter_mut()
+            .filter(|shown| !shown.acknowledged)
+        {
             let until = *shown.until.get_or_insert(flow.published);
             // An empty window proves nothing about an earlier session's events, which will be
             // published again.
@@ -278,7 +292,9 @@ impl SharedStatus {
 
     /// Removes an event from the recent events because the broker rejected it.
     pub(crate) fn forget_event(&self, event_id: &str) {
-        self.lock().last_events.retain(|shown| shown.event.id != event_id);
+        self.lock()
+            .last_events
+            .retain(|shown| shown.event.id != event_id);
     }
 
     /// Records that the stream has received data from PostgreSQL.
@@ -310,16 +326,27 @@ impl SharedStatus {
         let mut snapshot = self.lock();
         snapshot.last_events.truncate(LAST_EVENTS - 1);
         let session = snapshot.sessions;
-        snapshot.last_events.push_front(TrackedEvent { event, acknowledged: false, session, until: None });
+        snapshot.last_events.push_front(TrackedEvent {
+            event,
+            acknowledged: false,
+            session,
+            until: None,
+        });
     }
 
     /// Records that the worker's thread is responsive, for `/healthz`.
     pub(crate) fn heartbeat(&self) {
-        *self.heartbeat.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self
+            .heartbeat
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
     pub(crate) fn last_heartbeat(&self) -> Instant {
-        *self.heartbeat.lock().unwrap_or_else(PoisonError::into_inner)
+        *self
+            .heartbeat
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -328,7 +355,9 @@ impl SharedStatus {
 /// Fails with a configuration error if the address cannot be bound. An address that is merely in
 /// use is retried in the background, because publishing matters more than metrics.
 pub(crate) fn start(config: &Config, shared_status: &Arc<SharedStatus>) -> Result<()> {
-    let Some(address) = config.observe.listen.clone() else { return Ok(()) };
+    let Some(address) = config.observe.listen.clone() else {
+        return Ok(());
+    };
     let listener = match TcpListener::bind(&address) {
         Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {
             tracing::warn!(
@@ -338,9 +367,11 @@ pub(crate) fn start(config: &Config, shared_status: &Arc<SharedStatus>) -> Resul
             None
         }
         bound => Some(bound.map_err(|e| {
-                        let failed = Diagnostic::new(format!("could not listen on {address} (observe.listen)"));
-                        Error::usage(failed.with_hint("choose another address, or \"off\" to disable the HTTP server"))
-                            .with_source(e)
+            let failed = Diagnostic::new(format!("could not listen on {address} (observe.listen)"));
+            Error::usage(
+                failed.with_hint("choose another address, or \"off\" to disable the HTTP server"),
+            )
+            .with_source(e)
         })?),
     };
     let config = config.clone();
@@ -351,7 +382,9 @@ pub(crate) fn start(config: &Config, shared_status: &Arc<SharedStatus>) -> Resul
             tracing::error!(error = %e, "could not start the HTTP server; metrics and health checks are unavailable");
         }
     };
-    let thread = std::thread::Builder::new().name("observer".to_owned()).spawn(observe);
+    let thread = std::thread::Builder::new()
+        .name("observer".to_owned())
+        .spawn(observe);
     thread.map_err(|e| Error::bug("could not start the monitoring thread").with_source(e))?;
     Ok(())
 }
@@ -372,17 +405,37 @@ mod tests {
     fn publish(shared_status: &SharedStatus, id: &str) {
         let table = "t".to_owned();
         let key = "k".to_owned();
-        shared_status.record_published(RecentEvent { at: SystemTime::now(), table, id: id.to_owned(), key });
+        shared_status.record_published(RecentEvent {
+            at: SystemTime::now(),
+            table,
+            id: id.to_owned(),
+            key,
+        });
     }
 
-    fn flow(shared_status: &SharedStatus, published: u64, acknowledged: u64, in_flight_events: usize) {
+    fn flow(
+        shared_status: &SharedStatus,
+        published: u64,
+        acknowledged: u64,
+        in_flight_events: usize,
+    ) {
         let published = Lsn::from(published);
         let acknowledged = Lsn::from(acknowledged);
-        shared_status.set_progress(StreamProgress { published, acknowledged, in_flight_events, ..StreamProgress::default() });
+        shared_status.set_progress(StreamProgress {
+            published,
+            acknowledged,
+            in_flight_events,
+            ..StreamProgress::default()
+        });
     }
 
     fn acknowledged(shared_status: &SharedStatus) -> Vec<(String, bool)> {
-        shared_status.snapshot().last_events.into_iter().map(|shown| (shown.event.id, shown.acknowledged)).collect()
+        shared_status
+            .snapshot()
+            .last_events
+            .into_iter()
+            .map(|shown| (shown.event.id, shown.acknowledged))
+            .collect()
     }
 
     #[test]
@@ -404,7 +457,10 @@ mod tests {
         assert_eq!(acknowledged(&shared_status), [("1".to_owned(), false)]);
         publish(&shared_status, "2");
         flow(&shared_status, 200, 150, 1);
-        assert_eq!(acknowledged(&shared_status), [("2".to_owned(), false), ("1".to_owned(), true)]);
+        assert_eq!(
+            acknowledged(&shared_status),
+            [("2".to_owned(), false), ("1".to_owned(), true)]
+        );
         // The session ends. The new session's empty window must not mark the old in-flight event as
         // acknowledged.
         shared_status.start_session(BTreeMap::new());
@@ -412,8 +468,18 @@ mod tests {
         assert!(!acknowledged(&shared_status)[0].1);
         publish(&shared_status, "2");
         flow(&shared_status, 200, 200, 0);
-        assert_eq!(acknowledged(&shared_status).iter().filter(|(_, acknowledged)| *acknowledged).count(), 2);
+        assert_eq!(
+            acknowledged(&shared_status)
+                .iter()
+                .filter(|(_, acknowledged)| *acknowledged)
+                .count(),
+            2
+        );
         flow(&shared_status, 300, 300, 0);
-        assert!(acknowledged(&shared_status).iter().all(|(_, acknowledged)| *acknowledged));
+        assert!(
+            acknowledged(&shared_status)
+                .iter()
+                .all(|(_, acknowledged)| *acknowledged)
+        );
     }
 }

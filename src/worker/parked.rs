@@ -13,8 +13,8 @@ use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::postgres::replication::ReplicationStream;
+use crate::state::parked::{self, ParkedCopy, ParkedKey, ParkedStore};
 use crate::state::quarantine::{self, batch_len};
-use crate::state::parked::{self, ParkedKey, ParkedCopy, ParkedStore};
 use crate::stored::publisher::{Publisher, producer};
 use crate::worker::observe::{SharedStatus, WorkerState};
 use crate::worker::retried::RetryRecord;
@@ -27,7 +27,8 @@ const STUCK: &str = "Kafka is not acknowledging the parked events that are being
 const FAILURE_BUDGET: Duration = Duration::from_secs(60);
 
 pub(crate) async fn has_request(client: &Client, config: &Config) -> Result<bool> {
-    Ok(quarantine::table_exists(client).await? && parked::has_request(client, &config.postgres.slot).await?)
+    Ok(quarantine::table_exists(client).await?
+        && parked::has_request(client, &config.postgres.slot).await?)
 }
 
 /// Publishes the requested keys. An event that fails stays parked, and so do the later events of its key.
@@ -45,7 +46,13 @@ pub(crate) async fn deliver(
         progress.send_replace(Instant::now());
         shared_status.set_state(WorkerState::CatchingUp, "");
     };
-    let mut retry = ParkedRetry { store, config, sources, budget: FAILURE_BUDGET, output: None };
+    let mut retry = ParkedRetry {
+        store,
+        config,
+        sources,
+        budget: FAILURE_BUDGET,
+        output: None,
+    };
     let mut work = pin!(retry.run(on_batch));
     let mut ticks = interval(Duration::from_secs(1));
     loop {
@@ -91,7 +98,11 @@ impl ParkedRetry<'_> {
                     "published the parked events of this key"
                 ),
                 Some((next, why)) => {
-                    tracing::warn!(key = key_text.as_deref(), delivered = next, "retry failed, so the event is still parked: {why}");
+                    tracing::warn!(
+                        key = key_text.as_deref(),
+                        delivered = next,
+                        "retry failed, so the event is still parked: {why}"
+                    );
                     self.store.keep_parked(&key.ids[next..], &why).await?;
                 }
             }
@@ -103,9 +114,22 @@ impl ParkedRetry<'_> {
     ///
     /// Batches start with one event and double. After a failure the size returns to one, which
     /// isolates the event at fault.
-    async fn publish_key(&mut self, key: &ParkedKey, on_batch: impl Fn()) -> Result<Option<(usize, String)>> {
-        let Some(source) = self.sources.tables.iter().find(|table| table.oid == key.table) else {
-            return Ok(Some((0, "the event's table is no longer configured; restore its [[outbox]] section".to_owned())));
+    async fn publish_key(
+        &mut self,
+        key: &ParkedKey,
+        on_batch: impl Fn(),
+    ) -> Result<Option<(usize, String)>> {
+        let Some(source) = self
+            .sources
+            .tables
+            .iter()
+            .find(|table| table.oid == key.table)
+        else {
+            return Ok(Some((
+                0,
+                "the event's table is no longer configured; restore its [[outbox]] section"
+                    .to_owned(),
+            )));
         };
         let outbox = source.outbox.clone();
         // A batch is one Kafka transaction, so it must fit into the in-flight window.
@@ -123,14 +147,24 @@ impl ParkedRetry<'_> {
                 Some(output) => output,
                 None => self.connect().await?,
             };
-            let count = batch_len(key.sizes[next..].iter().take(limit).map(|size| size.unsigned_abs()));
-            let events = self.store.read(key, &key.ids[next..next + count], &outbox).await?;
+            let count = batch_len(
+                key.sizes[next..]
+                    .iter()
+                    .take(limit)
+                    .map(|size| size.unsigned_abs()),
+            );
+            let events = self
+                .store
+                .read(key, &key.ids[next..next + count], &outbox)
+                .await?;
             let began = Instant::now();
             let (delivered, result) = publish(&mut publisher, record.as_mut(), key, &events).await;
             // This must precede the next Kafka transaction, and any new producer, which could fence
             // that of a newer worker.
             self.store.delete(&events[..delivered]).await?;
-            let is_poison = result.as_ref().is_err_and(|e| e.kind == ErrorKind::Refusal(Refusal::Poison));
+            let is_poison = result
+                .as_ref()
+                .is_err_and(|e| e.kind == ErrorKind::Refusal(Refusal::Poison));
             if result.is_ok() || is_poison {
                 on_batch();
             } else {
@@ -162,7 +196,10 @@ impl ParkedRetry<'_> {
         if let Some(record) = &record {
             let events = self.store.delete_up_to(record.marks()).await?;
             if events > 0 {
-                tracing::info!(events, "skipping parked events that an earlier retry has already published");
+                tracing::info!(
+                    events,
+                    "skipping parked events that an earlier retry has already published"
+                );
             }
         }
         Ok((publisher, record))
@@ -174,7 +211,9 @@ fn reason(event: &ParkedCopy, error: &Error) -> String {
         Some(column) => format!(
             "the parked copy of the event has no column {column}; if the column was renamed, list both names in [[outbox]], or set missing_columns = \"ignore\" to omit a header; then restart the worker and retry"
         ),
-        None => error.detail["why"].as_str().map_or_else(|| error.line(), str::to_owned),
+        None => error.detail["why"]
+            .as_str()
+            .map_or_else(|| error.line(), str::to_owned),
     }
 }
 
@@ -192,9 +231,17 @@ async fn publish(
     let updated = record.as_ref().map(|record| record.with(key, events));
     let published = publisher.publish_parked(events, updated.as_ref().map(RetryRecord::encode));
     let timed_out = |_| {
-        (0, Err(Error::transient(format!("Kafka did not acknowledge the event within {} s", FAILURE_BUDGET.as_secs()))))
+        (
+            0,
+            Err(Error::transient(format!(
+                "Kafka did not acknowledge the event within {} s",
+                FAILURE_BUDGET.as_secs()
+            ))),
+        )
     };
-    let (delivered, result) = timeout(FAILURE_BUDGET, published).await.unwrap_or_else(timed_out);
+    let (delivered, result) = timeout(FAILURE_BUDGET, published)
+        .await
+        .unwrap_or_else(timed_out);
     if let (Some(record), Some(updated), Ok(())) = (record, updated, &result) {
         *record = updated;
     }

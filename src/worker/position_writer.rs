@@ -10,16 +10,18 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_postgres::Statement;
 
-use crate::catalog::descriptor::{DESCRIPTOR_SQL, Descriptor, DDL_IN_PROGRESS_SQL, table_parameters};
+use crate::catalog::descriptor::{
+    DDL_IN_PROGRESS_SQL, DESCRIPTOR_SQL, Descriptor, table_parameters,
+};
 use crate::catalog::synchronous_standby::SyncCommitTracker;
 use crate::config::Config;
-use crate::core::quarantine::{QuarantinedEvent, Quarantine};
+use crate::core::quarantine::{Quarantine, QuarantinedEvent};
 use crate::core::session_state::Advance;
-use crate::core::{Lsn, EventPosition};
+use crate::core::{EventPosition, Lsn};
 use crate::error::{Error, Result};
 use crate::postgres::{STATEMENT_TIMEOUT, SqlSession, sql_error};
-use crate::state::quarantine::{self, ADOPT_SQL, DISCARD_STAGED_SQL};
 use crate::state::position::{FROM_SQL, MOVE_SQL};
+use crate::state::quarantine::{self, ADOPT_SQL, DISCARD_STAGED_SQL};
 
 mod advance;
 mod invisible_commit;
@@ -94,7 +96,12 @@ impl PositionWriter {
         let mut epoch_poll = every(POLL_INTERVAL);
         let mut request_poll = every(POLL_INTERVAL);
         let mut note_refresh = every(POLL_INTERVAL);
-        let mut publication_poll = every(config.worker.position_interval.clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX));
+        let mut publication_poll = every(
+            config
+                .worker
+                .position_interval
+                .clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX),
+        );
         tokio::spawn(async move {
             loop {
                 let before = store.confirmed;
@@ -141,8 +148,17 @@ impl PositionWriter {
                 }
             }
         });
-        let window = (config.worker.window_events, config.worker.window_bytes as u64);
-        Ok(PositionWriter { requests, results, staging, is_staging: false, window })
+        let window = (
+            config.worker.window_events,
+            config.worker.window_bytes as u64,
+        );
+        Ok(PositionWriter {
+            requests,
+            results,
+            staging,
+            is_staging: false,
+            window,
+        })
     }
 
     /// Returns whether the quarantined events that exist only in memory fill the in-flight window.
@@ -231,16 +247,35 @@ impl PositionStore {
             )
         };
         let may_be_asked = quarantine::table_exists(&sql.client).await?;
-        let keep = if may_be_asked { Some(sql.client.prepare(&advance(ADOPT_SQL)).await) } else { None };
-        let prepared = |e| sql_error("could not prepare the statements that update the position row", e);
+        let keep = if may_be_asked {
+            Some(sql.client.prepare(&advance(ADOPT_SQL)).await)
+        } else {
+            None
+        };
+        let prepared = |e| {
+            sql_error(
+                "could not prepare the statements that update the position row",
+                e,
+            )
+        };
         if may_be_asked {
-            let discarded = sql.client.execute(DISCARD_STAGED_SQL, &[&config.postgres.slot, &epoch]).await;
+            let discarded = sql
+                .client
+                .execute(DISCARD_STAGED_SQL, &[&config.postgres.slot, &epoch])
+                .await;
             discarded.map_err(|e| sql_error("could not write to outbox_tailer.set_aside", e))?;
         }
         let (schemas, tables) = table_parameters(&config.tables);
-        let wal_end = sql.client.query_one("SELECT pg_current_wal_flush_lsn()", &[]).await;
+        let wal_end = sql
+            .client
+            .query_one("SELECT pg_current_wal_flush_lsn()", &[])
+            .await;
         Ok(PositionStore {
-            in_flight: sql.client.prepare(DDL_IN_PROGRESS_SQL).await.map_err(prepared)?,
+            in_flight: sql
+                .client
+                .prepare(DDL_IN_PROGRESS_SQL)
+                .await
+                .map_err(prepared)?,
             check: sql.client.prepare(&query).await.map_err(prepared)?,
             advance: sql.client.prepare(&advance("")).await.map_err(prepared)?,
             advance_with_quarantine: keep.transpose().map_err(prepared)?,
@@ -282,9 +317,13 @@ impl PositionStore {
     async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let silent = |_| {
             let limit = self.answer_timeout.as_secs();
-            Error::transient(format!("PostgreSQL did not answer within {limit} s on the connection that updates the position row"))
+            Error::transient(format!(
+                "PostgreSQL did not answer within {limit} s on the connection that updates the position row"
+            ))
         };
-        tokio::time::timeout(self.answer_timeout, work).await.map_err(silent)
+        tokio::time::timeout(self.answer_timeout, work)
+            .await
+            .map_err(silent)
     }
 }
 

@@ -22,27 +22,41 @@ pub(crate) async fn check(
     let mut accepted = row.descriptor.clone();
     let now = position::describe(&sql.client, config).await?;
     for problem in diagnosis::publication(config, row, &now) {
-        let StartProblem::PublicationAltered(what) = problem else { return Err(problem.error()) };
-        let Some(settled) = missed_rows::accept_if_none_missed(&sql.client, config, &accepted, &now).await? else {
+        let StartProblem::PublicationAltered(what) = problem else {
+            return Err(problem.error());
+        };
+        let Some(settled) =
+            missed_rows::accept_if_none_missed(&sql.client, config, &accepted, &now).await?
+        else {
             return Err(StartProblem::PublicationChanged(what).error());
         };
-        tracing::warn!(publication, "{what}; the WAL shows that no row was excluded from the stream, so the worker continues");
+        tracing::warn!(
+            publication,
+            "{what}; the WAL shows that no row was excluded from the stream, so the worker continues"
+        );
         (accepted, *changed) = (settled, None);
     }
     if let Some(error) = changed.take() {
         return Err(error); // the change was reverted, and rows written in between might be missing
     }
     match accepted.difference(&now, publication) {
-        DescriptorDiff::Changed(what) => return Err(StartProblem::PublicationChanged(what.into()).error()),
+        DescriptorDiff::Changed(what) => {
+            return Err(StartProblem::PublicationChanged(what.into()).error());
+        }
         DescriptorDiff::NewPartitions(leaves) => {
             let failed = |e| sql_error("could not record the outbox table's new partitions", e);
-            position::accept_leaves(&sql.client, &config.postgres.slot, &leaves).await.map_err(failed)?;
+            position::accept_leaves(&sql.client, &config.postgres.slot, &leaves)
+                .await
+                .map_err(failed)?;
             accepted.leaves.extend(leaves);
         }
         DescriptorDiff::None => {}
     }
     if let Some(excess) = now.excess() {
-        tracing::warn!(publication, "{excess}; the worker ignores and counts the changes that it does not need");
+        tracing::warn!(
+            publication,
+            "{excess}; the worker ignores and counts the changes that it does not need"
+        );
     }
     Ok(accepted)
 }

@@ -27,20 +27,32 @@ pub(crate) async fn wait_for_decision(
     let mut is_recorded = false;
     // Store the refusal before logging it, because an operator might run a command at once. The
     // timeout keeps a database outage from delaying the log line.
-    let recorded = timeout(RECORD_TIMEOUT, record_and_poll(config, refusal, error, seen, &mut is_recorded)).await;
+    let recorded = timeout(
+        RECORD_TIMEOUT,
+        record_and_poll(config, refusal, error, seen, &mut is_recorded),
+    )
+    .await;
     tracing::error!(ready = false, refusal = refusal.name(), detail = %error.detail, "refused: {}", error.line());
-    let mut polled = recorded.unwrap_or_else(|_| Err(Error::transient("PostgreSQL did not answer in time")));
+    let mut polled =
+        recorded.unwrap_or_else(|_| Err(Error::transient("PostgreSQL did not answer in time")));
     while !*stop.borrow() {
         match polled {
             Ok(last) if seen.is_some_and(|seen| seen != last) => {
-                tracing::info!("an operator has run a command; checking whether the worker can resume");
+                tracing::info!(
+                    "an operator has run a command; checking whether the worker can resume"
+                );
                 return;
             }
             Ok(last) => seen = Some(last),
-            Err(e) => tracing::debug!("could not check outbox_tailer.audit for an operator's command: {}", e.line()),
+            Err(e) => tracing::debug!(
+                "could not check outbox_tailer.audit for an operator's command: {}",
+                e.line()
+            ),
         }
         if refusal == Refusal::Poison && has_parked_request(config).await.unwrap_or(false) {
-            tracing::info!("an operator has asked to retry or skip parked events; checking whether the worker can resume");
+            tracing::info!(
+                "an operator has asked to retry or skip parked events; checking whether the worker can resume"
+            );
             return;
         }
         tokio::select! {
@@ -74,13 +86,20 @@ async fn record_and_poll(
     if !is_decided && !matches!(refusal, Refusal::Schema | Refusal::Sealed) {
         let record = refusal::refusal_record(refusal, error, seen);
         // Another worker clears the refusal when it tries to start, so it is written again.
-        *is_recorded |= position::record_refusal(&sql.client, &config.postgres.slot, &record, *is_recorded).await?;
+        *is_recorded |=
+            position::record_refusal(&sql.client, &config.postgres.slot, &record, *is_recorded)
+                .await?;
     }
     Ok(last)
 }
 
 /// Stores the refusal in the position row before the worker exits. A failure is only logged.
-pub(crate) async fn store_refusal(config: &Config, refusal: Refusal, error: &Error, seen: Option<i64>) {
+pub(crate) async fn store_refusal(
+    config: &Config,
+    refusal: Refusal,
+    error: &Error,
+    seen: Option<i64>,
+) {
     if let Err(e) = record_and_poll(config, refusal, error, seen, &mut false).await {
         tracing::warn!("could not record why the worker halted: {}", e.line());
     }

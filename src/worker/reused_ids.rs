@@ -65,33 +65,63 @@ async fn search(
         return Ok(None);
     }
     let slot = &config.postgres.slot;
-    let witness = timeout(KAFKA_TIMEOUT, witness::read(config, &server.system.identifier)).await;
+    let witness = timeout(
+        KAFKA_TIMEOUT,
+        witness::read(config, &server.system.identifier),
+    )
+    .await;
     let witness = witness.ok().and_then(Result::ok).flatten();
-    let mut forks = Forks::find(client, slot, server, Some(row), witness.as_ref(), is_older_copy).await?;
-    let since: Option<SystemTime> =
-        PassedWatermark::find(client, slot, row.confirmed, Vec::new()).await?.and_then(|passed| passed.since);
+    let mut forks = Forks::find(
+        client,
+        slot,
+        server,
+        Some(row),
+        witness.as_ref(),
+        is_older_copy,
+    )
+    .await?;
+    let since: Option<SystemTime> = PassedWatermark::find(client, slot, row.confirmed, Vec::new())
+        .await?
+        .and_then(|passed| passed.since);
     // Earlier forks were reported when they were current, and the worker's own records since would look like reuse.
     if forks.current().is_none() {
         return Ok(None);
     }
     let routed = timeout(KAFKA_TIMEOUT, routed_topics(config)).await;
-    let mut topics = routed.map_err(|_| Error::transient("Kafka did not list its topics in time"))??;
-    topics.extend(config.topics().into_iter().chain(row.discovered_topics(config)));
+    let mut topics =
+        routed.map_err(|_| Error::transient("Kafka did not list its topics in time"))??;
+    topics.extend(
+        config
+            .topics()
+            .into_iter()
+            .chain(row.discovered_topics(config)),
+    );
     // The records that this worker is about to publish must not count as older ones.
     let ends = high_watermarks(&config.kafka, BTreeSet::new(), topics.clone());
     if let Ok(Ok(ends)) = timeout(KAFKA_TIMEOUT, ends).await {
         forks.set_end_offsets(&ends);
     }
     // Nothing else would show that a promoted standby was behind.
-    let warns_if_unknown = config.witness == WitnessConfig::None && row.timeline < server.system.timeline;
+    let warns_if_unknown =
+        config.witness == WitnessConfig::None && row.timeline < server.system.timeline;
     let config = config.clone();
     let forks = Vec::from_iter(forks.current().cloned());
     Ok(Some(AbortOnDrop(tokio::spawn(async move {
         for found in find_reused_ids(&config, tables, forks, &topics, since).await {
             if found.is_certain || found.is_sequence_behind {
-                tracing::error!(table = found.table, setval = found.setval, "{}", found.warning());
+                tracing::error!(
+                    table = found.table,
+                    setval = found.setval,
+                    "{}",
+                    found.warning()
+                );
             } else if found.is_suspected() || (warns_if_unknown && found.incomplete.is_some()) {
-                tracing::warn!(table = found.table, setval = found.setval, "{}", found.warning());
+                tracing::warn!(
+                    table = found.table,
+                    setval = found.setval,
+                    "{}",
+                    found.warning()
+                );
             }
         }
         tracing::info!("finished checking whether event ids are reused");

@@ -31,7 +31,8 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
     let shared_status = SharedStatus::new();
     observe::start(config, &shared_status)?;
     let _heartbeat = AbortOnDrop(tokio::spawn(heartbeat(Arc::clone(&shared_status))));
-    let pruning = |retention| AbortOnDrop(tokio::spawn(prune::keep_pruning(config.clone(), retention)));
+    let pruning =
+        |retention| AbortOnDrop(tokio::spawn(prune::keep_pruning(config.clone(), retention)));
     let _pruning = config.prune.retention.map(pruning);
     let mut memory = CrossSessionState::new(config);
     // Once startup has succeeded, configuration errors are retried, because no operator is likely
@@ -55,7 +56,10 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                 match outcome.result {
                     // The next start checks whether the change excluded rows from the stream.
                     Err(error) if error.kind == ErrorKind::Refusal(Refusal::Publication) => {
-                        tracing::info!("checking the WAL for rows that a publication change excluded from the stream: {}", error.diagnostic().message());
+                        tracing::info!(
+                            "checking the WAL for rows that a publication change excluded from the stream: {}",
+                            error.diagnostic().message()
+                        );
                         memory.startup.changed = Some(error);
                         continue;
                     }
@@ -67,7 +71,11 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
             Err(error) => error,
         };
         shared_status.record_failure(&error);
-        if memory.blocked_reason.as_ref().is_some_and(|why| why.to_string() == error.line()) {
+        if memory
+            .blocked_reason
+            .as_ref()
+            .is_some_and(|why| why.to_string() == error.line())
+        {
             shared_status.set_state(WorkerState::Blocked, error.diagnostic());
         }
         // A standby worker has passed the startup checks too.
@@ -79,7 +87,14 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
                     store_refusal(config, refusal, &error, memory.startup.decision()).await;
                     return Err(error);
                 }
-                wait_for_decision(config, refusal, &error, memory.startup.decision(), &mut stop).await;
+                wait_for_decision(
+                    config,
+                    refusal,
+                    &error,
+                    memory.startup.decision(),
+                    &mut stop,
+                )
+                .await;
                 // The slot and the position row might be missing while the operator's command runs.
                 has_started = true;
                 wait_log.reset();
@@ -117,7 +132,11 @@ fn announce(config: &Config) {
         "outbox-tailer is starting"
     );
     if tls::accepts_any_public_certificate(&config.postgres.tls) {
-        tracing::warn!("{}: {}", tls::ANY_PUBLIC_CERTIFICATE, tls::ANY_PUBLIC_CERTIFICATE_HINT);
+        tracing::warn!(
+            "{}: {}",
+            tls::ANY_PUBLIC_CERTIFICATE,
+            tls::ANY_PUBLIC_CERTIFICATE_HINT
+        );
     }
     if config.witness == WitnessConfig::None {
         tracing::warn!(
@@ -158,10 +177,18 @@ async fn attempt(
     }
     if let Some(event) = &outcome.blocked {
         let stored = async {
-            event.store(&postgres::connect(&config.postgres).await?.client, &config.postgres.slot).await
+            event
+                .store(
+                    &postgres::connect(&config.postgres).await?.client,
+                    &config.postgres.slot,
+                )
+                .await
         };
         if let Err(e) = stored.await {
-            tracing::warn!("`outbox-tailer skip` will not be able to find the blocked event: {}", e.line());
+            tracing::warn!(
+                "`outbox-tailer skip` will not be able to find the blocked event: {}",
+                e.line()
+            );
         }
     }
     if outcome.result.is_ok() && outcome.undelivered > 0 {

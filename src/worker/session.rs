@@ -23,8 +23,8 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::config::TableConfig;
-use crate::core::session_state::{SessionAction, SessionSummary, SessionState, StatusUpdate};
-use crate::core::{Diagnostic, Lsn, EventPosition, UnpublishableEvent, quote};
+use crate::core::session_state::{SessionAction, SessionState, SessionSummary, StatusUpdate};
+use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::WitnessWriter;
 use crate::kafka::{KafkaHealth, Producer};
@@ -32,9 +32,9 @@ use crate::output::Throttle;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::ReplicationStream;
 use crate::state::blocked::BlockedEvent;
-use crate::worker::position_writer::{PositionWriter, WriterEvent, AdvanceRequest, SessionNotes};
 use crate::worker::new_topic::TopicResolver;
-use crate::worker::observe::{SharedStatus, EventCounts, WorkerState};
+use crate::worker::observe::{EventCounts, SharedStatus, WorkerState};
+use crate::worker::position_writer::{AdvanceRequest, PositionWriter, SessionNotes, WriterEvent};
 use blocked::Unacknowledged;
 use transactions::TransactionState;
 
@@ -164,7 +164,8 @@ impl SessionStats {
 /// session might not detect its cause again. The refusal of an unpublishable event is the
 /// exception: the events before it must be delivered first.
 fn record_failure(result: &mut Result<()>, error: Error) {
-    if !matches!(result, Err(Error { kind: ErrorKind::Refusal(refusal), .. }) if *refusal != Refusal::Poison) {
+    if !matches!(result, Err(Error { kind: ErrorKind::Refusal(refusal), .. }) if *refusal != Refusal::Poison)
+    {
         *result = Err(error);
     }
 }
@@ -202,7 +203,11 @@ impl Session {
             stats.fail(error);
         }
         let mut result = std::mem::replace(&mut stats.result, Ok(()));
-        let blocked = self.state.untaken.then(|| self.oldest_unacknowledged(&stats)).flatten();
+        let blocked = self
+            .state
+            .untaken
+            .then(|| self.oldest_unacknowledged(&stats))
+            .flatten();
         if let (Err(error), Some(event)) = (&mut result, &blocked)
             && error.kind == ErrorKind::Transient
         {
@@ -248,7 +253,11 @@ impl Session {
             advanced: self.state.flush.position() > before,
             undelivered,
             is_rejected: self.state.untaken,
-            published: if in_transactions { stats.committed } else { stats.published },
+            published: if in_transactions {
+                stats.committed
+            } else {
+                stats.published
+            },
             last_sent: stats.last_sent,
             blocked,
             batch_limit: stats.batch_limit,
@@ -259,16 +268,21 @@ impl Session {
         }
     }
 
-    async fn serve(&mut self, stats: &mut SessionStats, stop: &mut watch::Receiver<bool>) -> Result<()> {
+    async fn serve(
+        &mut self,
+        stats: &mut SessionStats,
+        stop: &mut watch::Receiver<bool>,
+    ) -> Result<()> {
         let mut ticks = interval(self.tick_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reports = Vec::new();
         loop {
             self.take_reports(stats, &mut reports);
             let more = self.publish(stats, &mut reports).await?;
-            let behind =
-                u64::from(self.server_end).saturating_sub(self.state.received().into()) > BEHIND_BYTES;
-            self.state.caught_up(!more && !behind && self.state.relay.waiting_for().is_none());
+            let behind = u64::from(self.server_end).saturating_sub(self.state.received().into())
+                > BEHIND_BYTES;
+            self.state
+                .caught_up(!more && !behind && self.state.relay.waiting_for().is_none());
             let Some(Idle { mut reads, until }) = self.perform_actions(stats).await? else {
                 return Ok(());
             };
@@ -325,8 +339,19 @@ impl Session {
                 // The writer is idle, so sending does not block. If it has ended, its result
                 // reports why.
                 SessionAction::Persist(advance) => {
-                    let quarantine = self.state.relay.quarantine().events_before(advance.position.lsn);
-                    let _ = self.position_writer.requests.send(AdvanceRequest { advance, quarantined: quarantine }).await;
+                    let quarantine = self
+                        .state
+                        .relay
+                        .quarantine()
+                        .events_before(advance.position.lsn);
+                    let _ = self
+                        .position_writer
+                        .requests
+                        .send(AdvanceRequest {
+                            advance,
+                            quarantined: quarantine,
+                        })
+                        .await;
                 }
                 SessionAction::Witness(record) => {
                     if let Some(witness_writer) = &self.witness_writer {
@@ -336,7 +361,10 @@ impl Session {
                 SessionAction::Commit(record) => self.commit(*record)?,
                 SessionAction::Tell(status) => self.send_status(status).await?,
                 SessionAction::Wait { reads, until } => {
-                    return Ok(Some(Idle { reads, until: until.map(|until| stats.began + until) }));
+                    return Ok(Some(Idle {
+                        reads,
+                        until: until.map(|until| stats.began + until),
+                    }));
                 }
                 SessionAction::End => return Ok(None),
             }
@@ -345,19 +373,29 @@ impl Session {
 
     /// Returns whether decoding has to wait, for topic metadata or until quarantined events are written to the database.
     fn is_paused(&self) -> bool {
-        self.topic_resolver.is_resolving() || self.position_writer.is_full(self.state.relay.quarantine())
+        self.topic_resolver.is_resolving()
+            || self.position_writer.is_full(self.state.relay.quarantine())
     }
 
     fn stop(&mut self, stats: &SessionStats) {
         let in_flight = self.state.progress().in_flight_events();
-        tracing::info!(in_flight, "stopping: waiting for Kafka to acknowledge the events in flight");
+        tracing::info!(
+            in_flight,
+            "stopping: waiting for Kafka to acknowledge the events in flight"
+        );
         self.state.stop(stats.now());
         self.shared_status.set_state(WorkerState::Stopping, "");
     }
 
     /// Handles a result of the position writer. `None` means that its task has ended.
-    fn on_position_result(&mut self, stats: &mut SessionStats, moved: Option<Result<WriterEvent>>) -> Result<()> {
-        match moved.unwrap_or_else(|| Err(Error::bug("the position writer task ended unexpectedly"))) {
+    fn on_position_result(
+        &mut self,
+        stats: &mut SessionStats,
+        moved: Option<Result<WriterEvent>>,
+    ) -> Result<()> {
+        match moved
+            .unwrap_or_else(|| Err(Error::bug("the position writer task ended unexpectedly")))
+        {
             Ok(WriterEvent::Committed { lsn, wal_end }) => {
                 self.state.persisted(lsn, stats.now());
                 self.server_end = wal_end;
@@ -384,7 +422,9 @@ impl Session {
                 self.state.end(stats.now(), false);
             }
             Ok(WriterEvent::ParkedRequest) => {
-                tracing::info!("an operator requested a retry of parked events: restarting the stream to publish them first");
+                tracing::info!(
+                    "an operator requested a retry of parked events: restarting the stream to publish them first"
+                );
                 stats.restart_requested = true;
                 self.state.stop(stats.now());
             }
@@ -414,21 +454,31 @@ impl Session {
 
     /// Records a refusal, which takes effect when the events in flight are settled.
     fn refuse(&self, stats: &mut SessionStats, error: Error) {
-        let is_first = !matches!(stats.result, Err(Error { kind: ErrorKind::Refusal(_), .. }));
+        let is_first = !matches!(
+            stats.result,
+            Err(Error {
+                kind: ErrorKind::Refusal(_),
+                ..
+            })
+        );
         if stats.result.is_ok() || (is_first && error.kind != ErrorKind::Refusal(Refusal::Poison)) {
             match error.kind {
                 // Only the next startup check can determine whether the change has omitted a row.
-                ErrorKind::Refusal(Refusal::Publication) => {
-                    self.shared_status.set_state(WorkerState::Starting, error.diagnostic().message())
-                }
-                _ => self.shared_status.set_state(WorkerState::Blocked, error.diagnostic()),
+                ErrorKind::Refusal(Refusal::Publication) => self
+                    .shared_status
+                    .set_state(WorkerState::Starting, error.diagnostic().message()),
+                _ => self
+                    .shared_status
+                    .set_state(WorkerState::Blocked, error.diagnostic()),
             }
             stats.result = Err(error);
         }
     }
 
     async fn send_status(&mut self, status: StatusUpdate) -> Result<()> {
-        self.stream.status(status.received, status.flushed, status.ask_reply).await
+        self.stream
+            .status(status.received, status.flushed, status.ask_reply)
+            .await
     }
 }
 
@@ -452,7 +502,11 @@ mod tests {
         for refusal in Refusal::ALL {
             let mut result = Err(Error::refusal(refusal, "pending"));
             record_failure(&mut result, Error::transient("delivery failed"));
-            let expected = if refusal == Refusal::Poison { ErrorKind::Transient } else { ErrorKind::Refusal(refusal) };
+            let expected = if refusal == Refusal::Poison {
+                ErrorKind::Transient
+            } else {
+                ErrorKind::Refusal(refusal)
+            };
             assert_eq!(result.unwrap_err().kind, expected);
         }
     }

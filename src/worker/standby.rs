@@ -29,7 +29,11 @@ impl StandbyCheck {
 
     /// Returns `in_use` if this worker could take over, or else the error that would prevent it.
     /// `check` runs only if the last result has expired.
-    pub(crate) async fn evaluate(&mut self, in_use: Error, check: impl Future<Output = Result<()>>) -> Error {
+    pub(crate) async fn evaluate(
+        &mut self,
+        in_use: Error,
+        check: impl Future<Output = Result<()>>,
+    ) -> Error {
         if self.is_fresh() {
             return in_use;
         }
@@ -41,9 +45,10 @@ impl StandbyCheck {
             }
             // Only the active worker halts and waits for an operator. A standby worker keeps
             // retrying.
-            Err(e) if matches!(e.kind, ErrorKind::Refusal(_)) => {
-                Error::transient(format!("this standby worker would not be able to take over: {}", e.line()))
-            }
+            Err(e) if matches!(e.kind, ErrorKind::Refusal(_)) => Error::transient(format!(
+                "this standby worker would not be able to take over: {}",
+                e.line()
+            )),
             Err(e) => e,
         }
     }
@@ -60,12 +65,20 @@ pub(crate) async fn check(
     check_columns(client, &config.tables).await?;
     row_filters::check_keys(client, config).await?;
     let kafka = kafka.await?;
-    let snapshot = StateSnapshot::of(client, config, Some(replication)).await?.require_witness()?;
-    let is_obstacle =
-        |problem: &StartProblem| !matches!(problem, StartProblem::PublicationAltered(_) | StartProblem::Recorded(_));
+    let snapshot = StateSnapshot::of(client, config, Some(replication))
+        .await?
+        .require_witness()?;
+    let is_obstacle = |problem: &StartProblem| {
+        !matches!(
+            problem,
+            StartProblem::PublicationAltered(_) | StartProblem::Recorded(_)
+        )
+    };
     if let Some(problem) = snapshot.problems().into_iter().find(is_obstacle) {
         return Err(problem.error());
     }
-    let row = snapshot.row.ok_or_else(|| Error::bug("the start check passed although the position row is missing"))?;
+    let row = snapshot
+        .row
+        .ok_or_else(|| Error::bug("the start check passed although the position row is missing"))?;
     kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &kafka).map(drop)
 }

@@ -15,13 +15,13 @@ use crate::catalog::row_filters;
 use crate::catalog::slot::{database, read_slot};
 use crate::config::{Config, WitnessConfig};
 use crate::core::session_state::SessionLimits;
-use crate::core::startup::{Step, Claim};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
-use crate::core::start_check::{Checkpoint, StartError, Slot};
-use crate::core::{Lsn, EventPosition, Relay};
+use crate::core::start_check::{Checkpoint, Slot, StartError};
+use crate::core::startup::{Claim, Step};
+use crate::core::{EventPosition, Lsn, Relay};
 use crate::error::{Error, Result};
 use crate::kafka::transactions::{TRANSACTION_MAX, transactional_id};
-use crate::kafka::witness::{self, WitnessWriter, WitnessRecord, WitnessSink};
+use crate::kafka::witness::{self, WitnessRecord, WitnessSink, WitnessWriter};
 use crate::kafka::{self, Producer};
 use crate::ownership::{HELD_BACK, Ownership, OwnershipPhase};
 use crate::postgres::encoding::Utf8Converter;
@@ -31,12 +31,12 @@ use crate::state::diagnosis;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
-use crate::state::{quarantine, audit, facts, position, refusal};
-use crate::worker::destination::{PendingProducer, Destination, connect};
-use crate::worker::position_writer::{PositionWriter, NoteWriter};
+use crate::state::{audit, facts, position, quarantine, refusal};
+use crate::worker::destination::{Destination, PendingProducer, connect};
 use crate::worker::memory::CrossSessionState;
 use crate::worker::new_topic::{ResolverContext, TopicResolver};
 use crate::worker::observe::{SharedStatus, WorkerState};
+use crate::worker::position_writer::{NoteWriter, PositionWriter};
 use crate::worker::session::Session;
 use crate::worker::session::transactions::TransactionState;
 use crate::worker::{parked, publication, standby};
@@ -53,7 +53,11 @@ const NO_COORDINATOR: &str = "Kafka's transaction coordinator is not answering; 
 const SILENCE_UNKNOWN: Duration = Duration::from_secs(600);
 
 /// Runs all startup steps and returns a session that is ready to stream.
-pub(crate) async fn start(config: &Config, shared_status: &Arc<SharedStatus>, memory: &mut CrossSessionState) -> Result<Session> {
+pub(crate) async fn start(
+    config: &Config,
+    shared_status: &Arc<SharedStatus>,
+    memory: &mut CrossSessionState,
+) -> Result<Session> {
     // Creating the producer takes longest, so it overlaps with the queries. Exceptions: a standby
     // worker will probably not need a producer, and a transactional.id needs the server's system
     // identifier first.
@@ -61,7 +65,14 @@ pub(crate) async fn start(config: &Config, shared_status: &Arc<SharedStatus>, me
     let connecting = early.then(|| connect(config, None));
     let sql = postgres::connect(&config.postgres).await?;
     memory.startup.begin();
-    let mut start = StartupDriver { config, shared_status, memory, sql, connecting, results: StartupResults::default() };
+    let mut start = StartupDriver {
+        config,
+        shared_status,
+        memory,
+        sql,
+        connecting,
+        results: StartupResults::default(),
+    };
     loop {
         match start.memory.startup.next_step() {
             Ok(Step::Begin) => return with_step_timeout(start.into_session(shared_status)).await?,
@@ -71,26 +82,49 @@ pub(crate) async fn start(config: &Config, shared_status: &Arc<SharedStatus>, me
                 }
                 with_step_timeout(start.run_step(step)).await??;
             }
-            Err(in_use @ StartError::InUse(_)) => return Err(with_step_timeout(start.stand_by(in_use)).await??),
+            Err(in_use @ StartError::InUse(_)) => {
+                return Err(with_step_timeout(start.stand_by(in_use)).await??);
+            }
             Err(why) => {
-                if matches!(why, StartError::Gap(_) | StartError::Ahead(_) | StartError::Identity(_)) {
-                    with_step_timeout(start.check_reused_ids(matches!(why, StartError::Identity(_)))).await?;
+                if matches!(
+                    why,
+                    StartError::Gap(_) | StartError::Ahead(_) | StartError::Identity(_)
+                ) {
+                    with_step_timeout(
+                        start.check_reused_ids(matches!(why, StartError::Identity(_))),
+                    )
+                    .await?;
                 }
-                let StartupDriver { memory, results: found, .. } = start;
+                let StartupDriver {
+                    memory,
+                    results: found,
+                    ..
+                } = start;
                 let name = &config.postgres.slot;
                 let server = memory.startup.observed_server();
-                return Err(
-                    diagnosis::classify(why, name, server, found.slot.as_ref(), found.row.is_some()).error()
-                );
+                return Err(diagnosis::classify(
+                    why,
+                    name,
+                    server,
+                    found.slot.as_ref(),
+                    found.row.is_some(),
+                )
+                .error());
             }
         }
     }
 }
 
 async fn with_step_timeout<T>(step: impl Future<Output = T>) -> Result<T> {
-    let timed_out =
-        |_| Error::transient(format!("a startup step did not finish within {} s", STEP_TIMEOUT.as_secs()));
-    tokio::time::timeout(STEP_TIMEOUT, step).await.map_err(timed_out)
+    let timed_out = |_| {
+        Error::transient(format!(
+            "a startup step did not finish within {} s",
+            STEP_TIMEOUT.as_secs()
+        ))
+    };
+    tokio::time::timeout(STEP_TIMEOUT, step)
+        .await
+        .map_err(timed_out)
 }
 
 struct StartupDriver<'a> {
@@ -133,13 +167,16 @@ impl StartupDriver<'_> {
             Step::Decision => {
                 let since = opening.decision().unwrap_or(i64::MAX);
                 // If the worker's own tables cannot be read, a later step reports that.
-                if let Ok((newest, started_over)) = audit::last_decision(client, slot, since).await {
+                if let Ok((newest, started_over)) = audit::last_decision(client, slot, since).await
+                {
                     opening.decided(newest, started_over);
                 }
             }
             Step::Slot => {
                 self.results.slot = read_slot(client, slot).await?;
-                opening.slot(self.results.slot.clone()).map_err(|why| StartProblem::from(why).error())?;
+                opening
+                    .slot(self.results.slot.clone())
+                    .map_err(|why| StartProblem::from(why).error())?;
             }
             Step::Row => {
                 self.results.row = position::read(client, slot).await?;
@@ -163,14 +200,19 @@ impl StartupDriver<'_> {
                 opening.witness(witness.map(Checkpoint::from));
             }
             Step::System => {
-                opening.system(required(self.results.replication.as_mut())?.identify_system().await?);
+                opening.system(
+                    required(self.results.replication.as_mut())?
+                        .identify_system()
+                        .await?,
+                );
             }
             Step::Stream => self.start_replication().await?,
             Step::Fence => self.fence().await?,
             Step::Take => self.acquire_position().await?,
             Step::Parked => self.retry_parked().await?,
             Step::SetAside => {
-                let quarantine = quarantine::read(client, slot, self.config.worker.quarantine_limit).await?;
+                let quarantine =
+                    quarantine::read(client, slot, self.config.worker.quarantine_limit).await?;
                 required(self.results.relay.as_mut())?.set_quarantine(quarantine);
             }
             Step::Begin => {} // handled by `start`
@@ -206,7 +248,8 @@ impl StartupDriver<'_> {
 
     async fn identify_server(&mut self) -> Result<()> {
         let database = database(&self.sql.client).await?;
-        let (replication, server) = facts::connect(&self.config.postgres, &self.sql, database).await?;
+        let (replication, server) =
+            facts::connect(&self.config.postgres, &self.sql, database).await?;
         self.memory.startup.server(server);
         self.results.replication = Some(replication);
         Ok(())
@@ -215,18 +258,35 @@ impl StartupDriver<'_> {
     /// Returns why this standby worker waits: another worker has the slot, or something would
     /// prevent a takeover.
     async fn stand_by(self, in_use: StartError) -> Result<Error> {
-        let StartupDriver { config, memory, sql, connecting, results: found, .. } = self;
+        let StartupDriver {
+            config,
+            memory,
+            sql,
+            connecting,
+            results: found,
+            ..
+        } = self;
         let mut replication = required(found.replication)?;
-        let kafka = async { Ok(connecting.unwrap_or_else(|| connect(config, None)).result().await?.1) };
+        let kafka = async {
+            Ok(connecting
+                .unwrap_or_else(|| connect(config, None))
+                .result()
+                .await?
+                .1)
+        };
         let readiness = standby::check(config, &sql, &mut replication, kafka);
-        Ok(memory.standby.evaluate(StartProblem::from(in_use).error(), readiness).await)
+        Ok(memory
+            .standby
+            .evaluate(StartProblem::from(in_use).error(), readiness)
+            .await)
     }
 
     async fn check_publication(&mut self) -> Result<()> {
         let config = self.config;
         let client = &self.sql.client;
         let row = required(self.results.row.as_ref())?;
-        let accepted = publication::check(&self.sql, config, row, &mut self.memory.startup.changed).await?;
+        let accepted =
+            publication::check(&self.sql, config, row, &mut self.memory.startup.changed).await?;
         self.results.accepted = Some(accepted);
         check_columns(client, &config.tables).await?;
         row_filters::check_keys(client, config).await?;
@@ -238,8 +298,14 @@ impl StartupDriver<'_> {
         let config = self.config;
         let found = &mut self.results;
         let system = &self.memory.startup.observed_server().system.identifier;
-        let id = config.kafka.exactly_once.then(|| transactional_id(system, &config.postgres.slot));
-        let connecting = self.connecting.take().unwrap_or_else(|| connect(config, id));
+        let id = config
+            .kafka
+            .exactly_once
+            .then(|| transactional_id(system, &config.postgres.slot));
+        let connecting = self
+            .connecting
+            .take()
+            .unwrap_or_else(|| connect(config, id));
         let row = required(found.row.as_ref())?;
         let destination = Destination::new(connecting, &self.sql.client, config, row).await?;
         if self.memory.uses_database_encoding {
@@ -249,16 +315,30 @@ impl StartupDriver<'_> {
         let skips = std::mem::take(&mut found.skips);
         let texts = found.encoding.is_some();
         let ownership = found.ownership.as_ref();
-        let relay = destination.relay(&self.sql.client, config, accepted, ownership, skips, texts).await?;
+        let relay = destination
+            .relay(&self.sql.client, config, accepted, ownership, skips, texts)
+            .await?;
         found.relay = Some(relay);
         found.destination = Some(destination);
         Ok(())
     }
 
     async fn check_reused_ids(&mut self, is_older_copy: bool) {
-        let CrossSessionState { startup: opening, reused_ids, .. } = &mut *self.memory;
+        let CrossSessionState {
+            startup: opening,
+            reused_ids,
+            ..
+        } = &mut *self.memory;
         if let Some(row) = &self.results.row {
-            reused_ids.start(self.config, &self.sql.client, opening.observed_server(), row, is_older_copy).await;
+            reused_ids
+                .start(
+                    self.config,
+                    &self.sql.client,
+                    opening.observed_server(),
+                    row,
+                    is_older_copy,
+                )
+                .await;
         }
     }
 
@@ -271,8 +351,8 @@ impl StartupDriver<'_> {
                 "the promoted standby server had not received all WAL that was already published: events in ({from}, {to}] are in Kafka but no longer in the database"
             );
         }
-        let is_promoted =
-            required(self.results.row.as_ref())?.timeline < self.memory.startup.observed_server().system.timeline;
+        let is_promoted = required(self.results.row.as_ref())?.timeline
+            < self.memory.startup.observed_server().system.timeline;
         // Without a witness topic, a restored disk snapshot that includes the slot passes the start
         // check.
         if is_promoted || self.config.witness == WitnessConfig::None {
@@ -289,7 +369,9 @@ impl StartupDriver<'_> {
             Utf8Converter::disable_conversion(&mut replication).await?;
         }
         let settings = &self.config.postgres;
-        let stream = replication.start(&settings.slot, &settings.publication, start.from).await?;
+        let stream = replication
+            .start(&settings.slot, &settings.publication, start.from)
+            .await?;
         self.results.stream = Some(stream);
         self.memory.startup.stream_started(walsender);
         Ok(())
@@ -310,9 +392,13 @@ impl StartupDriver<'_> {
                 () = tokio::time::sleep(TICK_INTERVAL_MAX) => stream.status(nothing, nothing, false).await?,
             }
             producer.check()?;
-            if waiting_since.take_if(|since| since.elapsed() >= FENCE_SLOW).is_some() {
+            if waiting_since
+                .take_if(|since| since.elapsed() >= FENCE_SLOW)
+                .is_some()
+            {
                 tracing::warn!(ready = false, "{NO_COORDINATOR}");
-                self.shared_status.set_state(WorkerState::Blocked, NO_COORDINATOR);
+                self.shared_status
+                    .set_state(WorkerState::Blocked, NO_COORDINATOR);
             }
         }
     }
@@ -324,10 +410,23 @@ impl StartupDriver<'_> {
         let found = &mut self.results;
         let from = opening.start().from;
         let row = required(found.row.as_ref())?;
-        let check = ConsistencyCheck::new(from, row.timeline, opening.observed_server().system.timeline);
+        let check = ConsistencyCheck::new(
+            from,
+            row.timeline,
+            opening.observed_server().system.timeline,
+        );
         let stream = required(found.stream.take())?;
-        found.stream =
-            Some(consistency::verify(stream, &self.sql.client, self.config, shared_status, check, from).await?);
+        found.stream = Some(
+            consistency::verify(
+                stream,
+                &self.sql.client,
+                self.config,
+                shared_status,
+                check,
+                from,
+            )
+            .await?,
+        );
         Ok(())
     }
 
@@ -343,7 +442,16 @@ impl StartupDriver<'_> {
         // Reading this first is safe: more events are quarantined only with a new position, which
         // makes the takeover fail.
         let kept = quarantine::last_stored_lsn(&self.sql.client, slot, position).await?;
-        let epoch = position::acquire(&self.sql.client, slot, row, position, known, timeline, &instance).await?;
+        let epoch = position::acquire(
+            &self.sql.client,
+            slot,
+            row,
+            position,
+            known,
+            timeline,
+            &instance,
+        )
+        .await?;
         self.results.taken = Some(opening.claimed(epoch, instance, kept));
         Ok(())
     }
@@ -359,12 +467,29 @@ impl StartupDriver<'_> {
         let accepted = required(found.accepted.as_ref())?;
         let sources = destination.sources(client, config, accepted).await?;
         let epoch = required(found.taken.as_ref())?.record.epoch;
-        let store = crate::state::parked::ParkedStore { client, slot: &config.postgres.slot, epoch };
-        parked::deliver(store, config, sources, required(found.stream.as_mut())?, self.shared_status).await
+        let store = crate::state::parked::ParkedStore {
+            client,
+            slot: &config.postgres.slot,
+            epoch,
+        };
+        parked::deliver(
+            store,
+            config,
+            sources,
+            required(found.stream.as_mut())?,
+            self.shared_status,
+        )
+        .await
     }
 
     async fn into_session(self, shared_status: &Arc<SharedStatus>) -> Result<Session> {
-        let StartupDriver { config, memory, sql, results: found, .. } = self;
+        let StartupDriver {
+            config,
+            memory,
+            sql,
+            results: found,
+            ..
+        } = self;
         let opening = &mut memory.startup;
         let slot = &config.postgres.slot;
         let position = opening.start().from;
@@ -379,41 +504,67 @@ impl StartupDriver<'_> {
         let stream = required(found.stream)?;
 
         if let Some(passing) = &opening.start().passing {
-            tracing::info!(event_id = passing.published.event_id, "skipping events that are already published, up to and including this one");
+            tracing::info!(
+                event_id = passing.published.event_id,
+                "skipping events that are already published, up to and including this one"
+            );
             relay.set_replay_filter(passing.clone());
         }
         let transactions = match &config.witness {
             WitnessConfig::Kafka { topic } if config.kafka.exactly_once => {
                 relay.track_last_published(system.timeline, taken.record.set_aside);
-                Some(TransactionState { topic: topic.clone(), slot: slot.clone(), commit: None })
+                Some(TransactionState {
+                    topic: topic.clone(),
+                    slot: slot.clone(),
+                    commit: None,
+                })
             }
             _ => None,
         };
         if memory.witness_failed && transactions.is_none() {
             // Test the witness topic first. While it rejects writes, every session would publish
             // the same events again.
-            witness::write_once(config, &WitnessRecord::new(slot, taken.record.clone(), false)).await?;
+            witness::write_once(
+                config,
+                &WitnessRecord::new(slot, taken.record.clone(), false),
+            )
+            .await?;
         }
-        let writer = if transactions.is_none() { WitnessSink::new(config)? } else { None };
+        let writer = if transactions.is_none() {
+            WitnessSink::new(config)?
+        } else {
+            None
+        };
         let witness_writer = writer.map(|writer| WitnessWriter::start(writer, slot.clone()));
         let host = sql.endpoint.to_string();
         let TopicNotes { marks, lost } = TopicNotes::read(&sql.client, config, slot).await?;
-        let (writer, notes) =
-            NoteWriter::new(&config.tables, destination.producer.watch_offsets(&marks), lost);
+        let (writer, notes) = NoteWriter::new(
+            &config.tables,
+            destination.producer.watch_offsets(&marks),
+            lost,
+        );
         let shared = found.ownership.is_some();
-        let position_writer = PositionWriter::start(sql, config, epoch, position, accepted, shared, writer).await?;
+        let position_writer =
+            PositionWriter::start(sql, config, epoch, position, accepted, shared, writer).await?;
         match &memory.blocked_reason {
             None => {
                 tracing::info!(ready = true, host, %position, epoch, timeline = system.timeline, "streaming");
             }
-            Some(why) => tracing::info!(ready = false, host, %position, epoch, "trying again: {why}"),
+            Some(why) => {
+                tracing::info!(ready = false, host, %position, epoch, "trying again: {why}")
+            }
         }
 
         shared_status.start_session(destination.partitions());
         let watched = destination.watched(config);
         let mut producer = destination.producer;
-        let ask = ResolverContext { config: config.clone(), epoch, client_limit_bytes: producer.max_message_bytes };
-        let resolver = TopicResolver::new(ask, row.discovered_topics(config).len(), watched.clone());
+        let ask = ResolverContext {
+            config: config.clone(),
+            epoch,
+            client_limit_bytes: producer.max_message_bytes,
+        };
+        let resolver =
+            TopicResolver::new(ask, row.discovered_topics(config).len(), watched.clone());
         let bounds = bounds(config, &producer, found.sender_timeout, memory.silences);
         let mut line = opening.session_state(relay, taken, bounds);
         let limits = destination
@@ -421,7 +572,12 @@ impl StartupDriver<'_> {
             .topics
             .iter()
             .filter_map(|(topic, facts)| Some((topic, facts.max_message_bytes?)));
-        for (topic, bytes) in limits.chain(memory.batch_limits.iter().map(|(topic, bytes)| (topic, *bytes))) {
+        for (topic, bytes) in limits.chain(
+            memory
+                .batch_limits
+                .iter()
+                .map(|(topic, bytes)| (topic, *bytes)),
+        ) {
             producer.limit_batches(topic, bytes);
             line.limit_batches(topic, bytes);
         }
@@ -452,7 +608,12 @@ impl StartupDriver<'_> {
 
 /// Returns the session's limits and intervals. `silences` counts the recent sessions that ended
 /// with a silent server.
-fn bounds(config: &Config, producer: &Producer, sender_timeout: Option<Duration>, silences: u32) -> SessionLimits {
+fn bounds(
+    config: &Config,
+    producer: &Producer,
+    sender_timeout: Option<Duration>,
+    silences: u32,
+) -> SessionLimits {
     let (window_events, window_bytes) = kafka::window(&config.kafka, &config.worker);
     SessionLimits {
         window_events,
@@ -463,12 +624,16 @@ fn bounds(config: &Config, producer: &Producer, sender_timeout: Option<Duration>
         idle_interval: config.worker.idle_interval,
         // This stays well below half of `wal_sender_timeout`, after which the server closes a
         // silent connection.
-        status_interval: sender_timeout.map_or(STATUS_INTERVAL_MAX, |t| (t / 4).min(STATUS_INTERVAL_MAX)),
+        status_interval: sender_timeout
+            .map_or(STATUS_INTERVAL_MAX, |t| (t / 4).min(STATUS_INTERVAL_MAX)),
         // While the server decodes a transaction that sends nothing, it answers only after half of
         // `wal_sender_timeout`, or never if that is 0. Up to version 15 it is also silent while it
         // skips a rewritten table. The next session would reach the same WAL, so the timeout
         // doubles each time.
-        silence_timeout: config.postgres.silence_timeout.max(sender_timeout.unwrap_or(SILENCE_UNKNOWN))
+        silence_timeout: config
+            .postgres
+            .silence_timeout
+            .max(sender_timeout.unwrap_or(SILENCE_UNKNOWN))
             * 2u32.pow(silences),
         shutdown_timeout: config.worker.shutdown_timeout,
     }

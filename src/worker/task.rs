@@ -15,7 +15,9 @@ impl<T> AbortOnDrop<T> {
     /// Waits for the task's result. This is cancel-safe, but must not be called again after it has
     /// returned.
     pub(crate) async fn join(&mut self) -> Result<T> {
-        (&mut self.0).await.map_err(|e| Error::bug("a background task panicked or was cancelled").with_source(e))?
+        (&mut self.0)
+            .await
+            .map_err(|e| Error::bug("a background task panicked or was cancelled").with_source(e))?
     }
 }
 

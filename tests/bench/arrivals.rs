@@ -25,7 +25,9 @@ pub fn consumer(topics: &[Topic]) -> BaseConsumer {
         .set("fetch.wait.max.ms", "100")
         .create()
         .unwrap();
-    consumer.assign(&partitions(topics, Offset::Beginning)).unwrap();
+    consumer
+        .assign(&partitions(topics, Offset::Beginning))
+        .unwrap();
     consumer
 }
 
@@ -33,7 +35,8 @@ fn partitions(topics: &[Topic], at: Offset) -> TopicPartitionList {
     let mut all = TopicPartitionList::new();
     for topic in topics {
         for partition in 0..topic.partitions {
-            all.add_partition_offset(&topic.name, partition, at).unwrap();
+            all.add_partition_offset(&topic.name, partition, at)
+                .unwrap();
         }
     }
     all
@@ -44,7 +47,10 @@ pub fn create_topic(brokers: &str, name: &str) -> Topic {
 }
 
 pub fn create_topics(brokers: &str, names: &[String], partitions: i32) -> Vec<Topic> {
-    let settings = [("message.timestamp.type", "LogAppendTime"), ("file.delete.delay.ms", "1000")];
+    let settings = [
+        ("message.timestamp.type", "LogAppendTime"),
+        ("file.delete.delay.ms", "1000"),
+    ];
     Topic::create_all(brokers, names, partitions, &settings)
 }
 
@@ -68,13 +74,21 @@ pub struct Counter {
 
 impl Counter {
     pub fn new(topics: &[Topic]) -> Self {
-        Counter { consumer: oracle::consumer(&topics[0].brokers), ends: partitions(topics, Offset::End) }
+        Counter {
+            consumer: oracle::consumer(&topics[0].brokers),
+            ends: partitions(topics, Offset::End),
+        }
     }
 
     /// Returns the total number of records, or `None` if the broker does not respond in time.
     pub fn count(&self) -> Option<u64> {
-        let found = self.consumer.offsets_for_times(self.ends.clone(), Duration::from_secs(10)).ok()?;
-        let end = |partition: &TopicPartitionListElem<'_>| u64::try_from(partition.offset().to_raw()?).ok();
+        let found = self
+            .consumer
+            .offsets_for_times(self.ends.clone(), Duration::from_secs(10))
+            .ok()?;
+        let end = |partition: &TopicPartitionListElem<'_>| {
+            u64::try_from(partition.offset().to_raw()?).ok()
+        };
         found.elements().iter().map(end).sum()
     }
 }
@@ -101,7 +115,11 @@ impl Arrivals {
                     last_progress = Instant::now();
                 }
                 // Transaction markers also occupy offsets, so the count might never be reached.
-                _ if last_progress.elapsed() > Duration::from_secs(1) && tally.counts().lost == 0 => break,
+                _ if last_progress.elapsed() > Duration::from_secs(1)
+                    && tally.counts().lost == 0 =>
+                {
+                    break;
+                }
                 // Give up. The tally reports the missing events.
                 _ if last_progress.elapsed() > Duration::from_secs(30) => break,
                 _ => {}

@@ -64,7 +64,10 @@ const SETTINGS: [&str; 8] = [
 impl Backlog {
     /// Creates an empty outbox and the base slot on `server`.
     pub fn empty(server: Postgres, workload: Workload) -> Self {
-        server.connect("postgres").batch_execute(&format!("CREATE DATABASE {DATABASE}")).unwrap();
+        server
+            .connect("postgres")
+            .batch_execute(&format!("CREATE DATABASE {DATABASE}"))
+            .unwrap();
         let mut client = server.connect(DATABASE);
         client.batch_execute(test_env::OUTBOX).unwrap();
         let publish = format!(
@@ -72,23 +75,45 @@ impl Backlog {
         );
         client.batch_execute(&publish).unwrap();
         client
-            .execute("SELECT pg_create_logical_replication_slot($1::text::name, 'pgoutput')", &[&BASE])
+            .execute(
+                "SELECT pg_create_logical_replication_slot($1::text::name, 'pgoutput')",
+                &[&BASE],
+            )
             .unwrap();
         let socket = "SELECT trim(current_setting('unix_socket_directories'), '\"')";
-        let socket = client.query_one(socket, &[]).unwrap().get::<_, String>(0).into();
-        Backlog { server, workload, socket, client, end: PgLsn::from(0), copies: 0 }
+        let socket = client
+            .query_one(socket, &[])
+            .unwrap()
+            .get::<_, String>(0)
+            .into();
+        Backlog {
+            server,
+            workload,
+            socket,
+            client,
+            end: PgLsn::from(0),
+            copies: 0,
+        }
     }
 
     pub fn load(server: Postgres, workload: Workload) -> Self {
         let began = Instant::now();
         let mut backlog = Self::empty(server, workload);
-        let Workload { events, transaction_events, fill_bytes, types, .. } = workload;
+        let Workload {
+            events,
+            transaction_events,
+            fill_bytes,
+            types,
+            ..
+        } = workload;
         let event_type = match types {
             1 => "'OrderPaid'".to_owned(),
             _ => format!("'Order' || lpad((n % keys % {types})::text, 4, '0')"),
         };
         let client = &mut backlog.client;
-        client.batch_execute("SET synchronous_commit = off").unwrap();
+        client
+            .batch_execute("SET synchronous_commit = off")
+            .unwrap();
         client
             .batch_execute(&format!(
                 "DO $do$ DECLARE
@@ -106,12 +131,19 @@ impl Backlog {
                 numbered = tally::NUMBERED,
             ))
             .unwrap();
-        backlog.end = client.query_one("SELECT pg_current_wal_insert_lsn()", &[]).unwrap().get(0);
+        backlog.end = client
+            .query_one("SELECT pg_current_wal_insert_lsn()", &[])
+            .unwrap()
+            .get(0);
         // Imitate a pruned outbox: the WAL has all events, and adopting the slot does not have to
         // read the rows.
         client.batch_execute("TRUNCATE outbox_event").unwrap();
         client.batch_execute("CHECKPOINT").unwrap();
-        println!("loaded {events} events ({}) in {:.0} s", workload.description, began.elapsed().as_secs_f64());
+        println!(
+            "loaded {events} events ({}) in {:.0} s",
+            workload.description,
+            began.elapsed().as_secs_f64()
+        );
         backlog
     }
 
@@ -126,7 +158,9 @@ impl Backlog {
 
     pub fn drop_slot(&mut self, slot: &str) {
         let drop = "SELECT pg_drop_replication_slot($1::text::name)";
-        crate::support::eventually("the slot is dropped", || self.client.execute(drop, &[&slot]).ok());
+        crate::support::eventually("the slot is dropped", || {
+            self.client.execute(drop, &[&slot]).ok()
+        });
     }
 
     /// Returns the PID of the walsender that is using the slot.
@@ -153,10 +187,16 @@ impl Backlog {
 /// Starts a server for a backlog. With `veth`, it is also reachable from the other network
 /// namespace.
 pub fn server(veth: Option<&Veth>) -> Postgres {
-    let Some(veth) = veth else { return Postgres::start(&SETTINGS) };
+    let Some(veth) = veth else {
+        return Postgres::start(&SETTINGS);
+    };
     let listen = format!("listen_addresses=127.0.0.1,{}", veth.address);
     let server = Postgres::stopped("18", &[&SETTINGS[..], &[&listen]].concat());
-    append(&server, "pg_hba.conf", "host all,replication all samenet trust\n");
+    append(
+        &server,
+        "pg_hba.conf",
+        "host all,replication all samenet trust\n",
+    );
     server.start_again();
     server
 }
@@ -167,12 +207,20 @@ pub fn tls_server() -> Postgres {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     append(&server, "server.crt", &made.cert.pem());
     append(&server, "server.key", &made.signing_key.serialize_pem());
-    std::fs::set_permissions(server.data.join("server.key"), std::fs::Permissions::from_mode(0o600)).unwrap();
+    std::fs::set_permissions(
+        server.data.join("server.key"),
+        std::fs::Permissions::from_mode(0o600),
+    )
+    .unwrap();
     server.start_again();
     server
 }
 
 fn append(server: &Postgres, file: &str, text: &str) {
-    let mut file = OpenOptions::new().create(true).append(true).open(server.data.join(file)).unwrap();
+    let mut file = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(server.data.join(file))
+        .unwrap();
     file.write_all(text.as_bytes()).unwrap();
 }

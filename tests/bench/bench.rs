@@ -65,8 +65,9 @@ struct Plan {
 impl Plan {
     fn from_environment() -> Self {
         let text = |name| std::env::var(name).ok().filter(|v| !v.is_empty());
-        let number =
-            |name| text(name).map(|v: String| v.parse::<u64>().unwrap_or_else(|_| panic!("{name}={v}")));
+        let number = |name| {
+            text(name).map(|v: String| v.parse::<u64>().unwrap_or_else(|_| panic!("{name}={v}")))
+        };
         let quick = number("QUICK").is_some_and(|n| n != 0);
         let given = ["QUICK", "EVENTS", "ROUNDS", "ONLY"]
             .into_iter()
@@ -75,7 +76,11 @@ impl Plan {
             quick,
             rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 3 }),
             events: number("EVENTS").unwrap_or(if quick { 200_000 } else { 2_000_000 }),
-            only: text("ONLY").unwrap_or_default().split([' ', ',']).map(str::to_owned).collect(),
+            only: text("ONLY")
+                .unwrap_or_default()
+                .split([' ', ','])
+                .map(str::to_owned)
+                .collect(),
             output: Path::new(servers::ROOT).join("target/bench"),
             command: format!("make bench{}", given.collect::<String>()),
         }
@@ -84,7 +89,11 @@ impl Plan {
     fn wants(&self, path: &str) -> bool {
         let matches = |only: &String| {
             let mut parts = path.split('/');
-            only.split('/').all(|wanted| parts.next().is_none_or(|part| wanted == "*" || wanted == part))
+            only.split('/').all(|wanted| {
+                parts
+                    .next()
+                    .is_none_or(|part| wanted == "*" || wanted == part)
+            })
         };
         let mut only = self.only.iter().filter(|o| !o.is_empty()).peekable();
         only.peek().is_none() || only.any(matches)
@@ -112,14 +121,22 @@ impl Plan {
                 types: 1,
             },
             small("one", "one transaction", events),
-            Workload { types: 100, ..small("types", "transactions of 1,000, events of 100 types", 1_000) },
-            Workload { types: 200, ..small("wide", "transactions of 1,000, 200 partitions", 1_000) },
+            Workload {
+                types: 100,
+                ..small("types", "transactions of 1,000, events of 100 types", 1_000)
+            },
+            Workload {
+                types: 200,
+                ..small("wide", "transactions of 1,000, 200 partitions", 1_000)
+            },
         ]
     }
 
     /// Returns the transports and contenders with which to drain this workload.
     fn drains(&self, workload: &Workload, site: &BenchEnv) -> Vec<(Transport, Contender)> {
-        use Contender::{Debezium, Floor, Tailer, TailerMock, TailerOnce, TailerScraped, TailerTopics};
+        use Contender::{
+            Debezium, Floor, Tailer, TailerMock, TailerOnce, TailerScraped, TailerTopics,
+        };
         let of_small = ["single", "batched"].contains(&workload.name);
         let mut all = vec![(Transport::Tcp, Floor), (Transport::Tcp, Tailer)];
         if workload.name == "wide" {
@@ -130,19 +147,34 @@ impl Plan {
             all.push((Transport::Tcp, Debezium));
         }
         if of_small {
-            all.extend([TailerOnce, TailerScraped, TailerMock].map(|contender| (Transport::Tcp, contender)));
+            all.extend(
+                [TailerOnce, TailerScraped, TailerMock]
+                    .map(|contender| (Transport::Tcp, contender)),
+            );
             all.extend([(Transport::Unix, Floor), (Transport::Unix, Tailer)]);
             if site.veth.is_ok() {
                 all.extend([(Transport::Veth, Floor), (Transport::Veth, Tailer)]);
             }
         }
-        all.retain(|(transport, contender)| self.wants(&path("drain", *transport, workload, *contender)));
+        all.retain(|(transport, contender)| {
+            self.wants(&path("drain", *transport, workload, *contender))
+        });
         all
     }
 }
 
-fn path(experiment: &str, transport: Transport, workload: &Workload, contender: Contender) -> String {
-    format!("{experiment}/{}/{}/{}", transport.name(), workload.name, contender.name())
+fn path(
+    experiment: &str,
+    transport: Transport,
+    workload: &Workload,
+    contender: Contender,
+) -> String {
+    format!(
+        "{experiment}/{}/{}/{}",
+        transport.name(),
+        workload.name,
+        contender.name()
+    )
 }
 
 /// The results so far. They are written after each run, so that an interrupted benchmark keeps
@@ -167,15 +199,27 @@ fn bench(plan: &Plan) -> ExitCode {
         return ExitCode::FAILURE;
     }
     site::stop_servers_on_signals();
-    let of_one_topic = plan.workloads().into_iter().filter(|workload| workload.types == 1);
+    let of_one_topic = plan
+        .workloads()
+        .into_iter()
+        .filter(|workload| workload.types == 1);
     let drained = of_one_topic.map(|workload| format!("drain/tcp/{}", workload.name));
-    let steady = latency::RATES_PER_S.iter().map(|(_, name)| format!("latency/tcp/{name}"));
+    let steady = latency::RATES_PER_S
+        .iter()
+        .map(|(_, name)| format!("latency/tcp/{name}"));
     let start = [format!("startup/tcp/{}", latency::FIRST_MESSAGE)];
-    let mut of_debezium = drained.chain(steady).chain(start).map(|p| format!("{p}/debezium"));
+    let mut of_debezium = drained
+        .chain(steady)
+        .chain(start)
+        .map(|p| format!("{p}/debezium"));
     let wants_connect = of_debezium.any(|path| plan.wants(&path));
     let wants_veth = plan.wants("drain/veth");
     let site = BenchEnv::new(wants_veth, wants_connect);
-    let mut about = vec![processes::machine(), contenders::versions(&site), format!("`{}`", plan.command)];
+    let mut about = vec![
+        processes::machine(),
+        contenders::versions(&site),
+        format!("`{}`", plan.command),
+    ];
     if let (true, Err(why)) = (wants_connect, &site.connect) {
         about.push(format!("without Debezium: {why}"));
     }
@@ -183,7 +227,12 @@ fn bench(plan: &Plan) -> ExitCode {
         about.push(format!("without a veth pair: {why}"));
     }
     about.iter().for_each(|line| println!("{line}"));
-    let mut report = Report { plan, about, figures: Vec::new(), warm: false };
+    let mut report = Report {
+        plan,
+        about,
+        figures: Vec::new(),
+        warm: false,
+    };
 
     for workload in plan.workloads() {
         let drains = plan.drains(&workload, &site);
@@ -194,12 +243,17 @@ fn bench(plan: &Plan) -> ExitCode {
             if outage {
                 let seconds = if plan.quick { 5 } else { 30 };
                 let what = path("outage", Transport::Tcp, &workload, Contender::Tailer);
-                report.add(attempt(&what, || drain::outage(&mut backlog, &site, seconds)));
+                report.add(attempt(&what, || {
+                    drain::outage(&mut backlog, &site, seconds)
+                }));
             }
         }
     }
     for workload in plan.workloads().into_iter().take(2) {
-        let mut drains = vec![(Transport::Tls, Contender::Floor), (Transport::Tls, Contender::Tailer)];
+        let mut drains = vec![
+            (Transport::Tls, Contender::Floor),
+            (Transport::Tls, Contender::Tailer),
+        ];
         drains.retain(|(t, c)| plan.wants(&path("drain", *t, &workload, *c)));
         if !drains.is_empty() {
             let mut backlog = Backlog::load(backlog::tls_server(), workload);
@@ -208,9 +262,17 @@ fn bench(plan: &Plan) -> ExitCode {
     }
     if plan.wants("drain/tcp/pending/reference-poller") {
         let events = plan.events.min(20_000);
-        let workload =
-            Workload { name: "pending", description: "", events, transaction_events: 1, fill_bytes: 180, types: 1 };
-        report.add(attempt("drain/tcp/pending/reference-poller", || poll::poll(workload, &site)));
+        let workload = Workload {
+            name: "pending",
+            description: "",
+            events,
+            transaction_events: 1,
+            fill_bytes: 180,
+            types: 1,
+        };
+        report.add(attempt("drain/tcp/pending/reference-poller", || {
+            poll::poll(workload, &site)
+        }));
     }
     let mut steady = vec![Contender::Tailer, Contender::TailerOnce];
     if site.connect.is_ok() {
@@ -227,11 +289,21 @@ fn bench(plan: &Plan) -> ExitCode {
         }
     }
     for contender in &steady {
-        let what = format!("startup/tcp/{}/{}", latency::FIRST_MESSAGE, contender.name());
+        let what = format!(
+            "startup/tcp/{}/{}",
+            latency::FIRST_MESSAGE,
+            contender.name()
+        );
         if plan.wants(&what) {
-            let times = if *contender == Contender::Debezium { 3_u64 } else { 10 };
+            let times = if *contender == Contender::Debezium {
+                3_u64
+            } else {
+                10
+            };
             let times = if plan.quick { times.div_ceil(3) } else { times };
-            report.add(attempt(&what, || latency::start_up(*contender, times, &site)));
+            report.add(attempt(&what, || {
+                latency::start_up(*contender, times, &site)
+            }));
         }
     }
     for next in kills::NEXT {
@@ -239,14 +311,19 @@ fn bench(plan: &Plan) -> ExitCode {
             let what = format!("kill/tcp/{}/{}", next.1, contender.name());
             if plan.wants(&what) {
                 let times = if plan.quick { 3 } else { 15 };
-                report.add(attempt(&what, || kills::kills(contender, next, times, &site)));
+                report.add(attempt(&what, || {
+                    kills::kills(contender, next, times, &site)
+                }));
             }
         }
     }
     // Loading ten million events is slow, so a quick run skips this unless it was selected
     // explicitly.
     if plan.wants("growth") && !(plan.quick && plan.only.iter().all(String::is_empty)) {
-        for (name, events) in [("batched-short", plan.events / 2), ("batched-long", plan.events * 5)] {
+        for (name, events) in [
+            ("batched-short", plan.events / 2),
+            ("batched-long", plan.events * 5),
+        ] {
             let workload = Workload {
                 name,
                 description: "transactions of 1,000",
@@ -256,7 +333,13 @@ fn bench(plan: &Plan) -> ExitCode {
                 types: 1,
             };
             let mut backlog = Backlog::load(backlog::server(None), workload);
-            rounds(&mut report, &[(Transport::Tcp, Contender::Tailer)], &mut backlog, &site, "growth");
+            rounds(
+                &mut report,
+                &[(Transport::Tcp, Contender::Tailer)],
+                &mut backlog,
+                &site,
+                "growth",
+            );
         }
     }
     finish(&report)
@@ -311,7 +394,10 @@ fn warm_up(plan: &Plan, backlog: &mut Backlog, site: &BenchEnv) {
         let before = compiler_cpu_s();
         drain::drain(Contender::Tailer, Transport::Tcp, backlog, site);
         let compiling = (compiler_cpu_s() - before) / began.elapsed().as_secs_f64();
-        println!("warming up: the broker's JIT compiler uses {:.0} % of a CPU", compiling * 100.0);
+        println!(
+            "warming up: the broker's JIT compiler uses {:.0} % of a CPU",
+            compiling * 100.0
+        );
         if compiling < 0.05 {
             return;
         }
@@ -344,7 +430,8 @@ fn attempt(path: &str, run: impl FnOnce() -> Figure) -> Figure {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
         let mut parts = path.split('/');
-        let [experiment, transport, workload, contender] = [(); 4].map(|()| parts.next().unwrap_or_default());
+        let [experiment, transport, workload, contender] =
+            [(); 4].map(|()| parts.next().unwrap_or_default());
         let mut figure = Figure::new(experiment, contender, transport, workload);
         figure.fail(text.as_deref().unwrap_or("panic"));
         figure
@@ -354,12 +441,24 @@ fn attempt(path: &str, run: impl FnOnce() -> Figure) -> Figure {
 }
 
 fn finish(report: &Report<'_>) -> ExitCode {
-    let failed: Vec<&Figure> = report.figures.iter().filter(|f| f.failed.is_some()).collect();
+    let failed: Vec<&Figure> = report
+        .figures
+        .iter()
+        .filter(|f| f.failed.is_some())
+        .collect();
     for figure in &failed {
         eprintln!("failed: {}", figure.line());
     }
-    println!("wrote the results to {1} (runs: {0})", report.figures.len(), report.plan.output.display());
-    if failed.is_empty() && !report.figures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    println!(
+        "wrote the results to {1} (runs: {0})",
+        report.figures.len(),
+        report.plan.output.display()
+    );
+    if failed.is_empty() && !report.figures.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 /// Checks that the harness runs to the end and that `results.json` has the required fields.
@@ -374,7 +473,10 @@ fn check() -> ExitCode {
         output: Path::new(servers::ROOT).join("target/bench/check"),
         command: "cargo test --bench bench".to_owned(),
     };
-    if let (Some(reason), None) = (servers::missing(), std::env::var_os("OUTBOX_TESTS_MUST_RUN")) {
+    if let (Some(reason), None) = (
+        servers::missing(),
+        std::env::var_os("OUTBOX_TESTS_MUST_RUN"),
+    ) {
         println!("not checked: {reason}");
         return ExitCode::SUCCESS;
     }
@@ -382,7 +484,8 @@ fn check() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let text = std::fs::read_to_string(plan.output.join("results.json")).unwrap();
-    let figures: Vec<serde_json::Map<String, serde_json::Value>> = serde_json::from_str(&text).unwrap();
+    let figures: Vec<serde_json::Map<String, serde_json::Value>> =
+        serde_json::from_str(&text).unwrap();
     assert_eq!(figures.len(), 5);
     for name in [
         "contender",
@@ -395,7 +498,10 @@ fn check() -> ExitCode {
     ] {
         assert!(figures.iter().all(|f| !f[name].is_null()), "{name}: {text}");
     }
-    for worker in figures.iter().filter(|f| f["contender"] != "pg_recvlogical") {
+    for worker in figures
+        .iter()
+        .filter(|f| f["contender"] != "pg_recvlogical")
+    {
         for name in ["lost", "inverted", "repeats"] {
             assert_eq!(worker[name], 0, "{name}: {text}");
         }
@@ -403,8 +509,16 @@ fn check() -> ExitCode {
     assert!(figures[4]["ratio_to_one_topic"].is_number(), "{text}");
     // A run that loses an event fails the whole benchmark.
     let mut lossy = Figure::default();
-    lossy.count(Counts { lost: 1, ..Counts::default() });
-    let report = Report { plan: &plan, about: Vec::new(), figures: vec![lossy], warm: true };
+    lossy.count(Counts {
+        lost: 1,
+        ..Counts::default()
+    });
+    let report = Report {
+        plan: &plan,
+        about: Vec::new(),
+        figures: vec![lossy],
+        warm: true,
+    };
     assert_eq!(finish(&report), ExitCode::FAILURE);
     ExitCode::SUCCESS
 }

@@ -90,12 +90,16 @@ impl Job<'_> {
     pub fn prepare(&self, contender: Contender, folder: &Path) -> Command {
         let command = match contender {
             Contender::Floor => self.pg_recvlogical(),
-            Contender::Tailer | Contender::TailerScraped => {
-                worker::program(&self.adopt(folder, "kafka", self.topic), &["--log-format", "json", "run"])
-            }
+            Contender::Tailer | Contender::TailerScraped => worker::program(
+                &self.adopt(folder, "kafka", self.topic),
+                &["--log-format", "json", "run"],
+            ),
             Contender::TailerTopics => {
                 let topic = format!("{}.{{event_type}}", self.topic);
-                worker::program(&self.adopt(folder, "kafka", &topic), &["--log-format", "json", "run"])
+                worker::program(
+                    &self.adopt(folder, "kafka", &topic),
+                    &["--log-format", "json", "run"],
+                )
             }
             Contender::TailerOnce => {
                 let config = self.adopt(folder, "kafka", self.topic);
@@ -105,7 +109,9 @@ impl Job<'_> {
             }
             Contender::TailerMock => {
                 let mut command = Command::new(std::env::current_exe().unwrap());
-                command.arg("worker-for-the-mock-broker").arg(self.adopt(folder, "none", self.topic));
+                command
+                    .arg("worker-for-the-mock-broker")
+                    .arg(self.adopt(folder, "none", self.topic));
                 command
             }
             Contender::Debezium => self.connect(folder),
@@ -130,9 +136,24 @@ impl Job<'_> {
                 "-d",
                 self.backlog.database(),
             ])
-            .args(["-h", &self.host(), "-p", &self.backlog.server.port.to_string()])
-            .args(["--slot", self.slot, "--endpos", &self.backlog.end.to_string()])
-            .args(["-o", "proto_version=1", "-o", &format!("publication_names={PUBLICATION}")]);
+            .args([
+                "-h",
+                &self.host(),
+                "-p",
+                &self.backlog.server.port.to_string(),
+            ])
+            .args([
+                "--slot",
+                self.slot,
+                "--endpos",
+                &self.backlog.end.to_string(),
+            ])
+            .args([
+                "-o",
+                "proto_version=1",
+                "-o",
+                &format!("publication_names={PUBLICATION}"),
+            ]);
         if self.transport == Transport::Tls {
             command.env("PGSSLMODE", "require");
         }
@@ -150,12 +171,33 @@ impl Job<'_> {
             self.backlog.server.port,
             self.backlog.database()
         );
-        let tls_mode = if self.transport == Transport::Tls { "require" } else { "disable" };
+        let tls_mode = if self.transport == Transport::Tls {
+            "require"
+        } else {
+            "disable"
+        };
         let slot = self.slot;
-        writeln!(text, "[postgres]\nurl = {url:?}\nslot = {slot:?}\npublication = {PUBLICATION:?}").unwrap();
-        writeln!(text, "tls_mode = {tls_mode:?}\n[kafka]\nbrokers = {:?}", self.brokers).unwrap();
-        writeln!(text, "[witness]\nkind = {witness:?}\n[observe]\nlisten = '127.0.0.1:0'").unwrap();
-        writeln!(text, "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {topic:?}").unwrap();
+        writeln!(
+            text,
+            "[postgres]\nurl = {url:?}\nslot = {slot:?}\npublication = {PUBLICATION:?}"
+        )
+        .unwrap();
+        writeln!(
+            text,
+            "tls_mode = {tls_mode:?}\n[kafka]\nbrokers = {:?}",
+            self.brokers
+        )
+        .unwrap();
+        writeln!(
+            text,
+            "[witness]\nkind = {witness:?}\n[observe]\nlisten = '127.0.0.1:0'"
+        )
+        .unwrap();
+        writeln!(
+            text,
+            "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {topic:?}"
+        )
+        .unwrap();
         std::fs::write(&config, text).unwrap();
         // Only the first call for a slot adopts it. Later calls find its position row.
         let init = worker::program(&config, &["init", "--adopt-slot", slot]);
@@ -164,14 +206,22 @@ impl Job<'_> {
             _ => init,
         };
         let output = init.output().unwrap();
-        assert!(output.status.success(), "init: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "init: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         config
     }
 
     /// Returns the command for standalone Kafka Connect with Debezium's outbox event router, using
     /// the fastest settings found that lose no safety.
     fn connect(&self, folder: &Path) -> Command {
-        let fetched = self.site.connect.as_ref().expect("Debezium is planned only if Kafka Connect is available");
+        let fetched = self
+            .site
+            .connect
+            .as_ref()
+            .expect("Debezium is planned only if Kafka Connect is available");
         let worker = format!(
             "key.converter=org.apache.kafka.connect.storage.StringConverter
 value.converter=org.apache.kafka.connect.storage.StringConverter
@@ -250,8 +300,14 @@ impl Running {
     pub fn start(mut command: Command, folder: &Path) -> Self {
         let log = folder.join("log");
         let file = File::create(&log).unwrap();
-        command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file);
-        Running { child: command.spawn().unwrap(), log }
+        command
+            .stdin(Stdio::null())
+            .stdout(file.try_clone().unwrap())
+            .stderr(file);
+        Running {
+            child: command.spawn().unwrap(),
+            log,
+        }
     }
 
     pub fn pid(&self) -> i32 {
@@ -267,14 +323,22 @@ impl Running {
     /// Waits for the process to exit. Success and termination by SIGTERM are both accepted.
     pub fn wait(&mut self) -> Result<(), String> {
         let limit = Duration::from_secs(60);
-        let status = within(limit, "the process ends", &mut || self.child.try_wait().unwrap());
+        let status = within(limit, "the process ends", &mut || {
+            self.child.try_wait().unwrap()
+        });
         let terminated = status.signal() == Some(15) || status.code() == Some(128 + 15);
-        if status.success() || terminated { Ok(()) } else { Err(format!("{status}: {}", self.last_log_line())) }
+        if status.success() || terminated {
+            Ok(())
+        } else {
+            Err(format!("{status}: {}", self.last_log_line()))
+        }
     }
 
     pub fn stop(&mut self) -> Result<(), String> {
         if !self.has_ended() {
-            let _ = Command::new("kill").args(["-s", "TERM", &self.pid().to_string()]).status();
+            let _ = Command::new("kill")
+                .args(["-s", "TERM", &self.pid().to_string()])
+                .status();
         }
         self.wait()
     }
@@ -286,7 +350,13 @@ impl Running {
 
     pub fn last_log_line(&self) -> String {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-        log.lines().rev().find(|l| !l.trim().is_empty()).unwrap_or_default().chars().take(300).collect()
+        log.lines()
+            .rev()
+            .find(|l| !l.trim().is_empty())
+            .unwrap_or_default()
+            .chars()
+            .take(300)
+            .collect()
     }
 }
 
@@ -300,18 +370,27 @@ impl Drop for Running {
 pub fn versions(site: &BenchEnv) -> String {
     let first_line = |command: &mut Command| {
         let output = command.output().map(|o| o.stdout).unwrap_or_default();
-        String::from_utf8_lossy(&output).lines().next().unwrap_or_default().to_owned()
+        String::from_utf8_lossy(&output)
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .to_owned()
     };
     let commit = ["describe", "--always", "--dirty"];
     let commit = first_line(Command::new("git").args(commit).current_dir(servers::ROOT));
     let postgres = first_line(Command::new(Postgres::programs().join("postgres")).arg("--version"));
     let mut text = format!("outbox-tailer {commit}, {postgres}, Apache Kafka 4.4.0");
     if let Ok(connect) = &site.connect {
-        let plugin =
-            std::fs::read_dir(connect.join("plugins/debezium-connector-postgres")).into_iter().flatten();
+        let plugin = std::fs::read_dir(connect.join("plugins/debezium-connector-postgres"))
+            .into_iter()
+            .flatten();
         let names = plugin.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
         let mut versions = names.filter_map(|name| {
-            Some(name.strip_prefix("debezium-connector-postgres-")?.strip_suffix(".jar")?.to_owned())
+            Some(
+                name.strip_prefix("debezium-connector-postgres-")?
+                    .strip_suffix(".jar")?
+                    .to_owned(),
+            )
         });
         write!(text, ", Debezium {}", versions.next().unwrap_or_default()).unwrap();
     }

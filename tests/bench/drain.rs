@@ -22,17 +22,37 @@ const REMOTE_ROUND_TRIP: Duration = Duration::from_millis(5);
 /// The number of initial events whose rate is reported separately, to show a cold start.
 const COLD_EVENTS: u64 = 100_000;
 
-pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, site: &BenchEnv) -> Figure {
+pub fn drain(
+    contender: Contender,
+    transport: Transport,
+    backlog: &mut Backlog,
+    site: &BenchEnv,
+) -> Figure {
     let slot = backlog.copy_slot();
     let folder = servers::folder(contender.name());
-    let mut figure = Figure::new("drain", contender.name(), transport.name(), backlog.workload.name);
+    let mut figure = Figure::new(
+        "drain",
+        contender.name(),
+        transport.name(),
+        backlog.workload.name,
+    );
     figure.events = backlog.workload.events;
     let topic = format!("bench_{}_{slot}", backlog.server.port);
     match contender {
         Contender::Floor => {
-            let job = Job { site, backlog, transport, slot: &slot, brokers: "", topic: "", linger_ms: 0 };
+            let job = Job {
+                site,
+                backlog,
+                transport,
+                slot: &slot,
+                brokers: "",
+                topic: "",
+                linger_ms: 0,
+            };
             let command = job.prepare(contender, &folder);
-            floor(&mut figure, backlog, &slot, || Running::start(command, &folder));
+            floor(&mut figure, backlog, &slot, || {
+                Running::start(command, &folder)
+            });
         }
         Contender::TailerMock => {
             let mock = MockBroker::start(&topic);
@@ -53,7 +73,8 @@ pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, 
             });
             // The mock broker keeps only the newest records, so they can be counted but not read.
             let count = topic.count().cast_unsigned();
-            figure.events_per_s = Some(figure.events as f64 / streaming.until_complete.as_secs_f64());
+            figure.events_per_s =
+                Some(figure.events as f64 / streaming.until_complete.as_secs_f64());
             figure.lost = Some(figure.events.saturating_sub(count));
             figure.repeats = Some(count.saturating_sub(figure.events));
         }
@@ -65,7 +86,8 @@ pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, 
             let plain = site.kafka.brokers();
             let types = backlog.workload.types;
             let topics = if contender == Contender::TailerTopics {
-                let names: Vec<String> = (0..types).map(|n| format!("{topic}.Order{n:04}")).collect();
+                let names: Vec<String> =
+                    (0..types).map(|n| format!("{topic}.Order{n:04}")).collect();
                 arrivals::create_topics(&plain, &names, 1)
             } else {
                 // Use as many partitions as the separate topics have in total.
@@ -81,13 +103,26 @@ pub fn drain(contender: Contender, transport: Transport, backlog: &mut Backlog, 
                 (Transport::Veth, Some(brokers)) => brokers,
                 _ => remote.as_ref().unwrap_or(&plain),
             };
-            let job = Job { site, backlog, transport, slot: &slot, brokers, topic: &topic, linger_ms: 5 };
+            let job = Job {
+                site,
+                backlog,
+                transport,
+                slot: &slot,
+                brokers,
+                topic: &topic,
+                linger_ms: 5,
+            };
             let command = job.prepare(contender, &folder);
-            let scraper =
-                (contender == Contender::TailerScraped).then(|| Scraper::start(&folder.join("log")));
-            let streaming = publish(&mut figure, backlog, &slot, &topics, site.kafka.pid(), || {
-                Running::start(command, &folder)
-            });
+            let scraper = (contender == Contender::TailerScraped)
+                .then(|| Scraper::start(&folder.join("log")));
+            let streaming = publish(
+                &mut figure,
+                backlog,
+                &slot,
+                &topics,
+                site.kafka.pid(),
+                || Running::start(command, &folder),
+            );
             if scraper.is_some_and(|scraper| scraper.stop() == 0) {
                 figure.fail("its metrics could not be read");
             }
@@ -127,7 +162,9 @@ fn floor(figure: &mut Figure, backlog: &mut Backlog, slot: &str, start: impl FnO
     }
     // The walsender's CPU time is added to the postmaster's children once it has been reaped.
     crate::support::eventually("the walsender ends", || {
-        processes::usage(streaming.walsender).is_none().then_some(())
+        processes::usage(streaming.walsender)
+            .is_none()
+            .then_some(())
     });
     figure.walsender_cpu_us_per_event = Some((children_cpu_s() - children_before) * 1e6 / events);
 }
@@ -190,7 +227,12 @@ pub fn outage(backlog: &mut Backlog, site: &BenchEnv, seconds: u64) -> Figure {
     let contender = Contender::Tailer;
     let transport = Transport::Tcp;
     let slot = backlog.copy_slot();
-    let mut figure = Figure::new("outage", contender.name(), transport.name(), backlog.workload.name);
+    let mut figure = Figure::new(
+        "outage",
+        contender.name(),
+        transport.name(),
+        backlog.workload.name,
+    );
     figure.events = backlog.workload.events;
     let topics = [arrivals::create_topic(&kafka.brokers(), &slot)];
     let [topic] = &topics;
@@ -217,12 +259,15 @@ pub fn outage(backlog: &mut Backlog, site: &BenchEnv, seconds: u64) -> Figure {
     std::thread::sleep(Duration::from_secs(seconds)); // the length of the outage
     kafka.start_again();
     reaches(&process, figure.events);
-    figure.cpu_us_per_event = processes::usage(process.pid()).map(|u| u.cpu_s * 1e6 / figure.events as f64);
+    figure.cpu_us_per_event =
+        processes::usage(process.pid()).map(|u| u.cpu_s * 1e6 / figure.events as f64);
     figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid());
     // Duplicates let the record count reach the event count before all events have arrived.
-    within(Duration::from_secs(60), "the slot is confirmed to the end", &mut || {
-        (backlog.confirmed(&slot) >= backlog.end).then_some(())
-    });
+    within(
+        Duration::from_secs(60),
+        "the slot is confirmed to the end",
+        &mut || (backlog.confirmed(&slot) >= backlog.end).then_some(()),
+    );
     if let Err(e) = process.stop() {
         figure.fail(&e);
     }
@@ -238,7 +283,8 @@ pub fn check(figure: &mut Figure, backlog: &Backlog, topics: &[Topic], since_ms:
     let arrived = Arrivals::read(topics, &mut tally);
     figure.count(tally.counts());
     if let Some(since_ms) = since_ms {
-        let rate = |events: u64| Some(events as f64 * 1e3 / (arrived.nth_ms(events)? - since_ms) as f64);
+        let rate =
+            |events: u64| Some(events as f64 * 1e3 / (arrived.nth_ms(events)? - since_ms) as f64);
         figure.events_per_s = rate(figure.events);
         figure.first_100_000_events_per_s = rate(COLD_EVENTS);
     }
@@ -271,12 +317,21 @@ impl Streaming {
                 };
             }
             let ended = process.has_ended();
-            assert!(!ended && began.elapsed() < STALL_TIMEOUT, "did not take the slot: {}", process.last_log_line());
+            assert!(
+                !ended && began.elapsed() < STALL_TIMEOUT,
+                "did not take the slot: {}",
+                process.last_log_line()
+            );
             std::thread::sleep(Duration::from_millis(1)); // polls a condition
         }
     }
 }
 
 pub fn now_ms() -> i64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis().try_into().unwrap()
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap()
+        .as_millis()
+        .try_into()
+        .unwrap()
 }

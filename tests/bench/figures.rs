@@ -93,11 +93,14 @@ impl Figure {
         let floor = other("pg_recvlogical", &self.transport).and_then(|f| f.events_per_s);
         let debezium = other("debezium", "tcp");
         self.ratio_to_floor = ratio(self.events_per_s, floor);
-        let one =
-            other("outbox-tailer", &self.transport).filter(|_| self.contender == "outbox-tailer-topics");
+        let one = other("outbox-tailer", &self.transport)
+            .filter(|_| self.contender == "outbox-tailer-topics");
         self.ratio_to_one_topic = ratio(self.events_per_s, one.and_then(|f| f.events_per_s));
         self.ratio_to_debezium = ratio(self.events_per_s, debezium.and_then(|f| f.events_per_s));
-        self.cpu_ratio_to_debezium = ratio(self.cpu_us_per_event, debezium.and_then(|f| f.cpu_us_per_event));
+        self.cpu_ratio_to_debezium = ratio(
+            self.cpu_us_per_event,
+            debezium.and_then(|f| f.cpu_us_per_event),
+        );
         self.cpu_ratio_to_walsender = ratio(self.cpu_us_per_event, self.walsender_cpu_us_per_event);
     }
 
@@ -128,7 +131,10 @@ impl Figure {
     }
 
     pub fn key(&self) -> String {
-        format!("{}/{}/{}/{}", self.experiment, self.transport, self.workload, self.contender)
+        format!(
+            "{}/{}/{}/{}",
+            self.experiment, self.transport, self.workload, self.contender
+        )
     }
 
     /// Combines rounds into one result: the maximum for error counts and memory, and the median for

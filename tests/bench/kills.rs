@@ -18,12 +18,19 @@ pub const NEXT: [(bool, &str); 2] = [(false, "next_start"), (true, "standby")];
 const RATE_PER_S: u64 = 1_000;
 const BETWEEN: Duration = Duration::from_secs(4);
 
-pub fn kills(contender: Contender, (standby, workload): (bool, &str), times: u32, site: &BenchEnv) -> Figure {
+pub fn kills(
+    contender: Contender,
+    (standby, workload): (bool, &str),
+    times: u32,
+    site: &BenchEnv,
+) -> Figure {
     let events = RATE_PER_S * u64::from(times + 1) * BETWEEN.as_secs();
     let mut bench = Bench::new(events, site);
     let mut figure = Figure::new("kill", contender.name(), Transport::Tcp.name(), workload);
     figure.events = times.into();
-    let mut ready: Vec<_> = (0..=times + 1).map(|_| bench.prepare(contender, site)).collect();
+    let mut ready: Vec<_> = (0..=times + 1)
+        .map(|_| bench.prepare(contender, site))
+        .collect();
     let mut start = || ready.pop().expect("one more than are killed").start();
     let mut working = start();
     bench.wait_until_streaming(&working);
@@ -65,7 +72,10 @@ pub fn kills(contender: Contender, (standby, workload): (bool, &str), times: u32
     });
     let after = |kill: &i64| {
         let later = |&n: &usize| times_of.committed[n].load(Ordering::Relaxed) > *kill;
-        let first = (0..events as usize).filter(later).map(|n| readable[n]).min();
+        let first = (0..events as usize)
+            .filter(later)
+            .map(|n| readable[n])
+            .min();
         (first.unwrap_or(i64::MAX) - kill) as f64 / 1e3
     };
     let waited: Vec<f64> = killed.iter().map(after).collect();

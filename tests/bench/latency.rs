@@ -18,7 +18,11 @@ use crate::support::tally::Tally;
 
 /// The workload name of the startup experiment.
 pub const FIRST_MESSAGE: &str = "first_message";
-pub const RATES_PER_S: [(u64, &str); 3] = [(100, "100_per_s"), (1_000, "1000_per_s"), (5_000, "5000_per_s")];
+pub const RATES_PER_S: [(u64, &str); 3] = [
+    (100, "100_per_s"),
+    (1_000, "1000_per_s"),
+    (5_000, "5000_per_s"),
+];
 
 pub fn latency(
     contender: Contender,
@@ -57,7 +61,8 @@ pub fn latency(
         }
     });
     figure.count(tally.counts());
-    figure.cpu_us_per_event = processes::usage(process.pid()).map(|u| u.cpu_s * 1e6 / events as f64);
+    figure.cpu_us_per_event =
+        processes::usage(process.pid()).map(|u| u.cpu_s * 1e6 / events as f64);
     figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid());
     bench.end(process, &mut figure);
 
@@ -70,17 +75,25 @@ pub fn latency(
     };
     let committed = since(&times.committed);
     let sent = since(&times.sent);
-    let quantile = |sorted: &[f64], of: f64| Some(sorted[((sorted.len() - 1) as f64 * of).round() as usize]);
+    let quantile =
+        |sorted: &[f64], of: f64| Some(sorted[((sorted.len() - 1) as f64 * of).round() as usize]);
     figure.p50_ms = quantile(&committed, 0.5);
     figure.p99_ms = quantile(&committed, 0.99);
     figure.max_ms = quantile(&committed, 1.0);
     figure.p50_from_send_ms = quantile(&sent, 0.5);
     figure.p99_from_send_ms = quantile(&sent, 0.99);
-    let last = times.committed.iter().map(|t| t.load(Ordering::Relaxed)).max().unwrap_or(0);
+    let last = times
+        .committed
+        .iter()
+        .map(|t| t.load(Ordering::Relaxed))
+        .max()
+        .unwrap_or(0);
     let reached_per_s = events as f64 * 1e6 / last as f64;
     figure.rate_per_s = Some(reached_per_s);
     if reached_per_s < 0.95 * rate_per_s as f64 {
-        figure.fail(&format!("the writers reached only {reached_per_s:.0} commits a second"));
+        figure.fail(&format!(
+            "the writers reached only {reached_per_s:.0} commits a second"
+        ));
     }
     figure
 }
@@ -88,7 +101,12 @@ pub fn latency(
 /// Measures the time from process start until a connected consumer has an event that was already
 /// waiting.
 pub fn start_up(contender: Contender, times: u64, site: &BenchEnv) -> Figure {
-    let mut figure = Figure::new("startup", contender.name(), Transport::Tcp.name(), FIRST_MESSAGE);
+    let mut figure = Figure::new(
+        "startup",
+        contender.name(),
+        Transport::Tcp.name(),
+        FIRST_MESSAGE,
+    );
     figure.events = times;
     let mut bench = Bench::new(times, site);
     let consumer = arrivals::consumer(std::slice::from_ref(&bench.topic));
@@ -96,12 +114,20 @@ pub fn start_up(contender: Contender, times: u64, site: &BenchEnv) -> Figure {
     let mut all = Vec::new();
     let insert = bench.backlog.client.prepare(&insert()).unwrap();
     for n in 0..times {
-        bench.backlog.client.execute(&insert, &[&n.cast_signed()]).unwrap();
+        bench
+            .backlog
+            .client
+            .execute(&insert, &[&n.cast_signed()])
+            .unwrap();
         let _ = consumer.poll(Duration::from_millis(500));
         let began = Instant::now();
         let process = bench.start(contender, site);
         loop {
-            assert!(began.elapsed() < Duration::from_secs(60), "no message: {}", process.last_log_line());
+            assert!(
+                began.elapsed() < Duration::from_secs(60),
+                "no message: {}",
+                process.last_log_line()
+            );
             if let Some(Ok(message)) = consumer.poll(Duration::from_millis(100)) {
                 let elapsed = began.elapsed();
                 if arrivals::take(&mut tally, &message) == Some(n) {

@@ -27,8 +27,13 @@ impl MockBroker {
             .spawn()
             .unwrap();
         let mut brokers = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut brokers).unwrap();
-        MockBroker { child, brokers: brokers.trim().to_owned() }
+        BufReader::new(child.stdout.take().unwrap())
+            .read_line(&mut brokers)
+            .unwrap();
+        MockBroker {
+            child,
+            brokers: brokers.trim().to_owned(),
+        }
     }
 
     pub fn pid(&self) -> i32 {
@@ -53,9 +58,14 @@ pub fn serve(topic: &str) {
 
 /// Runs the worker until it is killed.
 pub fn work(config_file: &Path) {
-    let mut config = config::load(Some(config_file), std::iter::empty(), &Overrides::default()).unwrap();
+    let mut config =
+        config::load(Some(config_file), std::iter::empty(), &Overrides::default()).unwrap();
     config.kafka.brokers_report_limits = false;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap();
     let (_stop, stopped) = tokio::sync::watch::channel(false);
     runtime.block_on(internal::run(&config, stopped)).unwrap();
 }

@@ -30,7 +30,11 @@ pub fn poll(workload: Workload, site: &BenchEnv) -> Figure {
     let mut client = server.connect("postgres");
     client.batch_execute(TABLES).unwrap();
     let keys = workload.keys();
-    client.batch_execute(&format!("INSERT INTO sales_order SELECT generate_series(0, {keys} - 1)")).unwrap();
+    client
+        .batch_execute(&format!(
+            "INSERT INTO sales_order SELECT generate_series(0, {keys} - 1)"
+        ))
+        .unwrap();
     client
         .batch_execute(&format!(
             "INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload)
@@ -41,18 +45,30 @@ pub fn poll(workload: Workload, site: &BenchEnv) -> Figure {
             fill = workload.fill_bytes,
         ))
         .unwrap();
-    let topics = [arrivals::create_topic(&site.kafka.brokers(), &format!("bench_{}_poller", server.port))];
+    let topics = [arrivals::create_topic(
+        &site.kafka.brokers(),
+        &format!("bench_{}_poller", server.port),
+    )];
     let [topic] = &topics;
     let folder = servers::folder("poller");
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["poller", &server.url("postgres"), &topic.brokers, &topic.name]);
+    command.args([
+        "poller",
+        &server.url("postgres"),
+        &topic.brokers,
+        &topic.name,
+    ]);
     let broker_before = processes::usage(site.kafka.pid()).map_or(0.0, |u| u.cpu_s);
     let since_ms = drain::now_ms();
     let mut process = Running::start(command, &folder);
     let deadline = Instant::now() + Duration::from_secs(600);
     let counter = Counter::new(&topics);
     while counter.count().is_none_or(|count| count < workload.events) {
-        assert!(Instant::now() < deadline && !process.has_ended(), "the poller: {}", process.last_log_line());
+        assert!(
+            Instant::now() < deadline && !process.has_ended(),
+            "the poller: {}",
+            process.last_log_line()
+        );
         std::thread::sleep(Duration::from_millis(100)); // polls a condition
     }
     let events = workload.events as f64;
@@ -66,7 +82,9 @@ pub fn poll(workload: Workload, site: &BenchEnv) -> Figure {
     let mut tally = Tally::new(workload.events, keys);
     let arrived = Arrivals::read(&topics, &mut tally);
     figure.count(tally.counts());
-    figure.events_per_s = arrived.nth_ms(workload.events).map(|ms| events * 1e3 / (ms - since_ms) as f64);
+    figure.events_per_s = arrived
+        .nth_ms(workload.events)
+        .map(|ms| events * 1e3 / (ms - since_ms) as f64);
     topic.delete();
     figure
 }

@@ -20,7 +20,10 @@ pub fn usage(pid: i32) -> Option<Usage> {
     let time = |at: usize| fields.get(at)?.parse::<f64>().ok();
     // `fields` starts at the state, which is field 3 in proc(5).
     let sum = |a: usize, b: usize| Some((time(a - 3)? + time(b - 3)?) / TICKS_PER_S);
-    Some(Usage { cpu_s: sum(14, 15)?, children_cpu_s: sum(16, 17)? })
+    Some(Usage {
+        cpu_s: sum(14, 15)?,
+        children_cpu_s: sum(16, 17)?,
+    })
 }
 
 /// Returns whether the process has exited, even if it has not been reaped yet.
@@ -30,7 +33,10 @@ pub fn has_ended(pid: i32) -> bool {
 
 /// Returns the CPU time of the threads whose name starts with `name`.
 pub fn threads_cpu_s(pid: i32, name: &str) -> f64 {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
     let ticks = threads.filter_map(|thread| {
         let stat = fs::read_to_string(thread.path().join("stat")).ok()?;
         let (named, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
@@ -53,9 +59,16 @@ impl Host {
         let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
         let line = stat.lines().next().unwrap_or_default();
         // user, nice, system, idle, iowait, irq, softirq, steal: proc(5)
-        let times: Vec<f64> =
-            line.split_whitespace().skip(1).take(8).filter_map(|t| t.parse().ok()).collect();
-        Host { all: times.iter().sum(), stolen: times.get(7).copied().unwrap_or_default() }
+        let times: Vec<f64> = line
+            .split_whitespace()
+            .skip(1)
+            .take(8)
+            .filter_map(|t| t.parse().ok())
+            .collect();
+        Host {
+            all: times.iter().sum(),
+            stolen: times.get(7).copied().unwrap_or_default(),
+        }
     }
 
     /// Returns the share of steal time since this reading.
@@ -75,15 +88,28 @@ pub fn rss_peak_bytes(pid: i32) -> Option<u64> {
 /// Returns the fields of /proc/PID/stat after the process name, which can contain any character.
 fn stat(pid: i32) -> Option<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    Some(text.rsplit_once(')')?.1.split_whitespace().map(str::to_owned).collect())
+    Some(
+        text.rsplit_once(')')?
+            .1
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect(),
+    )
 }
 
 /// Describes the machine for the report.
 pub fn machine() -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = cpus.lines().find(|l| l.starts_with("model name")).and_then(|l| l.split_once(": "));
+    let model = cpus
+        .lines()
+        .find(|l| l.starts_with("model name"))
+        .and_then(|l| l.split_once(": "));
     let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let memory = memory.split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0);
+    let memory = memory
+        .split_whitespace()
+        .nth(1)
+        .and_then(|kib| kib.parse::<u64>().ok())
+        .unwrap_or(0);
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     format!(
         "{} × {}, {} GB, Linux {}",

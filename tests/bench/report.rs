@@ -8,7 +8,10 @@ use crate::figures::Figure;
 pub fn write(folder: &Path, figures: &[Figure], about: &[String]) {
     std::fs::create_dir_all(folder).unwrap();
     let put = |name: &str, text: String| std::fs::write(folder.join(name), text).unwrap();
-    put("results.json", serde_json::to_string_pretty(figures).unwrap() + "\n");
+    put(
+        "results.json",
+        serde_json::to_string_pretty(figures).unwrap() + "\n",
+    );
     put("benchmarks.md", markdown(figures, about));
     for (name, title, unit, get) in CHARTS {
         if let Some(svg) = chart(figures, name, title, unit, *get) {
@@ -24,9 +27,12 @@ const CHARTS: &[(&str, &str, &str, Get)] = &[
     ("drain", "Draining a backlog", "thousand events/s", |f| {
         (f.experiment == "drain").then(|| Some(f.events_per_s? / 1e3))?
     }),
-    ("cpu", "CPU time of the contender while draining", "µs per event", |f| {
-        (f.experiment == "drain").then_some(f.cpu_us_per_event)?
-    }),
+    (
+        "cpu",
+        "CPU time of the contender while draining",
+        "µs per event",
+        |f| (f.experiment == "drain").then_some(f.cpu_us_per_event)?,
+    ),
     ("memory", "Peak memory", "MB", |f| {
         (["drain", "outage"].contains(&f.experiment.as_str()))
             .then(|| Some(f.rss_peak_bytes? as f64 / 1e6))?
@@ -34,9 +40,12 @@ const CHARTS: &[(&str, &str, &str, Get)] = &[
     ("latency-p50", "COMMIT to readable, median", "ms", |f| {
         (f.experiment == "latency").then_some(f.p50_ms)?
     }),
-    ("latency-p99", "COMMIT to readable, 99th percentile", "ms", |f| {
-        (f.experiment == "latency").then_some(f.p99_ms)?
-    }),
+    (
+        "latency-p99",
+        "COMMIT to readable, 99th percentile",
+        "ms",
+        |f| (f.experiment == "latency").then_some(f.p99_ms)?,
+    ),
     ("startup", "Process start to first record", "ms", |f| {
         (f.experiment == "startup").then_some(f.p50_ms)?
     }),
@@ -49,11 +58,19 @@ fn markdown(figures: &[Figure], about: &[String]) -> String {
     for line in about {
         writeln!(text, "- {line}").unwrap();
     }
-    let of = |experiment: &str| figures.iter().filter(|f| f.experiment == experiment).collect::<Vec<_>>();
+    let of = |experiment: &str| {
+        figures
+            .iter()
+            .filter(|f| f.experiment == experiment)
+            .collect::<Vec<_>>()
+    };
     let section = |text: &mut String, title: &str, says: &str, charts: &[&str]| {
         writeln!(text, "\n## {title}\n\n{says}\n").unwrap();
         for name in charts {
-            if CHARTS.iter().any(|c| c.0 == *name && chart(figures, c.0, c.1, c.2, c.3).is_some()) {
+            if CHARTS
+                .iter()
+                .any(|c| c.0 == *name && chart(figures, c.0, c.1, c.2, c.3).is_some())
+            {
                 writeln!(text, "![{title}]({name}.svg)\n").unwrap();
             }
         }
@@ -104,8 +121,9 @@ fn markdown(figures: &[Figure], about: &[String]) -> String {
             )
             .unwrap();
         }
-        let cold =
-            figures.iter().filter(|f| f.contender == "debezium" && f.first_100_000_events_per_s.is_some());
+        let cold = figures
+            .iter()
+            .filter(|f| f.contender == "debezium" && f.first_100_000_events_per_s.is_some());
         for f in cold {
             writeln!(
                 text,
@@ -163,7 +181,14 @@ fn markdown(figures: &[Figure], about: &[String]) -> String {
         for f in starts {
             let p50 = cell(f.p50_ms, 0);
             let max = cell(f.max_ms, 0);
-            writeln!(text, "| {} | {} | {p50} | {max}{} |", f.contender, f.events, failure(f)).unwrap();
+            writeln!(
+                text,
+                "| {} | {} | {p50} | {max}{} |",
+                f.contender,
+                f.events,
+                failure(f)
+            )
+            .unwrap();
         }
     }
     let kills = of("kill");
@@ -179,12 +204,26 @@ fn markdown(figures: &[Figure], about: &[String]) -> String {
             let max = cell(f.max_ms, 0);
             let next = &f.workload;
             let who = &f.contender;
-            writeln!(text, "| {next} | {who} | {} | {p50} | {max}{} |", f.events, failure(f)).unwrap();
+            writeln!(
+                text,
+                "| {next} | {who} | {} | {p50} | {max}{} |",
+                f.events,
+                failure(f)
+            )
+            .unwrap();
         }
     }
     for (experiment, title, says) in [
-        ("outage", "Kafka down", "The broker is stopped in the middle of a drain and then restarted."),
-        ("growth", "Growth", "The same workload runs with two backlogs, one ten times as long as the other."),
+        (
+            "outage",
+            "Kafka down",
+            "The broker is stopped in the middle of a drain and then restarted.",
+        ),
+        (
+            "growth",
+            "Growth",
+            "The same workload runs with two backlogs, one ten times as long as the other.",
+        ),
     ] {
         let rows = of(experiment);
         if !rows.is_empty() {
@@ -193,7 +232,14 @@ fn markdown(figures: &[Figure], about: &[String]) -> String {
             for f in rows {
                 let cpu = cell(f.cpu_us_per_event, 2);
                 let rss = cell(f.rss_peak_bytes.map(|b| b as f64 / 1e6), 1);
-                writeln!(text, "| {} | {} | {cpu} | {rss}{} |", f.workload, f.events, failure(f)).unwrap();
+                writeln!(
+                    text,
+                    "| {} | {} | {cpu} | {rss}{} |",
+                    f.workload,
+                    f.events,
+                    failure(f)
+                )
+                .unwrap();
             }
         }
     }
@@ -201,15 +247,22 @@ fn markdown(figures: &[Figure], about: &[String]) -> String {
 }
 
 fn failure(f: &Figure) -> String {
-    f.failed.as_ref().map_or_else(String::new, |why| format!(" **failed: {}**", why.replace('|', "/")))
+    f.failed.as_ref().map_or_else(String::new, |why| {
+        format!(" **failed: {}**", why.replace('|', "/"))
+    })
 }
 
 /// Formats a number with thousands separators, or a dash if it is missing.
 fn cell(number: Option<f64>, decimals: usize) -> String {
-    let Some(number) = number else { return "–".to_owned() };
+    let Some(number) = number else {
+        return "–".to_owned();
+    };
     let text = format!("{number:.decimals$}");
-    let (whole, rest) =
-        text.split_once('.').map_or((text.as_str(), String::new()), |(w, r)| (w, format!(".{r}")));
+    let (whole, rest) = text
+        .split_once('.')
+        .map_or((text.as_str(), String::new()), |(w, r)| {
+            (w, format!(".{r}"))
+        });
     let mut grouped = String::new();
     for (i, digit) in whole.char_indices() {
         if i > 0
@@ -244,7 +297,12 @@ fn chart(figures: &[Figure], name: &str, title: &str, unit: &str, get: Get) -> O
         let heading = format!("{}, {}", f.workload, f.transport);
         if heading != group {
             y += GROUP;
-            writeln!(body, r#"<text x="8" y="{}" class="group">{heading}</text>"#, y - 7).unwrap();
+            writeln!(
+                body,
+                r#"<text x="8" y="{}" class="group">{heading}</text>"#,
+                y - 7
+            )
+            .unwrap();
             group = heading;
         }
         let length = (value.max(0.0) / longest * (WIDTH - LEFT - 90) as f64).max(1.0);

@@ -21,7 +21,8 @@ impl Scraper {
         let thread = std::thread::spawn(move || {
             let mut scraped = 0;
             while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
-                scraped += u64::from(scrape(&log).is_some_and(|text| text.contains("slot_lag_seconds")));
+                scraped +=
+                    u64::from(scrape(&log).is_some_and(|text| text.contains("slot_lag_seconds")));
             }
             scraped
         });
@@ -37,7 +38,11 @@ impl Scraper {
 
 fn scrape(log: &PathBuf) -> Option<String> {
     let log = std::fs::read_to_string(log).ok()?;
-    let address = log.split("\"address\":\"http://").nth(1)?.split('/').next()?;
+    let address = log
+        .split("\"address\":\"http://")
+        .nth(1)?
+        .split('/')
+        .next()?;
     let mut stream = TcpStream::connect(address).ok()?;
     write!(stream, "GET /metrics HTTP/1.0\r\n\r\n").ok()?;
     let mut text = String::new();

@@ -21,25 +21,44 @@ pub struct BenchEnv {
 impl BenchEnv {
     pub fn new(wants_veth: bool, wants_connect: bool) -> Self {
         let unwanted = || "not requested".to_owned();
-        let veth = if wants_veth { Veth::new() } else { Err(unwanted()) };
-        let connect = if wants_connect { debezium::fetch() } else { Err(unwanted()) };
+        let veth = if wants_veth {
+            Veth::new()
+        } else {
+            Err(unwanted())
+        };
+        let connect = if wants_connect {
+            debezium::fetch()
+        } else {
+            Err(unwanted())
+        };
         let port = servers::free_port();
         let listeners = veth.as_ref().map(|veth| {
             let far = format!("{}:{port}", veth.address);
-            (format!("listeners=PLAINTEXT://127.0.0.1:{{port}},VETH://{far}"), far)
+            (
+                format!("listeners=PLAINTEXT://127.0.0.1:{{port}},VETH://{far}"),
+                far,
+            )
         });
         let map = "listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,VETH:PLAINTEXT";
         let kafka = match &listeners {
             Ok((listeners, _)) => Kafka::start_for_load(&[listeners, map]),
             Err(_) => Kafka::start_for_load(&[]),
         };
-        BenchEnv { kafka, brokers_for_veth: listeners.ok().map(|(_, far)| far), veth, connect }
+        BenchEnv {
+            kafka,
+            brokers_for_veth: listeners.ok().map(|(_, far)| far),
+            veth,
+            connect,
+        }
     }
 }
 
 /// Stops this process's servers on SIGTERM or SIGINT, because they would otherwise outlive it.
 pub fn stop_servers_on_signals() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     std::thread::spawn(move || {
         let name = runtime.block_on(async {
             let mut terminate = signal(SignalKind::terminate()).unwrap();
@@ -48,7 +67,11 @@ pub fn stop_servers_on_signals() {
         });
         eprintln!("{name}: stopping the servers");
         let ours = format!("{}-", std::process::id());
-        for entry in std::fs::read_dir(servers::scratch_root()).into_iter().flatten().flatten() {
+        for entry in std::fs::read_dir(servers::scratch_root())
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             let folder = entry.path();
             if entry.file_name().to_string_lossy().starts_with(&ours) {
                 stop("postgres.sh", &folder.join("data"), "immediate");
@@ -62,8 +85,11 @@ pub fn stop_servers_on_signals() {
 }
 
 fn stop(script: &str, folder: &Path, how: &str) {
-    let _ =
-        Command::new(format!("{}/scripts/{script}", servers::ROOT)).arg("stop").arg(folder).arg(how).status();
+    let _ = Command::new(format!("{}/scripts/{script}", servers::ROOT))
+        .arg("stop")
+        .arg(folder)
+        .arg(how)
+        .status();
 }
 
 fn namespace() -> String {
@@ -83,11 +109,16 @@ impl Veth {
         let namespace = namespace();
         // This range is reserved for benchmarks (RFC 2544).
         let net = format!("198.18.{}", number % 256);
-        let veth = Veth { namespace: namespace.clone(), address: format!("{net}.1") };
+        let veth = Veth {
+            namespace: namespace.clone(),
+            address: format!("{net}.1"),
+        };
         let near = format!("{namespace}a");
         let far = format!("{namespace}b");
         ip(&format!("netns add {namespace}"))?;
-        ip(&format!("link add {near} type veth peer name {far} netns {namespace}"))?;
+        ip(&format!(
+            "link add {near} type veth peer name {far} netns {namespace}"
+        ))?;
         ip(&format!("address add {net}.1/30 dev {near}"))?;
         ip(&format!("link set {near} up"))?;
         ip(&format!("-n {namespace} address add {net}.2/30 dev {far}"))?;
@@ -100,7 +131,10 @@ impl Veth {
     /// program's.
     pub fn enter(&self, command: &Command) -> Command {
         let mut entered = Command::new("ip");
-        entered.args(["netns", "exec", &self.namespace]).arg(command.get_program()).args(command.get_args());
+        entered
+            .args(["netns", "exec", &self.namespace])
+            .arg(command.get_program())
+            .args(command.get_args());
         for (name, value) in command.get_envs() {
             if let Some(value) = value {
                 entered.env(name, value);
@@ -117,7 +151,15 @@ impl Drop for Veth {
 }
 
 fn ip(arguments: &str) -> Result<(), String> {
-    let output = Command::new("ip").args(arguments.split(' ')).output().map_err(|e| format!("ip: {e}"))?;
-    let error = || format!("ip {arguments}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    let output = Command::new("ip")
+        .args(arguments.split(' '))
+        .output()
+        .map_err(|e| format!("ip: {e}"))?;
+    let error = || {
+        format!(
+            "ip {arguments}: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        )
+    };
     output.status.success().then_some(()).ok_or_else(error)
 }

@@ -44,7 +44,12 @@ impl Schedule {
     pub fn new(events: u64, rate_per_s: u64) -> Self {
         let none = || (0..events).map(|_| AtomicI64::new(-1)).collect();
         let began = Instant::now() + Duration::from_millis(100);
-        Schedule { began, rate_per_s, sent: none(), committed: none() }
+        Schedule {
+            began,
+            rate_per_s,
+            sent: none(),
+            committed: none(),
+        }
     }
 
     pub fn micros(&self, at: Instant) -> i64 {
@@ -58,7 +63,8 @@ impl Schedule {
                 client.batch_execute("SET synchronous_commit = on").unwrap();
                 let insert = client.prepare(&insert()).unwrap();
                 for n in (writer..self.sent.len()).step_by(WRITERS as usize) {
-                    let due = self.began + Duration::from_nanos(n as u64 * 1_000_000_000 / self.rate_per_s);
+                    let due = self.began
+                        + Duration::from_nanos(n as u64 * 1_000_000_000 / self.rate_per_s);
                     std::thread::sleep(due.saturating_duration_since(Instant::now()));
                     self.sent[n].store(self.micros(Instant::now()), Ordering::Relaxed);
                     client.execute(&insert, &[&(n as i64)]).unwrap();
@@ -80,13 +86,26 @@ pub struct Bench {
 
 impl Bench {
     pub fn new(events: u64, site: &BenchEnv) -> Self {
-        let workload =
-            Workload { name: "steady", description: "", events, transaction_events: 1, fill_bytes: 180, types: 1 };
+        let workload = Workload {
+            name: "steady",
+            description: "",
+            events,
+            transaction_events: 1,
+            fill_bytes: 180,
+            types: 1,
+        };
         let mut backlog = Backlog::empty(backlog::server(None), workload);
         let slot = backlog.copy_slot();
-        let topic =
-            arrivals::create_topic(&site.kafka.brokers(), &format!("bench_{}_steady", backlog.server.port));
-        Bench { backlog, slot, topic, prepared_in: Duration::ZERO }
+        let topic = arrivals::create_topic(
+            &site.kafka.brokers(),
+            &format!("bench_{}_steady", backlog.server.port),
+        );
+        Bench {
+            backlog,
+            slot,
+            topic,
+            prepared_in: Duration::ZERO,
+        }
     }
 
     pub fn start(&mut self, contender: Contender, site: &BenchEnv) -> Running {
@@ -107,7 +126,10 @@ impl Bench {
             topic: &self.topic.name,
             linger_ms: 0,
         };
-        Ready { command: job.prepare(contender, &folder), folder }
+        Ready {
+            command: job.prepare(contender, &folder),
+            folder,
+        }
     }
 
     pub fn wait_until_streaming(&mut self, process: &Running) {

@@ -4,26 +4,36 @@
 //!
 //! `released/` holds the release's own files and is never edited; see the README beside this file.
 
-#![allow(deprecated, reason = "the released code uses the released entry points")]
+#![allow(
+    deprecated,
+    reason = "the released code uses the released entry points"
+)]
 #![allow(clippy::duplicate_mod)] // each benchmark includes its own copy of the module
 
 // The release's `tests/core` refers to these modules from the crate root.
+#[rustfmt::skip]
 #[path = "released/tests/core/golden.rs"]
 mod golden;
+#[rustfmt::skip]
 #[path = "released/tests/core/histories.rs"]
 mod histories;
+#[rustfmt::skip]
 #[path = "released/tests/core/line.rs"]
 mod line;
+#[rustfmt::skip]
 #[path = "released/tests/core/wire.rs"]
 mod wire;
 
 // The released benchmarks must build. The test below runs their stages.
 #[allow(dead_code)]
+#[rustfmt::skip]
 #[path = "released/benches/core.rs"]
 mod bench_core;
 #[allow(dead_code)]
+#[rustfmt::skip]
 #[path = "released/benches/instructions.rs"]
 mod bench_instructions;
+#[rustfmt::skip]
 #[path = "released/benches/stages/mod.rs"]
 mod stages;
 

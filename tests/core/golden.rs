@@ -14,9 +14,15 @@ const FILES: [(&str, &str); 5] = [
 
 fn messages(file: &str) -> Vec<Vec<u8>> {
     let hex = |text: &str| {
-        (0..text.len()).step_by(2).map(|i| u8::from_str_radix(&text[i..i + 2], 16).unwrap()).collect()
+        (0..text.len())
+            .step_by(2)
+            .map(|i| u8::from_str_radix(&text[i..i + 2], 16).unwrap())
+            .collect()
     };
-    file.lines().filter(|l| !l.starts_with('#')).map(|l| hex(l.rsplit(' ').next().unwrap())).collect()
+    file.lines()
+        .filter(|l| !l.starts_with('#'))
+        .map(|l| hex(l.rsplit(' ').next().unwrap()))
+        .collect()
 }
 
 #[test]
@@ -27,12 +33,18 @@ fn every_message_of_every_version_decodes_and_the_counts_are_those_of_the_captur
             decode(&bytes).unwrap_or_else(|e| panic!("PostgreSQL {version}: {e}"));
             *counts.entry(char::from(bytes[0])).or_insert(0) += 1;
         }
-        let recorded =
-            file.lines().find_map(|l| l.strip_prefix("# messages: ")).expect("the capture's own counts");
+        let recorded = file
+            .lines()
+            .find_map(|l| l.strip_prefix("# messages: "))
+            .expect("the capture's own counts");
         let counted: Vec<String> = counts.iter().map(|(tag, n)| format!("{tag}={n}")).collect();
         assert_eq!(counted.join(" "), recorded, "PostgreSQL {version}");
         // The scenario covers every message type of protocol version 1.
-        assert_eq!(counts.keys().collect::<String>(), "BCDIMORTUY", "PostgreSQL {version}");
+        assert_eq!(
+            counts.keys().collect::<String>(),
+            "BCDIMORTUY",
+            "PostgreSQL {version}"
+        );
     }
 }
 
@@ -63,14 +75,26 @@ fn inserts_carry_the_rows_of_the_scenario() {
             "PostgreSQL {version}"
         );
         assert_eq!(first["order_id"], Value::Text(b"1"));
-        assert!(rows.iter().any(|row| row["event_type"] == Value::Text(b"")), "an empty text");
-        assert!(rows.iter().any(|row| row.get("payload") == Some(&Value::Null)), "a NULL");
+        assert!(
+            rows.iter().any(|row| row["event_type"] == Value::Text(b"")),
+            "an empty text"
+        );
+        assert!(
+            rows.iter()
+                .any(|row| row.get("payload") == Some(&Value::Null)),
+            "a NULL"
+        );
         let longest = rows.iter().filter_map(|row| match row.get("payload") {
             Some(Value::Text(text)) => Some(text.len()),
             _ => None,
         });
         assert!(longest.max() > Some(9_000), "a long payload");
-        assert!(relations.values().any(|r| r.name == "commande_événement_表🎉"), "names are UTF-8");
+        assert!(
+            relations
+                .values()
+                .any(|r| r.name == "commande_événement_表🎉"),
+            "names are UTF-8"
+        );
     }
 }
 

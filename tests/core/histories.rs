@@ -24,8 +24,16 @@ const PARTITIONS: i32 = 3;
 const QUEUES: usize = 5 * PARTITIONS as usize;
 
 pub fn tables() -> Vec<Table> {
-    let limits = Limits { topic: Some(1000), client: 1000, compressed: false };
-    let topic = TopicMetadata { name: "t".into(), partitions: PARTITIONS, limits };
+    let limits = Limits {
+        topic: Some(1000),
+        client: 1000,
+        compressed: false,
+    };
+    let topic = TopicMetadata {
+        name: "t".into(),
+        partitions: PARTITIONS,
+        limits,
+    };
     vec![Table {
         mapping: Mapping {
             schema: "public".into(),
@@ -37,7 +45,10 @@ pub fn tables() -> Vec<Table> {
             headers: vec![],
             shared: None,
         },
-        route: Route { topic: Topic::Fixed(topic), timestamp: Timestamp::Produce },
+        route: Route {
+            topic: Topic::Fixed(topic),
+            timestamp: Timestamp::Produce,
+        },
     }]
 }
 
@@ -46,7 +57,11 @@ fn by_column() -> Relay {
     let mut outbox = Outbox::from(&tables()[0]);
     outbox.topic = TopicPattern::parse("t.{key}").unwrap();
     let source = Source::new(outbox, OUTBOX_OID);
-    Relay::of(Sources::new(vec![source], vec![]), BTreeSet::new(), Checks::default())
+    Relay::of(
+        Sources::new(vec![source], vec![]),
+        BTreeSet::new(),
+        Checks::default(),
+    )
 }
 
 /// One item of the replication stream.
@@ -89,15 +104,29 @@ fn stream(history: &[Item]) -> (Vec<Sent>, Vec<(String, String, u64)>) {
     let mut id = 0;
     for item in history {
         match item {
-            Item::Keepalive => out.push(Sent { bytes: None, end_lsn: lsn, keepalive: Some(lsn) }),
+            Item::Keepalive => out.push(Sent {
+                bytes: None,
+                end_lsn: lsn,
+                keepalive: Some(lsn),
+            }),
             Item::Transaction(inserts) => {
                 let commit_lsn = lsn + 50;
                 let end_lsn = lsn + 60;
                 lsn = end_lsn;
-                let mut push = |bytes| out.push(Sent { bytes: Some(bytes), end_lsn, keepalive: None });
+                let mut push = |bytes| {
+                    out.push(Sent {
+                        bytes: Some(bytes),
+                        end_lsn,
+                        keepalive: None,
+                    })
+                };
                 push(wire::begin(commit_lsn));
                 // pgoutput repeats Relation messages after a restart, and may do so at any time.
-                push(wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
+                push(wire::relation(
+                    OUTBOX_OID,
+                    "outbox",
+                    &["id", "key", "payload"],
+                ));
                 push(wire::relation(OTHER_OID, "other", &["id", "key"]));
                 for insert in inserts {
                     match insert {
@@ -144,13 +173,21 @@ struct World {
 impl World {
     fn new(history: &[Item], by_column: bool) -> Self {
         let (stream, committed) = stream(history);
-        let partitions = if by_column { QUEUES } else { PARTITIONS as usize };
+        let partitions = if by_column {
+            QUEUES
+        } else {
+            PARTITIONS as usize
+        };
         World {
             stream,
             committed,
             by_column,
             topics: Vec::new(),
-            relay: if by_column { self::by_column() } else { relay() },
+            relay: if by_column {
+                self::by_column()
+            } else {
+                relay()
+            },
             next: 0,
             start: 0,
             persisted: 0,
@@ -184,18 +221,26 @@ impl World {
         {
             self.next += 1;
         }
-        let Some(sent) = self.stream.get(self.next) else { return };
+        let Some(sent) = self.stream.get(self.next) else {
+            return;
+        };
         self.next += 1;
         let input = match (&sent.bytes, sent.keepalive) {
             (Some(bytes), _) => Input::Wal(bytes),
-            (None, Some(wal_end)) => Input::Keepalive { wal_end: Lsn::from(wal_end) },
+            (None, Some(wal_end)) => Input::Keepalive {
+                wal_end: Lsn::from(wal_end),
+            },
             (None, None) => unreachable!(),
         };
         if let Some(Output::Publish { seq, record }) = self.relay.handle(input).unwrap() {
             let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
             let id = text(record.headers[0].1.unwrap());
             self.names.insert(seq, id.clone());
-            let topic = self.topics.iter().position(|topic| topic == record.topic).unwrap_or(0);
+            let topic = self
+                .topics
+                .iter()
+                .position(|topic| topic == record.topic)
+                .unwrap_or(0);
             let queue = topic * PARTITIONS as usize + record.partition as usize;
             self.queues[queue].push_back((seq, text(record.key), id));
         } else if let Some(Wait::Topic(name)) = self.relay.waiting_for().cloned() {
@@ -203,7 +248,10 @@ impl World {
                 self.topics.push(name.clone());
             }
             let Topic::Fixed(known) = &tables()[0].route.topic;
-            self.relay.meet(TopicMetadata { name, ..known.clone() });
+            self.relay.meet(TopicMetadata {
+                name,
+                ..known.clone()
+            });
             self.next -= 1; // the same message must be passed again
         }
     }
@@ -256,9 +304,14 @@ impl World {
 
     /// No LSN may be confirmed before every event committed at or below it is acknowledged.
     fn check_confirmable(&self) {
-        let Some(position) = self.relay.confirmable() else { return };
+        let Some(position) = self.relay.confirmable() else {
+            return;
+        };
         let lsn: u64 = position.lsn.into();
-        assert!(self.stream.iter().any(|sent| sent.end_lsn == lsn), "{lsn} is not the end of a commit");
+        assert!(
+            self.stream.iter().any(|sent| sent.end_lsn == lsn),
+            "{lsn} is not the end of a commit"
+        );
         for (_, id, end_lsn) in &self.committed {
             assert!(
                 *end_lsn > lsn || self.acked.contains(id),
@@ -285,7 +338,11 @@ impl World {
         self.check_confirmable();
         self.persist();
         let last = self.committed.last().map_or(0, |(_, _, end_lsn)| *end_lsn);
-        assert!(self.persisted >= last, "everything is acknowledged, and {} < {last}", self.persisted);
+        assert!(
+            self.persisted >= last,
+            "everything is acknowledged, and {} < {last}",
+            self.persisted
+        );
         assert_eq!(self.relay.in_flight_events(), 0);
         assert_eq!(self.relay.in_flight_bytes(), 0);
         self.check_order();
@@ -346,7 +403,9 @@ proptest! {
 
 /// Feeds messages to a relay and stops at the first error.
 fn feed(relay: &mut Relay, messages: &[Vec<u8>]) -> Result<(), RelayError> {
-    messages.iter().try_for_each(|bytes| relay.handle(Input::Wal(bytes)).map(drop))
+    messages
+        .iter()
+        .try_for_each(|bytes| relay.handle(Input::Wal(bytes)).map(drop))
 }
 
 fn relay() -> Relay {
@@ -361,7 +420,11 @@ fn outbox() -> Vec<u8> {
 fn a_keepalive_inside_a_transaction_does_not_advance_the_position() {
     let mut relay = relay();
     feed(&mut relay, &[wire::begin(50), outbox()]).unwrap();
-    relay.handle(Input::Keepalive { wal_end: Lsn::from(70) }).unwrap();
+    relay
+        .handle(Input::Keepalive {
+            wal_end: Lsn::from(70),
+        })
+        .unwrap();
     assert_eq!(relay.confirmable(), None);
     feed(&mut relay, &[wire::commit(50, 60)]).unwrap();
     assert_eq!(relay.confirmable().map(|p| p.lsn), Some(Lsn::from(60)));
@@ -371,11 +434,27 @@ fn a_keepalive_inside_a_transaction_does_not_advance_the_position() {
 fn after_a_failed_delivery_nothing_is_published_and_only_what_came_before_is_confirmable() {
     let mut relay = relay();
     let row = |id| wire::insert(OUTBOX_OID, &[Some(id), Some("k"), None]);
-    feed(&mut relay, &[wire::begin(10), outbox(), row("a"), wire::commit(10, 20)]).unwrap();
-    feed(&mut relay, &[wire::begin(50), outbox(), row("b"), wire::commit(50, 60)]).unwrap();
+    feed(
+        &mut relay,
+        &[wire::begin(10), outbox(), row("a"), wire::commit(10, 20)],
+    )
+    .unwrap();
+    feed(
+        &mut relay,
+        &[wire::begin(50), outbox(), row("b"), wire::commit(50, 60)],
+    )
+    .unwrap();
     relay.handle(Input::Failed(2)).unwrap();
-    feed(&mut relay, &[wire::begin(70), row("c"), wire::commit(70, 80)]).unwrap();
-    relay.handle(Input::Keepalive { wal_end: Lsn::from(90) }).unwrap();
+    feed(
+        &mut relay,
+        &[wire::begin(70), row("c"), wire::commit(70, 80)],
+    )
+    .unwrap();
+    relay
+        .handle(Input::Keepalive {
+            wal_end: Lsn::from(90),
+        })
+        .unwrap();
     assert_eq!(relay.confirmable(), None);
     relay.handle(Input::Acked(0)).unwrap();
     assert_eq!(relay.confirmable().map(|p| p.lsn), Some(Lsn::from(20)));
@@ -385,12 +464,23 @@ fn after_a_failed_delivery_nothing_is_published_and_only_what_came_before_is_con
 #[test]
 fn no_event_is_published_after_a_failed_one() {
     let mut relay = relay();
-    feed(&mut relay, &[wire::begin(50), outbox(), wire::insert(OUTBOX_OID, &[Some("a"), Some("k"), None])])
-        .unwrap();
+    feed(
+        &mut relay,
+        &[
+            wire::begin(50),
+            outbox(),
+            wire::insert(OUTBOX_OID, &[Some("a"), Some("k"), None]),
+        ],
+    )
+    .unwrap();
     relay.handle(Input::Failed(0)).unwrap();
     let next = wire::insert(OUTBOX_OID, &[Some("b"), Some("k"), None]);
     assert_eq!(relay.handle(Input::Wal(&next)).unwrap(), None);
-    relay.handle(Input::Keepalive { wal_end: Lsn::from(70) }).unwrap();
+    relay
+        .handle(Input::Keepalive {
+            wal_end: Lsn::from(70),
+        })
+        .unwrap();
     assert_eq!(relay.confirmable(), None);
 }
 
@@ -407,27 +497,60 @@ fn a_renamed_table_is_matched_by_oid_and_a_replaced_table_is_an_error() {
     let swapped = wire::relation(OTHER_OID, "outbox", &["id", "key", "payload"]);
     feed(&mut relay, &[swapped]).unwrap();
     let row = wire::insert(OTHER_OID, &[Some("a"), Some("k"), None]);
-    assert!(matches!(relay.handle(Input::Wal(&row)), Err(RelayError::Swapped { expected: OUTBOX_OID, .. })));
+    assert!(matches!(
+        relay.handle(Input::Wal(&row)),
+        Err(RelayError::Swapped {
+            expected: OUTBOX_OID,
+            ..
+        })
+    ));
 }
 
 #[test]
 fn a_missing_column_a_null_key_and_a_large_record_stop_the_stream_and_name_the_event() {
     let check = |columns: &[&str], row: &[Option<&str>], expected: &[&str]| {
         let mut relay = relay();
-        let messages =
-            [wire::begin(50), wire::relation(OUTBOX_OID, "outbox", columns), wire::insert(OUTBOX_OID, row)];
-        let text = feed(&mut relay, &messages).expect_err("should stop").to_string();
+        let messages = [
+            wire::begin(50),
+            wire::relation(OUTBOX_OID, "outbox", columns),
+            wire::insert(OUTBOX_OID, row),
+        ];
+        let text = feed(&mut relay, &messages)
+            .expect_err("should stop")
+            .to_string();
         for part in expected {
             assert!(text.contains(part), "{text:?} does not contain {part:?}");
         }
         assert_eq!(relay.confirmable(), None);
     };
-    check(&["id", "key"], &[Some("a"), Some("k")], &["public.outbox", "0/32", "no column \"payload\""]);
-    check(&["id", "key", "payload"], &[Some("a"), None, None], &["event a", "public.outbox", "key is NULL"]);
-    check(&["id", "key", "payload"], &[None, Some("k"), None], &["event 0/32#0", "id is NULL"]);
+    check(
+        &["id", "key"],
+        &[Some("a"), Some("k")],
+        &["public.outbox", "0/32", "no column \"payload\""],
+    );
+    check(
+        &["id", "key", "payload"],
+        &[Some("a"), None, None],
+        &["event a", "public.outbox", "key is NULL"],
+    );
+    check(
+        &["id", "key", "payload"],
+        &[None, Some("k"), None],
+        &["event 0/32#0", "id is NULL"],
+    );
     let large = "x".repeat(1000);
-    let expected = ["event a", "key k", "10", "max.message.bytes is 1000", "message.max.bytes is 1000"];
-    check(&["id", "key", "payload"], &[Some("a"), Some("k"), Some(&large)], &expected);
+    let expected = [
+        "event a",
+        "key k",
+        "10",
+        "max.message.bytes is 1000",
+        "message.max.bytes is 1000",
+    ];
+    check(
+        &["id", "key", "payload"],
+        &[Some("a"), Some("k"), Some(&large)],
+        &expected,
+    );
 }
 
 #[test]
@@ -439,20 +562,36 @@ fn out_of_order_messages_are_errors() {
         vec![wire::begin(50), wire::begin(60)],
         vec![wire::commit(50, 60)],
         vec![wire::begin(50), wire::commit(51, 60)],
-        vec![wire::begin(50), outbox(), wire::insert(OUTBOX_OID, &[Some("a")])],
+        vec![
+            wire::begin(50),
+            outbox(),
+            wire::insert(OUTBOX_OID, &[Some("a")]),
+        ],
     ] {
-        assert!(matches!(feed(&mut relay(), &messages), Err(RelayError::Protocol(_))), "{messages:?}");
+        assert!(
+            matches!(feed(&mut relay(), &messages), Err(RelayError::Protocol(_))),
+            "{messages:?}"
+        );
     }
 }
 
 #[test]
 fn an_event_that_an_operator_skips_counts_as_delivered() {
-    let place = outbox_tailer::core::EventPosition { commit_lsn: Lsn::from(50), ordinal: 1 };
+    let place = outbox_tailer::core::EventPosition {
+        commit_lsn: Lsn::from(50),
+        ordinal: 1,
+    };
     let mut relay = Relay::new(tables(), BTreeSet::from([(place, "b".to_owned())]));
     feed(&mut relay, &[wire::begin(50), outbox()]).unwrap();
     let row = |id: &str| wire::insert(OUTBOX_OID, &[Some(id), Some("k"), None]);
-    assert!(matches!(relay.handle(Input::Wal(&row("a"))).unwrap(), Some(Output::Publish { .. })));
-    assert_eq!(relay.handle(Input::Wal(&row("b"))).unwrap(), Some(Output::Skipped(place)));
+    assert!(matches!(
+        relay.handle(Input::Wal(&row("a"))).unwrap(),
+        Some(Output::Publish { .. })
+    ));
+    assert_eq!(
+        relay.handle(Input::Wal(&row("b"))).unwrap(),
+        Some(Output::Skipped(place))
+    );
     feed(&mut relay, &[wire::commit(50, 60)]).unwrap();
     relay.handle(Input::Acked(0)).unwrap();
     assert_eq!(relay.confirmable().map(|p| p.lsn), Some(Lsn::from(60)));
@@ -462,15 +601,40 @@ fn an_event_that_an_operator_skips_counts_as_delivered() {
 #[test]
 fn poller_owned_rows_are_ignored_before_the_cutover_lsn_and_an_error_after_it() {
     let mut tables = tables();
-    tables[0].mapping.shared = Some(SharedOwnership { column: "who".into(), fence: Lsn::from(60) });
+    tables[0].mapping.shared = Some(SharedOwnership {
+        column: "who".into(),
+        fence: Lsn::from(60),
+    });
     let mut relay = Relay::new(tables, BTreeSet::new());
     let relation = wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload", "who"]);
     let row = |who| wire::insert(OUTBOX_OID, &[Some("a"), Some("k"), None, who]);
     let stream_owned = [row(Some("9000-01-01 00:00:00+00")), row(Some("9000-01-01"))];
-    let poller_owned = [row(None), row(Some("2026-01-01")), row(Some("9000-01-02 00:00:00"))];
-    feed(&mut relay, &[vec![wire::begin(50), relation], stream_owned.to_vec(), poller_owned.to_vec()].concat()).unwrap();
+    let poller_owned = [
+        row(None),
+        row(Some("2026-01-01")),
+        row(Some("9000-01-02 00:00:00")),
+    ];
+    feed(
+        &mut relay,
+        &[
+            vec![wire::begin(50), relation],
+            stream_owned.to_vec(),
+            poller_owned.to_vec(),
+        ]
+        .concat(),
+    )
+    .unwrap();
     assert_eq!((relay.in_flight_events(), relay.ignored().pollers), (2, 3));
-    feed(&mut relay, &[wire::commit(50, 59), wire::begin(60), poller_owned[2].clone(), stream_owned[0].clone()]).unwrap();
+    feed(
+        &mut relay,
+        &[
+            wire::commit(50, 59),
+            wire::begin(60),
+            poller_owned[2].clone(),
+            stream_owned[0].clone(),
+        ],
+    )
+    .unwrap();
     assert_eq!((relay.in_flight_events(), relay.ignored().pollers), (3, 4));
     for row in &poller_owned[..2] {
         let refused = relay.handle(Input::Wal(row)).expect_err("should stop");

@@ -6,10 +6,10 @@
     reason = "the released entry points are adapters over the driver, so these tests cover both"
 )]
 
-mod quarantine;
 mod driver;
 mod golden;
 mod histories;
+mod quarantine;
 mod session_state;
 mod topics;
 mod wire;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use outbox_tailer::core::flush::Flush;
-use outbox_tailer::core::session_state::{SessionLimits, DeliveryError, SessionState, Report};
 use outbox_tailer::core::router::partition;
+use outbox_tailer::core::session_state::{DeliveryError, Report, SessionLimits, SessionState};
 use outbox_tailer::core::{Lsn, Output, Relay};
 
 use crate::histories::tables;
@@ -30,8 +30,15 @@ fn bounds() -> SessionLimits {
 /// Returns a session that was asked to stop at time 0, between two events of a transaction with
 /// commit LSN 1000.
 fn stopped_mid_transaction() -> SessionState {
-    let mut line = SessionState::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
-    feed(&mut line, &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
+    let mut line = SessionState::new(
+        Relay::new(tables(), [].into()),
+        Flush::new(Lsn::from(1), None),
+        bounds(),
+    );
+    feed(
+        &mut line,
+        &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]),
+    );
     feed(&mut line, &wire::begin(1000));
     publish(&mut line, "1");
     line.stop(Duration::ZERO);
@@ -39,13 +46,19 @@ fn stopped_mid_transaction() -> SessionState {
 }
 
 fn feed(line: &mut SessionState, message: &[u8]) {
-    assert!(line.wal(Lsn::from(1000), message, Duration::ZERO).unwrap().is_none());
+    assert!(
+        line.wal(Lsn::from(1000), message, Duration::ZERO)
+            .unwrap()
+            .is_none()
+    );
 }
 
 fn publish(line: &mut SessionState, id: &str) {
     let insert = wire::insert(OUTBOX_OID, &[Some(id), Some("k"), Some("{}")]);
     let output = line.wal(Lsn::from(1000), &insert, Duration::ZERO).unwrap();
-    let Some(Output::Publish { seq, .. }) = output else { panic!("{output:?}") };
+    let Some(Output::Publish { seq, .. }) = output else {
+        panic!("{output:?}")
+    };
     line.report(Report::Acked(seq), Duration::ZERO).unwrap();
 }
 
@@ -74,7 +87,9 @@ fn a_refusal_after_a_failed_delivery_does_not_wait_for_acknowledgements() {
     let mut line = stopped_mid_transaction();
     let insert = wire::insert(OUTBOX_OID, &[Some("2"), Some("k"), Some("{}")]);
     let output = line.wal(Lsn::from(1000), &insert, SOON).unwrap();
-    let Some(Output::Publish { seq, .. }) = output else { panic!("{output:?}") };
+    let Some(Output::Publish { seq, .. }) = output else {
+        panic!("{output:?}")
+    };
     let why = Box::new(DeliveryError::Other("timed out".to_owned()));
     line.report(Report::Failed { seq, why }, SOON).unwrap_err();
     line.end(SOON, true);
@@ -83,8 +98,15 @@ fn a_refusal_after_a_failed_delivery_does_not_wait_for_acknowledgements() {
 
 #[test]
 fn the_first_record_of_a_partition_blocks_only_that_partition() {
-    let mut line = SessionState::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
-    feed(&mut line, &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
+    let mut line = SessionState::new(
+        Relay::new(tables(), [].into()),
+        Flush::new(Lsn::from(1), None),
+        bounds(),
+    );
+    feed(
+        &mut line,
+        &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]),
+    );
     feed(&mut line, &wire::begin(1000));
     let sent = |line: &mut SessionState, key: &str| {
         assert!(line.has_room(SOON), "key {key}");
@@ -96,20 +118,37 @@ fn the_first_record_of_a_partition_blocks_only_that_partition() {
         })
     };
     let (first, partition) = sent(&mut line, "a").unwrap();
-    let other =
-        ('b'..='z').find_map(|key| sent(&mut line, &key.to_string()).filter(|sent| sent.1 != partition));
-    assert!(other.is_some(), "another partition accepts its first record meanwhile");
+    let other = ('b'..='z')
+        .find_map(|key| sent(&mut line, &key.to_string()).filter(|sent| sent.1 != partition));
+    assert!(
+        other.is_some(),
+        "another partition accepts its first record meanwhile"
+    );
     assert_eq!(sent(&mut line, "a"), None);
-    assert!(!line.has_room(SOON), "the blocked event also blocks the stream");
+    assert!(
+        !line.has_room(SOON),
+        "the blocked event also blocks the stream"
+    );
     line.report(Report::Acked(first), SOON).unwrap();
     assert_eq!(sent(&mut line, "a").map(|sent| sent.1), Some(partition));
-    assert_eq!(sent(&mut line, "a").map(|sent| sent.1), Some(partition), "the broker knows the producer now");
+    assert_eq!(
+        sent(&mut line, "a").map(|sent| sent.1),
+        Some(partition),
+        "the broker knows the producer now"
+    );
 }
 
 #[test]
 fn an_acknowledgement_in_another_partition_does_not_unblock_a_first_record() {
-    let mut line = SessionState::new(Relay::new(tables(), [].into()), Flush::new(Lsn::from(1), None), bounds());
-    feed(&mut line, &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
+    let mut line = SessionState::new(
+        Relay::new(tables(), [].into()),
+        Flush::new(Lsn::from(1), None),
+        bounds(),
+    );
+    feed(
+        &mut line,
+        &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]),
+    );
     feed(&mut line, &wire::begin(1000));
     let mut firsts: Vec<(u64, i32, String)> = Vec::new();
     for key in ('a'..='z').map(String::from) {
@@ -117,7 +156,9 @@ fn an_acknowledgement_in_another_partition_does_not_unblock_a_first_record() {
         if firsts.iter().all(|(_, taken, _)| *taken != partition) {
             let insert = wire::insert(OUTBOX_OID, &[Some("1"), Some(&key), Some("{}")]);
             let output = line.wal(Lsn::from(1000), &insert, SOON).unwrap();
-            let Some(Output::Publish { seq, .. }) = output else { panic!("{output:?}") };
+            let Some(Output::Publish { seq, .. }) = output else {
+                panic!("{output:?}")
+            };
             firsts.push((seq, partition, key));
         }
     }

@@ -4,26 +4,47 @@ use outbox_tailer::core::event::{Header, NullKey};
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::router::{Limits, TopicMetadata, partition};
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{Checks, Input, Outbox, Output, Relay, RelayError, Source, Sources, Wait};
+use outbox_tailer::core::{
+    Checks, Input, Outbox, Output, Relay, RelayError, Source, Sources, Wait,
+};
 
 use crate::wire;
 
 fn topic(name: &str, partitions: i32) -> TopicMetadata {
-    let limits = Limits { topic: None, client: 1_000_000, compressed: false };
-    TopicMetadata { name: name.to_owned(), partitions, limits }
+    let limits = Limits {
+        topic: None,
+        client: 1_000_000,
+        compressed: false,
+    };
+    TopicMetadata {
+        name: name.to_owned(),
+        partitions,
+        limits,
+    }
 }
 
 fn relay(outbox: Outbox) -> Relay {
     let source = Source::new(outbox, 7);
-    let mut relay = Relay::of(Sources::new(vec![source], vec![]), [].into(), Checks::default());
-    for message in [wire::begin(10), wire::relation(7, "outbox", &["id", "kind", "key", "payload"])] {
+    let mut relay = Relay::of(
+        Sources::new(vec![source], vec![]),
+        [].into(),
+        Checks::default(),
+    );
+    for message in [
+        wire::begin(10),
+        wire::relation(7, "outbox", &["id", "kind", "key", "payload"]),
+    ] {
         assert!(relay.handle(Input::Wal(&message)).unwrap().is_none());
     }
     relay
 }
 
 fn outbox() -> Outbox {
-    let mut outbox = Outbox::new("public", "outbox", TopicPattern::parse("events.{kind}").unwrap());
+    let mut outbox = Outbox::new(
+        "public",
+        "outbox",
+        TopicPattern::parse("events.{kind}").unwrap(),
+    );
     outbox.key = ColumnName::new("key");
     outbox
 }
@@ -31,9 +52,11 @@ fn outbox() -> Outbox {
 /// Returns the topic, partition and key of a row's record, if the row produces one.
 fn published(relay: &mut Relay, row: &[u8]) -> Option<(String, i32, Option<Vec<u8>>)> {
     match relay.handle(Input::Wal(row)).unwrap() {
-        Some(Output::Publish { record, .. }) => {
-            Some((record.topic.to_owned(), record.partition, record.has_key.then(|| record.key.to_vec())))
-        }
+        Some(Output::Publish { record, .. }) => Some((
+            record.topic.to_owned(),
+            record.partition,
+            record.has_key.then(|| record.key.to_vec()),
+        )),
         _ => None,
     }
 }
@@ -43,15 +66,32 @@ fn an_event_waits_until_its_topic_is_added_and_keeps_its_position() {
     let mut relay = relay(outbox());
     let row = wire::insert(7, &[Some("1"), Some("Order"), Some("k"), Some("{}")]);
     assert_eq!(published(&mut relay, &row), None);
-    assert_eq!(relay.waiting_for(), Some(&Wait::Topic("events.Order".to_owned())));
-    assert!(matches!(relay.handle(Input::Wal(&row)), Err(RelayError::Protocol(_))), "the topic has not been added");
+    assert_eq!(
+        relay.waiting_for(),
+        Some(&Wait::Topic("events.Order".to_owned()))
+    );
+    assert!(
+        matches!(relay.handle(Input::Wal(&row)), Err(RelayError::Protocol(_))),
+        "the topic has not been added"
+    );
     relay.meet(topic("events.Order", 6));
     let key = b"k".to_vec();
-    assert_eq!(published(&mut relay, &row), Some(("events.Order".to_owned(), partition(&key, 6), Some(key))));
+    assert_eq!(
+        published(&mut relay, &row),
+        Some(("events.Order".to_owned(), partition(&key, 6), Some(key)))
+    );
     assert_eq!(relay.waiting_for(), None);
-    assert_eq!(relay.in_flight(0).unwrap().place.ordinal, 0, "the first attempt did not use an ordinal");
+    assert_eq!(
+        relay.in_flight(0).unwrap().place.ordinal,
+        0,
+        "the first attempt did not use an ordinal"
+    );
     relay.meet(topic("events.Order", 12));
-    assert_eq!(published(&mut relay, &row).unwrap().1, partition(b"k", 6), "keys keep their partitions");
+    assert_eq!(
+        published(&mut relay, &row).unwrap().1,
+        partition(b"k", 6),
+        "keys keep their partitions"
+    );
 }
 
 #[test]
@@ -63,7 +103,13 @@ fn a_blocked_partition_stops_only_its_own_events() {
     let row = |kind| wire::insert(7, &[Some("1"), Some(kind), Some("k"), None]);
     assert_eq!(published(&mut relay, &row("b")).unwrap().0, "events.b");
     assert_eq!(published(&mut relay, &row("a")), None);
-    assert_eq!(relay.waiting_for(), Some(&Wait::Partition { topic: "events.a".to_owned(), partition: 0 }));
+    assert_eq!(
+        relay.waiting_for(),
+        Some(&Wait::Partition {
+            topic: "events.a".to_owned(),
+            partition: 0
+        })
+    );
     relay.release("events.a", 0);
     assert_eq!(published(&mut relay, &row("a")).unwrap().0, "events.a");
 }
@@ -73,7 +119,10 @@ fn events_without_a_key_are_spread_only_if_configured() {
     let row = |id: &str| wire::insert(7, &[Some(id), Some("a"), None, None]);
     let mut refusing = relay(outbox());
     refusing.meet(topic("events.a", 6));
-    assert!(matches!(refusing.handle(Input::Wal(&row("1"))), Err(RelayError::Poison(_))));
+    assert!(matches!(
+        refusing.handle(Input::Wal(&row("1"))),
+        Err(RelayError::Poison(_))
+    ));
     let mut spreading = outbox();
     spreading.null_key = NullKey::Spread;
     let mut relay = relay(spreading);
@@ -95,9 +144,20 @@ fn the_partition_column_overrides_the_key_unless_it_is_null() {
     relay.meet(topic("events.a", 6));
     let row = |number: Option<&str>| wire::insert(7, &[Some("1"), Some("a"), Some("k"), number]);
     let other = (partition(b"k", 6) + 1) % 6;
-    assert_eq!(published(&mut relay, &row(Some(&other.to_string()))).unwrap().1, other);
-    assert_eq!(published(&mut relay, &row(None)).unwrap().1, partition(b"k", 6));
-    assert!(matches!(relay.handle(Input::Wal(&row(Some("6")))), Err(RelayError::Poison(_))));
+    assert_eq!(
+        published(&mut relay, &row(Some(&other.to_string())))
+            .unwrap()
+            .1,
+        other
+    );
+    assert_eq!(
+        published(&mut relay, &row(None)).unwrap().1,
+        partition(b"k", 6)
+    );
+    assert!(matches!(
+        relay.handle(Input::Wal(&row(Some("6")))),
+        Err(RelayError::Poison(_))
+    ));
 }
 
 #[test]
@@ -105,8 +165,13 @@ fn a_null_or_invalid_topic_name_makes_the_event_unpublishable() {
     for kind in [None, Some("a b")] {
         let mut relay = relay(outbox());
         let row = wire::insert(7, &[Some("1"), kind, Some("k"), None]);
-        let Err(RelayError::Poison(poison)) = relay.handle(Input::Wal(&row)) else { panic!("{kind:?}") };
-        assert_eq!((poison.event_id.as_str(), poison.table.as_str()), ("1", "public.outbox"));
+        let Err(RelayError::Poison(poison)) = relay.handle(Input::Wal(&row)) else {
+            panic!("{kind:?}")
+        };
+        assert_eq!(
+            (poison.event_id.as_str(), poison.table.as_str()),
+            ("1", "public.outbox")
+        );
     }
 }
 
@@ -124,13 +189,34 @@ fn headers_keep_their_columns_beside_missing_and_spread_ones() {
     ];
     let mut relay = relay(outbox);
     relay.meet(topic("t", 1));
-    let row = wire::insert(7, &[Some("1"), Some("Paid"), Some("k"), Some(r#"{"a":"x","b":null}"#)]);
-    let Some(Output::Publish { record, .. }) = relay.handle(Input::Wal(&row)).unwrap() else { panic!() };
-    let text = |value: Option<&[u8]>| value.map(|value| String::from_utf8_lossy(value).into_owned());
-    let headers: Vec<_> = record.headers.iter().map(|(name, value)| (*name, text(*value))).collect();
+    let row = wire::insert(
+        7,
+        &[
+            Some("1"),
+            Some("Paid"),
+            Some("k"),
+            Some(r#"{"a":"x","b":null}"#),
+        ],
+    );
+    let Some(Output::Publish { record, .. }) = relay.handle(Input::Wal(&row)).unwrap() else {
+        panic!()
+    };
+    let text =
+        |value: Option<&[u8]>| value.map(|value| String::from_utf8_lossy(value).into_owned());
+    let headers: Vec<_> = record
+        .headers
+        .iter()
+        .map(|(name, value)| (*name, text(*value)))
+        .collect();
     let some = |text: &str| Some(text.to_owned());
     assert_eq!(
         headers,
-        [("id", some("1")), ("a", some("x")), ("b", None), ("source", some("shop")), ("kind", some("Paid"))]
+        [
+            ("id", some("1")),
+            ("a", some("x")),
+            ("b", None),
+            ("source", some("shop")),
+            ("kind", some("Paid"))
+        ]
     );
 }

@@ -18,7 +18,10 @@ fn manifests() -> Vec<Value> {
 }
 
 fn manifest(kind: &str) -> Value {
-    manifests().into_iter().find(|m| m["kind"] == kind).unwrap_or_else(|| panic!("no {kind}"))
+    manifests()
+        .into_iter()
+        .find(|m| m["kind"] == kind)
+        .unwrap_or_else(|| panic!("no {kind}"))
 }
 
 fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
@@ -26,18 +29,32 @@ fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
 }
 
 fn texts(value: &Value) -> Vec<String> {
-    value.as_array().unwrap().iter().map(|text| text.as_str().unwrap().to_owned()).collect()
+    value
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|text| text.as_str().unwrap().to_owned())
+        .collect()
 }
 
 /// Returns the list entry that has this `name` field.
 fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
-    let found = list.as_array().unwrap().iter().find(|entry| entry["name"] == name);
+    let found = list
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|entry| entry["name"] == name);
     found.unwrap_or_else(|| panic!("no {name}"))
 }
 
 fn load(text: &str) -> Config {
-    config::parse(Some(text), "the example".to_owned(), std::iter::empty(), &Overrides::default())
-        .unwrap_or_else(|e| panic!("{}", e.line()))
+    config::parse(
+        Some(text),
+        "the example".to_owned(),
+        std::iter::empty(),
+        &Overrides::default(),
+    )
+    .unwrap_or_else(|e| panic!("{}", e.line()))
 }
 
 #[test]
@@ -50,32 +67,60 @@ fn pods_run_the_worker_with_the_mounted_configuration() {
     assert!(matches!(cli.command, cli::Command::Run(_)));
     let file = cli.common.config.unwrap();
     let mounts = &container["volumeMounts"];
-    assert_eq!(file.parent().unwrap(), Path::new(named(mounts, "config")["mountPath"].as_str().unwrap()));
+    assert_eq!(
+        file.parent().unwrap(),
+        Path::new(named(mounts, "config")["mountPath"].as_str().unwrap())
+    );
     let map = manifest("ConfigMap");
-    assert_eq!(named(&pod["volumes"], "config")["configMap"]["name"], map["metadata"]["name"]);
-    let text = map["data"][file.file_name().unwrap().to_str().unwrap()].as_str().expect("the file");
+    assert_eq!(
+        named(&pod["volumes"], "config")["configMap"]["name"],
+        map["metadata"]["name"]
+    );
+    let text = map["data"][file.file_name().unwrap().to_str().unwrap()]
+        .as_str()
+        .expect("the file");
     let config = load(text);
 
     // The probes and Prometheus must use the port that the worker listens on.
-    let listen = text.lines().find_map(|line| line.strip_prefix("listen = \"0.0.0.0:")).unwrap();
+    let listen = text
+        .lines()
+        .find_map(|line| line.strip_prefix("listen = \"0.0.0.0:"))
+        .unwrap();
     let port = listen.trim_end_matches('"').parse::<u64>().unwrap();
-    assert_eq!(*named(&container["ports"], "http"), json!({ "name": "http", "containerPort": port }));
+    assert_eq!(
+        *named(&container["ports"], "http"),
+        json!({ "name": "http", "containerPort": port })
+    );
     for probe in ["livenessProbe", "readinessProbe"] {
         assert_eq!(container[probe]["httpGet"]["port"], "http", "{probe}");
     }
     let service = manifest("Service");
-    assert_eq!(*at(&service, "/spec/ports/0"), json!({ "name": "http", "port": port, "targetPort": "http" }));
+    assert_eq!(
+        *at(&service, "/spec/ports/0"),
+        json!({ "name": "http", "port": port, "targetPort": "http" })
+    );
 
     // The `kubectl create secret` command in the manifest's comment must create every secret file.
     let folder = named(mounts, "secrets")["mountPath"].as_str().unwrap();
-    let secrets: BTreeSet<&str> =
-        text.split(&format!("\"{folder}/")).skip(1).map(|rest| rest.split('"').next().unwrap()).collect();
+    let secrets: BTreeSet<&str> = text
+        .split(&format!("\"{folder}/"))
+        .skip(1)
+        .map(|rest| rest.split('"').next().unwrap())
+        .collect();
     let manifests = read("docker/kubernetes.yaml");
-    let command = manifests.lines().find(|line| line.contains("kubectl create secret generic")).unwrap();
-    let made: BTreeSet<&str> =
-        command.split("--from-file=").skip(1).map(|rest| rest.split(' ').next().unwrap()).collect();
+    let command = manifests
+        .lines()
+        .find(|line| line.contains("kubectl create secret generic"))
+        .unwrap();
+    let made: BTreeSet<&str> = command
+        .split("--from-file=")
+        .skip(1)
+        .map(|rest| rest.split(' ').next().unwrap())
+        .collect();
     assert_eq!(secrets, made);
-    let secret = named(&pod["volumes"], "secrets")["secret"]["secretName"].as_str().unwrap();
+    let secret = named(&pod["volumes"], "secrets")["secret"]["secretName"]
+        .as_str()
+        .unwrap();
     assert!(command.contains(&format!("generic {secret} ")), "{command}");
 
     let grace = Duration::from_secs(pod["terminationGracePeriodSeconds"].as_u64().unwrap());
@@ -90,15 +135,24 @@ fn both_pods_match_the_selectors_and_run_unprivileged() {
     let pod = at(&deployment, "/spec/template/spec");
     for selector in [
         at(&deployment, "/spec/selector/matchLabels"),
-        at(pod, "/topologySpreadConstraints/0/labelSelector/matchLabels"),
+        at(
+            pod,
+            "/topologySpreadConstraints/0/labelSelector/matchLabels",
+        ),
         at(&manifest("Service"), "/spec/selector"),
-        at(&manifest("PodDisruptionBudget"), "/spec/selector/matchLabels"),
+        at(
+            &manifest("PodDisruptionBudget"),
+            "/spec/selector/matchLabels",
+        ),
     ] {
         assert_eq!(selector, labels);
     }
     let user = Dockerfile::read().words("USER")[0].clone();
     let security = &pod["securityContext"];
-    assert_eq!(format!("{}:{}", security["runAsUser"], security["runAsGroup"]), user);
+    assert_eq!(
+        format!("{}:{}", security["runAsUser"], security["runAsGroup"]),
+        user
+    );
     assert_eq!(security["fsGroup"], security["runAsGroup"]);
     assert_eq!(security["runAsNonRoot"], true);
     let expected = json!({
@@ -110,7 +164,9 @@ fn both_pods_match_the_selectors_and_run_unprivileged() {
 /// Returns the `Key=value` lines of the systemd unit.
 fn unit() -> Vec<(String, String)> {
     let text = read("packaging/outbox-tailer.service");
-    let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with(['#', '[']));
+    let lines = text
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with(['#', '[']));
     lines
         .map(|line| line.split_once('=').unwrap_or_else(|| panic!("{line}")))
         .map(|(k, v)| (k.into(), v.into()))
@@ -120,13 +176,22 @@ fn unit() -> Vec<(String, String)> {
 #[test]
 fn the_unit_runs_the_program_and_gives_it_time_to_stop() {
     let unit = unit();
-    let value = |key: &str| &unit.iter().find(|(k, _)| k == key).unwrap_or_else(|| panic!("no {key}")).1;
+    let value = |key: &str| {
+        &unit
+            .iter()
+            .find(|(k, _)| k == key)
+            .unwrap_or_else(|| panic!("no {key}"))
+            .1
+    };
     let cli = Cli::try_parse_from(value("ExecStart").split(' ')).unwrap();
     assert!(matches!(cli.command, cli::Command::Run(_)));
     let seconds: u64 = value("TimeoutStopSec").parse().unwrap();
-    let defaults =
-        load("[postgres]\nurl = 'postgres://tailer@localhost/shop'\n[kafka]\nbrokers = 'localhost:9092'");
-    assert!(Duration::from_secs(seconds) >= defaults.worker.shutdown_timeout + Duration::from_secs(5));
+    let defaults = load(
+        "[postgres]\nurl = 'postgres://tailer@localhost/shop'\n[kafka]\nbrokers = 'localhost:9092'",
+    );
+    assert!(
+        Duration::from_secs(seconds) >= defaults.worker.shutdown_timeout + Duration::from_secs(5)
+    );
     assert_eq!(
         value("StateDirectory"),
         "outbox-tailer",
@@ -137,11 +202,29 @@ fn the_unit_runs_the_program_and_gives_it_time_to_stop() {
 
 #[test]
 fn the_package_has_a_configuration_where_the_unit_looks_for_it() {
-    let (_, command) = unit().into_iter().find(|(key, _)| key == "ExecStart").unwrap();
-    let file = Cli::try_parse_from(command.split(' ')).unwrap().common.config.unwrap();
-    assert!(read("scripts/dist.sh").lines().any(|line| line.contains(&format!("{} >", file.display()))));
+    let (_, command) = unit()
+        .into_iter()
+        .find(|(key, _)| key == "ExecStart")
+        .unwrap();
+    let file = Cli::try_parse_from(command.split(' '))
+        .unwrap()
+        .common
+        .config
+        .unwrap();
+    assert!(
+        read("scripts/dist.sh")
+            .lines()
+            .any(|line| line.contains(&format!("{} >", file.display())))
+    );
     let config = load(&read("packaging/outbox-tailer.toml"));
     // The password file must be in the configuration directory, which the package's user can read.
-    let line = config.postgres.password().expect_err("no secret is here").line();
-    assert!(line.contains(file.parent().unwrap().to_str().unwrap()), "{line}");
+    let line = config
+        .postgres
+        .password()
+        .expect_err("no secret is here")
+        .line();
+    assert!(
+        line.contains(file.parent().unwrap().to_str().unwrap()),
+        "{line}"
+    );
 }

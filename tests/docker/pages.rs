@@ -32,9 +32,14 @@ fn row(arg: &Arg) -> String {
     let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
     // A default that is not a single value is part of the help text.
     let (meaning, described_default) = help.split_once(" [default: ").unwrap_or((&help, ""));
-    let value = arg.get_default_values().first().filter(|value| !value.is_empty() && !values.is_empty());
-    let default =
-        value.map_or(described_default.trim_end_matches(']').to_owned(), |value| format!("`{}`", value.to_string_lossy()));
+    let value = arg
+        .get_default_values()
+        .first()
+        .filter(|value| !value.is_empty() && !values.is_empty());
+    let default = value.map_or(
+        described_default.trim_end_matches(']').to_owned(),
+        |value| format!("`{}`", value.to_string_lossy()),
+    );
     format!("| `{}` | {default} | {meaning} |\n", typed.trim()).replace("|  |", "| |")
 }
 
@@ -51,8 +56,13 @@ fn corrected(section: &str, about: Option<String>, table: &str) -> String {
         Some(about) if !text.starts_with(about.as_str()) => format!("{about}\n\n{text}"),
         _ => text.to_owned(),
     };
-    let Some((before, rest)) = text.split_once(HEAD) else { panic!("{title}: no table of options") };
-    let rest: String = rest.split_inclusive('\n').skip_while(|line| line.starts_with("| `")).collect();
+    let Some((before, rest)) = text.split_once(HEAD) else {
+        panic!("{title}: no table of options")
+    };
+    let rest: String = rest
+        .split_inclusive('\n')
+        .skip_while(|line| line.starts_with("| `"))
+        .collect();
     format!("{title}\n\n{before}{table}{rest}")
 }
 
@@ -62,18 +72,32 @@ fn commands_page_lists_every_command_and_option() {
     let program = program();
     let page = read(COMMANDS);
     let mut sections: Vec<String> = page.split("\n## ").map(str::to_owned).collect();
-    let titles: BTreeSet<String> =
-        sections.iter().filter_map(|section| Some(section.split_once('\n')?.0.to_owned())).collect();
-    let commands: Vec<&Command> =
-        program.get_subcommands().filter(|command| command.get_name() != "help").collect();
-    let names: BTreeSet<String> = commands.iter().map(|command| command.get_name().to_owned()).collect();
+    let titles: BTreeSet<String> = sections
+        .iter()
+        .filter_map(|section| Some(section.split_once('\n')?.0.to_owned()))
+        .collect();
+    let commands: Vec<&Command> = program
+        .get_subcommands()
+        .filter(|command| command.get_name() != "help")
+        .collect();
+    let names: BTreeSet<String> = commands
+        .iter()
+        .map(|command| command.get_name().to_owned())
+        .collect();
     let others = ["# Commands", "Privileges", "Exit codes", "Global options"].map(str::to_owned);
-    assert_eq!(titles, names.into_iter().chain(others).collect(), "the sections of {COMMANDS}");
+    assert_eq!(
+        titles,
+        names.into_iter().chain(others).collect(),
+        "the sections of {COMMANDS}"
+    );
     for section in &mut sections {
         let title = section.split('\n').next().unwrap().to_owned();
         if title == "Global options" {
-            *section =
-                corrected(section, None, &table(program.get_arguments().filter(|arg| arg.is_global_set())));
+            *section = corrected(
+                section,
+                None,
+                &table(program.get_arguments().filter(|arg| arg.is_global_set())),
+            );
         } else if let Some(command) = commands.iter().find(|command| command.get_name() == title) {
             let about = format!("{}.", command.get_about().unwrap());
             let own = command.get_arguments().filter(|arg| !arg.is_global_set());
@@ -86,21 +110,37 @@ fn commands_page_lists_every_command_and_option() {
         std::fs::write(root(COMMANDS), wanted).unwrap();
         return;
     }
-    let new: Vec<&str> = wanted.lines().filter(|line| !page.lines().any(|l| l == *line)).collect();
-    let old: Vec<&str> = page.lines().filter(|line| !wanted.lines().any(|l| l == *line)).collect();
-    assert!(page == wanted, "{COMMANDS} lacks {new:#?} and has {old:#?}; OUTBOX_WRITE_PAGES=1 corrects it");
+    let new: Vec<&str> = wanted
+        .lines()
+        .filter(|line| !page.lines().any(|l| l == *line))
+        .collect();
+    let old: Vec<&str> = page
+        .lines()
+        .filter(|line| !wanted.lines().any(|l| l == *line))
+        .collect();
+    assert!(
+        page == wanted,
+        "{COMMANDS} lacks {new:#?} and has {old:#?}; OUTBOX_WRITE_PAGES=1 corrects it"
+    );
 }
 
 fn pages() -> Vec<String> {
     let files = std::fs::read_dir(root("docs")).unwrap();
     let names = files.map(|file| format!("docs/{}", file.unwrap().file_name().to_str().unwrap()));
-    names.chain(["README.md".to_owned()]).filter(|name| name.ends_with(".md")).collect()
+    names
+        .chain(["README.md".to_owned()])
+        .filter(|name| name.ends_with(".md"))
+        .collect()
 }
 
 /// Returns the inline code spans of a page, ignoring fenced blocks.
 fn code(page: &str) -> Vec<String> {
     let text: String = page.split("```").step_by(2).collect();
-    text.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+    text.split('`')
+        .skip(1)
+        .step_by(2)
+        .map(str::to_owned)
+        .collect()
 }
 
 #[test]
@@ -108,17 +148,36 @@ fn links_and_file_paths_in_the_manual_resolve() {
     for page in pages() {
         let text = read(&page);
         let folder = root(&page).parent().unwrap().to_owned();
-        for link in text.split("](").skip(1).map(|rest| rest.split(')').next().unwrap()) {
+        for link in text
+            .split("](")
+            .skip(1)
+            .map(|rest| rest.split(')').next().unwrap())
+        {
             let (file, place) = link.split_once('#').unwrap_or((link, ""));
-            let file = if file.is_empty() { root(&page) } else { folder.join(file) };
+            let file = if file.is_empty() {
+                root(&page)
+            } else {
+                folder.join(file)
+            };
             assert!(file.exists(), "{page}: {link}");
             if !place.is_empty() {
                 let text = std::fs::read_to_string(&file).unwrap();
-                assert!(headings(&text).any(|heading| anchor(heading) == place), "{page}: {link}");
+                assert!(
+                    headings(&text).any(|heading| anchor(heading) == place),
+                    "{page}: {link}"
+                );
             }
         }
         for path in code(&text) {
-            let ours = ["docker/", "examples/", "fuzz/", "migrations/", "scripts/", "src/", "tests/"];
+            let ours = [
+                "docker/",
+                "examples/",
+                "fuzz/",
+                "migrations/",
+                "scripts/",
+                "src/",
+                "tests/",
+            ];
             if ours.iter().any(|folder| path.starts_with(folder)) && !path.contains(['*', ' ']) {
                 assert!(root(&path).exists(), "{page}: {path}");
             }
@@ -143,23 +202,42 @@ fn words(line: &str) -> Vec<String> {
 fn example_commands_in_the_manual_and_the_help_parse() {
     let in_texts = pages().into_iter().flat_map(|page| code(&read(&page)));
     let program = program();
-    let help = program.get_subcommands().filter_map(|command| command.get_after_help());
+    let help = program
+        .get_subcommands()
+        .filter_map(|command| command.get_after_help());
     let examples: Vec<String> = help
-        .flat_map(|text| text.to_string().lines().map(|line| line.trim().to_owned()).collect::<Vec<_>>())
+        .flat_map(|text| {
+            text.to_string()
+                .lines()
+                .map(|line| line.trim().to_owned())
+                .collect::<Vec<_>>()
+        })
         .collect();
-    let lines = in_texts.chain(examples).filter(|line| line.starts_with("outbox-tailer "));
+    let lines = in_texts
+        .chain(examples)
+        .filter(|line| line.starts_with("outbox-tailer "));
     let mut seen = BTreeSet::new();
     for line in lines.filter(|line| !line.contains("COMMAND")) {
         let words = words(&line);
         if let Err(e) = Cli::try_parse_from(&words) {
             // Prose may mention a command without its required arguments.
-            assert!(words.len() == 2 && e.kind() == ErrorKind::MissingRequiredArgument, "{line}: {e}");
+            assert!(
+                words.len() == 2 && e.kind() == ErrorKind::MissingRequiredArgument,
+                "{line}: {e}"
+            );
         }
         seen.insert(line);
     }
-    let commands = program.get_subcommands().map(Command::get_name).filter(|name| *name != "help");
+    let commands = program
+        .get_subcommands()
+        .map(Command::get_name)
+        .filter(|name| *name != "help");
     for name in commands {
-        assert!(seen.iter().any(|line| line.split(' ').any(|word| word == name)), "no example of {name}");
+        assert!(
+            seen.iter()
+                .any(|line| line.split(' ').any(|word| word == name)),
+            "no example of {name}"
+        );
     }
 }
 
@@ -167,7 +245,13 @@ fn example_commands_in_the_manual_and_the_help_parse() {
 fn readme_figures_match_the_benchmarks() {
     let readme = read("README.md");
     let figures = read("docs/benchmarks.md");
-    let section = readme.split("\n## Comparison\n").nth(1).unwrap().split("\n## ").next().unwrap();
+    let section = readme
+        .split("\n## Comparison\n")
+        .nth(1)
+        .unwrap()
+        .split("\n## ")
+        .next()
+        .unwrap();
     let numbers: Vec<&str> = section
         .split(|c: char| !(c.is_ascii_digit() || ",.".contains(c)))
         .map(|number| number.trim_matches([',', '.']))
@@ -175,6 +259,9 @@ fn readme_figures_match_the_benchmarks() {
         .collect();
     assert!(numbers.len() >= 4, "{numbers:?}");
     for number in numbers {
-        assert!(figures.contains(number), "{number} is not in docs/benchmarks.md");
+        assert!(
+            figures.contains(number),
+            "{number} is not in docs/benchmarks.md"
+        );
     }
 }

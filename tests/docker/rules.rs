@@ -66,7 +66,11 @@ pub fn rules(file: &str) -> Rules {
 }
 
 pub fn alerts() -> Vec<Rule> {
-    RULE_FILES.into_iter().flat_map(|file| rules(file).groups).flat_map(|group| group.rules).collect()
+    RULE_FILES
+        .into_iter()
+        .flat_map(|file| rules(file).groups)
+        .flat_map(|group| group.rules)
+        .collect()
 }
 
 /// Returns the panel title and expression of every query in the dashboard.
@@ -76,35 +80,59 @@ pub fn dashboard() -> Vec<(String, String)> {
     let of_panel = |panel: &Value| {
         let title = panel["title"].as_str().unwrap().to_owned();
         let expr = |target: &Value| (title.clone(), target["expr"].as_str().unwrap().to_owned());
-        panel["targets"].as_array().unwrap().iter().map(expr).collect::<Vec<_>>()
+        panel["targets"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(expr)
+            .collect::<Vec<_>>()
     };
-    dashboard["panels"].as_array().unwrap().iter().flat_map(of_panel).collect()
+    dashboard["panels"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .flat_map(of_panel)
+        .collect()
 }
 
 /// Returns the names of this project's metrics that an expression uses.
 pub fn metrics(expr: &str) -> BTreeSet<String> {
     let outside_of_texts = expr.split('"').step_by(2);
-    let words = outside_of_texts.flat_map(|part| part.split(|c: char| !(c.is_alphanumeric() || c == '_')));
-    words.filter(|word| word.starts_with("outbox_")).map(family).collect()
+    let words =
+        outside_of_texts.flat_map(|part| part.split(|c: char| !(c.is_alphanumeric() || c == '_')));
+    words
+        .filter(|word| word.starts_with("outbox_"))
+        .map(family)
+        .collect()
 }
 
 /// Returns a sample's metric name without the suffixes of a histogram.
 pub fn family(sample: &str) -> String {
     let parts = ["_bucket", "_sum", "_count"];
-    parts.into_iter().find_map(|part| sample.strip_suffix(part)).unwrap_or(sample).to_owned()
+    parts
+        .into_iter()
+        .find_map(|part| sample.strip_suffix(part))
+        .unwrap_or(sample)
+        .to_owned()
 }
 
 /// Returns all metrics that the rules and the dashboard query.
 pub fn queried() -> BTreeSet<String> {
     let rules = alerts().into_iter().map(|rule| rule.expr);
-    rules.chain(dashboard().into_iter().map(|(_, expr)| expr)).flat_map(|expr| metrics(&expr)).collect()
+    rules
+        .chain(dashboard().into_iter().map(|(_, expr)| expr))
+        .flat_map(|expr| metrics(&expr))
+        .collect()
 }
 
 /// Returns the worker's metrics that the manual lists.
 pub fn documented() -> BTreeSet<String> {
     let manual = text("docs/operations.md");
-    let rows = manual.lines().filter_map(|line| line.strip_prefix("| `outbox_tailer_"));
-    rows.map(|row| format!("outbox_tailer_{}", row.split(['`', '{']).next().unwrap())).collect()
+    let rows = manual
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `outbox_tailer_"));
+    rows.map(|row| format!("outbox_tailer_{}", row.split(['`', '{']).next().unwrap()))
+        .collect()
 }
 
 /// Returns the exporter's slot queries, keyed by the prefix of their metric names.
@@ -114,7 +142,10 @@ pub fn slot_queries() -> BTreeMap<String, Query> {
 
 impl Query {
     pub fn columns(&self) -> BTreeSet<String> {
-        self.metrics.iter().flat_map(|column| column.keys().cloned()).collect()
+        self.metrics
+            .iter()
+            .flat_map(|column| column.keys().cloned())
+            .collect()
     }
 }
 

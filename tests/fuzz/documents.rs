@@ -8,7 +8,9 @@ use outbox_tailer::internal::{Descriptor, DescriptorDiff};
 use outbox_tailer::internal::{WitnessRecord, newer_record};
 
 pub fn check(input: &[u8]) {
-    let Some((&cut, bytes)) = input.split_first() else { return };
+    let Some((&cut, bytes)) = input.split_first() else {
+        return;
+    };
     // The split point is in 256ths of the input. With 0, both documents are the whole input.
     let (one, other) = match cut {
         0 => (bytes, bytes),
@@ -36,7 +38,9 @@ fn records(one: &[u8], other: &[u8]) {
 
 fn descriptors(one: &[u8], other: &[u8]) {
     let read = |bytes: &[u8]| serde_json::from_slice::<Descriptor>(bytes).ok();
-    let (Some(accepted), Some(now)) = (read(one), read(other)) else { return };
+    let (Some(accepted), Some(now)) = (read(one), read(other)) else {
+        return;
+    };
     let again = serde_json::to_vec(&accepted).expect("a descriptor can be written");
     assert_eq!(read(&again).as_ref(), Some(&accepted));
     let _ = (accepted.excess(), now.excess());
@@ -48,8 +52,16 @@ fn descriptors(one: &[u8], other: &[u8]) {
         DescriptorDiff::None => {
             assert_eq!(accepted.publication, now.publication);
             let suits = |d: &Descriptor| d.tables.values().all(|table| table.is_some());
-            assert!(accepted.tables.keys().eq(now.tables.keys()) && suits(&now), "a changed table was not detected");
-            let is_known = |(name, leaf)| accepted.leaves.get(name).is_some_and(|was| was.is_same(leaf));
+            assert!(
+                accepted.tables.keys().eq(now.tables.keys()) && suits(&now),
+                "a changed table was not detected"
+            );
+            let is_known = |(name, leaf)| {
+                accepted
+                    .leaves
+                    .get(name)
+                    .is_some_and(|was| was.is_same(leaf))
+            };
             assert!(now.leaves.iter().all(is_known));
         }
         DescriptorDiff::NewPartitions(new) => {

@@ -36,9 +36,13 @@ const TARGETS: &[Target] = &[
 #[test]
 fn every_target_passes_on_its_corpus_and_seeds() {
     for (name, check, seeds) in TARGETS {
-        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
-        let mut paths: Vec<_> =
-            std::fs::read_dir(&corpus).expect("a corpus").map(|entry| entry.unwrap().path()).collect();
+        let corpus = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("fuzz/corpus")
+            .join(name);
+        let mut paths: Vec<_> = std::fs::read_dir(&corpus)
+            .expect("a corpus")
+            .map(|entry| entry.unwrap().path())
+            .collect();
         paths.sort();
         assert!(!paths.is_empty(), "no corpus for {name}");
         for path in paths {

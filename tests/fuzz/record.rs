@@ -1,13 +1,18 @@
 //! A row of any relation, under any mapping, must give the same record or the same error as a
 //! simple reference implementation of the documented behavior.
-#![allow(deprecated, reason = "the released entry points are adapters over the driver, so this covers both")]
+#![allow(
+    deprecated,
+    reason = "the released entry points are adapters over the driver, so this covers both"
+)]
 
 use std::collections::BTreeSet;
 
 use arbitrary::{Result, Unstructured};
 use outbox_tailer::core::outbox::{BindError, ColumnName, Mapping};
 use outbox_tailer::core::pgoutput::{Begin, Column, Relation, encode};
-use outbox_tailer::core::router::{Limits, Record, Route, Timestamp, Topic, TopicMetadata, Unpublishable};
+use outbox_tailer::core::router::{
+    Limits, Record, Route, Timestamp, Topic, TopicMetadata, Unpublishable,
+};
 use outbox_tailer::core::{Input, Lsn, Output, Relay, RelayError, Table};
 
 const OID: u32 = 7;
@@ -21,9 +26,17 @@ pub fn check(bytes: &[u8]) {
 
 fn case(u: &mut Unstructured<'_>) -> Result<()> {
     let time: i64 = u.arbitrary()?;
-    let timestamp = if u.arbitrary()? { Timestamp::Commit } else { Timestamp::Produce };
+    let timestamp = if u.arbitrary()? {
+        Timestamp::Commit
+    } else {
+        Timestamp::Produce
+    };
     let limits = Limits {
-        topic: if u.arbitrary()? { Some(u.int_in_range(0..=10_000)?) } else { None },
+        topic: if u.arbitrary()? {
+            Some(u.int_in_range(0..=10_000)?)
+        } else {
+            None
+        },
         client: u.int_in_range(0..=10_000)?,
         compressed: u.arbitrary()?,
     };
@@ -42,17 +55,48 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
         shared: None,
     };
     let columns = (0..u.int_in_range(0..=6)?)
-        .map(|_| Ok(Column { name: name(u)?, type_oid: if u.ratio(1, 16)? { JSON } else { TEXT } }))
+        .map(|_| {
+            Ok(Column {
+                name: name(u)?,
+                type_oid: if u.ratio(1, 16)? { JSON } else { TEXT },
+            })
+        })
         .collect::<Result<Vec<_>>>()?;
-    let width = if u.ratio(1, 16)? { u.int_in_range(0..=6)? } else { columns.len() };
+    let width = if u.ratio(1, 16)? {
+        u.int_in_range(0..=6)?
+    } else {
+        columns.len()
+    };
     let row = (0..width).map(|_| value(u)).collect::<Result<Vec<_>>>()?;
 
-    let topic = TopicMetadata { name: "t".into(), partitions, limits };
-    let route = Route { topic: Topic::Fixed(topic), timestamp };
-    let mut relay = Relay::new(vec![Table { mapping: mapping.clone(), route }], BTreeSet::new());
-    let begin = Begin { commit_lsn: Lsn::from(90), commit_time_micros: time, xid: 7 };
+    let topic = TopicMetadata {
+        name: "t".into(),
+        partitions,
+        limits,
+    };
+    let route = Route {
+        topic: Topic::Fixed(topic),
+        timestamp,
+    };
+    let mut relay = Relay::new(
+        vec![Table {
+            mapping: mapping.clone(),
+            route,
+        }],
+        BTreeSet::new(),
+    );
+    let begin = Begin {
+        commit_lsn: Lsn::from(90),
+        commit_time_micros: time,
+        xid: 7,
+    };
     assert_eq!(relay.handle(Input::Wal(&begin.encode())), Ok(None));
-    let relation = Relation { oid: OID, schema: "s".into(), name: "outbox".into(), columns: columns.clone() };
+    let relation = Relation {
+        oid: OID,
+        schema: "s".into(),
+        name: "outbox".into(),
+        columns: columns.clone(),
+    };
     assert_eq!(relay.handle(Input::Wal(&relation.encode())), Ok(None));
     let mut insert = Vec::new();
     encode::insert(OID, row.iter().map(Option::as_deref), &mut insert);
@@ -61,8 +105,15 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
     let expected = naive(&mapping, &columns, &row);
     let record = match (outcome, expected) {
         (Ok(Some(Output::Publish { seq: 0, record })), Expected::Record(wanted)) => {
-            assert_eq!((record.topic, record.key, record.value), ("t", wanted.key, wanted.value));
-            let headers: Vec<_> = record.headers.iter().map(|(name, value)| (*name, *value)).collect();
+            assert_eq!(
+                (record.topic, record.key, record.value),
+                ("t", wanted.key, wanted.value)
+            );
+            let headers: Vec<_> = record
+                .headers
+                .iter()
+                .map(|(name, value)| (*name, *value))
+                .collect();
             assert_eq!(headers, wanted.headers);
             assert!((0..partitions).contains(&record.partition));
             match timestamp {
@@ -74,30 +125,55 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
             }
             let batch = batch(&record).len();
             let payload = payload(&record);
-            assert_eq!((record.batch_bytes, record.payload_bytes()), (batch, payload));
+            assert_eq!(
+                (record.batch_bytes, record.payload_bytes()),
+                (batch, payload)
+            );
             assert!(payload <= limits.client, "too large for the client");
-            assert!(limits.compressed || limits.topic.is_none_or(|limit| batch <= limit), "too large for the topic");
+            assert!(
+                limits.compressed || limits.topic.is_none_or(|limit| batch <= limit),
+                "too large for the topic"
+            );
             Some(payload)
         }
         (Err(RelayError::Poison(poison)), Expected::Record(wanted)) => {
-            let Unpublishable::TooLarge { bytes, limits: named } = &poison.why else { panic!("{poison:?}") };
+            let Unpublishable::TooLarge {
+                bytes,
+                limits: named,
+            } = &poison.why
+            else {
+                panic!("{poison:?}")
+            };
             let batch = batch(&wanted).len();
             let payload = payload(&wanted);
             assert_eq!((*bytes, *named), (batch, limits));
             let over_topic = limits.topic.is_some_and(|limit| batch > limit);
-            assert!(payload > limits.client || (over_topic && !limits.compressed), "{poison:?}");
-            assert_eq!(poison.event_id, String::from_utf8_lossy(wanted.headers[0].1.expect("an id")));
+            assert!(
+                payload > limits.client || (over_topic && !limits.compressed),
+                "{poison:?}"
+            );
+            assert_eq!(
+                poison.event_id,
+                String::from_utf8_lossy(wanted.headers[0].1.expect("an id"))
+            );
             None
         }
         (Err(RelayError::Poison(poison)), Expected::Unpublishable(why)) => {
-            assert_eq!((poison.why, poison.place.commit_lsn, poison.place.ordinal), (why, Lsn::from(90), 0));
+            assert_eq!(
+                (poison.why, poison.place.commit_lsn, poison.place.ordinal),
+                (why, Lsn::from(90), 0)
+            );
             None
         }
         (Err(RelayError::Columns { source, .. }), Expected::Unbound(why)) => {
             assert_eq!(source, why);
             None
         }
-        (Err(RelayError::Protocol(what)), Expected::WrongColumnCount) if what.contains("column counts") => None,
+        (Err(RelayError::Protocol(what)), Expected::WrongColumnCount)
+            if what.contains("column counts") =>
+        {
+            None
+        }
         (outcome, _) => panic!("{outcome:?}"),
     };
     assert_eq!(relay.in_flight_events(), usize::from(record.is_some()));
@@ -114,7 +190,10 @@ enum Expected<'a> {
 
 fn naive<'a>(mapping: &'a Mapping, columns: &[Column], row: &'a [Option<Vec<u8>>]) -> Expected<'a> {
     let find = |wanted: &ColumnName| {
-        let at = wanted.0.iter().find_map(|name| columns.iter().position(|column| column.name == *name));
+        let at = wanted
+            .0
+            .iter()
+            .find_map(|name| columns.iter().position(|column| column.name == *name));
         match at {
             None => Err(BindError::NoColumn(wanted.clone())),
             Some(at) => Ok(at),
@@ -122,7 +201,10 @@ fn naive<'a>(mapping: &'a Mapping, columns: &[Column], row: &'a [Option<Vec<u8>>
     };
     let mut found = Vec::new();
     let fixed = [&mapping.id, &mapping.key, &mapping.payload];
-    for wanted in fixed.into_iter().chain(mapping.headers.iter().map(|(_, column)| column)) {
+    for wanted in fixed
+        .into_iter()
+        .chain(mapping.headers.iter().map(|(_, column)| column))
+    {
         match find(wanted) {
             Ok(at) => found.push(at),
             Err(why) => return Expected::Unbound(why),
@@ -140,7 +222,11 @@ fn naive<'a>(mapping: &'a Mapping, columns: &[Column], row: &'a [Option<Vec<u8>>
             Some(_) => Unpublishable::NullKey,
         });
     };
-    let more = mapping.headers.iter().zip(&found[3..]).map(|((name, _), at)| (name.as_str(), value(*at)));
+    let more = mapping
+        .headers
+        .iter()
+        .zip(&found[3..])
+        .map(|((name, _), at)| (name.as_str(), value(*at)));
     Expected::Record(Record {
         topic: "t",
         partition: 0,
@@ -184,8 +270,16 @@ fn varint(out: &mut Vec<u8>, value: i64) {
 }
 
 fn payload(record: &Record<'_>) -> usize {
-    let headers = record.headers.iter().flat_map(|(name, value)| [Some(name.as_bytes()), *value]);
-    [Some(record.key), record.value].into_iter().chain(headers).flatten().flatten().count()
+    let headers = record
+        .headers
+        .iter()
+        .flat_map(|(name, value)| [Some(name.as_bytes()), *value]);
+    [Some(record.key), record.value]
+        .into_iter()
+        .chain(headers)
+        .flatten()
+        .flatten()
+        .count()
 }
 
 /// Picks a column name from a small set, so that names often match.
@@ -195,7 +289,9 @@ fn name(u: &mut Unstructured<'_>) -> Result<String> {
 
 fn column_name(u: &mut Unstructured<'_>) -> Result<ColumnName> {
     let several = u.int_in_range(1..=3)?;
-    Ok(ColumnName((0..several).map(|_| name(u)).collect::<Result<_>>()?))
+    Ok(ColumnName(
+        (0..several).map(|_| name(u)).collect::<Result<_>>()?,
+    ))
 }
 
 /// Generates NULL, a short value of arbitrary bytes, or a long value near a length at which its

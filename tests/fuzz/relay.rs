@@ -1,13 +1,16 @@
 //! Compares the relay with a plain list on any sequence of WAL messages, keepalives,
 //! acknowledgements and failures, from a server that may or may not follow the protocol.
-#![allow(deprecated, reason = "the released entry points are adapters over the driver, so this covers both")]
+#![allow(
+    deprecated,
+    reason = "the released entry points are adapters over the driver, so this covers both"
+)]
 
 use std::collections::BTreeSet;
 
 use arbitrary::{Result, Unstructured};
 use outbox_tailer::core::outbox::{ColumnName, Mapping};
 use outbox_tailer::core::router::{Limits, Route, Timestamp, Topic, TopicMetadata, Unpublishable};
-use outbox_tailer::core::{Input, Lsn, Output, EventPosition, Relay, RelayError, Table};
+use outbox_tailer::core::{EventPosition, Input, Lsn, Output, Relay, RelayError, Table};
 
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
 
@@ -24,8 +27,16 @@ pub fn check(bytes: &[u8]) {
 /// An entry in the model's list of what the stream has delivered.
 #[derive(Debug)]
 enum Entry {
-    Event { seq: u64, bytes: usize, commit_lsn: u64, place: EventPosition, acked: bool },
-    End { lsn: u64 },
+    Event {
+        seq: u64,
+        bytes: usize,
+        commit_lsn: u64,
+        place: EventPosition,
+        acked: bool,
+    },
+    End {
+        lsn: u64,
+    },
 }
 
 struct History {
@@ -54,8 +65,16 @@ impl History {
         let skip: BTreeSet<(u64, u64)> = (0..u.int_in_range(0..=2)?)
             .map(|_| Ok((u.int_in_range(0..=3)?, u.int_in_range(0..=3)?)))
             .collect::<Result<_>>()?;
-        let limits = Limits { topic: None, client: 200, compressed: false };
-        let topic = TopicMetadata { name: "t".into(), partitions: 3, limits };
+        let limits = Limits {
+            topic: None,
+            client: 200,
+            compressed: false,
+        };
+        let topic = TopicMetadata {
+            name: "t".into(),
+            partitions: 3,
+            limits,
+        };
         let table = Table {
             mapping: Mapping {
                 schema: "public".into(),
@@ -67,10 +86,16 @@ impl History {
                 headers: vec![],
                 shared: None,
             },
-            route: Route { topic: Topic::Fixed(topic), timestamp: Timestamp::Produce },
+            route: Route {
+                topic: Topic::Fixed(topic),
+                timestamp: Timestamp::Produce,
+            },
         };
         let places = skip.iter().map(|(transaction, ordinal)| {
-            let place = EventPosition { commit_lsn: Lsn::from(commit_lsn(*transaction)), ordinal: *ordinal };
+            let place = EventPosition {
+                commit_lsn: Lsn::from(commit_lsn(*transaction)),
+                ordinal: *ordinal,
+            };
             (place, event_id(*transaction, *ordinal))
         });
         Ok(History {
@@ -109,7 +134,11 @@ impl History {
         match self.transaction {
             None => self.begin(u),
             Some(_) if !self.described => {
-                self.send_without_output(&wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]));
+                self.send_without_output(&wire::relation(
+                    OUTBOX_OID,
+                    "outbox",
+                    &["id", "key", "payload"],
+                ));
                 self.send_without_output(&wire::relation(OTHER_OID, "other", &["id", "key"]));
                 self.described = true;
                 Ok(())
@@ -120,7 +149,11 @@ impl History {
     }
 
     fn begin(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        let commit_lsn = if self.well_behaved { commit_lsn(self.transactions) } else { lsn(u)? };
+        let commit_lsn = if self.well_behaved {
+            commit_lsn(self.transactions)
+        } else {
+            lsn(u)?
+        };
         self.lsn = self.lsn.max(commit_lsn - 50);
         if self.send_without_output(&wire::begin(commit_lsn)) {
             self.transaction = Some((commit_lsn, 0));
@@ -129,19 +162,34 @@ impl History {
     }
 
     fn insert(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        let Some((commit_lsn, ordinal)) = self.transaction else { return Ok(()) };
+        let Some((commit_lsn, ordinal)) = self.transaction else {
+            return Ok(());
+        };
         let id = event_id(self.transactions, ordinal);
         let key = format!("k{}", u.int_in_range(0..=3)?);
         let large = "x".repeat(200);
         let (id_value, key_value, payload, unpublishable) = match u.int_in_range(0..=63)? {
             0 => (None, Some(key.as_str()), None, true),
             1 => (Some(id.as_str()), None, None, true),
-            2 => (Some(id.as_str()), Some(key.as_str()), Some(large.as_str()), true),
+            2 => (
+                Some(id.as_str()),
+                Some(key.as_str()),
+                Some(large.as_str()),
+                true,
+            ),
             n if n % 2 == 0 => (Some(id.as_str()), Some(key.as_str()), None, false),
-            _ => (Some(id.as_str()), Some(key.as_str()), Some("payload"), false),
+            _ => (
+                Some(id.as_str()),
+                Some(key.as_str()),
+                Some("payload"),
+                false,
+            ),
         };
         let insert = wire::insert(OUTBOX_OID, &[id_value, key_value, payload]);
-        let place = EventPosition { commit_lsn: Lsn::from(commit_lsn), ordinal };
+        let place = EventPosition {
+            commit_lsn: Lsn::from(commit_lsn),
+            ordinal,
+        };
         let skipped = self.skip.contains(&(self.transactions, ordinal))
             && commit_lsn == self::commit_lsn(self.transactions)
             && id_value.is_some();
@@ -154,13 +202,28 @@ impl History {
             Ok(Some(Output::Skipped(at))) => assert!(skipped && at == place, "{at} is skipped"),
             Ok(Some(Output::Publish { seq, record })) => {
                 assert!(!skipped && !unpublishable, "{place} is published");
-                assert_eq!((record.key, record.value), (key.as_bytes(), payload.map(str::as_bytes)));
-                assert_eq!(record.headers.first().and_then(|header| header.1), Some(id.as_bytes()));
+                assert_eq!(
+                    (record.key, record.value),
+                    (key.as_bytes(), payload.map(str::as_bytes))
+                );
+                assert_eq!(
+                    record.headers.first().and_then(|header| header.1),
+                    Some(id.as_bytes())
+                );
                 let bytes = record.payload_bytes();
-                self.list.push(Entry::Event { seq, bytes, commit_lsn, place, acked: false });
+                self.list.push(Entry::Event {
+                    seq,
+                    bytes,
+                    commit_lsn,
+                    place,
+                    acked: false,
+                });
             }
             Err(RelayError::Poison(poison)) => {
-                assert!(!skipped && unpublishable && poison.place == place, "{poison:?}");
+                assert!(
+                    !skipped && unpublishable && poison.place == place,
+                    "{poison:?}"
+                );
                 self.over = true;
             }
             other => panic!("{other:?}"),
@@ -170,9 +233,14 @@ impl History {
     }
 
     fn commit(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        let Some((commit_lsn, _)) = self.transaction else { return Ok(()) };
-        let end =
-            if self.well_behaved { commit_lsn + 10 } else { commit_lsn.saturating_add(u.int_in_range(0..=300)?) };
+        let Some((commit_lsn, _)) = self.transaction else {
+            return Ok(());
+        };
+        let end = if self.well_behaved {
+            commit_lsn + 10
+        } else {
+            commit_lsn.saturating_add(u.int_in_range(0..=300)?)
+        };
         self.lsn = self.lsn.max(end);
         if self.send_without_output(&wire::commit(commit_lsn, end)) {
             self.transaction = None;
@@ -185,9 +253,17 @@ impl History {
     fn keepalive(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         // Even a well-behaved server may repeat an older position, or send a keepalive inside a
         // transaction.
-        let wal_end =
-            if self.well_behaved { self.lsn.saturating_sub(u.int_in_range(0..=2)? * 30) } else { lsn(u)? };
-        assert_eq!(self.relay.handle(Input::Keepalive { wal_end: Lsn::from(wal_end) }), Ok(None));
+        let wal_end = if self.well_behaved {
+            self.lsn.saturating_sub(u.int_in_range(0..=2)? * 30)
+        } else {
+            lsn(u)?
+        };
+        assert_eq!(
+            self.relay.handle(Input::Keepalive {
+                wal_end: Lsn::from(wal_end)
+            }),
+            Ok(None)
+        );
         if self.transaction.is_none() && !self.failed {
             self.end(wal_end);
         }
@@ -198,7 +274,13 @@ impl History {
     /// counted.
     fn foreign(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let update = [&b"U"[..], &OUTBOX_OID.to_be_bytes(), b"N\0\x01u"].concat();
-        let truncate = [&b"T"[..], &1u32.to_be_bytes(), b"\0", &OUTBOX_OID.to_be_bytes()].concat();
+        let truncate = [
+            &b"T"[..],
+            &1u32.to_be_bytes(),
+            b"\0",
+            &OUTBOX_OID.to_be_bytes(),
+        ]
+        .concat();
         let logical = [&b"M\0"[..], &0u64.to_be_bytes(), b"\0\0\0\0\0"].concat();
         let row = wire::insert(OTHER_OID, &[Some("x"), None]);
         let choices = [update, truncate, logical, row];
@@ -253,7 +335,9 @@ impl History {
     }
 
     fn acknowledge_one(&mut self, at: usize) {
-        let Entry::Event { seq, acked, .. } = &mut self.list[at] else { unreachable!("open gives events") };
+        let Entry::Event { seq, acked, .. } = &mut self.list[at] else {
+            unreachable!("open gives events")
+        };
         assert_eq!(self.relay.handle(Input::Acked(*seq)), Ok(None));
         *acked = true;
     }
@@ -263,7 +347,9 @@ impl History {
         if open.is_empty() {
             return Ok(());
         }
-        let Entry::Event { seq, .. } = &self.list[open[u.choose_index(open.len())?]] else { return Ok(()) };
+        let Entry::Event { seq, .. } = &self.list[open[u.choose_index(open.len())?]] else {
+            return Ok(());
+        };
         assert_eq!(self.relay.handle(Input::Failed(*seq)), Ok(None));
         self.failed_seqs.insert(*seq);
         self.failed = true;
@@ -272,10 +358,15 @@ impl History {
 
     /// Returns the indexes of the events that can still be acknowledged.
     fn open(&self) -> impl Iterator<Item = usize> + '_ {
-        self.list.iter().enumerate().filter_map(|(at, entry)| match entry {
-            Entry::Event { seq, acked: false, .. } if !self.failed_seqs.contains(seq) => Some(at),
-            _ => None,
-        })
+        self.list
+            .iter()
+            .enumerate()
+            .filter_map(|(at, entry)| match entry {
+                Entry::Event {
+                    seq, acked: false, ..
+                } if !self.failed_seqs.contains(seq) => Some(at),
+                _ => None,
+            })
     }
 
     /// Passes a message that produces no output, and returns whether the relay has processed it.
@@ -293,35 +384,64 @@ impl History {
     }
 
     fn check_invariants(&mut self) {
-        let before = self.list.iter().take_while(|entry| !matches!(entry, Entry::Event { acked: false, .. }));
+        let before = self
+            .list
+            .iter()
+            .take_while(|entry| !matches!(entry, Entry::Event { acked: false, .. }));
         let ends = before.filter_map(|entry| match entry {
             Entry::End { lsn } => Some(*lsn),
             Entry::Event { .. } => None,
         });
         let expected = ends.last();
-        let confirmable = self.relay.confirmable().map(|position| u64::from(position.lsn));
+        let confirmable = self
+            .relay
+            .confirmable()
+            .map(|position| u64::from(position.lsn));
         assert_eq!(confirmable, expected, "{:?}", self.list);
-        assert!(confirmable.unwrap_or(0) >= self.confirmed, "the confirmable LSN fell below {}", self.confirmed);
+        assert!(
+            confirmable.unwrap_or(0) >= self.confirmed,
+            "the confirmable LSN fell below {}",
+            self.confirmed
+        );
         self.confirmed = confirmable.unwrap_or(0);
 
         let mut events = 0;
         let mut bytes = 0;
         let mut last = None;
         for entry in &self.list {
-            let Entry::Event { seq, bytes: size, commit_lsn, place, acked } = entry else { continue };
+            let Entry::Event {
+                seq,
+                bytes: size,
+                commit_lsn,
+                place,
+                acked,
+            } = entry
+            else {
+                continue;
+            };
             assert!(last.is_none_or(|last| last < *seq), "{seq} after {last:?}");
             last = Some(*seq);
             let described = self.relay.poison(*seq, "id", None, Unpublishable::NullKey);
-            assert_eq!(described.map(|poison| poison.place), (!acked).then_some(*place));
+            assert_eq!(
+                described.map(|poison| poison.place),
+                (!acked).then_some(*place)
+            );
             if !acked {
                 (events, bytes) = (events + 1, bytes + size);
                 assert!(self.relay.oldest() <= *seq);
                 // Independently of the list: an unacknowledged event's transaction must commit
                 // after the confirmable LSN.
-                assert!(!self.well_behaved || self.confirmed < *commit_lsn, "{} passes {seq}", self.confirmed);
+                assert!(
+                    !self.well_behaved || self.confirmed < *commit_lsn,
+                    "{} passes {seq}",
+                    self.confirmed
+                );
             }
         }
-        assert_eq!((self.relay.in_flight_events(), self.relay.in_flight_bytes()), (events, bytes));
+        assert_eq!(
+            (self.relay.in_flight_events(), self.relay.in_flight_bytes()),
+            (events, bytes)
+        );
         assert!(self.relay.queued() >= events);
     }
 

@@ -19,9 +19,15 @@ pub fn messages() -> Vec<Vec<u8>> {
 
 fn capture(file: &str) -> Vec<Vec<u8>> {
     let hex = |text: &str| {
-        (0..text.len()).step_by(2).map(|i| u8::from_str_radix(&text[i..i + 2], 16).unwrap()).collect()
+        (0..text.len())
+            .step_by(2)
+            .map(|i| u8::from_str_radix(&text[i..i + 2], 16).unwrap())
+            .collect()
     };
-    file.lines().filter(|l| !l.starts_with('#')).map(|l| hex(l.rsplit(' ').next().unwrap())).collect()
+    file.lines()
+        .filter(|l| !l.starts_with('#'))
+        .map(|l| hex(l.rsplit(' ').next().unwrap()))
+        .collect()
 }
 
 #[cfg(feature = "worker")]
@@ -34,8 +40,9 @@ mod worker {
     /// Returns each capture as an unsplit stream with a keepalive and a notice, plus streams that
     /// end or fail.
     pub fn streams() -> Vec<Vec<u8>> {
-        let message =
-            |tag: u8, body: &[u8]| [&[tag][..], &(body.len() as u32 + 4).to_be_bytes(), body].concat();
+        let message = |tag: u8, body: &[u8]| {
+            [&[tag][..], &(body.len() as u32 + 4).to_be_bytes(), body].concat()
+        };
         let fields = |severity: &str, code: &str| {
             format!("S{severity}\0V{severity}\0C{code}\0Msome text\0Dmore of it\0\0").into_bytes()
         };
@@ -44,9 +51,15 @@ mod worker {
             stream.extend(message(b'S', b"TimeZone\0UTC\0"));
             for (i, wal) in capture(file).iter().enumerate().take(40) {
                 let place = (1_000 + i as u64).to_be_bytes();
-                stream.extend(message(b'd', &[&b"w"[..], &place, &place, &[0; 8], wal].concat()));
+                stream.extend(message(
+                    b'd',
+                    &[&b"w"[..], &place, &place, &[0; 8], wal].concat(),
+                ));
             }
-            stream.extend(message(b'd', &[&b"k"[..], &2_000u64.to_be_bytes(), &[0; 8], b"\x01"].concat()));
+            stream.extend(message(
+                b'd',
+                &[&b"k"[..], &2_000u64.to_be_bytes(), &[0; 8], b"\x01"].concat(),
+            ));
             stream.extend(message(b'N', &fields("WARNING", "55000")));
             stream
         };
@@ -61,8 +74,15 @@ mod worker {
     /// Returns the manual's example configurations, and variants that each exercise one setting or
     /// error.
     pub fn configurations() -> Vec<Vec<u8>> {
-        let manual = [include_str!("../../README.md"), include_str!("../../docs/setup.md")].concat();
-        let examples = manual.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
+        let manual = [
+            include_str!("../../README.md"),
+            include_str!("../../docs/setup.md"),
+        ]
+        .concat();
+        let examples = manual
+            .split("```toml\n")
+            .skip(1)
+            .filter_map(|rest| rest.split("```").next());
         let base = "[postgres]\nurl = 'postgres://u:S3cr3t@h/db'\n[kafka]\nbrokers = 'b:1'\n";
         let mut texts: Vec<String> = examples.map(str::to_owned).collect();
         texts.push(base.to_owned());
@@ -117,7 +137,13 @@ mod worker {
             documents.push([&[0], one.as_bytes()].concat());
             // Pad both documents to the same length, so that the split falls between them.
             let width = one.len().max(other.len());
-            documents.push([vec![128], format!("{one:width$}{other:width$}").into_bytes()].concat());
+            documents.push(
+                [
+                    vec![128],
+                    format!("{one:width$}{other:width$}").into_bytes(),
+                ]
+                .concat(),
+            );
         }
         documents
     }

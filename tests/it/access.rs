@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::usage_errors::{TestCa, server_with_tls};
 use crate::servers_fail::wait_until_confirmed;
-use crate::support::test_env::TestEnv;
 use crate::support::eventually;
 use crate::support::servers;
+use crate::support::test_env::TestEnv;
 use crate::support::users::SecuredKafka;
+use crate::usage_errors::{TestCa, server_with_tls};
 
 #[apply(test)]
 fn the_worker_retries_while_its_topic_acl_is_revoked() {
@@ -20,11 +20,15 @@ fn the_worker_retries_while_its_topic_acl_is_revoked() {
     // The broker may apply a new ACL shortly after acknowledging it.
     eventually("the worker notices", || {
         env.insert(1, 1);
-        worker.logged("not authorized to describe topic").into_iter().find(|said| said["ready"] == false)
+        worker
+            .logged("not authorized to describe topic")
+            .into_iter()
+            .find(|said| said["ready"] == false)
     });
     let committed = env.committed().events;
     assert!(
-        env.topic.count() < committed.len() as i64 && env.positions().1 < committed.last().unwrap().end_lsn
+        env.topic.count() < committed.len() as i64
+            && env.positions().1 < committed.last().unwrap().end_lsn
     );
     broker.deny("tailer", &env.topic.name, false);
     worker.wait_for_session(2);
@@ -46,7 +50,9 @@ fn a_rotated_certificate_and_password_are_read_at_the_next_connection() {
     std::fs::copy(&old.file, &trusted).unwrap();
     std::fs::write(&password, "before").unwrap();
     let user = format!("app_{database}");
-    env.sql(&format!("CREATE ROLE {user} LOGIN SUPERUSER REPLICATION PASSWORD 'before'"));
+    env.sql(&format!(
+        "CREATE ROLE {user} LOGIN SUPERUSER REPLICATION PASSWORD 'before'"
+    ));
     env.settings.url = format!("postgres://{user}@localhost:{port}/{database}");
     env.settings.postgres = format!(
         "tls_mode = 'verify-full'\ntls_ca_file = '{}'\npassword_file = '{}'",
@@ -67,11 +73,17 @@ fn a_rotated_certificate_and_password_are_read_at_the_next_connection() {
     env.terminate("walsender");
     assert_eq!(worker.wait_for_log("TLS")["ready"], false);
     std::fs::copy(&new.file, &trusted).unwrap();
-    assert_eq!(worker.wait_for_log("password authentication failed")["ready"], false);
+    assert_eq!(
+        worker.wait_for_log("password authentication failed")["ready"],
+        false
+    );
     std::fs::write(&password, "after").unwrap();
     worker.wait_for_session(2);
     env.insert(1, 10);
     wait_until_confirmed(&mut env);
-    assert!(!format!("{:?}", worker.log()).contains("after\""), "a secret was printed");
+    assert!(
+        !format!("{:?}", worker.log()).contains("after\""),
+        "a secret was printed"
+    );
     worker.stop();
 }

@@ -16,10 +16,10 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::json;
 
 use crate::prune::calm;
-use crate::support::test_env::{TestEnv, Load};
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
+use crate::support::test_env::{Load, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
 /// Returns the reason why Debezium cannot run on this machine, if any.
@@ -30,9 +30,13 @@ fn missing() -> Option<String> {
 /// Returns the directories of Debian 12's decoderbufs plugin for PostgreSQL 15 and of the library
 /// that it needs.
 fn decoderbufs() -> Result<[PathBuf; 2], String> {
-    let plugin = servers::debian_package("postgresql-15-decoderbufs")?.join("usr/lib/postgresql/15/lib");
+    let plugin =
+        servers::debian_package("postgresql-15-decoderbufs")?.join("usr/lib/postgresql/15/lib");
     let library = format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH);
-    Ok([plugin, servers::debian_package("libprotobuf-c1")?.join(library)])
+    Ok([
+        plugin,
+        servers::debian_package("libprotobuf-c1")?.join(library),
+    ])
 }
 
 fn no_decoderbufs() -> Option<String> {
@@ -42,9 +46,17 @@ fn no_decoderbufs() -> Option<String> {
 /// Returns the directory that contains Kafka Connect and the connector.
 fn connect() -> Result<PathBuf, String> {
     let script = format!("{ROOT}/scripts/connect.sh");
-    let output = Command::new(script).arg("fetch").stdin(Stdio::null()).output().unwrap();
+    let output = Command::new(script)
+        .arg("fetch")
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() { Ok(text(&output.stdout).into()) } else { Err(text(&output.stderr)) }
+    if output.status.success() {
+        Ok(text(&output.stdout).into())
+    } else {
+        Err(text(&output.stderr))
+    }
 }
 
 /// Creates Debezium's publication and slot, and writes its connector file. Returns the file's path.
@@ -53,7 +65,9 @@ fn with_connector(env: &mut TestEnv) -> String {
     let slot = env.slot.clone();
     let database = env.database.clone();
     env.sql("CREATE PUBLICATION dbz_publication FOR TABLE outbox_event");
-    env.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
+    env.sql(&format!(
+        "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"
+    ));
     env.create_observer();
     let connector = json!({ "name": "shop", "config": {
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
@@ -104,7 +118,11 @@ impl AdoptProcess {
         let mut all = String::new();
         while !all.contains(text) {
             let read = self.output.read_line(&mut all).unwrap();
-            assert!(read > 0, "it ended without {text:?}: {all}{}", self.stderr());
+            assert!(
+                read > 0,
+                "it ended without {text:?}: {all}{}",
+                self.stderr()
+            );
         }
     }
 
@@ -141,20 +159,42 @@ struct StandIn(Child);
 impl StandIn {
     fn start(env: &mut TestEnv) -> Self {
         let child = Command::new(Postgres::programs().join("pg_recvlogical"))
-            .args(["--start", "-f", "/dev/null", "-U", "postgres", "-h", "127.0.0.1", "-d", &env.database])
+            .args([
+                "--start",
+                "-f",
+                "/dev/null",
+                "-U",
+                "postgres",
+                "-h",
+                "127.0.0.1",
+                "-d",
+                &env.database,
+            ])
             .args(["-p", &env.postgres.port.to_string(), "--slot", &env.slot])
             .args(["--status-interval", "1", "--fsync-interval", "1"])
-            .args(["-o", "proto_version=1", "-o", "publication_names=dbz_publication"])
+            .args([
+                "-o",
+                "proto_version=1",
+                "-o",
+                "publication_names=dbz_publication",
+            ])
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let active = format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
-        eventually("pg_recvlogical holds the slot", || env.value::<bool>(&active).then_some(()));
+        let active = format!(
+            "SELECT active FROM pg_replication_slots WHERE slot_name = '{}'",
+            env.slot
+        );
+        eventually("pg_recvlogical holds the slot", || {
+            env.value::<bool>(&active).then_some(())
+        });
         StandIn(child)
     }
 
     fn signal(&self, signal: &str) {
-        let sent = Command::new("kill").args(["-s", signal, &self.0.id().to_string()]).status();
+        let sent = Command::new("kill")
+            .args(["-s", signal, &self.0.id().to_string()])
+            .status();
         assert!(sent.unwrap().success());
     }
 }
@@ -170,7 +210,10 @@ impl Drop for StandIn {
 fn translate(connector: &str) -> CommandOutput {
     let file = servers::folder("connector").join("connector");
     std::fs::write(&file, connector).unwrap();
-    worker::run_in(&[], &["--brokers", "kafka:9092", "adopt", file.to_str().unwrap()])
+    worker::run_in(
+        &[],
+        &["--brokers", "kafka:9092", "adopt", file.to_str().unwrap()],
+    )
 }
 
 /// Translates a connector whose topic depends on the event, with one setting added or replaced.
@@ -193,11 +236,22 @@ fn translate_with(name: &str, value: &str) -> CommandOutput {
 #[apply(test)]
 fn unsupported_settings_that_change_records_are_marked() {
     let names = |printed: &CommandOutput| -> Vec<String> {
-        let marked = printed.stdout.lines().filter_map(|line| line.strip_prefix("! "));
-        marked.map(|line| line.split(':').next().unwrap().to_owned()).collect()
+        let marked = printed
+            .stdout
+            .lines()
+            .filter_map(|line| line.strip_prefix("! "));
+        marked
+            .map(|line| line.split(':').next().unwrap().to_owned())
+            .collect()
     };
     let same = translate_with("name", "shop");
-    assert_eq!((same.code, names(&same)), (Some(0), Vec::new()), "{}{}", same.stdout, same.stderr);
+    assert_eq!(
+        (same.code, names(&same)),
+        (Some(0), Vec::new()),
+        "{}{}",
+        same.stdout,
+        same.stderr
+    );
     assert!(!same.stdout.contains("S3cr3t"));
     for line in [
         r"host=127.0.0.1 port=1 user=debezium dbname='shop\'s'",
@@ -211,12 +265,30 @@ fn unsupported_settings_that_change_records_are_marked() {
     for (name, value, marked) in [
         ("something.new", "1", "something.new"),
         ("transforms", "outbox,mask", "transforms.mask"),
-        ("producer.override.partitioner.ignore.keys", "true", "producer.override.partitioner.ignore.keys"),
-        ("column.mask.with.4.chars", ".*payload", "column.mask.with.4.chars"),
-        ("transforms.outbox.route.topic.regex", "(?=x).*", "transforms.outbox.route.topic.regex"),
+        (
+            "producer.override.partitioner.ignore.keys",
+            "true",
+            "producer.override.partitioner.ignore.keys",
+        ),
+        (
+            "column.mask.with.4.chars",
+            ".*payload",
+            "column.mask.with.4.chars",
+        ),
+        (
+            "transforms.outbox.route.topic.regex",
+            "(?=x).*",
+            "transforms.outbox.route.topic.regex",
+        ),
     ] {
         let printed = translate_with(name, value);
-        assert_eq!(names(&printed), [marked], "{}{}", printed.stdout, printed.stderr);
+        assert_eq!(
+            names(&printed),
+            [marked],
+            "{}{}",
+            printed.stdout,
+            printed.stderr
+        );
     }
 }
 
@@ -224,13 +296,26 @@ fn unsupported_settings_that_change_records_are_marked() {
 fn an_unsupported_connector_is_a_configuration_error() {
     for (name, value, expected) in [
         ("slot.drop.on.stop", "true", "set it to false"),
-        ("transforms", "", "has no io.debezium.transforms.outbox.EventRouter"),
+        (
+            "transforms",
+            "",
+            "has no io.debezium.transforms.outbox.EventRouter",
+        ),
         // No database is reachable to resolve the pattern.
         ("table.include.list", "public.*", "replace the pattern"),
-        ("connector.class", "io.debezium.connector.mysql.MySqlConnector", "connector.class is not"),
+        (
+            "connector.class",
+            "io.debezium.connector.mysql.MySqlConnector",
+            "connector.class is not",
+        ),
     ] {
         let refused = translate_with(name, value);
-        assert_eq!(refused.code, Some(2), "{name} = {value}: {}", refused.stdout);
+        assert_eq!(
+            refused.code,
+            Some(2),
+            "{name} = {value}: {}",
+            refused.stdout
+        );
         assert!(refused.line().contains(expected), "{}", refused.line());
     }
 }
@@ -243,8 +328,18 @@ fn properties_are_parsed_as_in_java() {
          transforms.o.type=io.debezium.transforms.outbox.EventRouter\ntransforms.o.route.topic.replacement=a\\=b\n",
     );
     assert_eq!(printed.code, Some(0), "{}", printed.stderr);
-    assert!(printed.stdout.contains("slot.name = shop_outbox: becomes postgres.slot"), "{}", printed.stdout);
-    assert!(printed.stdout.contains("topic = \"a=b\""), "{}", printed.stdout);
+    assert!(
+        printed
+            .stdout
+            .contains("slot.name = shop_outbox: becomes postgres.slot"),
+        "{}",
+        printed.stdout
+    );
+    assert!(
+        printed.stdout.contains("topic = \"a=b\""),
+        "{}",
+        printed.stdout
+    );
 }
 
 #[apply(test)]
@@ -252,10 +347,23 @@ fn a_connector_becomes_a_configuration_file() {
     let mut env = calm();
     let connector = with_connector(&mut env);
     let file = env.config.with_file_name("made.toml");
-    let write = ["--brokers", &env.brokers, "adopt", &connector, "--write", file.to_str().unwrap()];
+    let write = [
+        "--brokers",
+        &env.brokers,
+        "adopt",
+        &connector,
+        "--write",
+        file.to_str().unwrap(),
+    ];
     let created = worker::run_in(&[], &write);
     assert_eq!(created.code, Some(0), "{}", created.stderr);
-    assert!(created.stdout.contains(&format!("slot.name = {}: becomes postgres.slot", env.slot)), "{}", created.stdout);
+    assert!(
+        created
+            .stdout
+            .contains(&format!("slot.name = {}: becomes postgres.slot", env.slot)),
+        "{}",
+        created.stdout
+    );
     let text = std::fs::read_to_string(&file).unwrap();
     assert!(!created.stdout.contains("S3cr3t") && !text.contains("S3cr3t"));
     let again = worker::run_in(&[], &write);
@@ -267,13 +375,26 @@ fn a_connector_becomes_a_configuration_file() {
     let before = env.inventory();
     let dry = env.run(&["adopt", &connector, "--dry-run"]);
     assert_eq!(dry.code, Some(0), "{}", dry.stderr);
-    assert!(dry.stdout.contains("CREATE PUBLICATION \"outbox_tailer\""), "{}", dry.stdout);
+    assert!(
+        dry.stdout.contains("CREATE PUBLICATION \"outbox_tailer\""),
+        "{}",
+        dry.stdout
+    );
     assert_eq!(env.inventory(), before);
-    env.assert_usage_error(&["--publication", "dbz_publication", "adopt", &connector], &["which is Debezium's"]);
-    env.assert_usage_error(&["--slot", "another", "adopt", &connector], &["postgres.slot is another"]);
+    env.assert_usage_error(
+        &["--publication", "dbz_publication", "adopt", &connector],
+        &["which is Debezium's"],
+    );
+    env.assert_usage_error(
+        &["--slot", "another", "adopt", &connector],
+        &["postgres.slot is another"],
+    );
     let text = std::fs::read_to_string(&connector).unwrap();
     std::fs::write(&connector, text.replace("dbz_publication", "of_another")).unwrap();
-    env.assert_usage_error(&["adopt", &connector], &["outbox_event is not in the connector's publication of_another"]);
+    env.assert_usage_error(
+        &["adopt", &connector],
+        &["outbox_event is not in the connector's publication of_another"],
+    );
 }
 
 #[apply(test)]
@@ -282,13 +403,31 @@ fn a_slot_with_another_plugin_requires_a_second_slot() {
     let connector = with_connector(&mut env);
     let text = std::fs::read_to_string(&connector).unwrap();
     std::fs::write(&connector, text.replace("\"pgoutput\"", "\"decoderbufs\"")).unwrap();
-    env.assert_usage_error(&["adopt", &connector], &["output plugin decoderbufs", "init --from-now"]);
+    env.assert_usage_error(
+        &["adopt", &connector],
+        &["output plugin decoderbufs", "init --from-now"],
+    );
     let file = env.config.with_file_name("made.toml");
-    let write = ["--brokers", &env.brokers, "adopt", &connector, "--write", file.to_str().unwrap()];
+    let write = [
+        "--brokers",
+        &env.brokers,
+        "adopt",
+        &connector,
+        "--write",
+        file.to_str().unwrap(),
+    ];
     let created = worker::run_in(&[], &write);
-    assert!(created.stdout.contains("stop the connector permanently and start the worker"), "{created:#?}");
+    assert!(
+        created
+            .stdout
+            .contains("stop the connector permanently and start the worker"),
+        "{created:#?}"
+    );
     let text = std::fs::read_to_string(&file).unwrap();
-    assert!(text.contains("[[outbox]]") && !text.contains("slot = "), "{text}");
+    assert!(
+        text.contains("[[outbox]]") && !text.contains("slot = "),
+        "{text}"
+    );
 }
 
 #[apply(test)]
@@ -298,7 +437,11 @@ fn differences_visible_to_consumers_must_be_accepted() {
     let text = std::fs::read_to_string(&connector).unwrap();
     for (from, to, expected) in [
         ("\"order_id\"", "\"revision\"", "because of outbox.key;"),
-        (":header:eventType", ":header:type", "because of outbox.headers;"),
+        (
+            ":header:eventType",
+            ":header:type",
+            "because of outbox.headers;",
+        ),
         (
             "\"public.outbox_event\"",
             "\"public.outbox_event,public.returns\"",
@@ -318,15 +461,28 @@ fn differences_visible_to_consumers_must_be_accepted() {
     env.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL, ALTER revision TYPE numeric");
     let differs = "because of public.outbox_event.order_id, public.outbox_event.revision;";
     let refused = env.assert_usage_error(&["adopt", &connector], &[differs]);
-    assert!(refused.stdout.contains("! public.outbox_event.order_id: the key column allows NULL"), "{refused:#?}");
+    assert!(
+        refused
+            .stdout
+            .contains("! public.outbox_event.order_id: the key column allows NULL"),
+        "{refused:#?}"
+    );
     let accepted = env.run(&["adopt", &connector, "--accept-differences", "--dry-run"]);
     assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
     env.sql("ALTER TABLE outbox_event ALTER order_id SET NOT NULL, ALTER revision TYPE int");
     env.sql(
         "CREATE TYPE kind AS ENUM ('a'); ALTER TABLE outbox_event ALTER event_type TYPE kind[] USING NULL",
     );
-    let refused = env.assert_usage_error(&["adopt", &connector], &["because of public.outbox_event.event_type;"]);
-    assert!(refused.stdout.contains("[] in a way that no outbox-tailer format reproduces"), "{refused:#?}");
+    let refused = env.assert_usage_error(
+        &["adopt", &connector],
+        &["because of public.outbox_event.event_type;"],
+    );
+    assert!(
+        refused
+            .stdout
+            .contains("[] in a way that no outbox-tailer format reproduces"),
+        "{refused:#?}"
+    );
 
     // A byte converter writes a bytea key unchanged, so there is no difference.
     env.sql("ALTER TABLE outbox_event ALTER event_type TYPE text USING NULL, ALTER order_id TYPE bytea USING NULL");
@@ -348,15 +504,23 @@ fn the_connectors_database_reveals_differences_that_its_file_does_not() {
         std::fs::write(&connector, text).unwrap();
         let made = worker::run_in(&[], &["--brokers", "kafka:9092", "adopt", &connector]);
         assert_eq!(made.code, Some(0), "{made:#?}");
-        let marked: Vec<String> =
-            made.stdout.lines().filter_map(|line| line.strip_prefix("! ")).map(str::to_owned).collect();
+        let marked: Vec<String> = made
+            .stdout
+            .lines()
+            .filter_map(|line| line.strip_prefix("! "))
+            .map(str::to_owned)
+            .collect();
         (made, marked)
     };
     assert_eq!(made(&text).1, Vec::<String>::new());
     // Debezium ignores the case of table names.
-    let (other_case, marked) = made(&text.replace("\"public.outbox_event\"", "\"public.Outbox_Event\""));
+    let (other_case, marked) =
+        made(&text.replace("\"public.outbox_event\"", "\"public.Outbox_Event\""));
     assert!(
-        marked.is_empty() && other_case.stdout.contains("table = \"public.outbox_event\""),
+        marked.is_empty()
+            && other_case
+                .stdout
+                .contains("table = \"public.outbox_event\""),
         "{other_case:#?}"
     );
 
@@ -371,30 +535,62 @@ fn the_connectors_database_reveals_differences_that_its_file_does_not() {
         env.assert_usage_error(&["adopt", &connector], &["because of publication.name"]);
         env.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event (event_id, order_id, event_type, payload)");
         let (_, marked) = made(&text);
-        assert!(marked.len() == 1 && marked[0].contains("omits column \"revision\""), "{marked:?}");
+        assert!(
+            marked.len() == 1 && marked[0].contains("omits column \"revision\""),
+            "{marked:?}"
+        );
         env.sql("ALTER PUBLICATION dbz_publication SET TABLE outbox_event");
     }
     env.sql("ALTER TABLE outbox_event ADD place point");
-    let more = text.replace("revision:header:revision", "revision:header:revision,place:header");
+    let more = text.replace(
+        "revision:header:revision",
+        "revision:header:revision,place:header",
+    );
     let (_, marked) = made(&more);
-    assert!(marked.iter().any(|line| line.starts_with("public.outbox_event.place: ")), "{marked:?}");
+    assert!(
+        marked
+            .iter()
+            .any(|line| line.starts_with("public.outbox_event.place: ")),
+        "{marked:?}"
+    );
     // StringConverter does not write a `numeric` without a scale as a number.
     env.sql("ALTER TABLE outbox_event ADD price numeric");
-    let strings =
-        "\"header.converter\":\"org.apache.kafka.connect.storage.StringConverter\",\"key.converter\"";
-    let priced = text.replace("revision:header:revision", "revision:header:revision,price:header");
+    let strings = "\"header.converter\":\"org.apache.kafka.connect.storage.StringConverter\",\"key.converter\"";
+    let priced = text.replace(
+        "revision:header:revision",
+        "revision:header:revision,price:header",
+    );
     let (_, marked) = made(&priced.replace("\"key.converter\"", strings));
-    assert!(marked.len() == 1 && marked[0].contains("decimals = \"string\""), "{marked:?}");
+    assert!(
+        marked.len() == 1 && marked[0].contains("decimals = \"string\""),
+        "{marked:?}"
+    );
     // Debezium parses the server's text output, which follows the database's `intervalstyle`.
     env.sql("ALTER TABLE outbox_event ADD lasts interval");
-    let lasting = text.replace("revision:header:revision", "revision:header:revision,lasts:header");
+    let lasting = text.replace(
+        "revision:header:revision",
+        "revision:header:revision,lasts:header",
+    );
     let (_, before) = made(&lasting);
-    env.sql(&format!("ALTER DATABASE {} SET intervalstyle = 'iso_8601'", env.database));
+    env.sql(&format!(
+        "ALTER DATABASE {} SET intervalstyle = 'iso_8601'",
+        env.database
+    ));
     let (_, marked) = made(&lasting);
-    let new: Vec<&String> = marked.iter().filter(|line| !before.contains(line)).collect();
-    assert!(new.len() == 1 && new[0].starts_with("intervalstyle: "), "{marked:?}");
+    let new: Vec<&String> = marked
+        .iter()
+        .filter(|line| !before.contains(line))
+        .collect();
+    assert!(
+        new.len() == 1 && new[0].starts_with("intervalstyle: "),
+        "{marked:?}"
+    );
     let (away, _) = made(&text.replace("127.0.0.1", "${env:DB_HOST}"));
-    assert!(away.stdout.contains("could not be queried (database.hostname contains a ${...} placeholder"), "{away:#?}");
+    assert!(
+        away.stdout
+            .contains("could not be queried (database.hostname contains a ${...} placeholder"),
+        "{away:#?}"
+    );
 }
 
 /// Publishes the newest event as Debezium would, with `value` instead of the payload if given.
@@ -407,10 +603,14 @@ fn publish_as_debezium(env: &mut TestEnv, value: Option<&str>) {
     let mut headers = OwnedHeaders::new();
     let context = "__debezium.context.connectorName".to_owned();
     let names = ["id", "eventType", "revision"].map(str::to_owned);
-    for (name, value) in
-        [(context, "postgresql".to_owned())].into_iter().chain(names.into_iter().zip([0, 2, 3].map(text)))
+    for (name, value) in [(context, "postgresql".to_owned())]
+        .into_iter()
+        .chain(names.into_iter().zip([0, 2, 3].map(text)))
     {
-        headers = headers.insert(Header { key: &name, value: Some(&value) });
+        headers = headers.insert(Header {
+            key: &name,
+            value: Some(&value),
+        });
     }
     let key = text(1);
     let payload = text(4);
@@ -419,8 +619,10 @@ fn publish_as_debezium(env: &mut TestEnv, value: Option<&str>) {
         .set("partitioner", "murmur2_random")
         .create()
         .unwrap();
-    let record =
-        BaseRecord::to(&env.topic.name).key(&key).payload(value.unwrap_or(&payload)).headers(headers);
+    let record = BaseRecord::to(&env.topic.name)
+        .key(&key)
+        .payload(value.unwrap_or(&payload))
+        .headers(headers);
     producer.send(record).unwrap();
     producer.flush(Duration::from_secs(60)).unwrap();
 }
@@ -441,7 +643,11 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
 
     let none = env.run(&["adopt", &connector, "--dry-run"]);
     assert_eq!(none.code, Some(0), "{}", none.stderr);
-    assert!(last(&none).starts_with("compared no records: the outbox has no rows"), "{}", none.stdout);
+    assert!(
+        last(&none).starts_with("compared no records: the outbox has no rows"),
+        "{}",
+        none.stdout
+    );
     for revision in 1..=3 {
         env.sql(&format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, {revision}, 'A', '{{\"a\": 1.50}}')"
@@ -449,12 +655,16 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
         if revision == 1 {
             let none = env.run(&["adopt", &connector, "--dry-run"]);
             assert!(
-                last(&none).starts_with("compared no records: ") && last(&none).ends_with("newest 1 outbox row"),
+                last(&none).starts_with("compared no records: ")
+                    && last(&none).ends_with("newest 1 outbox row"),
                 "{}",
                 none.stdout
             );
             std::fs::write(&connector, unset.to_string()).unwrap();
-            env.assert_usage_error(&["adopt", &connector, "--dry-run"], &["because of key.converter, value.converter"]);
+            env.assert_usage_error(
+                &["adopt", &connector, "--dry-run"],
+                &["because of key.converter, value.converter"],
+            );
         }
         publish_as_debezium(&mut env, None);
     }
@@ -462,15 +672,24 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
         std::fs::write(&connector, settings.to_string()).unwrap();
         let equal = env.run(&["adopt", &connector, "--dry-run"]);
         assert_eq!(equal.code, Some(0), "{}{}", equal.stdout, equal.stderr);
-        let compared = format!("compared 3 of Debezium's newest records in {} ", env.topic.name);
-        assert!(last(&equal).starts_with(&compared) && last(&equal).contains("all are equal"), "{}", equal.stdout);
+        let compared = format!(
+            "compared 3 of Debezium's newest records in {} ",
+            env.topic.name
+        );
+        assert!(
+            last(&equal).starts_with(&compared) && last(&equal).contains("all are equal"),
+            "{}",
+            equal.stdout
+        );
     }
 
     env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, 4, 'B', '{\"a\": 1.50}')");
     publish_as_debezium(&mut env, Some("{\"a\":1.5}"));
     let refused = env.assert_usage_error(&["adopt", &connector], &["because of event "]);
     assert!(
-        refused.stdout.contains("the value {\"a\":1.5}, but outbox-tailer would write {\"a\": 1.50}"),
+        refused
+            .stdout
+            .contains("the value {\"a\":1.5}, but outbox-tailer would write {\"a\": 1.50}"),
         "{}",
         refused.stdout
     );
@@ -493,14 +712,35 @@ fn a_table_pattern_is_resolved_against_the_database() {
          CREATE TABLE outbox_notes (note text)",
     );
     let text = std::fs::read_to_string(&connector).unwrap();
-    std::fs::write(&connector, text.replace("\"public.outbox_event\"", "\"public.OUTBOX.*\"")).unwrap();
+    std::fs::write(
+        &connector,
+        text.replace("\"public.outbox_event\"", "\"public.OUTBOX.*\""),
+    )
+    .unwrap();
     let created = worker::run_in(&[], &["--brokers", "kafka:9092", "adopt", &connector]);
-    let tables: Vec<&str> = created.stdout.lines().filter(|line| line.starts_with("table = ")).collect();
-    assert_eq!(tables, ["table = \"public.outbox_event\"", "table = \"public.outbox_log\""], "{created:#?}");
-    std::fs::write(&connector, text.replace("\"public.outbox_event\"", "\"sales.*\"")).unwrap();
+    let tables: Vec<&str> = created
+        .stdout
+        .lines()
+        .filter(|line| line.starts_with("table = "))
+        .collect();
+    assert_eq!(
+        tables,
+        [
+            "table = \"public.outbox_event\"",
+            "table = \"public.outbox_log\""
+        ],
+        "{created:#?}"
+    );
+    std::fs::write(
+        &connector,
+        text.replace("\"public.outbox_event\"", "\"sales.*\""),
+    )
+    .unwrap();
     let refused = worker::run_in(&[], &["adopt", &connector]);
     assert!(
-        refused.line().contains("no matching table has the columns event_id and payload"),
+        refused
+            .line()
+            .contains("no matching table has the columns event_id and payload"),
         "{refused:#?}"
     );
 }
@@ -513,7 +753,11 @@ fn adopt_can_be_rerun_after_a_kill_at_any_step() {
     stand_in.signal("STOP");
     env.insert(1, 5);
     let publication = format!("publication {}", env.publication);
-    for step in ["created schema outbox_tailer", &publication, "an idle outbox needs two more"] {
+    for step in [
+        "created schema outbox_tailer",
+        &publication,
+        "an idle outbox needs two more",
+    ] {
         AdoptProcess::start(&env, &connector).kill_after(step);
     }
     stand_in.signal("CONT");
@@ -523,21 +767,29 @@ fn adopt_can_be_rerun_after_a_kill_at_any_step() {
         "SELECT confirmed_flush_lsn - '0/0'::pg_lsn >= {last} FROM pg_replication_slots WHERE slot_name = '{}'",
         env.slot
     );
-    eventually("they are confirmed", || env.value::<bool>(&confirmed).then_some(()));
+    eventually("they are confirmed", || {
+        env.value::<bool>(&confirmed).then_some(())
+    });
     env.skipped_ids.extend(delivered.ids().cloned());
     AdoptProcess::start(&env, &connector).kill_after("connector shop now");
     drop(stand_in);
     // Debezium never publishes these events, so `adopt` must not wait for them.
     env.insert(2, 5);
     let mut worker = env.start();
-    assert!(worker.wait_for_refusal("gap").contains("if it belongs to a Debezium connector"));
+    assert!(
+        worker
+            .wait_for_refusal("gap")
+            .contains("if it belongs to a Debezium connector")
+    );
     AdoptProcess::start(&env, &connector).kill_after("adopted replication slot");
     worker.wait_until_streaming();
     let again = env.run(&["adopt", &connector]);
     assert!(again.stdout.contains("is already adopted"), "{again:#?}");
     env.insert(2, 5);
     let mut committed = env.committed();
-    committed.events.retain(|event| !env.skipped_ids.contains(&event.id));
+    committed
+        .events
+        .retain(|event| !env.skipped_ids.contains(&event.id));
     assert_eq!(env.topic.wait_for(committed.ids()).len(), 10);
 }
 
@@ -575,17 +827,25 @@ fn a_slot_that_is_still_being_created_is_not_adopted() {
     // Creating the slot waits for the open transaction.
     let making = std::thread::spawn(move || {
         maker
-            .execute("SELECT pg_create_logical_replication_slot($1::text::name, 'pgoutput')", &[&name])
+            .execute(
+                "SELECT pg_create_logical_replication_slot($1::text::name, 'pgoutput')",
+                &[&name],
+            )
             .unwrap();
     });
     let created = format!(
         "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND active AND confirmed_flush_lsn IS NULL)"
     );
-    eventually("the slot is being created", || env.value::<bool>(&created).then_some(()));
+    eventually("the slot is being created", || {
+        env.value::<bool>(&created).then_some(())
+    });
     let output = env.run(&["adopt", &connector]);
     open.commit().unwrap();
     making.join().unwrap();
-    assert!(output.code == Some(4) && output.line().contains("is still being created"), "{output:#?}");
+    assert!(
+        output.code == Some(4) && output.line().contains("is still being created"),
+        "{output:#?}"
+    );
 }
 
 #[apply(test)]
@@ -599,7 +859,9 @@ fn a_slot_recreated_between_two_runs_is_not_adopted_during_its_snapshot() {
     env.wait_slot_released();
     let slot = env.slot.clone();
     env.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
-    env.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
+    env.sql(&format!(
+        "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"
+    ));
     // Debezium would now take a snapshot, whose rows the slot does not cover.
     AdoptProcess::start(&env, &connector).kill_after("the slot is inactive");
     let stand_in = StandIn::start(&mut env);
@@ -618,13 +880,16 @@ fn adopt_waits_for_transactions_that_are_older_than_its_publication() {
     let mut clients = [env.connect(), env.connect()];
     let open = clients.each_mut().map(|client| {
         let mut transaction = client.transaction().unwrap();
-        transaction.execute("INSERT INTO other VALUES (1)", &[]).unwrap();
+        transaction
+            .execute("INSERT INTO other VALUES (1)", &[])
+            .unwrap();
         transaction
     });
     let stand_in = StandIn::start(&mut env);
     let mut adopting = AdoptProcess::start(&env, &connector);
     adopting.wait_for_output("waiting for transactions that are older than publication");
-    open.into_iter().for_each(|transaction| transaction.commit().unwrap());
+    open.into_iter()
+        .for_each(|transaction| transaction.commit().unwrap());
     adopting.wait_for_output("connector shop now");
     drop(stand_in);
     adopting.assert_succeeds();
@@ -641,19 +906,31 @@ fn a_slot_that_debezium_takes_back_is_detected() {
     take_over(&mut env, &connector);
     let says = |env: &TestEnv, text: &str| {
         let output = env.run(&["adopt", &connector]);
-        assert!(output.code != Some(0) && output.line().contains(text), "{output:#?}");
-        assert!(output.line().contains("drop --keep-slot") && output.line().contains("run this command again"), "{output:#?}");
+        assert!(
+            output.code != Some(0) && output.line().contains(text),
+            "{output:#?}"
+        );
+        assert!(
+            output.line().contains("drop --keep-slot")
+                && output.line().contains("run this command again"),
+            "{output:#?}"
+        );
     };
     let stand_in = StandIn::start(&mut env);
     env.insert(1, 5);
     says(&env, "is in use again by PID");
     let delivered = env.committed();
     let last = delivered.events.last().unwrap().end_lsn;
-    eventually("they are confirmed", || (env.positions().0 >= last).then_some(()));
+    eventually("they are confirmed", || {
+        (env.positions().0 >= last).then_some(())
+    });
     env.skipped_ids.extend(delivered.ids().cloned());
     drop(stand_in);
     eventually("the slot is released", || {
-        env.run(&["adopt", &connector]).line().contains("was used by another client").then_some(())
+        env.run(&["adopt", &connector])
+            .line()
+            .contains("was used by another client")
+            .then_some(())
     });
     says(&env, "was used by another client");
     assert_eq!(env.run(&["drop", "--keep-slot"]).code, Some(0));
@@ -668,7 +945,10 @@ fn a_slot_that_debezium_takes_back_is_detected() {
 fn returning_to_debezium_requires_a_complete_publication() {
     let mut env = calm();
     assert_eq!(env.run(&["init"]).code, Some(0));
-    env.assert_usage_error(&["drop", "--keep-slot"], &["only to an adopted replication slot"]);
+    env.assert_usage_error(
+        &["drop", "--keep-slot"],
+        &["only to an adopted replication slot"],
+    );
     assert_eq!(env.run(&["drop"]).code, Some(0));
 
     let connector = with_connector(&mut env);
@@ -678,7 +958,12 @@ fn returning_to_debezium_requires_a_complete_publication() {
     env.assert_usage_error(&["drop", "--keep-slot"], &[&format!("run `{make}`")]);
     env.sql(make);
     let early = env.run(&["drop", "--keep-slot"]);
-    assert!(early.line().contains("was created or altered after the position"), "{early:#?}");
+    assert!(
+        early
+            .line()
+            .contains("was created or altered after the position"),
+        "{early:#?}"
+    );
     let mut worker = env.start_streaming();
     let passed = format!(
         "SELECT age(p.xmin) > age(s.catalog_xmin) FROM pg_publication p, pg_replication_slots s
@@ -698,7 +983,12 @@ fn returning_to_debezium_requires_a_complete_publication() {
         "SELECT (confirmed_flush_lsn - '0/0'::pg_lsn)::bigint FROM pg_replication_slots WHERE slot_name = '{}'",
         env.slot
     ));
-    assert!(left.stdout.contains(&format!("lsn_commit in its offset to {confirmed} ")), "{}", left.stdout);
+    assert!(
+        left.stdout
+            .contains(&format!("lsn_commit in its offset to {confirmed} ")),
+        "{}",
+        left.stdout
+    );
 }
 
 /// A standalone Kafka Connect process that runs the connector.
@@ -711,9 +1001,18 @@ impl Debezium {
         let mut settings = String::new();
         for (name, value) in [
             ("bootstrap.servers", env.brokers.as_str()),
-            ("key.converter", "org.apache.kafka.connect.storage.StringConverter"),
-            ("value.converter", "org.apache.kafka.connect.storage.StringConverter"),
-            ("offset.storage.file.filename", folder.join("offsets").to_str().unwrap()),
+            (
+                "key.converter",
+                "org.apache.kafka.connect.storage.StringConverter",
+            ),
+            (
+                "value.converter",
+                "org.apache.kafka.connect.storage.StringConverter",
+            ),
+            (
+                "offset.storage.file.filename",
+                folder.join("offsets").to_str().unwrap(),
+            ),
             ("offset.flush.interval.ms", "1000"),
             ("plugin.path", connect.join("plugins").to_str().unwrap()),
             ("plugin.discovery", "service_load"),
@@ -726,7 +1025,12 @@ impl Debezium {
         std::fs::write(&worker, settings).unwrap();
         let log = std::fs::File::create(folder.join("connect.log")).unwrap();
         let child = Command::new("java")
-            .args(["-Xms64m", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"])
+            .args([
+                "-Xms64m",
+                "-Xmx512m",
+                "-XX:+UseSerialGC",
+                "-XX:TieredStopAtLevel=1",
+            ])
             .arg("-cp")
             .arg(format!("{}/*", connect.join("libs").display()))
             .arg("org.apache.kafka.connect.cli.ConnectStandalone")
@@ -741,7 +1045,10 @@ impl Debezium {
     }
 
     fn stop(mut self) {
-        let asked = Command::new("kill").args(["-s", "TERM", &self.0.id().to_string()]).status().unwrap();
+        let asked = Command::new("kill")
+            .args(["-s", "TERM", &self.0.id().to_string()])
+            .status()
+            .unwrap();
         assert!(asked.success());
         self.0.wait().unwrap();
     }
@@ -757,8 +1064,7 @@ impl Drop for Debezium {
 /// Checks that each record matches its row, whichever program published it. Returns the number that
 /// Debezium published.
 fn check_bytes(env: &mut TestEnv, messages: &[Message]) -> usize {
-    let sql =
-        "SELECT event_id::text, order_id::text, payload::text, event_type, revision::text FROM outbox_event";
+    let sql = "SELECT event_id::text, order_id::text, payload::text, event_type, revision::text FROM outbox_event";
     let text = |row: &postgres::Row, at| row.get::<_, String>(at);
     let rows = env.client.query(sql, &[]).unwrap();
     let rows: std::collections::HashMap<String, postgres::Row> =
@@ -766,17 +1072,25 @@ fn check_bytes(env: &mut TestEnv, messages: &[Message]) -> usize {
     let mut of_debezium = 0;
     for message in messages {
         let row = &rows[&message.id()];
-        assert_eq!((message.key(), message.value()), (text(row, 1), text(row, 2)));
+        assert_eq!(
+            (message.key(), message.value()),
+            (text(row, 1), text(row, 2))
+        );
         let is_context = |name: &str| name.starts_with("__debezium.context.");
         let own = message.headers.iter().filter(|(name, _)| !is_context(name));
-        let own: Vec<(&str, &[u8])> =
-            own.map(|(name, value)| (name.as_str(), value.as_deref().unwrap())).collect();
+        let own: Vec<(&str, &[u8])> = own
+            .map(|(name, value)| (name.as_str(), value.as_deref().unwrap()))
+            .collect();
         let id = text(row, 0);
         let kind = text(row, 3);
         let revision = text(row, 4);
         assert_eq!(
             own,
-            [("id", id.as_bytes()), ("eventType", kind.as_bytes()), ("revision", revision.as_bytes())]
+            [
+                ("id", id.as_bytes()),
+                ("eventType", kind.as_bytes()),
+                ("revision", revision.as_bytes())
+            ]
         );
         of_debezium += usize::from(own.len() < message.headers.len());
     }
@@ -790,49 +1104,71 @@ fn debezium_is_taken_over_under_load_and_gets_its_slot_back() {
     let connector = with_connector(&mut env);
     let debezium = Debezium::start(&env, &connector);
     env.insert(1, 5);
-    eventually("Debezium publishes", || (env.topic.count() == 5).then_some(()));
+    eventually("Debezium publishes", || {
+        (env.topic.count() == 5).then_some(())
+    });
     // On an idle outbox, Debezium confirms after two more events.
     let mut adopting = AdoptProcess::start(&env, &connector);
     adopting.wait_for_output("waiting until Debezium has confirmed");
     for count in 6..=7 {
         env.insert(1, 1);
-        eventually("Debezium publishes one more", || (env.topic.count() == count).then_some(()));
+        eventually("Debezium publishes one more", || {
+            (env.topic.count() == count).then_some(())
+        });
     }
     adopting.wait_for_output("connector shop now");
     let load = Load::start(&env, 3, Duration::from_millis(10));
-    eventually("Debezium is busy", || (env.topic.count() > 200).then_some(()));
+    eventually("Debezium is busy", || {
+        (env.topic.count() > 200).then_some(())
+    });
     debezium.stop();
     let stopped_at: String = env.value("SELECT pg_current_wal_lsn()::text");
     adopting.assert_succeeds();
     let before = env.topic.count();
     let mut worker = env.start_streaming();
-    eventually("the worker publishes", || (env.topic.count() > before + 200).then_some(()));
+    eventually("the worker publishes", || {
+        (env.topic.count() > before + 200).then_some(())
+    });
     let forgotten = format!(
         "SELECT restart_lsn > '{stopped_at}' FROM pg_replication_slots WHERE slot_name = '{}'",
         env.slot
     );
-    eventually("the slot no longer retains WAL for Debezium's stored offset", || {
-        env.sql("CHECKPOINT");
-        env.value::<bool>(&forgotten).then_some(())
-    });
+    eventually(
+        "the slot no longer retains WAL for Debezium's stored offset",
+        || {
+            env.sql("CHECKPOINT");
+            env.value::<bool>(&forgotten).then_some(())
+        },
+    );
     worker.stop();
     env.wait_slot_released();
 
     let left = env.run(&["drop", "--keep-slot"]);
     assert_eq!(left.code, Some(0), "{}", left.stderr);
-    assert!(left.stdout.contains("offset.mismatch.strategy = trust_slot"), "{}", left.stdout);
+    assert!(
+        left.stdout
+            .contains("offset.mismatch.strategy = trust_slot"),
+        "{}",
+        left.stdout
+    );
     let mut settings: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(&connector).unwrap()).unwrap();
     settings["config"]["offset.mismatch.strategy"] = "trust_slot".into();
     std::fs::write(&connector, settings.to_string()).unwrap();
     let before = env.topic.count();
     let debezium = Debezium::start(&env, &connector);
-    eventually("Debezium resumes", || (env.topic.count() > before + 200).then_some(()));
+    eventually("Debezium resumes", || {
+        (env.topic.count() > before + 200).then_some(())
+    });
     load.stop();
     let (messages, verdict) = env.wait_delivered();
     let of_debezium = check_bytes(&mut env, &messages);
     assert!(of_debezium > 400 && of_debezium < messages.len());
-    eprintln!("{} messages, {of_debezium} of them Debezium's, {} repeats", messages.len(), verdict.duplicates);
+    eprintln!(
+        "{} messages, {of_debezium} of them Debezium's, {} repeats",
+        messages.len(),
+        verdict.duplicates
+    );
     debezium.stop();
 }
 
@@ -877,30 +1213,56 @@ fn debezium_with_decoderbufs_is_replaced_under_load_using_a_second_slot() {
         .then_some(())
     });
     let load = Load::start(&env, 3, Duration::from_millis(10));
-    eventually("Debezium publishes", || (env.topic.count() > 200).then_some(()));
+    eventually("Debezium publishes", || {
+        (env.topic.count() > 200).then_some(())
+    });
 
     let created = env.config.with_file_name("made.toml");
-    let write = ["--brokers", &env.brokers, "adopt", file, "--write", created.to_str().unwrap()];
+    let write = [
+        "--brokers",
+        &env.brokers,
+        "adopt",
+        file,
+        "--write",
+        created.to_str().unwrap(),
+    ];
     let written = worker::run_in(&[], &write);
-    assert!(written.stdout.contains("slot debezium uses output plugin decoderbufs"), "{written:#?}");
+    assert!(
+        written
+            .stdout
+            .contains("slot debezium uses output plugin decoderbufs"),
+        "{written:#?}"
+    );
     let text = std::fs::read_to_string(&created).unwrap();
     std::fs::write(&created, text + "\n[observe]\nlisten = '127.0.0.1:0'\n").unwrap();
     (env.config, env.slot) = (created, "outbox_tailer".to_owned());
     let init = env.run_ok(&["init", "--from-now", "--wait", "100"]);
-    let position = init.stdout.split_once("created replication slot outbox_tailer, position ").unwrap().1;
+    let position = init
+        .stdout
+        .split_once("created replication slot outbox_tailer, position ")
+        .unwrap()
+        .1;
     let position = position.lines().next().unwrap();
     let confirmed = format!(
         "SELECT confirmed_flush_lsn > '{position}' FROM pg_replication_slots WHERE slot_name = 'debezium'"
     );
-    eventually("Debezium's slot is confirmed past it", || env.value::<bool>(&confirmed).then_some(()));
+    eventually("Debezium's slot is confirmed past it", || {
+        env.value::<bool>(&confirmed).then_some(())
+    });
     debezium.stop();
     let before = env.topic.count();
     let mut worker = env.start_streaming();
-    eventually("the worker publishes", || (env.topic.count() > before + 200).then_some(()));
+    eventually("the worker publishes", || {
+        (env.topic.count() > before + 200).then_some(())
+    });
     load.stop();
     let (messages, verdict) = env.wait_delivered();
     let of_debezium = check_bytes(&mut env, &messages);
     assert!(of_debezium > 200 && of_debezium < messages.len());
-    println!("{} messages, {of_debezium} of them Debezium's, {} repeats", messages.len(), verdict.duplicates);
+    println!(
+        "{} messages, {of_debezium} of them Debezium's, {} repeats",
+        messages.len(),
+        verdict.duplicates
+    );
     worker.stop();
 }

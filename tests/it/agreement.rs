@@ -3,34 +3,62 @@
 use serde_json::Value;
 
 use crate::check::findings;
-use crate::support::test_env::{TestEnv, EVENTS};
 use crate::support::eventually;
-use crate::support::servers::{short_transaction_postgres, free_port, shared_kafka};
+use crate::support::servers::{free_port, shared_kafka, short_transaction_postgres};
+use crate::support::test_env::{EVENTS, TestEnv};
 
 /// The name of `check`'s finding, the exit code of `status` and the worker, and the statement that causes the problem.
 const PROBLEMS: &[(&str, i32, &str)] = &[
-    ("slot_missing", 3, "SELECT pg_drop_replication_slot('{slot}')"),
+    (
+        "slot_missing",
+        3,
+        "SELECT pg_drop_replication_slot('{slot}')",
+    ),
     (
         "slot_kind",
         3,
         "SELECT pg_drop_replication_slot('{slot}'); SELECT pg_create_physical_replication_slot('{slot}')",
     ),
-    ("gap", 3, "SELECT pg_replication_slot_advance('{slot}', pg_current_wal_flush_lsn())"),
-    ("gap", 3, "UPDATE outbox_tailer.position SET confirmed_lsn = 'FF/0'"),
+    (
+        "gap",
+        3,
+        "SELECT pg_replication_slot_advance('{slot}', pg_current_wal_flush_lsn())",
+    ),
+    (
+        "gap",
+        3,
+        "UPDATE outbox_tailer.position SET confirmed_lsn = 'FF/0'",
+    ),
     ("position_missing", 3, "DELETE FROM outbox_tailer.position"),
-    ("identity", 3, "UPDATE outbox_tailer.position SET system_identifier = '1'"),
-    ("publication_name", 2, "UPDATE outbox_tailer.position SET publication = 'other'"),
+    (
+        "identity",
+        3,
+        "UPDATE outbox_tailer.position SET system_identifier = '1'",
+    ),
+    (
+        "publication_name",
+        2,
+        "UPDATE outbox_tailer.position SET publication = 'other'",
+    ),
     (
         "outbox_tables",
         3,
         "UPDATE outbox_tailer.position SET descriptor = jsonb_set(descriptor, '{tables,public.other}', 'null')",
     ),
-    ("publication_changed", 3, "ALTER PUBLICATION {publication} DROP TABLE outbox_event"),
+    (
+        "publication_changed",
+        3,
+        "ALTER PUBLICATION {publication} DROP TABLE outbox_event",
+    ),
 ];
 
 fn sql(env: &mut TestEnv, statements: &str) {
-    let statements = statements.replace("{slot}", &env.slot).replace("{publication}", &env.publication);
-    statements.split(';').for_each(|statement| env.sql(statement));
+    let statements = statements
+        .replace("{slot}", &env.slot)
+        .replace("{publication}", &env.publication);
+    statements
+        .split(';')
+        .for_each(|statement| env.sql(statement));
 }
 
 /// Returns an environment in which `check` and `status` can ask the worker.
@@ -45,35 +73,62 @@ fn with_reachable_worker() -> TestEnv {
 fn status(env: &TestEnv) -> (Option<i32>, String) {
     eventually("both servers answer in time", || {
         let output = env.run(&["status", "--lag-seconds", "600"]);
-        (output.code != Some(4)).then(|| (output.code, output.stdout.lines().next().unwrap().to_owned()))
+        (output.code != Some(4)).then(|| {
+            (
+                output.code,
+                output.stdout.lines().next().unwrap().to_owned(),
+            )
+        })
     })
 }
 
 fn finding(env: &TestEnv, name: &str) -> Value {
     let found = findings(env, &[]);
-    found.iter().find(|found| found["name"] == name).unwrap_or_else(|| panic!("{name}: {found:#?}")).clone()
+    found
+        .iter()
+        .find(|found| found["name"] == name)
+        .unwrap_or_else(|| panic!("{name}: {found:#?}"))
+        .clone()
 }
 
 #[apply(test)]
 fn status_check_and_the_worker_give_the_same_diagnosis() {
     let mut env = TestEnv::new();
     env.run_ok(&["init", "--wait", "100"]);
-    sql(&mut env, "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')");
-    sql(&mut env, "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position");
+    sql(
+        &mut env,
+        "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')",
+    );
+    sql(
+        &mut env,
+        "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position",
+    );
     for (name, code, cause) in PROBLEMS {
         sql(&mut env, cause);
         // The worker comes last: the others must not depend on the refusal that it records.
         let finding = finding(&env, name);
         let (status_code, status) = status(&env);
         let worker = env.run(&["run", "--exit-on-refusal"]);
-        assert_eq!((status_code, worker.code), (Some(*code), Some(*code)), "{name}: {status}: {worker:#?}");
+        assert_eq!(
+            (status_code, worker.code),
+            (Some(*code), Some(*code)),
+            "{name}: {status}: {worker:#?}"
+        );
         assert_eq!(finding["severity"], "fault");
         // Compare in parts, because the end of WAL moves and the SQL of a fix appears in the middle
         // of the line.
-        let fact = finding["found"].as_str().unwrap().split([',', ':']).next().unwrap();
+        let fact = finding["found"]
+            .as_str()
+            .unwrap()
+            .split([',', ':'])
+            .next()
+            .unwrap();
         let advice = finding["fix"].as_str().unwrap().split("; ");
         for part in advice.chain([fact]) {
-            assert!(status.contains(part), "{name}: {part:?} is not in {status:?}");
+            assert!(
+                status.contains(part),
+                "{name}: {part:?} is not in {status:?}"
+            );
             assert!(
                 worker.stderr.contains(part) || worker.stderr.contains(&part.replace('"', "\\\"")),
                 "{name}: {part:?} is not in {worker:#?}"
@@ -92,9 +147,15 @@ fn status_check_and_the_worker_give_the_same_diagnosis() {
 fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
     let mut env = with_reachable_worker();
     env.init();
-    sql(&mut env, "ALTER PUBLICATION {publication} SET (publish = 'insert, truncate')");
+    sql(
+        &mut env,
+        "ALTER PUBLICATION {publication} SET (publish = 'insert, truncate')",
+    );
     let (code, first) = status(&env);
-    assert!(code == Some(0) && first.starts_with("WAITING: ") && first.contains("was altered"), "{first}");
+    assert!(
+        code == Some(0) && first.starts_with("WAITING: ") && first.contains("was altered"),
+        "{first}"
+    );
     let finding = finding(&env, "publication_changed");
     assert!(
         finding["severity"] == "warning" && first.contains(finding["fix"].as_str().unwrap()),
@@ -103,13 +164,27 @@ fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
     assert!(!first.contains("recover"), "{first}");
 
     let mut worker = env.start_and_deliver(1);
-    sql(&mut env, "ALTER PUBLICATION {publication} SET (publish = 'insert')");
+    sql(
+        &mut env,
+        "ALTER PUBLICATION {publication} SET (publish = 'insert')",
+    );
     env.insert(1, 1);
     assert_eq!(status(&env).0, Some(0));
     eventually("the worker has settled the change", || {
         let found = findings(&env, &[]);
-        assert!(found.iter().all(|finding| finding["name"] != "worker_blocked"), "{found:#?}");
-                (worker.stream_starts().iter().filter(|line| line["message"] == "streaming").count() >= 2).then_some(())
+        assert!(
+            found
+                .iter()
+                .all(|finding| finding["name"] != "worker_blocked"),
+            "{found:#?}"
+        );
+        (worker
+            .stream_starts()
+            .iter()
+            .filter(|line| line["message"] == "streaming")
+            .count()
+            >= 2)
+            .then_some(())
     });
     env.wait_delivered();
     worker.stop();
@@ -120,15 +195,27 @@ fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
 fn a_change_that_excluded_a_row_is_a_refusal_everywhere_once_the_worker_has_checked() {
     let mut env = TestEnv::on(short_transaction_postgres(), shared_kafka());
     env.run_ok(&["init", "--wait", "100"]);
-    sql(&mut env, "ALTER PUBLICATION {publication} SET (publish = 'truncate')");
+    sql(
+        &mut env,
+        "ALTER PUBLICATION {publication} SET (publish = 'truncate')",
+    );
     env.insert(1, 1);
-    sql(&mut env, "ALTER PUBLICATION {publication} SET (publish = 'insert')");
+    sql(
+        &mut env,
+        "ALTER PUBLICATION {publication} SET (publish = 'insert')",
+    );
     assert!(status(&env).1.starts_with("WAITING: "));
     assert_eq!(env.run(&["run", "--exit-on-refusal"]).code, Some(3));
     let (code, first) = status(&env);
-    assert!(code == Some(3) && first.contains("run `outbox-tailer recover`"), "{first}");
+    assert!(
+        code == Some(3) && first.contains("run `outbox-tailer recover`"),
+        "{first}"
+    );
     let finding = finding(&env, "publication_changed");
-    assert!(finding["severity"] == "fault" && finding["fix"] == "run `outbox-tailer recover`", "{finding:#}");
+    assert!(
+        finding["severity"] == "fault" && finding["fix"] == "run `outbox-tailer recover`",
+        "{finding:#}"
+    );
 }
 
 #[apply(test)]

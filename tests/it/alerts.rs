@@ -14,10 +14,10 @@ use std::time::Duration;
 use postgres::Client;
 use serde_json::{Value, json};
 
-use crate::support::test_env::{TestEnv, EVENTS, Invariant};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Kafka, Postgres, ROOT};
+use crate::support::test_env::{EVENTS, Invariant, TestEnv};
 
 #[allow(dead_code)] // `tests/docker` uses the rest
 #[path = "../docker/rules.rs"]
@@ -28,18 +28,32 @@ const EXPORTER: &str = "prometheus-postgres-exporter";
 
 /// Returns why these tests cannot run on this machine, if they cannot.
 fn missing() -> Option<String> {
-    let reason = [PROMETHEUS, EXPORTER].into_iter().find_map(|package| unpacked(package).err());
+    let reason = [PROMETHEUS, EXPORTER]
+        .into_iter()
+        .find_map(|package| unpacked(package).err());
     let must_run = std::env::var_os("OUTBOX_TESTS_MUST_RUN").is_some();
-    assert!(reason.is_none() || !must_run, "they must run here: {}", reason.unwrap());
+    assert!(
+        reason.is_none() || !must_run,
+        "they must run here: {}",
+        reason.unwrap()
+    );
     reason
 }
 
 /// Unpacks a Debian package and returns its directory.
 pub fn unpacked(package: &str) -> Result<PathBuf, String> {
     let script = format!("{ROOT}/scripts/debian.sh");
-    let output = Command::new(script).args(["unpack", package]).stdin(Stdio::null()).output().unwrap();
+    let output = Command::new(script)
+        .args(["unpack", package])
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() { Ok(text(&output.stdout).into()) } else { Err(text(&output.stderr)) }
+    if output.status.success() {
+        Ok(text(&output.stdout).into())
+    } else {
+        Err(text(&output.stderr))
+    }
 }
 
 fn program(package: &str, name: &str) -> PathBuf {
@@ -74,9 +88,18 @@ impl Server {
             let argument = argument.replace("{folder}", folder.to_str().unwrap());
             command.arg(argument.replace("{address}", &address));
         }
-        command.envs(environment.iter().copied()).current_dir(&folder);
-        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        let mut server = Server { process: command.spawn().unwrap(), address, folder };
+        command
+            .envs(environment.iter().copied())
+            .current_dir(&folder);
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().unwrap())
+            .stderr(log);
+        let mut server = Server {
+            process: command.spawn().unwrap(),
+            address,
+            folder,
+        };
         eventually("the server answers", || {
             let ended = server.process.try_wait().unwrap();
             assert!(ended.is_none(), "it ended with {ended:?}: {}", server.log());
@@ -92,7 +115,9 @@ impl Server {
     /// Returns the response body if the status is 200.
     fn get(&self, path: &str) -> Option<String> {
         let mut connection = TcpStream::connect(&self.address).ok()?;
-        connection.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        connection
+            .set_read_timeout(Some(Duration::from_secs(10)))
+            .unwrap();
         // With HTTP/1.0 the body is not chunked, and ends when the connection closes.
         write!(connection, "GET {path} HTTP/1.0\r\n\r\n").ok()?;
         let mut answer = String::new();
@@ -116,11 +141,28 @@ fn unprivileged(program: &Path, folder: &Path) -> Command {
     if std::fs::metadata("/proc/self").unwrap().uid() != 0 {
         return Command::new(program);
     }
-    let nobody = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", "--"];
+    let nobody = [
+        "setpriv",
+        "--reuid=nobody",
+        "--regid=nogroup",
+        "--clear-groups",
+        "--",
+    ];
     let namespace = ["unshare", "--user", "--map-user=1000", "--"];
     let mut reaches = Command::new(nobody[0]);
-    reaches.args(&nobody[1..]).arg("test").arg("-x").arg(program).arg("-a").arg("-w").arg(folder);
-    let way = if reaches.status().unwrap().success() { &nobody[..] } else { &namespace[..] };
+    reaches
+        .args(&nobody[1..])
+        .arg("test")
+        .arg("-x")
+        .arg(program)
+        .arg("-a")
+        .arg("-w")
+        .arg(folder);
+    let way = if reaches.status().unwrap().success() {
+        &nobody[..]
+    } else {
+        &namespace[..]
+    };
     let mut command = Command::new(way[0]);
     command.args(&way[1..]).arg(program);
     command
@@ -169,25 +211,39 @@ impl Prometheus {
         for byte in expr.bytes() {
             write!(query, "%{byte:02X}").unwrap();
         }
-        self.ask(&format!("/api/v1/query?query={query}"))["result"].as_array().unwrap().len()
+        self.ask(&format!("/api/v1/query?query={query}"))["result"]
+            .as_array()
+            .unwrap()
+            .len()
     }
 
     fn firing(&self) -> BTreeSet<String> {
         let alerts = self.ask("/api/v1/alerts")["alerts"].take();
-        let firing = alerts.as_array().unwrap().iter().filter(|alert| alert["state"] == "firing");
-        firing.map(|alert| alert["labels"]["alertname"].as_str().unwrap().to_owned()).collect()
+        let firing = alerts
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|alert| alert["state"] == "firing");
+        firing
+            .map(|alert| alert["labels"]["alertname"].as_str().unwrap().to_owned())
+            .collect()
     }
 
     fn fires(&self, alerts: &[&str]) {
         let what = format!("{alerts:?} fire");
         eventually(&what, || {
             let firing = self.firing();
-            alerts.iter().all(|alert| firing.contains(*alert)).then_some(())
+            alerts
+                .iter()
+                .all(|alert| firing.contains(*alert))
+                .then_some(())
         });
     }
 
     fn is_quiet(&self) {
-        eventually("no alert fires any more", || self.firing().is_empty().then_some(()));
+        eventually("no alert fires any more", || {
+            self.firing().is_empty().then_some(())
+        });
     }
 }
 
@@ -199,7 +255,9 @@ fn sped_up(expr: &str) -> String {
         let minutes = word.strip_suffix('m').and_then(|n| n.parse::<u32>().ok());
         match (minutes, word) {
             (Some(minutes), _) => write!(text, "{}s", minutes * 2).unwrap(),
-            (None, "60" | "300" | "3600") => write!(text, "{}", word.parse::<u32>().unwrap() / 30).unwrap(),
+            (None, "60" | "300" | "3600") => {
+                write!(text, "{}", word.parse::<u32>().unwrap() / 30).unwrap()
+            }
             _ => text.push_str(word),
         }
         text.push_str(&part[word.len()..]);
@@ -211,10 +269,18 @@ fn sped_up(expr: &str) -> String {
 #[unless(missing)]
 fn the_alert_rules_pass_their_promtool_tests() {
     let folder = format!("{ROOT}/docker/prometheus");
-    for arguments in [&["check", "config", "prometheus.yml"][..], &["test", "rules", "alerts.test.yml"]] {
+    for arguments in [
+        &["check", "config", "prometheus.yml"][..],
+        &["test", "rules", "alerts.test.yml"],
+    ] {
         let promtool = program(PROMETHEUS, "promtool");
-        let output = Command::new(promtool).args(arguments).current_dir(&folder).output().unwrap();
-        let message = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+        let output = Command::new(promtool)
+            .args(arguments)
+            .current_dir(&folder)
+            .output()
+            .unwrap();
+        let message =
+            String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "promtool {arguments:?}: {message}");
     }
 }
@@ -230,8 +296,9 @@ fn a_live_worker_has_the_metrics_of_the_manual() {
     let (status, text) = worker.get("/metrics");
     assert_eq!(status, 200);
     let samples = text.lines().filter(|line| !line.starts_with('#'));
-    let there: BTreeSet<String> =
-        samples.map(|line| rules::family(line.split(['{', ' ']).next().unwrap())).collect();
+    let there: BTreeSet<String> = samples
+        .map(|line| rules::family(line.split(['{', ' ']).next().unwrap()))
+        .collect();
     assert_eq!(there, rules::documented());
     // Request the probe paths of the Kubernetes example.
     let manifest = rules::text("docker/kubernetes.yaml");
@@ -269,7 +336,9 @@ fn alerts_fire_and_clear_and_the_dashboard_has_data() {
         // The alerts panel is empty while nothing fires, and a slot without a limit has no headroom
         // to draw.
         let may_be_empty = expr.contains("ALERTS") || expr.ends_with("< Inf");
-        let expr = expr.replace("$job", "outbox-tailer").replace("$__rate_interval", "1m");
+        let expr = expr
+            .replace("$job", "outbox-tailer")
+            .replace("$__rate_interval", "1m");
         eventually(&format!("{title} ({expr})"), || {
             (prometheus.series(&expr) > 0 || may_be_empty).then_some(())
         });
@@ -280,7 +349,11 @@ fn alerts_fire_and_clear_and_the_dashboard_has_data() {
     // s suspension.
     env.kafka.stop("KILL");
     env.insert(2, 10);
-    prometheus.fires(&["OutboxTailerLag", "OutboxTailerOldEvent", "OutboxTailerNotReady"]);
+    prometheus.fires(&[
+        "OutboxTailerLag",
+        "OutboxTailerOldEvent",
+        "OutboxTailerNotReady",
+    ]);
     env.kafka.start_again();
     env.wait_delivered();
     prometheus.is_quiet();
@@ -291,7 +364,9 @@ fn alerts_fire_and_clear_and_the_dashboard_has_data() {
     prometheus.is_quiet();
 
     env.sql("ALTER TABLE outbox_event RENAME payload TO body");
-    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, body) VALUES (3, 1, 'x', '{}')");
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, body) VALUES (3, 1, 'x', '{}')",
+    );
     prometheus.fires(&["OutboxTailerRefused"]);
     env.exempt(EVENTS, "the last event is never published");
     worker.stop();
@@ -308,21 +383,44 @@ fn exporter(env: &TestEnv) -> Server {
     ];
     let source = format!("{}?sslmode=disable", env.postgres.url(&env.database));
     let environment = [("DATA_SOURCE_NAME", source.as_str())];
-    Server::start(&program(EXPORTER, EXPORTER), &[("queries.yaml", queries)], &arguments, &environment)
+    Server::start(
+        &program(EXPORTER, EXPORTER),
+        &[("queries.yaml", queries)],
+        &arguments,
+        &environment,
+    )
 }
 
 /// Runs the exporter's slot query. NULL becomes NaN, as in the exporter.
 fn slot_metrics(client: &mut Client) -> Option<BTreeMap<String, f64>> {
     let query = &rules::slot_queries()["outbox_slot"];
     let row = client.query_opt(&query.query, &[]).unwrap()?;
-    let names: BTreeSet<String> = row.columns().iter().map(|column| column.name().to_owned()).collect();
+    let names: BTreeSet<String> = row
+        .columns()
+        .iter()
+        .map(|column| column.name().to_owned())
+        .collect();
     assert_eq!(names, query.columns());
-    let value = |name: &str| match row.columns().iter().find(|c| c.name() == name)?.type_().name() {
-        "int4" => row.get::<_, Option<i32>>(name).map(f64::from).or(Some(f64::NAN)),
+    let value = |name: &str| match row
+        .columns()
+        .iter()
+        .find(|c| c.name() == name)?
+        .type_()
+        .name()
+    {
+        "int4" => row
+            .get::<_, Option<i32>>(name)
+            .map(f64::from)
+            .or(Some(f64::NAN)),
         "float8" => row.get::<_, Option<f64>>(name).or(Some(f64::NAN)),
         _ => None,
     };
-    Some(names.iter().filter_map(|name| Some((name.clone(), value(name)?))).collect())
+    Some(
+        names
+            .iter()
+            .filter_map(|name| Some((name.clone(), value(name)?)))
+            .collect(),
+    )
 }
 
 #[apply(test)]
@@ -330,7 +428,11 @@ fn slot_metrics(client: &mut Client) -> Option<BTreeMap<String, f64>> {
 #[unless(missing)]
 fn the_slot_query_is_correct_on_every_version() {
     for version in ["14", "15", "16", "17", "18"] {
-        let mut settings = vec!["max_slot_wal_keep_size=64MB", "max_wal_size=32MB", "min_wal_size=32MB"];
+        let mut settings = vec![
+            "max_slot_wal_keep_size=64MB",
+            "max_wal_size=32MB",
+            "min_wal_size=32MB",
+        ];
         if version == "18" {
             settings.push("idle_replication_slot_timeout=1h");
         }
@@ -338,11 +440,17 @@ fn the_slot_query_is_correct_on_every_version() {
         let mut client = server.connect("postgres");
         // The query needs no privileges.
         let mut watcher = server.connect("postgres");
-        watcher.batch_execute("CREATE ROLE watcher; SET ROLE watcher").unwrap();
+        watcher
+            .batch_execute("CREATE ROLE watcher; SET ROLE watcher")
+            .unwrap();
         let mut look = || slot_metrics(&mut watcher).unwrap();
         let missing = look();
         assert_eq!(
-            (missing["lost"], missing["active"], missing["headroom_bytes"]),
+            (
+                missing["lost"],
+                missing["active"],
+                missing["headroom_bytes"]
+            ),
             (1.0, 0.0, 0.0),
             "{version}"
         );
@@ -350,9 +458,17 @@ fn the_slot_query_is_correct_on_every_version() {
         let make = "SELECT pg_create_logical_replication_slot('outbox_tailer', 'pgoutput'); CREATE TABLE noise (t text)";
         client.batch_execute(make).unwrap();
         let before = look();
-        assert_eq!((before["lost"], before["unreserved"]), (0.0, 0.0), "{version}: {before:?}");
+        assert_eq!(
+            (before["lost"], before["unreserved"]),
+            (0.0, 0.0),
+            "{version}: {before:?}"
+        );
         let idle = before["seconds_until_idle_timeout"];
-        let expected = if version == "18" { 3540.0..=3600.0 } else { f64::INFINITY..=f64::INFINITY };
+        let expected = if version == "18" {
+            3540.0..=3600.0
+        } else {
+            f64::INFINITY..=f64::INFINITY
+        };
         assert!(expected.contains(&idle), "{version}: {idle}");
 
         let write = "INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 10000)";
@@ -360,12 +476,18 @@ fn the_slot_query_is_correct_on_every_version() {
         let after = look();
         let written = after["wal_end_lsn"] - before["wal_end_lsn"];
         assert!(written > 9e6, "{version}: {written}");
-        for (name, change) in
-            [("unconfirmed_bytes", written), ("retained_bytes", written), ("headroom_bytes", -written)]
-        {
+        for (name, change) in [
+            ("unconfirmed_bytes", written),
+            ("retained_bytes", written),
+            ("headroom_bytes", -written),
+        ] {
             assert_eq!(after[name] - before[name], change, "{version}: {name}");
         }
-        assert_eq!(after["unconfirmed_bytes"], after["wal_end_lsn"] - after["confirmed_lsn"], "{version}");
+        assert_eq!(
+            after["unconfirmed_bytes"],
+            after["wal_end_lsn"] - after["confirmed_lsn"],
+            "{version}"
+        );
 
         eventually("the slot is lost", || {
             client.batch_execute(write).unwrap();
@@ -373,7 +495,10 @@ fn the_slot_query_is_correct_on_every_version() {
             (look()["lost"] == 1.0).then_some(())
         });
         let lost = look();
-        assert!(lost["retained_bytes"].is_nan() && lost["headroom_bytes"] == 0.0, "{version}: {lost:?}");
+        assert!(
+            lost["retained_bytes"].is_nan() && lost["headroom_bytes"] == 0.0,
+            "{version}: {lost:?}"
+        );
     }
 }
 
@@ -384,14 +509,20 @@ fn the_slot_query_returns_no_row_on_a_standby() {
     let primary = Postgres::start(&[]);
     let standby = Postgres::standby_of(&primary, &[]);
     assert!(slot_metrics(&mut primary.connect("postgres")).is_some());
-    assert!(slot_metrics(&mut standby.connect("postgres")).is_none(), "a row would report the slot as missing");
+    assert!(
+        slot_metrics(&mut standby.connect("postgres")).is_none(),
+        "a row would report the slot as missing"
+    );
 }
 
 #[apply(test)]
 #[unless(missing)]
 fn the_runbook_recovers_the_unstreamed_events_of_a_lost_slot() {
     let mut env = TestEnv::with_small_wal_limit();
-    env.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is written");
+    env.exempt(
+        &[Invariant::SlotBehindPosition],
+        "the new slot is created before the new position is written",
+    );
     env.init();
     let mut worker = env.start_and_deliver(5);
     worker.stop();
@@ -402,16 +533,32 @@ fn the_runbook_recovers_the_unstreamed_events_of_a_lost_slot() {
     worker.wait_for_refusal("gap");
 
     let manual = rules::text("docs/operations.md");
-    let section = manual.split("\n### ").find(|section| section.starts_with("OutboxTailerSlotLost")).unwrap();
-    let command = section.split("`outbox-tailer ").nth(1).unwrap().split('`').next().unwrap();
+    let section = manual
+        .split("\n### ")
+        .find(|section| section.starts_with("OutboxTailerSlotLost"))
+        .unwrap();
+    let command = section
+        .split("`outbox-tailer ")
+        .nth(1)
+        .unwrap()
+        .split('`')
+        .next()
+        .unwrap();
     let output = env.run(&command.split(' ').collect::<Vec<_>>());
     assert_eq!(output.code, Some(0), "{command}: {}", output.stderr);
 
-    let rows = env
-        .client
-        .query("SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision", &[]);
-    let event = |row: &postgres::Row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 };
-    let committed = Committed { events: rows.unwrap().iter().map(event).collect() };
+    let rows = env.client.query(
+        "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision",
+        &[],
+    );
+    let event = |row: &postgres::Row| Event {
+        key: row.get(0),
+        id: row.get(1),
+        end_lsn: 0,
+    };
+    let committed = Committed {
+        events: rows.unwrap().iter().map(event).collect(),
+    };
     assert_eq!(committed.events.len(), 15);
     let messages = env.topic.wait_for(committed.ids());
     oracle::check(&committed, &messages);

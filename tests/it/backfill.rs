@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::test_env::{TestEnv, Load, Invariant};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event, Message, Topic};
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{Invariant, Load, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
 fn backfill_ok(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
@@ -30,9 +30,12 @@ fn new_env() -> TestEnv {
 /// Splits messages into streamed and backfilled ones, and removes the `backfill` header from the
 /// latter.
 fn split_backfilled(messages: Vec<Message>) -> (Vec<Message>, Vec<Message>) {
-    let (mut marked, streamed): (Vec<_>, Vec<_>) =
-        messages.into_iter().partition(|message| message.header("backfill").is_some());
-    marked.iter_mut().for_each(|message| message.headers.retain(|(name, _)| name != "backfill"));
+    let (mut marked, streamed): (Vec<_>, Vec<_>) = messages
+        .into_iter()
+        .partition(|message| message.header("backfill").is_some());
+    marked
+        .iter_mut()
+        .for_each(|message| message.headers.retain(|(name, _)| name != "backfill"));
     (streamed, marked)
 }
 
@@ -49,15 +52,20 @@ CREATE TABLE outbox_event (
 #[apply(test)]
 fn backfilled_records_are_identical_to_streamed_ones() {
     for version in ["14", "18"] {
-        let server = Arc::new(Postgres::start_version(version, &["DateStyle=SQL", "TimeZone=Asia/Tokyo"]));
+        let server = Arc::new(Postgres::start_version(
+            version,
+            &["DateStyle=SQL", "TimeZone=Asia/Tokyo"],
+        ));
         let mut env = TestEnv::with(server, servers::shared_kafka(), TYPES, &[]);
         env.settings.worker = "idle_interval_ms = 200".to_owned();
         let columns = [
-            "flag", "address", "ratio", "amount", "at", "span", "tags", "state", "pair", "json", "code",
-            "net",
+            "flag", "address", "ratio", "amount", "at", "span", "tags", "state", "pair", "json",
+            "code", "net",
         ];
-        let headers: Vec<String> =
-            columns.iter().map(|name| format!("{{ name = 'x-{name}', column = '{name}' }}")).collect();
+        let headers: Vec<String> = columns
+            .iter()
+            .map(|name| format!("{{ name = 'x-{name}', column = '{name}' }}"))
+            .collect();
         env.settings.outbox = format!(
             "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\norder = 'revision'\nheaders = [{}]\n",
             env.topic.name,
@@ -76,16 +84,33 @@ fn backfilled_records_are_identical_to_streamed_ones() {
         let streamed = env.topic.wait_for_count(3);
         assert_eq!(streamed[0].headers.len(), columns.len() + 1);
         let output = backfill_ok(&env, &[]);
-        assert!(output.stdout.contains("published 3 events"), "{}", output.stdout);
+        assert!(
+            output.stdout.contains("published 3 events"),
+            "{}",
+            output.stdout
+        );
         let (again, mut stored) = split_backfilled(env.topic.read());
         assert_eq!(again.len(), 3);
         assert_eq!(stored.len(), 3);
         for message in &again {
-            let at = stored.iter().position(|stored| stored.id() == message.id()).unwrap();
+            let at = stored
+                .iter()
+                .position(|stored| stored.id() == message.id())
+                .unwrap();
             let stored = stored.remove(at);
             assert_eq!(
-                (&stored.key, &stored.value, &stored.headers, stored.partition),
-                (&message.key, &message.value, &message.headers, message.partition),
+                (
+                    &stored.key,
+                    &stored.value,
+                    &stored.headers,
+                    stored.partition
+                ),
+                (
+                    &message.key,
+                    &message.value,
+                    &message.headers,
+                    message.partition
+                ),
                 "PostgreSQL {version}"
             );
         }
@@ -99,7 +124,14 @@ fn stored(env: &mut TestEnv, condition: &str) -> Committed {
         "SELECT order_id::text, event_id::text FROM outbox_event WHERE {condition} ORDER BY order_id, revision"
     );
     let rows = env.client.query(&sql, &[]).unwrap();
-    let events = rows.iter().map(|row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 }).collect();
+    let events = rows
+        .iter()
+        .map(|row| Event {
+            key: row.get(0),
+            id: row.get(1),
+            end_lsn: 0,
+        })
+        .collect();
     Committed { events }
 }
 
@@ -115,14 +147,22 @@ fn a_backfill_to_another_topic_is_complete_and_ordered_under_load() {
     backfill_ok(&env, &["--topic", &other.name]);
     load.stop();
     let messages = other.read();
-    assert!(messages.iter().all(|message| message.header("backfill").is_some()));
+    assert!(
+        messages
+            .iter()
+            .all(|message| message.header("backfill").is_some())
+    );
     // The topic has every event committed before the backfill began, and possibly some later ones.
     let there: HashSet<String> = messages.iter().map(Message::id).collect();
     assert!(before.ids().all(|id| there.contains(id)));
     let mut all = stored(&mut env, "true");
     all.events.retain(|event| there.contains(&event.id));
     assert_eq!(oracle::check(&all, &messages).duplicates, 0);
-    assert_eq!(env.wait_delivered().1.duplicates, 0, "the backfill must not write to the worker's topic");
+    assert_eq!(
+        env.wait_delivered().1.duplicates,
+        0,
+        "the backfill must not write to the worker's topic"
+    );
     worker.stop();
 }
 
@@ -141,8 +181,15 @@ fn a_backfill_to_the_same_topic_keeps_key_order_under_load() {
     load.stop();
     // Every backfilled message is a duplicate.
     let (messages, verdict) = env.wait_delivered();
-    let marked = messages.iter().filter(|message| message.header("backfill").is_some()).count();
-    assert!(marked > 500 && verdict.duplicates == marked, "{marked} backfilled, {} duplicates", verdict.duplicates);
+    let marked = messages
+        .iter()
+        .filter(|message| message.header("backfill").is_some())
+        .count();
+    assert!(
+        marked > 500 && verdict.duplicates == marked,
+        "{marked} backfilled, {} duplicates",
+        verdict.duplicates
+    );
     worker.stop();
 }
 
@@ -165,7 +212,11 @@ fn backfill_waits_until_the_worker_has_published_the_selected_events() {
     assert_eq!(env.topic.count(), 1);
     worker.signal("CONT");
     let output = backfill.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (15, 5));
     worker.stop();
@@ -182,7 +233,10 @@ fn only_the_selected_events_are_published() {
         env.value("SELECT event_id::text FROM outbox_event WHERE order_id = 9 AND revision = 4");
     let cases: [(&[&str], &str); 6] = [
         (&["--key", "3", "--key", "10"], "order_id IN (3, 10)"),
-        (&["--from-key", "9", "--to-key", "10"], "order_id BETWEEN 9 AND 10"),
+        (
+            &["--from-key", "9", "--to-key", "10"],
+            "order_id BETWEEN 9 AND 10",
+        ),
         (&["--id", &one], "order_id = 9 AND revision = 4"),
         (&["--from-revision", "9"], "revision >= 9"),
         (
@@ -196,18 +250,29 @@ fn only_the_selected_events_are_published() {
         let before = env.topic.count();
         let dry = backfill_ok(&env, &[&["--dry-run"], arguments].concat());
         let plural = if expected.events.len() == 1 { "" } else { "s" };
-        assert_eq!(dry.stdout, format!("would publish {} event{plural}\n", expected.events.len()), "{arguments:?}");
+        assert_eq!(
+            dry.stdout,
+            format!("would publish {} event{plural}\n", expected.events.len()),
+            "{arguments:?}"
+        );
         assert_eq!(env.topic.count(), before);
         backfill_ok(&env, arguments);
         let run: String =
             env.value("SELECT max(id)::text FROM outbox_tailer.audit WHERE action = 'backfill'");
         let mut found = env.topic.read();
         found.retain(|message| message.header("backfill").as_ref() == Some(&run));
-        assert_eq!(oracle::check(&expected, &found).duplicates, 0, "{arguments:?}");
+        assert_eq!(
+            oracle::check(&expected, &found).duplicates,
+            0,
+            "{arguments:?}"
+        );
     }
     worker.stop();
     env.assert_usage_error(&["backfill", "--key", "abc"], &["abc"]);
-    env.assert_usage_error(&["backfill", "--table", "other"], &["not a configured outbox table", "public.outbox_event"]);
+    env.assert_usage_error(
+        &["backfill", "--table", "other"],
+        &["not a configured outbox table", "public.outbox_event"],
+    );
 }
 
 #[apply(test)]
@@ -221,35 +286,63 @@ fn a_time_interval_needs_commit_times_or_a_column() {
     let between: String = env.value("SELECT clock_timestamp()::text");
     env.insert(1, 4);
     env.wait_delivered();
-    for arguments in [&["--since", &between][..], &["--since", &between, "--time-column", "written"]] {
+    for arguments in [
+        &["--since", &between][..],
+        &["--since", &between, "--time-column", "written"],
+    ] {
         let output = backfill_ok(&env, arguments);
-        assert!(output.stdout.contains("published 4 events"), "{arguments:?}: {}", output.stdout);
+        assert!(
+            output.stdout.contains("published 4 events"),
+            "{arguments:?}: {}",
+            output.stdout
+        );
     }
     let output = backfill_ok(&env, &["--until", &between]);
-    assert!(output.stdout.contains("published 3 events"), "{}", output.stdout);
+    assert!(
+        output.stdout.contains("published 3 events"),
+        "{}",
+        output.stdout
+    );
     worker.stop();
 
     let mut env = self::new_env();
     env.init();
-    env.assert_usage_error(&["backfill", "--since", "2024-01-01"], &["track_commit_timestamp", "--time-column"]);
+    env.assert_usage_error(
+        &["backfill", "--since", "2024-01-01"],
+        &["track_commit_timestamp", "--time-column"],
+    );
 }
 
 #[apply(test)]
 fn not_streamed_rows_are_published_and_removed_from_not_streamed() {
     let mut env = new_env();
-    env.exempt(&[Invariant::Topic], "the first events are older than the test's own slot");
+    env.exempt(
+        &[Invariant::Topic],
+        "the first events are older than the test's own slot",
+    );
     (1..4).for_each(|key| env.insert(key, 5));
     env.init_with(&["--from-now"]);
     let mut worker = env.start_streaming();
     env.insert(4, 5);
     env.topic.wait_for_count(5);
     let output = backfill_ok(&env, &["--not-streamed"]);
-    assert!(output.stdout.contains("published 15 events"), "{}", output.stdout);
+    assert!(
+        output.stdout.contains("published 15 events"),
+        "{}",
+        output.stdout
+    );
     let all = stored(&mut env, "true");
     assert_eq!(oracle::check(&all, &env.topic.read()).duplicates, 0);
-    assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_tailer.not_streamed"), 0);
+    assert_eq!(
+        env.value::<i64>("SELECT count(*) FROM outbox_tailer.not_streamed"),
+        0
+    );
     let output = backfill_ok(&env, &["--not-streamed"]);
-    assert!(output.stdout.contains("published 0 events"), "{}", output.stdout);
+    assert!(
+        output.stdout.contains("published 0 events"),
+        "{}",
+        output.stdout
+    );
     worker.stop();
 }
 
@@ -269,15 +362,30 @@ fn a_killed_backfill_resumes_where_it_stopped() {
     let published = usize::try_from(other.count()).unwrap();
     let arguments = ["--topic", &other.name];
     let output = backfill_ok(&env, &arguments);
-    assert!(output.stderr.contains("resuming from key "), "{}", output.stderr);
+    assert!(
+        output.stderr.contains("resuming from key "),
+        "{}",
+        output.stderr
+    );
     let messages = other.read();
     let verdict = oracle::check(&stored(&mut env, "true"), &messages);
-    assert!(verdict.duplicates < published, "{} duplicates of {published}", verdict.duplicates);
-    let runs: HashSet<_> = messages.iter().map(|message| message.header("backfill")).collect();
+    assert!(
+        verdict.duplicates < published,
+        "{} duplicates of {published}",
+        verdict.duplicates
+    );
+    let runs: HashSet<_> = messages
+        .iter()
+        .map(|message| message.header("backfill"))
+        .collect();
     assert_eq!(runs.len(), 1);
     // After a finished backfill, the same command starts from the beginning.
     let output = backfill_ok(&env, &arguments);
-    assert!(output.stdout.contains("published 1000 events"), "{}", output.stdout);
+    assert!(
+        output.stdout.contains("published 1000 events"),
+        "{}",
+        output.stdout
+    );
     worker.stop();
 }
 
@@ -296,18 +404,28 @@ fn a_killed_backfill_resumes_among_events_without_a_key() {
     env.sql("INSERT INTO outbox_event (revision, event_type, payload) SELECT n, 'a', '{}' FROM generate_series(1, 500) n");
     env.topic.wait_for_count(510);
     let other = Topic::create(&env.brokers, &format!("{}.other", env.topic.name), 3, &[]);
-    let mut killed = worker::spawn(&env.config, &["backfill", "--topic", &other.name, "--rate", "100"]);
+    let mut killed = worker::spawn(
+        &env.config,
+        &["backfill", "--topic", &other.name, "--rate", "100"],
+    );
     eventually("half is published", || (other.count() >= 250).then_some(()));
     killed.kill().unwrap();
     killed.wait().unwrap();
     let published = other.count();
     let output = backfill_ok(&env, &["--topic", &other.name]);
-    assert!(output.stderr.contains("resuming from event "), "{}", output.stderr);
+    assert!(
+        output.stderr.contains("resuming from event "),
+        "{}",
+        output.stderr
+    );
     let messages = other.read();
     let ids: HashSet<String> = messages.iter().map(Message::id).collect();
     assert_eq!(ids.len(), 510);
     let repeats = i64::try_from(messages.len() - ids.len()).unwrap();
-    assert!(repeats < published - 50, "{repeats} duplicates of {published}");
+    assert!(
+        repeats < published - 50,
+        "{repeats} duplicates of {published}"
+    );
     worker.stop();
 }
 
@@ -319,10 +437,16 @@ fn prune_refuses_while_a_backfill_is_running() {
     env.insert(1, 4000); // at 20 events a second, the backfill outlasts every timeout in this test
     env.wait_delivered();
     let other = Topic::create(&env.brokers, &format!("{}.other", env.topic.name), 3, &[]);
-    let mut backfill = worker::spawn(&env.config, &["backfill", "--topic", &other.name, "--rate", "20"]);
+    let mut backfill = worker::spawn(
+        &env.config,
+        &["backfill", "--topic", &other.name, "--rate", "20"],
+    );
     eventually("some are published", || (other.count() >= 5).then_some(()));
     let pruned = env.run(&["prune", "--retention", "0s"]);
-    assert!(pruned.code != Some(0) && pruned.line().contains("a backfill is running"), "{pruned:#?}");
+    assert!(
+        pruned.code != Some(0) && pruned.line().contains("a backfill is running"),
+        "{pruned:#?}"
+    );
     backfill.kill().unwrap();
     backfill.wait().unwrap();
     worker.stop();
@@ -338,7 +462,10 @@ fn the_rate_limit_is_respected() {
     let began = Instant::now();
     backfill_ok(&env, &["--rate", "100"]);
     let took = began.elapsed();
-    assert!(took > Duration::from_millis(2900), "300 events at 100 a second took {took:?}");
+    assert!(
+        took > Duration::from_millis(2900),
+        "300 events at 100 a second took {took:?}"
+    );
     worker.stop();
 }
 
@@ -355,7 +482,11 @@ fn backfill_waits_for_an_idle_worker_and_times_out_without_one() {
     let before = env.topic.count();
     let output = env.run(&["backfill", "--wait", "2"]);
     assert_eq!(output.code, Some(4), "{}", output.stderr);
-    assert!(output.stderr.contains("has not published all events"), "{}", output.stderr);
+    assert!(
+        output.stderr.contains("has not published all events"),
+        "{}",
+        output.stderr
+    );
     assert_eq!(env.topic.count(), before);
     let mut worker = env.start_streaming();
     backfill_ok(&env, &["--wait", "60"]);
@@ -369,10 +500,17 @@ const DEBEZIUM: &str =
 
 fn debezium(id: &str, default: &str) -> TestEnv {
     let table = DEBEZIUM.replace("$ID", id).replace("$DEFAULT", default);
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &table, &[]);
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        &table,
+        &[],
+    );
     env.settings.worker = "idle_interval_ms = 200".to_owned();
-    env.settings.outbox =
-        format!("[[outbox]]\ntable = 'outbox_event'\npreset = 'debezium'\ntopic = '{}'\n", env.topic.name);
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'outbox_event'\npreset = 'debezium'\ntopic = '{}'\n",
+        env.topic.name
+    );
     env.write_config();
     env.init();
     env
@@ -381,7 +519,9 @@ fn debezium(id: &str, default: &str) -> TestEnv {
 #[apply(test)]
 fn backfill_refuses_if_the_order_of_a_key_is_unknown() {
     let mut env = debezium("uuid", "DEFAULT gen_random_uuid()");
-    env.sql("INSERT INTO outbox_event (aggregateid, type) VALUES ('a', 'x'), ('b', 'x'), ('a', 'x')");
+    env.sql(
+        "INSERT INTO outbox_event (aggregateid, type) VALUES ('a', 'x'), ('b', 'x'), ('a', 'x')",
+    );
     env.assert_usage_error(&["backfill"], &["set order in", "1 key has several", "(a)"]);
     backfill_ok(&env, &["--dry-run", "--key", "b"]);
     env.settings.outbox.push_str("order = 'id'\n");
@@ -416,17 +556,30 @@ pub fn measured(env: &TestEnv, arguments: &[&str]) -> (u64, String) {
     while child.try_wait().unwrap().is_none() {
         let text = std::fs::read_to_string(&status).unwrap_or_default();
         let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        peak_kb = line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(peak_kb);
+        peak_kb = line
+            .and_then(|line| line.split_whitespace().next()?.parse().ok())
+            .unwrap_or(peak_kb);
         std::thread::sleep(Duration::from_millis(20)); // the sampling interval
     }
     let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    (peak_kb << 10, String::from_utf8_lossy(&output.stdout).into_owned())
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    (
+        peak_kb << 10,
+        String::from_utf8_lossy(&output.stdout).into_owned(),
+    )
 }
 
 /// Commits single events while `meanwhile` runs, and returns the median and 99th percentile of the
 /// commit latency.
-pub fn commit_times<T>(env: &TestEnv, key: i64, meanwhile: impl FnOnce() -> T) -> ([Duration; 2], T) {
+pub fn commit_times<T>(
+    env: &TestEnv,
+    key: i64,
+    meanwhile: impl FnOnce() -> T,
+) -> ([Duration; 2], T) {
     let stop = Arc::new(AtomicBool::new(false));
     let mut client = env.connect();
     let stopped = Arc::clone(&stop);
@@ -443,7 +596,12 @@ pub fn commit_times<T>(env: &TestEnv, key: i64, meanwhile: impl FnOnce() -> T) -
             std::thread::sleep(Duration::from_millis(2)); // paces the load
         }
         times.sort_unstable();
-        [50, 99].map(|percent| times.get(times.len() * percent / 100).copied().unwrap_or_default())
+        [50, 99].map(|percent| {
+            times
+                .get(times.len() * percent / 100)
+                .copied()
+                .unwrap_or_default()
+        })
     });
     let done = meanwhile();
     stop.store(true, Ordering::Relaxed);
@@ -462,7 +620,11 @@ fn a_large_table_takes_little_memory_and_does_not_block_writers() {
     let limited = ["backfill", "--topic", &other.name, "--rate", "20000"];
     let plain = &limited[..3];
     // The latencies are printed for manual comparison, and not asserted.
-    let (pause, runs) = if rows > 100_000 { (3, &[plain, &limited][..]) } else { (0, &[plain][..]) };
+    let (pause, runs) = if rows > 100_000 {
+        (3, &[plain, &limited][..])
+    } else {
+        (0, &[plain][..])
+    };
     let (alone, ()) = commit_times(&env, 1, || std::thread::sleep(Duration::from_secs(pause)));
     for (key, arguments) in (2..).zip(runs) {
         let began = Instant::now();
@@ -477,7 +639,11 @@ fn a_large_table_takes_little_memory_and_does_not_block_writers() {
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
     let began = Instant::now();
     let (peak, stdout) = measured(&env, &["recover"]);
-    eprintln!("rows={rows} peak_kb={} took={:?}: {stdout}", peak >> 10, began.elapsed());
+    eprintln!(
+        "rows={rows} peak_kb={} took={:?}: {stdout}",
+        peak >> 10,
+        began.elapsed()
+    );
     assert!(peak < limit, "recover took {peak} bytes");
     assert!(env.topic.count() >= rows);
 }

@@ -5,10 +5,10 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::support::test_env::{TestEnv, EVENTS, OUTBOX};
 use crate::support::eventually;
-use crate::support::timeouts::run_parallel;
 use crate::support::servers::{self, Kafka};
+use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
+use crate::support::timeouts::run_parallel;
 use crate::support::users::{send, string};
 
 /// Inserts one event of key 2 with `bytes` bytes of random payload.
@@ -22,16 +22,31 @@ fn insert_large(env: &mut TestEnv, bytes: usize) {
 
 #[apply(test)]
 fn an_event_larger_than_a_log_segment_halts_the_worker_and_is_named() {
-    let settings = [("max.message.bytes", "5000000"), ("segment.bytes", "1048576")];
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &settings);
+    let settings = [
+        ("max.message.bytes", "5000000"),
+        ("segment.bytes", "1048576"),
+    ];
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        OUTBOX,
+        &settings,
+    );
     env.exempt(EVENTS, "the last event is unpublishable");
     env.init();
     let mut worker = env.start_streaming();
     env.insert_many(1, 20_000); // spans several segments, but each batch fits into one
-    eventually("they are in the topic", || (env.topic.count() >= 20_000).then_some(()));
+    eventually("they are in the topic", || {
+        (env.topic.count() >= 20_000).then_some(())
+    });
     insert_large(&mut env, 2_000_000);
     let message = worker.wait_for_refusal("poison");
-    for text in ["key 2", "segment.bytes is 1048576", "max.message.bytes is 5000000", "outbox-tailer skip"] {
+    for text in [
+        "key 2",
+        "segment.bytes is 1048576",
+        "max.message.bytes is 5000000",
+        "outbox-tailer skip",
+    ] {
         assert!(message.contains(text), "{text:?} is not in {message}");
     }
     worker.stop();
@@ -40,7 +55,12 @@ fn an_event_larger_than_a_log_segment_halts_the_worker_and_is_named() {
 #[apply(test)]
 fn an_oversized_compressed_event_is_reported_with_both_limits() {
     let limit = [("max.message.bytes", "100000")];
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        OUTBOX,
+        &limit,
+    );
     env.exempt(EVENTS, "the event is unpublishable");
     env.settings.properties = "\"compression.type\" = \"lz4\"".to_owned();
     env.write_config();
@@ -48,9 +68,11 @@ fn an_oversized_compressed_event_is_reported_with_both_limits() {
     let mut worker = env.start_streaming();
     insert_large(&mut env, 200_000);
     let message = worker.wait_for_refusal("poison");
-    for text in
-        ["key 2", "the topic's max.message.bytes is 100000", "the client's message.max.bytes is 1004096"]
-    {
+    for text in [
+        "key 2",
+        "the topic's max.message.bytes is 100000",
+        "the client's message.max.bytes is 1004096",
+    ] {
         assert!(message.contains(text), "{text:?} is not in {message}");
     }
     worker.stop();
@@ -73,7 +95,11 @@ fn an_event_with_a_future_timestamp_column_halts_the_worker_and_can_be_skipped()
     env.insert(1, 3);
     let mut worker = env.start();
     let message = worker.wait_for_refusal("poison");
-    for text in ["too far in the future", "message.timestamp.after.max.ms", &format!("skip {id}")] {
+    for text in [
+        "too far in the future",
+        "message.timestamp.after.max.ms",
+        &format!("skip {id}"),
+    ] {
         assert!(message.contains(text), "{message}");
     }
     env.skipped_ids.insert(id.clone());
@@ -86,7 +112,12 @@ fn an_event_with_a_future_timestamp_column_halts_the_worker_and_can_be_skipped()
 #[apply(test)]
 fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
     let limit = [("message.timestamp.before.max.ms", "4000")];
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        OUTBOX,
+        &limit,
+    );
     env.settings.outbox = format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}\ntimestamp = 'commit'",
         env.topic.name
@@ -101,17 +132,27 @@ fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
     eventually("they are old", || (committed.elapsed() > age).then_some(()));
     let mut worker = env.start();
     let message = worker.wait_for_refusal("poison");
-    let at = |text: &str| message.find(text).unwrap_or_else(|| panic!("{text:?} is not in {message}"));
-    assert!(at("raise message.timestamp.before.max.ms") < at("outbox-tailer skip"), "{message}");
+    let at = |text: &str| {
+        message
+            .find(text)
+            .unwrap_or_else(|| panic!("{text:?} is not in {message}"))
+    };
+    assert!(
+        at("raise message.timestamp.before.max.ms") < at("outbox-tailer skip"),
+        "{message}"
+    );
     at("currently 4000");
     worker.stop();
-    env.topic.set("message.timestamp.before.max.ms", "9223372036854775807");
+    env.topic
+        .set("message.timestamp.before.max.ms", "9223372036854775807");
     // The broker may apply the new limit only after a short delay.
     let mut worker = eventually("the topic accepts the events", || {
         let mut worker = env.start();
-        let is_refused = eventually("the worker publishes or halts", || match worker.logged("refused: ").len() {
-            0 => (env.topic.count() == 3).then_some(false),
-            _ => Some(true),
+        let is_refused = eventually("the worker publishes or halts", || {
+            match worker.logged("refused: ").len() {
+                0 => (env.topic.count() == 3).then_some(false),
+                _ => Some(true),
+            }
         });
         if is_refused {
             worker.stop();
@@ -125,7 +166,8 @@ fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
 #[apply(test)]
 fn the_worker_init_and_check_report_the_same_connection_failure() {
     let [lost, nowhere, login] = [(); 3].map(|()| servers::free_port());
-    let jaas = "org.apache.kafka.common.security.plain.PlainLoginModule required user_tailer=\"S3cr3t\";";
+    let jaas =
+        "org.apache.kafka.common.security.plain.PlainLoginModule required user_tailer=\"S3cr3t\";";
     let kafka = Arc::new(Kafka::start(&[
         "listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,LOST:PLAINTEXT,LOGIN:SASL_PLAINTEXT",
         &format!(
@@ -139,8 +181,7 @@ fn the_worker_init_and_check_report_the_same_connection_failure() {
     ]));
     let mute = TcpListener::bind(("127.0.0.1", 0)).unwrap(); // accepts connections and never responds
     let silent = mute.local_addr().unwrap().port();
-    let sasl =
-        "'security.protocol' = 'SASL_PLAINTEXT'\n'sasl.mechanism' = 'PLAIN'\n'sasl.username' = 'tailer'";
+    let sasl = "'security.protocol' = 'SASL_PLAINTEXT'\n'sasl.mechanism' = 'PLAIN'\n'sasl.username' = 'tailer'";
     let cases = [
         (
             lost,
@@ -148,9 +189,24 @@ fn the_worker_init_and_check_report_the_same_connection_failure() {
             format!("advertises broker address 127.0.0.1:{nowhere}"),
             "its advertised.listeners",
         ),
-        (nowhere, "", format!("could not connect to 127.0.0.1:{nowhere}"), "correct kafka.brokers"),
-        (login, sasl, format!("127.0.0.1:{login} rejected the login"), "correct sasl.*"),
-        (login, "", format!("127.0.0.1:{login} expects another protocol"), "correct security.protocol"),
+        (
+            nowhere,
+            "",
+            format!("could not connect to 127.0.0.1:{nowhere}"),
+            "correct kafka.brokers",
+        ),
+        (
+            login,
+            sasl,
+            format!("127.0.0.1:{login} rejected the login"),
+            "correct sasl.*",
+        ),
+        (
+            login,
+            "",
+            format!("127.0.0.1:{login} expects another protocol"),
+            "correct security.protocol",
+        ),
         (silent, "", "in time".to_owned(), "firewall"),
     ];
     run_parallel(cases.map(|(port, properties, cause, remedy)| {
@@ -167,9 +223,16 @@ fn the_worker_init_and_check_report_the_same_connection_failure() {
             let output = env.run(&["init", "--accept-kafka"]);
             let checked = env.run(&["check"]);
             assert_eq!(output.code, Some(4), "{output:#?}");
-            for message in [waits["message"].as_str().unwrap(), output.line(), &checked.stdout] {
+            for message in [
+                waits["message"].as_str().unwrap(),
+                output.line(),
+                &checked.stdout,
+            ] {
                 let words = message.split_whitespace().collect::<Vec<_>>().join(" ");
-                assert!(words.contains(&cause) && words.contains(remedy), "{cause:?}, {remedy:?}: {message}");
+                assert!(
+                    words.contains(&cause) && words.contains(remedy),
+                    "{cause:?}, {remedy:?}: {message}"
+                );
                 assert!(!words.contains("kafka-acls.sh"), "{message}");
             }
             assert_eq!(worker.get("/readyz").0, 503);
@@ -187,7 +250,13 @@ fn an_outage_is_logged_when_it_begins_and_when_it_ends() {
     let outage = Instant::now();
     kafka.stop("KILL");
     let begins = worker.wait_for_log("Kafka does not answer: ");
-    assert!(begins["message"].as_str().unwrap().contains("could not connect to"), "{begins}");
+    assert!(
+        begins["message"]
+            .as_str()
+            .unwrap()
+            .contains("could not connect to"),
+        "{begins}"
+    );
     env.insert(1, 10);
     kafka.start_again();
     worker.wait_for_log("Kafka is reachable again");
@@ -195,7 +264,10 @@ fn an_outage_is_logged_when_it_begins_and_when_it_ends() {
     let is_loud = |line: &serde_json::Value| line["level"] == "WARN" || line["level"] == "ERROR";
     let loud: Vec<_> = worker.log().into_iter().filter(is_loud).collect();
     // A long outage is logged again periodically.
-    assert!(loud.len() as u64 <= 2 + outage.elapsed().as_secs() / 30, "{loud:#?}");
+    assert!(
+        loud.len() as u64 <= 2 + outage.elapsed().as_secs() / 30,
+        "{loud:#?}"
+    );
     assert_eq!(worker.stream_starts().len(), 1);
     worker.stop();
 }

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::servers_fail::{wait_until_confirmed, wait_for_more_events};
-use crate::support::test_env::{TestEnv, Load, Invariant};
+use crate::servers_fail::{wait_for_more_events, wait_until_confirmed};
 use crate::support::servers::{self, Kafka};
-use crate::support::{eventually, env_number, oracle};
+use crate::support::test_env::{Invariant, Load, TestEnv};
+use crate::support::{env_number, eventually, oracle};
 
 fn cluster() -> (Vec<Arc<Kafka>>, TestEnv) {
     let brokers = Kafka::cluster(&[]);
@@ -38,7 +38,10 @@ fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
     const KILL: usize = 1;
     let (brokers, mut env) = cluster();
     // Every sample asks each partition's leader for its end offset.
-    env.exempt(&[Invariant::PositionBehindTopic], "a resumed or new leader may report a stale end offset");
+    env.exempt(
+        &[Invariant::PositionBehindTopic],
+        "a resumed or new leader may report a stale end offset",
+    );
     // Makes librdkafka log its epoch bumps.
     env.settings.properties = "debug = 'eos'".to_owned();
     env.write_config();
@@ -67,11 +70,18 @@ fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
     wait_for_more_events(&env, 100);
     load.stop();
     let repeats = wait_until_confirmed(&mut env);
-    assert!(worker.logged("session ended").is_empty(), "{:#?}", worker.logged("session ended"));
+    assert!(
+        worker.logged("session ended").is_empty(),
+        "{:#?}",
+        worker.logged("session ended")
+    );
     // After an epoch bump, librdkafka resends unacknowledged records as new ones
     // (`rd_kafka_toppar_pid_change`).
     let epochs = worker.logged("-> DrainBump");
-    assert!(repeats == 0 || !epochs.is_empty(), "{repeats} duplicates, although the producer is idempotent");
+    assert!(
+        repeats == 0 || !epochs.is_empty(),
+        "{repeats} duplicates, although the producer is idempotent"
+    );
     worker.stop();
 }
 
@@ -104,7 +114,9 @@ fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
     assert!(env.positions().1 < end);
     brokers[2].start_again();
     worker.wait_for_log("Kafka acknowledges events again");
-    eventually("it is ready", || (worker.get("/readyz").0 == 200).then_some(()));
+    eventually("it is ready", || {
+        (worker.get("/readyz").0 == 200).then_some(())
+    });
     wait_until_confirmed(&mut env);
     worker.stop();
 }

@@ -12,11 +12,11 @@ use rdkafka::config::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::Value;
 
-use crate::support::test_env::{TestEnv, EVENTS, Load, OUTBOX};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
-use crate::support::timeouts::assert_within;
 use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
+use crate::support::timeouts::assert_within;
 use crate::support::users::SecuredKafka;
 
 /// Runs `check --json` and returns the findings, after asserting that the exit code matches them
@@ -24,14 +24,18 @@ use crate::support::users::SecuredKafka;
 pub fn findings(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
     let output = env.run(&[&["check", "--json"], arguments].concat());
     assert_eq!(output.stderr, "");
-    let found: Value = serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{e}: {output:#?}"));
+    let found: Value =
+        serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{e}: {output:#?}"));
     let found = found["findings"].as_array().unwrap().clone();
     for finding in &found {
         for part in ["found", "needed", "fix"] {
             assert_ne!(finding[part].as_str().unwrap(), "", "{finding:#}");
         }
     }
-    let faults: Vec<&Value> = found.iter().filter(|finding| finding["severity"] == "fault").collect();
+    let faults: Vec<&Value> = found
+        .iter()
+        .filter(|finding| finding["severity"] == "fault")
+        .collect();
     let silent = |fault: &&Value| fault["name"].as_str().unwrap().ends_with("_unreachable");
     let code = match (faults.len(), found.len()) {
         (0, 0) => 0,
@@ -44,7 +48,10 @@ pub fn findings(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
 }
 
 pub fn names(findings: &[Value]) -> BTreeSet<&str> {
-    findings.iter().map(|finding| finding["name"].as_str().unwrap()).collect()
+    findings
+        .iter()
+        .map(|finding| finding["name"].as_str().unwrap())
+        .collect()
 }
 
 /// Asserts that the set of finding names is exactly `expected`, and returns the findings.
@@ -65,7 +72,9 @@ pub fn assert_findings(env: &TestEnv, arguments: &[&str], expected: &[&str]) -> 
     const YOUNGER: &str = "publication_younger_than_slot";
     let found = eventually("both servers respond in time", || {
         let found = findings(env, arguments);
-        let is_late = names(&found).iter().any(|name| LATE.contains(name) && !expected.contains(name));
+        let is_late = names(&found)
+            .iter()
+            .any(|name| LATE.contains(name) && !expected.contains(name));
         (!is_late).then_some(found)
     });
     let mut named = names(&found);
@@ -79,8 +88,12 @@ pub fn assert_findings(env: &TestEnv, arguments: &[&str], expected: &[&str]) -> 
 
 /// Runs the fixes of the named findings in psql, as an operator would.
 pub fn apply_fixes(url: &str, findings: &[Value], names: &[&str]) {
-    let meant = findings.iter().filter(|finding| names.contains(&finding["name"].as_str().unwrap()));
-    let fixes: Vec<&str> = meant.map(|finding| finding["fix"].as_str().unwrap()).collect();
+    let meant = findings
+        .iter()
+        .filter(|finding| names.contains(&finding["name"].as_str().unwrap()));
+    let fixes: Vec<&str> = meant
+        .map(|finding| finding["fix"].as_str().unwrap())
+        .collect();
     let mut psql = Command::new(Postgres::programs().join("psql"))
         .args(["-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", url])
         .stdin(Stdio::piped())
@@ -88,9 +101,17 @@ pub fn apply_fixes(url: &str, findings: &[Value], names: &[&str]) {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    psql.stdin.take().unwrap().write_all(fixes.join("\n").as_bytes()).unwrap();
+    psql.stdin
+        .take()
+        .unwrap()
+        .write_all(fixes.join("\n").as_bytes())
+        .unwrap();
     let output = psql.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}: {fixes:#?}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}: {fixes:#?}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// The setup is PostgreSQL 18 with `max_slot_wal_keep_size` above `max_wal_size`, and three brokers
@@ -139,7 +160,12 @@ const FAULTY_TABLES: &str = "
     BEGIN; INSERT INTO noise VALUES (1); PREPARE TRANSACTION 'forgot''ten'";
 
 fn configure(env: &mut TestEnv, tables: &[&str]) {
-    let entry = |table: &&str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", env.topic.name);
+    let entry = |table: &&str| {
+        format!(
+            "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n",
+            env.topic.name
+        )
+    };
     env.settings.outbox = tables.iter().map(entry).collect();
     env.write_config();
 }
@@ -180,13 +206,30 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
             .then_some(())
     });
     let mut forgotten = env.connect();
-    forgotten.batch_execute("BEGIN; INSERT INTO noise VALUES (2)").unwrap();
-    let tables =
-        ["outbox_event", "filtered", "narrowed", "left_out", "unlogged", "parted", "bare", "odd", "gone"];
+    forgotten
+        .batch_execute("BEGIN; INSERT INTO noise VALUES (2)")
+        .unwrap();
+    let tables = [
+        "outbox_event",
+        "filtered",
+        "narrowed",
+        "left_out",
+        "unlogged",
+        "parted",
+        "bare",
+        "odd",
+        "gone",
+    ];
     configure(&mut env, &tables);
 
     let arguments = ["--old-transaction", "0"];
-    let remain = ["column", "not_set_up", "replication_factor", "rows_before_slot", "table_missing"];
+    let remain = [
+        "column",
+        "not_set_up",
+        "replication_factor",
+        "rows_before_slot",
+        "table_missing",
+    ];
     let mended = [
         "idle_timeout",
         "nullable_column",
@@ -217,7 +260,10 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
     env.log_in_as("postgres");
     for finding in &mut found {
         if finding["name"] == "synchronous_standby" {
-            let fix = finding["fix"].as_str().unwrap().replace("<the names of your standbys, or ''>", "''");
+            let fix = finding["fix"]
+                .as_str()
+                .unwrap()
+                .replace("<the names of your standbys, or ''>", "''");
             finding["fix"] = fix.into(); // fill in the fix's placeholder
         }
     }
@@ -225,7 +271,11 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
     server.stop("fast");
     server.start_again();
     // The formerly unlogged table can now be added to the publication.
-    let found = assert_findings(&env, &arguments, &[&remain[..], &["publication_without_table"]].concat());
+    let found = assert_findings(
+        &env,
+        &arguments,
+        &[&remain[..], &["publication_without_table"]].concat(),
+    );
     apply_fixes(&server.url(&env.database), &found, &mended);
     assert_findings(&env, &arguments, &remain);
 
@@ -314,8 +364,7 @@ const FAULTS: &[Fault] = &[
 ];
 
 const COPY_BACK: &str = "SELECT pg_copy_logical_replication_slot('kept_{slot}', '{slot}')";
-const RESTORE_POSITION: &str =
-    "DELETE FROM outbox_tailer.position; INSERT INTO outbox_tailer.position SELECT * FROM kept_position";
+const RESTORE_POSITION: &str = "DELETE FROM outbox_tailer.position; INSERT INTO outbox_tailer.position SELECT * FROM kept_position";
 
 #[apply(test)]
 fn faults_of_slot_and_position_are_found() {
@@ -325,11 +374,19 @@ fn faults_of_slot_and_position_are_found() {
     let publication = env.publication.clone();
     let topic = env.topic.name.clone();
     let sql = |env: &mut TestEnv, text: &str| {
-        let text = text.replace("{slot}", &slot).replace("{publication}", &publication);
+        let text = text
+            .replace("{slot}", &slot)
+            .replace("{publication}", &publication);
         env.sql(&text.replace("{topic}", &topic));
     };
-    sql(&mut env, "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')");
-    sql(&mut env, "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position");
+    sql(
+        &mut env,
+        "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')",
+    );
+    sql(
+        &mut env,
+        "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position",
+    );
     // The shared test servers always cause these warnings.
     let always = ["replication_factor", "wal_unlimited"];
     assert_findings(&env, &[], &always);
@@ -337,7 +394,11 @@ fn faults_of_slot_and_position_are_found() {
     sql(&mut env, "SELECT pg_drop_replication_slot('{slot}')");
     sql(&mut env, COPY_BACK);
     let found = assert_findings(&env, &[], &[&always[..], &["slot_failover"]].concat());
-    apply_fixes(&format!("{}?replication=database", env.settings.url), &found, &["slot_failover"]);
+    apply_fixes(
+        &format!("{}?replication=database", env.settings.url),
+        &found,
+        &["slot_failover"],
+    );
     assert_findings(&env, &[], &always);
 
     env.settings.postgres = "failover = false".to_owned();
@@ -345,7 +406,12 @@ fn faults_of_slot_and_position_are_found() {
     for Fault { name, seed, undo } in FAULTS {
         sql(&mut env, seed);
         let found = assert_findings(&env, &[], &[&always[..], &[name]].concat());
-        assert!(!found.iter().any(|f| f["fix"].as_str().unwrap().contains("{")), "{found:#?}");
+        assert!(
+            !found
+                .iter()
+                .any(|f| f["fix"].as_str().unwrap().contains("{")),
+            "{found:#?}"
+        );
         sql(&mut env, undo);
     }
     // The problem that stopped the stream is listed before the privileges needed to repair it.
@@ -354,8 +420,17 @@ fn faults_of_slot_and_position_are_found() {
     env.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION; GRANT USAGE ON SCHEMA outbox_tailer TO {role}; GRANT SELECT ON ALL TABLES IN SCHEMA outbox_tailer TO {role}"));
     env.log_in_as(&role);
     let found = findings(&env, &[]);
-    assert!(found[0]["name"] == "slot_missing" && names(&found).contains("privileges"), "{found:#?}");
-    assert!(found.iter().any(|found| found["needed"].as_str().unwrap().contains("`outbox-tailer recover`")), "{found:#?}");
+    assert!(
+        found[0]["name"] == "slot_missing" && names(&found).contains("privileges"),
+        "{found:#?}"
+    );
+    assert!(
+        found.iter().any(|found| found["needed"]
+            .as_str()
+            .unwrap()
+            .contains("`outbox-tailer recover`")),
+        "{found:#?}"
+    );
     env.log_in_as("postgres");
     sql(&mut env, COPY_BACK);
     let again = env.run(&["recover"]); // the fix of the last fault above
@@ -387,11 +462,20 @@ fn an_unreserved_slot_and_a_lost_slot_have_different_findings() {
 
 /// Produces a record in the wrong partition for its key, as a different partitioner would.
 fn misplace(topic: &Topic) {
-    let producer: BaseProducer =
-        ClientConfig::new().set("bootstrap.servers", &topic.brokers).create().unwrap();
+    let producer: BaseProducer = ClientConfig::new()
+        .set("bootstrap.servers", &topic.brokers)
+        .create()
+        .unwrap();
     let right = outbox_tailer::core::router::partition(b"1", topic.partitions);
     let wrong = (right + 1) % topic.partitions;
-    producer.send(BaseRecord::to(&topic.name).partition(wrong).key("1").payload("x")).unwrap();
+    producer
+        .send(
+            BaseRecord::to(&topic.name)
+                .partition(wrong)
+                .key("1")
+                .payload("x"),
+        )
+        .unwrap();
     producer.flush(Duration::from_secs(20)).unwrap();
 }
 
@@ -409,23 +493,47 @@ fn faults_of_topics_are_found_and_gone_after_their_fix() {
     let topics: Vec<Topic> = faults
         .iter()
         .map(|(name, setting, value)| {
-            Topic::create(&brokers, &format!("{}-{name}", env.database), 2, &[(setting, value)])
+            Topic::create(
+                &brokers,
+                &format!("{}-{name}", env.database),
+                2,
+                &[(setting, value)],
+            )
         })
         .collect();
     misplace(&env.topic);
     // The tables do not exist either, which causes separate findings.
-    let entry = |(n, topic): (usize, &str)| format!("[[outbox]]\ntable = 'outbox{n}'\ntopic = '{topic}'\n");
+    let entry =
+        |(n, topic): (usize, &str)| format!("[[outbox]]\ntable = 'outbox{n}'\ntopic = '{topic}'\n");
     let of_faults = topics.iter().map(|topic| topic.name.as_str());
     let all = of_faults.chain([env.topic.name.as_str(), "no-such-topic"]);
     env.settings.outbox = all.enumerate().map(entry).collect();
     env.settings.properties = "\"message.max.bytes\" = 40000".to_owned();
     env.write_config();
     let of_kafka = |found: &[Value]| {
-        let others = ["table_missing", "outbox_tables", "wal_unlimited", "publication_changed"];
-        names(found).into_iter().filter(|name| !others.contains(name)).map(str::to_owned).collect::<Vec<_>>()
+        let others = [
+            "table_missing",
+            "outbox_tables",
+            "wal_unlimited",
+            "publication_changed",
+        ];
+        names(found)
+            .into_iter()
+            .filter(|name| !others.contains(name))
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
     };
-    let remain = ["client_size_limit", "partitioner", "replication_factor", "topic_missing"];
-    let mut expected: Vec<&str> = faults.iter().map(|(name, ..)| *name).chain(remain).collect();
+    let remain = [
+        "client_size_limit",
+        "partitioner",
+        "replication_factor",
+        "topic_missing",
+    ];
+    let mut expected: Vec<&str> = faults
+        .iter()
+        .map(|(name, ..)| *name)
+        .chain(remain)
+        .collect();
     expected.sort_unstable();
     let found = eventually("all of them are found", || {
         let found = findings(&env, &[]);
@@ -435,12 +543,15 @@ fn faults_of_topics_are_found_and_gone_after_their_fix() {
     // API.
     for topic in &topics {
         let of_topic = found.iter().filter_map(|finding| finding["fix"].as_str());
-        let mut fixes = of_topic.filter(|fix| fix.contains(&format!("--alter --topic {} ", topic.name)));
+        let mut fixes =
+            of_topic.filter(|fix| fix.contains(&format!("--alter --topic {} ", topic.name)));
         let change = fixes.next().unwrap().split("--add-config ").nth(1).unwrap();
         let (setting, value) = change.split(' ').next().unwrap().split_once('=').unwrap();
         topic.set(setting, value);
     }
-    eventually("the topics are fixed", || (of_kafka(&findings(&env, &[])) == remain).then_some(()));
+    eventually("the topics are fixed", || {
+        (of_kafka(&findings(&env, &[])) == remain).then_some(())
+    });
     env.settings.properties = "\"no.such.property\" = 1".to_owned();
     env.write_config();
     assert!(names(&findings(&env, &[])).contains("kafka_settings"));
@@ -463,10 +574,15 @@ fn a_missing_topic_is_not_reported_once_its_only_event_is_skipped() {
     // `check` reports nothing about topics if Kafka times out.
     let is_reported = |env: &TestEnv| {
         let found = findings(env, &[]);
-        (!names(&found).contains("kafka_unreachable")).then(|| names(&found).contains("topic_missing"))
+        (!names(&found).contains("kafka_unreachable"))
+            .then(|| names(&found).contains("topic_missing"))
     };
-    eventually("the topic is reported", || is_reported(&env).filter(|reported| *reported));
-    eventually("the event is skipped", || (env.run(&["skip", &id]).code == Some(0)).then_some(()));
+    eventually("the topic is reported", || {
+        is_reported(&env).filter(|reported| *reported)
+    });
+    eventually("the event is skipped", || {
+        (env.run(&["skip", &id]).code == Some(0)).then_some(())
+    });
     assert!(!eventually("Kafka responds in time", || is_reported(&env)));
     worker.stop();
 }
@@ -491,7 +607,11 @@ fn missing_privileges_are_reported_for_each_command() {
     env.sql(&format!("CREATE ROLE {worker} LOGIN REPLICATION"));
     env.log_in_as(&worker);
     for command in ["run", "skip", "prune", "backfill", "recover", "init"] {
-        let found = assert_findings(&env, &["--for", command], &[&always[..], &["privileges"]].concat());
+        let found = assert_findings(
+            &env,
+            &["--for", command],
+            &[&always[..], &["privileges"]].concat(),
+        );
         apply_fixes(&superuser, &found, &["privileges"]);
         assert_findings(&env, &["--for", command], &always);
     }
@@ -504,16 +624,37 @@ fn missing_kafka_acls_are_reported() {
     let broker = SecuredKafka::start(&["tailer"], &[]);
     let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
     broker.log_in(&mut env, "tailer");
-    let found =
-        assert_findings(&env, &[], &["kafka_write", "not_set_up", "topic_denied", "wal_unlimited", "witness_topic"]);
+    let found = assert_findings(
+        &env,
+        &[],
+        &[
+            "kafka_write",
+            "not_set_up",
+            "topic_denied",
+            "wal_unlimited",
+            "witness_topic",
+        ],
+    );
     let allow = format!(
         "'User:tailer' --operation Write --operation Describe --operation DescribeConfigs --topic {}",
         env.topic.name
     );
-    assert!(found.iter().any(|finding| finding["fix"].as_str().unwrap().ends_with(&allow)), "{found:#?}");
-    let write = found.iter().find(|finding| finding["name"] == "kafka_write").unwrap();
+    assert!(
+        found
+            .iter()
+            .any(|finding| finding["fix"].as_str().unwrap().ends_with(&allow)),
+        "{found:#?}"
+    );
+    let write = found
+        .iter()
+        .find(|finding| finding["name"] == "kafka_write")
+        .unwrap();
     assert_eq!(
-        write["fix"].as_str().unwrap().matches("--operation Write").count(),
+        write["fix"]
+            .as_str()
+            .unwrap()
+            .matches("--operation Write")
+            .count(),
         2,
         "for the witness, too: {write}"
     );
@@ -584,7 +725,11 @@ fn standbys_poolers_and_multiple_primaries_are_reported() {
         env.settings.url = url;
         env.write_config();
         let found = findings(&env, &[]);
-        assert_eq!(names(&found).contains(expected), exists, "{expected}: {found:#?}");
+        assert_eq!(
+            names(&found).contains(expected),
+            exists,
+            "{expected}: {found:#?}"
+        );
     };
     named(both(server.port, other.port), "several_primaries", true);
     named(both(server.port, server.port), "several_primaries", false);
@@ -592,7 +737,11 @@ fn standbys_poolers_and_multiple_primaries_are_reported() {
     let refusal = b"SFATAL\0C08P01\0Munsupported startup parameter: options\0\0";
     let length = u32::try_from(4 + refusal.len()).unwrap().to_be_bytes();
     let says = [&b"E"[..], &length, refusal].concat();
-    named(format!("postgres://postgres@127.0.0.1:{}/x", listener(says)), "pooler", true);
+    named(
+        format!("postgres://postgres@127.0.0.1:{}/x", listener(says)),
+        "pooler",
+        true,
+    );
 
     server.stop("fast");
     std::fs::write(server.data.join("standby.signal"), "").unwrap();
@@ -619,6 +768,10 @@ fn the_text_output_shows_found_needed_and_fix() {
         "warning  wal_unlimited\n",
         "\n1 fault, ",
     ] {
-        assert!(output.stdout.contains(text), "{text:?} is not in {}", output.stdout);
+        assert!(
+            output.stdout.contains(text),
+            "{text:?} is not in {}",
+            output.stdout
+        );
     }
 }

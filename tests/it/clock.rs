@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::alerts::unpacked;
-use crate::servers_fail::{wait_until_confirmed, wait_for_more_events};
-use crate::support::test_env::{TestEnv, Load};
+use crate::servers_fail::{wait_for_more_events, wait_until_confirmed};
+use crate::support::test_env::{Load, TestEnv};
 use crate::support::worker::Worker;
 
 /// Returns the reason why these tests cannot run on this machine, if any.
@@ -15,9 +15,14 @@ fn missing() -> Option<String> {
 
 /// Finds libfaketime, which Debian installs in an architecture-specific directory.
 fn library() -> Result<PathBuf, String> {
-    let folders = std::fs::read_dir(unpacked("libfaketime")?.join("usr/lib")).map_err(|e| e.to_string())?;
-    let mut places = folders.flatten().map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"));
-    places.find(|place| place.exists()).ok_or_else(|| "Debian's libfaketime has no library".to_owned())
+    let folders =
+        std::fs::read_dir(unpacked("libfaketime")?.join("usr/lib")).map_err(|e| e.to_string())?;
+    let mut places = folders
+        .flatten()
+        .map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"));
+    places
+        .find(|place| place.exists())
+        .ok_or_else(|| "Debian's libfaketime has no library".to_owned())
 }
 
 /// Sets the fake clock atomically, because the worker reads the file whenever it gets the time.
@@ -83,12 +88,18 @@ fn a_clock_that_jumps_by_an_hour_has_no_effect() {
     assert_eq!(wait_until_confirmed(&mut env), 0);
     assert_eq!(worker.stream_starts().len(), 1, "{:#?}", worker.log());
     let of_the_future = |ms: i64| ms > now_ms() + 3_000_000;
-    let jumped = env.topic.read().iter().any(|m| m.timestamp_ms.is_some_and(of_the_future));
+    let jumped = env
+        .topic
+        .read()
+        .iter()
+        .any(|m| m.timestamp_ms.is_some_and(of_the_future));
     assert!(jumped, "the clock did not jump");
     worker.stop();
 }
 
 fn now_ms() -> i64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap();
     i64::try_from(now.as_millis()).unwrap()
 }

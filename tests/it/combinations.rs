@@ -24,9 +24,14 @@ const AT_ONCE: usize = 3;
 /// Runs the selected configurations, and fails at the end if any of them has failed.
 fn run(mut is_selected: impl FnMut(&Options) -> bool) {
     let seed = env_number("OUTBOX_SEED", DEFAULT_SEED);
-    let only = std::env::var("OUTBOX_COMBINATION").ok().map(|text| text.parse().expect("a number"));
+    let only = std::env::var("OUTBOX_COMBINATION")
+        .ok()
+        .map(|text| text.parse().expect("a number"));
     let mut rng = Rng::with_seed(seed);
-    let drawn = covering_set(&mut rng).into_iter().map(|options| (options, rng.fork())).enumerate();
+    let drawn = covering_set(&mut rng)
+        .into_iter()
+        .map(|options| (options, rng.fork()))
+        .enumerate();
     let selected: Vec<_> = drawn
         .filter(|(index, (options, _))| {
             only.map_or_else(|| is_selected(options), |only: usize| only == *index)
@@ -41,13 +46,22 @@ fn run(mut is_selected: impl FnMut(&Options) -> bool) {
             eprintln!("{name}: {options:?}");
             // A panic is printed with the name of its thread.
             let thread = std::thread::Builder::new().name(name.clone());
-            thread.spawn(move || Scenario::run(options, rng)).unwrap().join().is_err().then_some(name)
+            thread
+                .spawn(move || Scenario::run(options, rng))
+                .unwrap()
+                .join()
+                .is_err()
+                .then_some(name)
         });
         failed.collect::<Vec<_>>()
     };
     let failed = run_parallel([work; AT_ONCE]).concat();
     assert!(count > 0, "the seed generates no such configuration");
-    assert!(failed.is_empty(), "{} of {count} configurations failed: {failed:#?}", failed.len());
+    assert!(
+        failed.is_empty(),
+        "{} of {count} configurations failed: {failed:#?}",
+        failed.len()
+    );
 }
 
 #[apply(test)]

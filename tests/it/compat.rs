@@ -12,8 +12,8 @@ use std::ffi::OsStr;
 use std::process::{Command, Stdio};
 
 use crate::prune::watermark_passed;
-use crate::support::test_env::{TestEnv, EVENTS, OUTBOX, POSITIONS};
 use crate::support::eventually;
+use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::{servers, worker};
 use surface::{expect, expect_at_least};
 
@@ -39,8 +39,16 @@ INSERT INTO outbox_event SELECT md5('pollers/' || n)::uuid, n, 1, 'OrderPaid', '
 const LARGEST: (&str, &str) = ("max.message.bytes", "4000");
 
 fn shop(tables: &str) -> TestEnv {
-    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), tables, &[LARGEST]);
-    env.exempt(EVENTS, "stored events are published again; the topic is compared with the release's");
+    let mut env = TestEnv::with(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+        tables,
+        &[LARGEST],
+    );
+    env.exempt(
+        EVENTS,
+        "stored events are published again; the topic is compared with the release's",
+    );
     let name = env.topic.name.clone();
     env.settings.outbox = format!(
         "[[outbox]]\ntable = 'outbox_event'\ntopic = '{name}'\n
@@ -83,8 +91,10 @@ fn record_first_day(env: &mut TestEnv) {
     env.run_ok(&["cutover", "--wait", "100"]);
     let mut worker = env.start();
     worker.wait_until_streaming();
-    let mut ids: Vec<String> =
-        (1..=4).flat_map(|order| [(order, 1), (order, 2)]).map(|(o, r)| pay(env, o, r, 10)).collect();
+    let mut ids: Vec<String> = (1..=4)
+        .flat_map(|order| [(order, 1), (order, 2)])
+        .map(|(o, r)| pay(env, o, r, 10))
+        .collect();
     ids.push(send(env, "first", "'fragile'"));
     env.topic.wait_for(&ids);
 
@@ -101,7 +111,9 @@ fn record_first_day(env: &mut TestEnv) {
     pay(env, 5, 2, 10);
     let slot = env.slot.clone();
     env.wait_slot_released();
-    env.sql(&format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_insert_lsn())"));
+    env.sql(&format!(
+        "SELECT pg_replication_slot_advance('{slot}', pg_current_wal_insert_lsn())"
+    ));
     let mut worker = env.start();
     worker.wait_for_refusal("gap");
     env.run_ok(&["accept-gap", "--reason", "they are old"]);
@@ -109,8 +121,7 @@ fn record_first_day(env: &mut TestEnv) {
 
     let mut backfill = worker::spawn(&env.config, &[BACKFILL, &["--rate", "1"]].concat());
     eventually("the backfill is past the first key", || {
-        let past =
-            "SELECT count(*) FROM outbox_tailer.audit WHERE action = 'backfill' AND detail->>'key' > '1'";
+        let past = "SELECT count(*) FROM outbox_tailer.audit WHERE action = 'backfill' AND detail->>'key' > '1'";
         (env.value::<i64>(past) > 0).then_some(())
     });
     backfill.kill().unwrap();
@@ -133,13 +144,26 @@ fn insert_last_events(env: &mut TestEnv) {
 }
 
 /// The backfill that is killed on the first day and resumed on the next.
-const BACKFILL: &[&str] = &["backfill", "--table", "outbox_event", "--from-key", "1", "--to-key", "4"];
+const BACKFILL: &[&str] = &[
+    "backfill",
+    "--table",
+    "outbox_event",
+    "--from-key",
+    "1",
+    "--to-key",
+    "4",
+];
 
 /// Returns the events of the first day that are still stored.
 fn remaining_events(env: &mut TestEnv) -> Vec<String> {
     let events = "SELECT order_id || '/' || revision FROM outbox_event WHERE (order_id, revision) NOT IN ((2, 3), (2, 4), (3, 3))
                   UNION ALL SELECT parcel FROM parcel_event WHERE parcel = 'first' ORDER BY 1";
-    env.client.query(events, &[]).unwrap().iter().map(|row| row.get(0)).collect()
+    env.client
+        .query(events, &[])
+        .unwrap()
+        .iter()
+        .map(|row| row.get(0))
+        .collect()
 }
 
 /// Continues from the fixture, and compares everything that users can observe with the recording.
@@ -175,7 +199,11 @@ fn check_next_day(env: &mut TestEnv) {
     seen.run_command(env, &["handback", "--wait", "100"]);
     worker.stop();
 
-    surface::keys("witness", &serde_json::from_str(&stored::record(env)).unwrap(), &mut seen.documents);
+    surface::keys(
+        "witness",
+        &serde_json::from_str(&stored::record(env)).unwrap(),
+        &mut seen.documents,
+    );
     expect("kept.txt", &kept);
     expect("messages.txt", &surface::messages(env, &before));
     expect("exit-codes.txt", &seen.codes);
@@ -199,7 +227,12 @@ fn the_worker_resumes_from_the_state_that_the_release_stored() {
 
 #[apply(test)]
 fn init_creates_the_same_schema_as_the_release() {
-    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, &[]);
+    let mut env = TestEnv::with(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+        OUTBOX,
+        &[],
+    );
     let mut seen = surface::Observations::default();
     seen.run_command(&env, &["check", "--json"]);
     expect_at_least("findings-before-init.txt", &seen.documents);
@@ -209,7 +242,12 @@ fn init_creates_the_same_schema_as_the_release() {
 
 #[apply(test)]
 fn the_grants_of_the_release_are_enough_for_the_worker() {
-    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, &[]);
+    let mut env = TestEnv::with(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+        OUTBOX,
+        &[],
+    );
     env.init();
     let role = format!("tailer_{}", env.database);
     let readme = documents::read("README.md");
@@ -242,7 +280,11 @@ fn the_current_and_the_released_worker_can_alternate() {
             let todays = worker::program(&env.config, arguments);
             let mut command =
                 Command::new(program.map_or(todays.get_program(), |program| program.as_os_str()));
-            command.env_clear().args(todays.get_args()).stdin(Stdio::null()).stdout(Stdio::null());
+            command
+                .env_clear()
+                .args(todays.get_args())
+                .stdin(Stdio::null())
+                .stdout(Stdio::null());
             command
         };
         assert!(run(&["init"]).status().unwrap().success(), "{program:?}");
@@ -251,7 +293,13 @@ fn the_current_and_the_released_worker_can_alternate() {
         env.start_sampling();
         env.insert(1, 5);
         env.wait_delivered();
-        assert!(Command::new("kill").args(["-s", "TERM", &pid]).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args(["-s", "TERM", &pid])
+                .status()
+                .unwrap()
+                .success()
+        );
         assert!(worker.wait().unwrap().success(), "{program:?}");
         env.insert(2, 5); // for the next program
     }
@@ -265,17 +313,30 @@ fn the_release_resumes_from_the_state_that_the_current_build_stored() {
     let folder = servers::folder("compat");
     let runs = |variable: &str, value: &OsStr| {
         let mut test = Command::new(std::env::current_exe().unwrap());
-        test.args(["--exact", "compat::the_worker_resumes_from_the_state_that_the_release_stored"]);
-        let status = test.env("OUTBOX_COMPAT_FOLDER", &folder).env(variable, value).status().unwrap();
+        test.args([
+            "--exact",
+            "compat::the_worker_resumes_from_the_state_that_the_release_stored",
+        ]);
+        let status = test
+            .env("OUTBOX_COMPAT_FOLDER", &folder)
+            .env(variable, value)
+            .status()
+            .unwrap();
         assert!(status.success(), "with {variable}");
     };
     runs("OUTBOX_COMPAT_RECORD", "1".as_ref());
-    for recorded in std::fs::read_dir(surface::file("")).unwrap().map(Result::unwrap) {
+    for recorded in std::fs::read_dir(surface::file(""))
+        .unwrap()
+        .map(Result::unwrap)
+    {
         let name = recorded.file_name();
         if !stored::FILES.iter().any(|stored| name == *stored) {
             std::fs::copy(recorded.path(), folder.join(name)).unwrap();
         }
     }
-    runs("OUTBOX_TAILER_PROGRAM", &std::env::var_os("OUTBOX_RELEASED").expect("the released program"));
+    runs(
+        "OUTBOX_TAILER_PROGRAM",
+        &std::env::var_os("OUTBOX_RELEASED").expect("the released program"),
+    );
     std::fs::remove_dir_all(folder).unwrap();
 }

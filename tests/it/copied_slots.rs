@@ -9,18 +9,25 @@ use postgres::types::PgLsn;
 
 use crate::prune::{self, eager, stored, watermark_passed};
 use crate::refusals::has_streamed;
-use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
 
-const SETTINGS: &[&str] = &["max_prepared_transactions=2", "autovacuum=off", "wal_keep_size=256MB"];
+const SETTINGS: &[&str] = &[
+    "max_prepared_transactions=2",
+    "autovacuum=off",
+    "wal_keep_size=256MB",
+];
 
 /// Starts a primary with an outbox, and a standby that lacks the snapshots that decoding saves from
 /// now on.
 fn cluster(version: &str, kafka: &str) -> (TestEnv, Postgres) {
-    let mut env = TestEnv::on(Arc::new(Postgres::start_version(version, SETTINGS)), servers::shared_kafka());
+    let mut env = TestEnv::on(
+        Arc::new(Postgres::start_version(version, SETTINGS)),
+        servers::shared_kafka(),
+    );
     env.settings.kafka = kafka.to_owned();
     let mut env = eager(env);
     env.exempt(EVENTS, "the test's own slot is not on the standby");
@@ -33,15 +40,19 @@ fn cluster(version: &str, kafka: &str) -> (TestEnv, Postgres) {
 
 fn open_transaction(env: &TestEnv) -> Client {
     let mut client = env.connect();
-    client.batch_execute("BEGIN; INSERT INTO other VALUES (1)").unwrap();
+    client
+        .batch_execute("BEGIN; INSERT INTO other VALUES (1)")
+        .unwrap();
     client
 }
 
 /// Logs which transactions are running, and moves the slot's `restart_lsn` to that record or a later one.
 fn restart_from_here(env: &mut TestEnv) {
     let here: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
-    let moved =
-        format!("SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
+    let moved = format!(
+        "SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'",
+        env.slot
+    );
     eventually("the restart LSN moves", || {
         env.sql("CHECKPOINT");
         env.insert(1, 1);
@@ -58,8 +69,10 @@ fn overlap_transactions(env: &mut TestEnv) -> Client {
     env.sql("CHECKPOINT");
     let long = open_transaction(env);
     short.batch_execute("COMMIT").unwrap();
-    let moved =
-        format!("SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
+    let moved = format!(
+        "SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'",
+        env.slot
+    );
     eventually("the restart LSN reaches the overlap", || {
         env.sql("CHECKPOINT");
         env.insert(1, 1);
@@ -119,8 +132,20 @@ fn after_a_lossy_failover(version: &str, kafka: &str, prepare: bool) -> TestEnv 
 
 fn in_table(env: &mut TestEnv) -> Committed {
     let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
-    let event = |row: postgres::Row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 };
-    Committed { events: env.client.query(sql, &[]).unwrap().into_iter().map(event).collect() }
+    let event = |row: postgres::Row| Event {
+        key: row.get(0),
+        id: row.get(1),
+        end_lsn: 0,
+    };
+    Committed {
+        events: env
+            .client
+            .query(sql, &[])
+            .unwrap()
+            .into_iter()
+            .map(event)
+            .collect(),
+    }
 }
 
 /// Waits until the topic has every stored event in order, and returns the number of duplicates.
@@ -130,7 +155,12 @@ fn all_arrive(env: &mut TestEnv) -> usize {
 }
 
 fn ids(env: &mut TestEnv, query: &str) -> BTreeSet<String> {
-    env.client.query(query, &[]).unwrap().iter().map(|row| row.get(0)).collect()
+    env.client
+        .query(query, &[])
+        .unwrap()
+        .iter()
+        .map(|row| row.get(0))
+        .collect()
 }
 
 /// Starts a worker, which must halt without publishing or confirming anything.
@@ -143,7 +173,10 @@ fn halts(env: &mut TestEnv) -> Worker {
     assert!(!has_streamed(&worker), "{:#?}", worker.log());
     let message = worker.wait_for_refusal("gap");
     let position = PgLsn::from(before.0.1).to_string();
-    assert!(message.contains("consistent point") && message.contains(&position), "{message}");
+    assert!(
+        message.contains("consistent point") && message.contains(&position),
+        "{message}"
+    );
     env.wait_refusal_recorded();
     assert_eq!((env.positions(), env.topic.count()), before);
     worker
@@ -156,7 +189,10 @@ fn halts_and_recovers(version: &str, kafka: &str) {
     prune::refused(&env, "consistent point");
     assert_eq!(stored(&mut env), rows);
     let status = env.run(&["status"]);
-    assert!(status.code == Some(3) && status.stdout.contains("outbox-tailer recover"), "{status:#?}");
+    assert!(
+        status.code == Some(3) && status.stdout.contains("outbox-tailer recover"),
+        "{status:#?}"
+    );
 
     // The next process detects the gap again, even without the recorded refusal.
     env.sql("UPDATE outbox_tailer.position SET refusal = NULL");
@@ -186,11 +222,20 @@ fn skipped_commits_are_a_gap_on_every_version() {
 fn commands_find_the_gap_before_a_worker_has_started() {
     let mut env = after_a_lossy_failover("18", "", false);
     let dropped = env.run(&["drop"]);
-    assert!(dropped.code == Some(3) && dropped.stderr.contains("consistent point"), "{dropped:#?}");
+    assert!(
+        dropped.code == Some(3) && dropped.stderr.contains("consistent point"),
+        "{dropped:#?}"
+    );
     let peeked = env.run(&["peek"]);
-    assert!(peeked.code == Some(3) && peeked.stderr.contains("consistent point"), "{peeked:#?}");
+    assert!(
+        peeked.code == Some(3) && peeked.stderr.contains("consistent point"),
+        "{peeked:#?}"
+    );
     let recovered = env.run_ok(&["recover"]);
-    assert!(recovered.stderr.contains("consistent point"), "{recovered:#?}");
+    assert!(
+        recovered.stderr.contains("consistent point"),
+        "{recovered:#?}"
+    );
     assert_eq!(all_arrive(&mut env), 0);
 }
 
@@ -205,7 +250,10 @@ fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
     env.settings.url = owner;
     env.write_config();
     let early = env.run(&["accept-gap", "--wait", "1"]);
-    assert!(early.code == Some(4) && early.stderr.contains("older transactions"), "{early:#?}");
+    assert!(
+        early.code == Some(4) && early.stderr.contains("older transactions"),
+        "{early:#?}"
+    );
 
     env.sql("COMMIT PREPARED 'long'");
     env.sql("CHECKPOINT");
@@ -213,8 +261,14 @@ fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
     env.run_ok(&["accept-gap"]);
     worker.wait_until_streaming();
     let recorded = ids(&mut env, "SELECT event_id FROM outbox_tailer.not_streamed");
-    let skipped = ids(&mut env, "SELECT event_id::text FROM outbox_event WHERE order_id IN (2, 3, 4)");
-    let decoded = ids(&mut env, "SELECT event_id::text FROM outbox_event WHERE order_id = 5");
+    let skipped = ids(
+        &mut env,
+        "SELECT event_id::text FROM outbox_event WHERE order_id IN (2, 3, 4)",
+    );
+    let decoded = ids(
+        &mut env,
+        "SELECT event_id::text FROM outbox_event WHERE order_id = 5",
+    );
     assert!(recorded.is_superset(&skipped) && recorded.is_disjoint(&decoded));
     env.topic.wait_for(&decoded);
     watermark_passed(&mut env);
@@ -228,11 +282,12 @@ fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
 fn a_transaction_that_is_open_at_another_slots_snapshot_is_not_partly_published() {
     let (mut env, standby) = cluster("17", "");
     let other = "other";
-    env.sql(&format!("SELECT pg_create_logical_replication_slot('{other}', 'pgoutput')"));
+    env.sql(&format!(
+        "SELECT pg_create_logical_replication_slot('{other}', 'pgoutput')"
+    ));
     let worker = env.start_streaming();
     let mut long = overlap_transactions(&mut env);
-    let insert =
-        "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'OrderPaid', '{}')";
+    let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'OrderPaid', '{}')";
     long.batch_execute(insert).unwrap();
     let inserted: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
     env.sql("CHECKPOINT");
@@ -245,16 +300,30 @@ fn a_transaction_that_is_open_at_another_slots_snapshot_is_not_partly_published(
     env.sql(&format!("SELECT count(*) FROM pg_logical_slot_peek_binary_changes('{other}', NULL, NULL, 'proto_version', '1', 'publication_names', '{}')", env.publication));
     for file in std::fs::read_dir(env.postgres.data.join("pg_logical/snapshots")).unwrap() {
         let path = file.unwrap().path();
-        let at: PgLsn = path.file_stem().unwrap().to_str().unwrap().replace('-', "/").parse().unwrap();
+        let at: PgLsn = path
+            .file_stem()
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .replace('-', "/")
+            .parse()
+            .unwrap();
         if at < inserted {
             std::fs::remove_file(path).unwrap();
         }
     }
     let mut worker = halts(&mut env);
-    assert!(worker.wait_for_refusal("gap").contains("from another slot"), "{:#?}", worker.log());
+    assert!(
+        worker.wait_for_refusal("gap").contains("from another slot"),
+        "{:#?}",
+        worker.log()
+    );
     env.run_ok(&["accept-gap"]);
     worker.wait_until_streaming();
-    let torn = ids(&mut env, "SELECT event_id::text FROM outbox_event WHERE order_id = 2");
+    let torn = ids(
+        &mut env,
+        "SELECT event_id::text FROM outbox_event WHERE order_id = 2",
+    );
     assert!(ids(&mut env, "SELECT event_id FROM outbox_tailer.not_streamed").is_superset(&torn));
     worker.stop();
 }
@@ -280,8 +349,16 @@ fn a_copy_that_becomes_consistent_before_the_position_keeps_streaming() {
     env.insert(3, 10);
     let mut worker = env.start_streaming();
     assert_eq!(all_arrive(&mut env), 0);
-    assert!(env.postgres.log().contains("initial consistent point"), "{}", env.postgres.log());
-    assert!(worker.logged("PostgreSQL sent a notice").is_empty(), "{:#?}", worker.log());
+    assert!(
+        env.postgres.log().contains("initial consistent point"),
+        "{}",
+        env.postgres.log()
+    );
+    assert!(
+        worker.logged("PostgreSQL sent a notice").is_empty(),
+        "{:#?}",
+        worker.log()
+    );
     worker.stop();
 }
 
@@ -317,14 +394,19 @@ fn a_start_waits_for_a_synchronized_standby_and_reports_no_gap() {
 #[apply(test)]
 #[before_release]
 fn a_slot_that_was_created_under_load_starts_after_a_crash() {
-    let mut env = TestEnv::on(Arc::new(Postgres::start_version("14", &[])), servers::shared_kafka());
+    let mut env = TestEnv::on(
+        Arc::new(Postgres::start_version("14", &[])),
+        servers::shared_kafka(),
+    );
     env.exempt(POSITIONS, "a crash loses the slot's unsaved progress");
     env.sql("CREATE TABLE other (n integer)");
     let mut open = open_transaction(&env);
     let mut init = crate::support::worker::spawn(&env.config, &["init", "--wait", "100"]);
     let waited = eventually("the slot is created", || {
         let next = open_transaction(&env);
-        std::mem::replace(&mut open, next).batch_execute("COMMIT").unwrap();
+        std::mem::replace(&mut open, next)
+            .batch_execute("COMMIT")
+            .unwrap();
         init.try_wait().unwrap()
     });
     assert!(waited.success());
@@ -336,6 +418,13 @@ fn a_slot_that_was_created_under_load_starts_after_a_crash() {
     env.client = env.connect();
     let mut worker = env.start_streaming();
     assert_eq!(env.wait_delivered().0.len(), 5);
-    assert_eq!(env.postgres.log().matches("initial consistent point").count().min(2), 2);
+    assert_eq!(
+        env.postgres
+            .log()
+            .matches("initial consistent point")
+            .count()
+            .min(2),
+        2
+    );
     worker.stop();
 }

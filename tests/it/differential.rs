@@ -16,22 +16,28 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use connectors::{Connector, Row};
-use records::{Difference, RecordIndex, Record};
+use records::{Difference, Record, RecordIndex};
 
-use crate::support::test_env::unique;
 use crate::support::debezium::{self, Connect};
 use crate::support::eventually;
+use crate::support::servers::{self, Postgres};
+use crate::support::test_env::unique;
 use crate::support::timeouts::fail_timed_out;
 use crate::support::timeouts::run_parallel;
-use crate::support::servers::{self, Postgres};
 use crate::support::worker;
 
 /// More concurrent workers are no faster on two cores.
 const CONCURRENCY: usize = 4;
 /// The settings that `adopt` may report as differences, each with the affected part of the record.
 const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
-    ("transforms.outbox.table.fields.additional.placement", "headers"), // a second header named id
-    ("transforms.returns.table.fields.additional.placement", "headers"),
+    (
+        "transforms.outbox.table.fields.additional.placement",
+        "headers",
+    ), // a second header named id
+    (
+        "transforms.returns.table.fields.additional.placement",
+        "headers",
+    ),
     ("transforms.source", "headers"), // a constant that is a date
 ];
 /// The number of differences to print for each connector.
@@ -39,12 +45,20 @@ const SHOWN: usize = 3;
 
 fn no_java() -> Option<String> {
     let missing = |program: &&str| {
-        let asked =
-            Command::new(program).arg("-version").stdout(Stdio::null()).stderr(Stdio::null()).status();
+        let asked = Command::new(program)
+            .arg("-version")
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status();
         !asked.is_ok_and(|status| status.success())
     };
     let missing: Vec<&str> = ["java", "mvn"].into_iter().filter(missing).collect();
-    (!missing.is_empty()).then(|| format!("cannot run Debezium: {} is not installed", missing.join(" and ")))
+    (!missing.is_empty()).then(|| {
+        format!(
+            "cannot run Debezium: {} is not installed",
+            missing.join(" and ")
+        )
+    })
 }
 
 /// The default seed, which makes runs reproducible. `make differential` can set another.
@@ -55,7 +69,10 @@ const SEED: usize = 37_393;
 fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
     let number = |name| {
         let given = std::env::var(name).ok().filter(|text| !text.is_empty());
-        given.map(|text| text.parse::<usize>().unwrap_or_else(|_| panic!("{name}={text}")))
+        given.map(|text| {
+            text.parse::<usize>()
+                .unwrap_or_else(|_| panic!("{name}={text}"))
+        })
     };
     let seed = number("SEED").unwrap_or(SEED);
     let rows = number("ROWS").unwrap_or(240);
@@ -77,8 +94,16 @@ fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
     let folder = servers::folder("debezium");
     let worker = connectors::worker(&mut random);
     let all = connectors::connectors(&mut random, &run, postgres.port);
-    let files: Vec<PathBuf> = all.iter().map(|connector| write(&folder, connector)).collect();
-    let java = ["-Xms256m", "-Xmx1g", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"];
+    let files: Vec<PathBuf> = all
+        .iter()
+        .map(|connector| write(&folder, connector))
+        .collect();
+    let java = [
+        "-Xms256m",
+        "-Xmx1g",
+        "-XX:+UseSerialGC",
+        "-XX:TieredStopAtLevel=1",
+    ];
     let connect = Connect {
         fetched: &fetched,
         folder: &folder,
@@ -98,23 +123,40 @@ fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
     let mut failed = for_each_concurrently(&pairs, &|pair| pair.adopt(&connect.worker_file()));
     let mut number = 0;
     let count = rows.div_ceil(pairs.len());
-    let written: Vec<Vec<Row>> =
-        pairs.iter().map(|pair| pair.write_rows(&mut random, count, &mut number)).collect();
-    let last =
-        pairs.iter().zip(&written).flat_map(|(pair, rows)| &rows[rows.len() - pair.connector.tables.len()..]);
+    let written: Vec<Vec<Row>> = pairs
+        .iter()
+        .map(|pair| pair.write_rows(&mut random, count, &mut number))
+        .collect();
+    let last = pairs
+        .iter()
+        .zip(&written)
+        .flat_map(|(pair, rows)| &rows[rows.len() - pair.connector.tables.len()..]);
     let last: Vec<&str> = last.map(|row| &*row.id).collect();
 
     let theirs = publish(command, &folder, &brokers, &run, &last);
-    failed.extend(for_each_concurrently(&pairs, &|pair| if pair.config.exists() { pair.deliver() } else { Ok(()) }));
+    failed.extend(for_each_concurrently(&pairs, &|pair| {
+        if pair.config.exists() {
+            pair.deliver()
+        } else {
+            Ok(())
+        }
+    }));
     let ours = records::read(&brokers, &run, &theirs);
 
-    let mut compared = Compared { differences: failed, ..Compared::default() };
+    let mut compared = Compared {
+        differences: failed,
+        ..Compared::default()
+    };
     for (pair, rows) in pairs.iter().zip(&written) {
         compared.add(pair, rows, &theirs, &ours);
     }
     println!("{}", compared.line());
     let differences = &compared.differences;
-    assert!(differences.is_empty(), "SEED={seed}: {}", differences.join("\n\n"));
+    assert!(
+        differences.is_empty(),
+        "SEED={seed}: {}",
+        differences.join("\n\n")
+    );
     assert!(compared.dropped * 10 < rows * 2, "most rows are published");
     assert!(compared.equal * 2 > rows, "most records are identical");
 }
@@ -127,14 +169,22 @@ fn write(folder: &Path, connector: &Connector) -> PathBuf {
 }
 
 /// Calls `run` for every pair, several at a time, and returns the failures.
-fn for_each_concurrently(pairs: &[Pair<'_>], run: &(dyn Fn(&Pair<'_>) -> Result<(), String> + Sync)) -> Vec<String> {
+fn for_each_concurrently(
+    pairs: &[Pair<'_>],
+    run: &(dyn Fn(&Pair<'_>) -> Result<(), String> + Sync),
+) -> Vec<String> {
     let left = Mutex::new(pairs.iter());
     let failed = Mutex::new(Vec::new());
     let some = || {
         loop {
-            let Some(pair) = left.lock().unwrap().next() else { break };
+            let Some(pair) = left.lock().unwrap().next() else {
+                break;
+            };
             if let Err(why) = run(pair) {
-                failed.lock().unwrap().push(format!("{why}{}", pair.describe()));
+                failed
+                    .lock()
+                    .unwrap()
+                    .push(format!("{why}{}", pair.describe()));
             }
         }
     };
@@ -154,7 +204,12 @@ struct Pair<'a> {
 }
 
 impl<'a> Pair<'a> {
-    fn new(connector: &'a Connector, file: &'a Path, postgres: &'a Postgres, brokers: &'a str) -> Self {
+    fn new(
+        connector: &'a Connector,
+        file: &'a Path,
+        postgres: &'a Postgres,
+        brokers: &'a str,
+    ) -> Self {
         Pair {
             connector,
             file,
@@ -169,24 +224,45 @@ impl<'a> Pair<'a> {
     fn create(&self) {
         let name = &self.connector.name;
         let tables = &self.connector.tables;
-        self.postgres.connect("postgres").batch_execute(&format!("CREATE DATABASE {name}")).unwrap();
+        self.postgres
+            .connect("postgres")
+            .batch_execute(&format!("CREATE DATABASE {name}"))
+            .unwrap();
         let mut client = self.postgres.connect(name);
         client.batch_execute(connectors::DOMAINS).unwrap();
         for table in tables {
-            client.batch_execute(&table.create()).unwrap_or_else(|e| panic!("{}: {e:?}", table.create()));
+            client
+                .batch_execute(&table.create())
+                .unwrap_or_else(|e| panic!("{}: {e:?}", table.create()));
         }
         let tables: Vec<&str> = tables.iter().map(|table| &*table.name).collect();
-        let publication = format!("CREATE PUBLICATION dbz_publication FOR TABLE {}", tables.join(", "));
+        let publication = format!(
+            "CREATE PUBLICATION dbz_publication FOR TABLE {}",
+            tables.join(", ")
+        );
         client.batch_execute(&publication).unwrap();
         let slot = "SELECT pg_create_logical_replication_slot($1::text::name, 'pgoutput')";
         client.execute(slot, &[name]).unwrap();
     }
 
     fn adopt(&self, worker: &Path) -> Result<(), String> {
-        let [file, worker, config] = [self.file, worker, &self.config].map(|path| path.to_str().unwrap());
-        let arguments = ["--brokers", self.brokers, "adopt", file, "--worker", worker, "--write", config];
+        let [file, worker, config] =
+            [self.file, worker, &self.config].map(|path| path.to_str().unwrap());
+        let arguments = [
+            "--brokers",
+            self.brokers,
+            "adopt",
+            file,
+            "--worker",
+            worker,
+            "--write",
+            config,
+        ];
         let adopted = worker::run_in(&[], &arguments);
-        let named = adopted.stdout.lines().filter_map(|line| line.strip_prefix("! ")?.split(": ").next());
+        let named = adopted
+            .stdout
+            .lines()
+            .filter_map(|line| line.strip_prefix("! ")?.split(": ").next());
         let named: Vec<String> = named.map(str::to_owned).collect();
         let is_known = |name: &String| KNOWN_DIFFERENCES.iter().any(|(known, _)| known == name);
         if adopted.code != Some(0) || !named.iter().all(is_known) {
@@ -203,7 +279,9 @@ impl<'a> Pair<'a> {
     /// Returns the setting for which `adopt` reported a difference in this part of the record.
     fn named(&self, part: &str) -> Option<&'static str> {
         let named = self.named.get()?;
-        let found = KNOWN_DIFFERENCES.iter().find(|(name, of)| *of == part && named.iter().any(|told| told == name));
+        let found = KNOWN_DIFFERENCES
+            .iter()
+            .find(|(name, of)| *of == part && named.iter().any(|told| told == name));
         found.map(|(name, _)| *name)
     }
 
@@ -211,7 +289,10 @@ impl<'a> Pair<'a> {
     fn program(&self, arguments: &[&str]) -> Command {
         let mut command = worker::program(&self.config, arguments);
         command
-            .env("OUTBOX_TAILER_POSTGRES_SLOT", format!("{}_tailer", self.connector.name))
+            .env(
+                "OUTBOX_TAILER_POSTGRES_SLOT",
+                format!("{}_tailer", self.connector.name),
+            )
             .env("OUTBOX_TAILER_OBSERVE_LISTEN", "off")
             .env("OUTBOX_TAILER_WORKER_IDLE_INTERVAL_MS", "200");
         command
@@ -228,7 +309,9 @@ impl<'a> Pair<'a> {
             let table = &tables[at % tables.len()];
             let last = at + tables.len() >= count;
             let row = table.row(random, &self.connector.name, *number, last);
-            client.batch_execute(&row.insert).unwrap_or_else(|e| panic!("{}: {e:?}", row.insert));
+            client
+                .batch_execute(&row.insert)
+                .unwrap_or_else(|e| panic!("{}: {e:?}", row.insert));
             rows.push(row);
         }
         rows
@@ -237,36 +320,66 @@ impl<'a> Pair<'a> {
     /// Runs the worker until it has caught up, and skips each event at which it halts.
     fn deliver(&self) -> Result<(), String> {
         let mut client = self.postgres.connect(&self.connector.name);
-        let end: postgres::types::PgLsn =
-            client.query_one("SELECT pg_current_wal_lsn()", &[]).unwrap().get(0);
+        let end: postgres::types::PgLsn = client
+            .query_one("SELECT pg_current_wal_lsn()", &[])
+            .unwrap()
+            .get(0);
         let slot = format!("{}_tailer", self.connector.name);
-        let confirmed = "SELECT confirmed_flush_lsn >= $2 FROM pg_replication_slots WHERE slot_name = $1";
-        let refused = "SELECT refusal->'detail'->>'event_id' FROM outbox_tailer.position WHERE slot = $1";
+        let confirmed =
+            "SELECT confirmed_flush_lsn >= $2 FROM pg_replication_slots WHERE slot_name = $1";
+        let refused =
+            "SELECT refusal->'detail'->>'event_id' FROM outbox_tailer.position WHERE slot = $1";
         let log = self.config.with_extension("log");
         loop {
             let mut run = self.program(&["run", "--exit-on-refusal"]);
-            let mut running =
-                Running(run.stderr(File::create(&log).unwrap()).stdout(Stdio::null()).spawn().unwrap());
+            let mut running = Running(
+                run.stderr(File::create(&log).unwrap())
+                    .stdout(Stdio::null())
+                    .spawn()
+                    .unwrap(),
+            );
             let ended = eventually("the rows are delivered or refused", || {
                 let ended = running.0.try_wait().unwrap();
-                let mut is_there = || client.query_one(confirmed, &[&slot, &end]).unwrap().get::<_, bool>(0);
-                if ended.is_none() && !is_there() { None } else { Some(ended) }
+                let mut is_there = || {
+                    client
+                        .query_one(confirmed, &[&slot, &end])
+                        .unwrap()
+                        .get::<_, bool>(0)
+                };
+                if ended.is_none() && !is_there() {
+                    None
+                } else {
+                    Some(ended)
+                }
             });
             let Some(status) = ended else { return Ok(()) };
             let id: Option<String> = client.query_one(refused, &[&slot]).unwrap().get(0);
             let Some(id) = id.filter(|_| status.code() == Some(3)) else {
                 return Err(format!("run: {}", std::fs::read_to_string(&log).unwrap()));
             };
-            let skipped = self.program(&["skip", &id]).stdout(Stdio::null()).status().unwrap();
+            let skipped = self
+                .program(&["skip", &id])
+                .stdout(Stdio::null())
+                .status()
+                .unwrap();
             assert!(skipped.success(), "skip {id}");
         }
     }
 
     /// Returns the connector, the tables and the configuration, for a failure message.
     fn describe(&self) -> String {
-        let tables: Vec<String> = self.connector.tables.iter().map(|table| table.create()).collect();
+        let tables: Vec<String> = self
+            .connector
+            .tables
+            .iter()
+            .map(|table| table.create())
+            .collect();
         let config = std::fs::read_to_string(&self.config).unwrap_or_default();
-        format!("\n{}\n{}\n{config}", self.connector.file().0, tables.join("\n"))
+        format!(
+            "\n{}\n{}\n{config}",
+            self.connector.file().0,
+            tables.join("\n")
+        )
     }
 }
 
@@ -280,18 +393,36 @@ impl Drop for Running {
 }
 
 /// Runs Debezium until it has published the events in `last`, and returns its records.
-fn publish(mut command: Command, folder: &Path, brokers: &str, run: &str, last: &[&str]) -> Vec<Record> {
+fn publish(
+    mut command: Command,
+    folder: &Path,
+    brokers: &str,
+    run: &str,
+    last: &[&str],
+) -> Vec<Record> {
     let log = folder.join("log");
     let file = File::create(&log).unwrap();
-    command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file);
+    command
+        .stdin(Stdio::null())
+        .stdout(file.try_clone().unwrap())
+        .stderr(file);
     let mut connect = Running(command.spawn().unwrap());
     let mut count = 0;
     let deadline = Instant::now() + Duration::from_secs(240);
     loop {
         let text = std::fs::read_to_string(&log).unwrap();
-        let killed = text.split("\n[").find(|entry| entry.contains("unrecoverable"));
-        assert!(killed.is_none(), "a task has failed: {}", killed.unwrap_or_default());
-        assert!(connect.0.try_wait().unwrap().is_none(), "Connect has ended: {text}");
+        let killed = text
+            .split("\n[")
+            .find(|entry| entry.contains("unrecoverable"));
+        assert!(
+            killed.is_none(),
+            "a task has failed: {}",
+            killed.unwrap_or_default()
+        );
+        assert!(
+            connect.0.try_wait().unwrap().is_none(),
+            "Connect has ended: {text}"
+        );
         std::thread::sleep(Duration::from_millis(500)); // two consecutive reads must find the same records
         let found = records::read(brokers, run, &[]);
         let ids: HashSet<String> = found.iter().map(Record::id).collect();
@@ -301,7 +432,10 @@ fn publish(mut command: Command, folder: &Path, brokers: &str, run: &str, last: 
         }
         count = found.len();
         if Instant::now() > deadline {
-            fail_timed_out(&format!("Debezium has not published {missing:?}, see {}", log.display()));
+            fail_timed_out(&format!(
+                "Debezium has not published {missing:?}, see {}",
+                log.display()
+            ));
         }
     }
 }
@@ -337,7 +471,12 @@ impl Compared {
                 match difference {
                     Difference::Alike(why) => *self.alike.entry(why.to_owned()).or_default() += 1,
                     Difference::Part(part) => match pair.named(part) {
-                        Some(setting) => *self.alike.entry(format!("{part} by {setting}")).or_default() += 1,
+                        Some(setting) => {
+                            *self
+                                .alike
+                                .entry(format!("{part} by {setting}"))
+                                .or_default() += 1
+                        }
                         None => {
                             let our = our.map_or("none".to_owned(), ToString::to_string);
                             let insert = &row.insert;
@@ -349,11 +488,19 @@ impl Compared {
                 }
             }
         }
-        differ.extend(theirs.other_order(&ours).map(|partition| format!("another order in {partition}")));
+        differ.extend(
+            theirs
+                .other_order(&ours)
+                .map(|partition| format!("another order in {partition}")),
+        );
         if !differ.is_empty() {
             let count = differ.len();
             let shown = differ.iter().take(SHOWN).cloned().collect::<Vec<_>>();
-            self.differences.push(format!("{count} differ:\n{}{}", shown.join("\n"), pair.describe()));
+            self.differences.push(format!(
+                "{count} differ:\n{}{}",
+                shown.join("\n"),
+                pair.describe()
+            ));
         }
     }
 

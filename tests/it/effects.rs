@@ -12,9 +12,9 @@ use postgres::{Client, NoTls};
 
 use crate::exactly_once::VISIBLE_LATER;
 use crate::servers_fail::wait_until_confirmed;
-use crate::support::test_env::{TestEnv, OUTBOX, Invariant};
 use crate::support::servers::{self, Kafka};
-use crate::support::{eventually, env_number};
+use crate::support::test_env::{Invariant, OUTBOX, TestEnv};
+use crate::support::{env_number, eventually};
 
 #[path = "../../examples/effect_once.rs"]
 mod effect_once;
@@ -33,7 +33,11 @@ const WITH_OFFSET: &str = "offset_with_effect";
 /// process so that a test can kill it.
 pub fn consume_if_asked() {
     if let Ok(example) = std::env::var(IS_CONSUMER) {
-        let output = if example == ONCE { effect_once::main() } else { offset_with_effect::main() };
+        let output = if example == ONCE {
+            effect_once::main()
+        } else {
+            offset_with_effect::main()
+        };
         eprintln!("the consumer ended: {output:?}");
         std::process::exit(1);
     }
@@ -60,11 +64,23 @@ impl Consumer {
         let topic = env.topic.name.clone();
         let process = Self::spawn(example, &url, &brokers, &topic, &log);
         let client = Client::connect(&url, NoTls).unwrap();
-        Consumer { example, url, client, brokers, topic, log, process }
+        Consumer {
+            example,
+            url,
+            client,
+            brokers,
+            topic,
+            log,
+            process,
+        }
     }
 
     fn spawn(example: &str, url: &str, brokers: &str, topic: &str, log: &Path) -> Child {
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(log).unwrap();
+        let log = std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(log)
+            .unwrap();
         Command::new(std::env::current_exe().unwrap())
             .env_clear()
             .envs([
@@ -87,7 +103,13 @@ impl Consumer {
     }
 
     fn start_again(&mut self) {
-        self.process = Self::spawn(self.example, &self.url, &self.brokers, &self.topic, &self.log);
+        self.process = Self::spawn(
+            self.example,
+            &self.url,
+            &self.brokers,
+            &self.topic,
+            &self.log,
+        );
     }
 
     fn log(&self) -> String {
@@ -101,7 +123,9 @@ impl Consumer {
         if self.process.try_wait().unwrap().is_some() {
             self.start_again();
         }
-        let there = self.client.query_one("SELECT to_regclass('order_total') IS NOT NULL", &[]);
+        let there = self
+            .client
+            .query_one("SELECT to_regclass('order_total') IS NOT NULL", &[]);
         if !there.unwrap().get::<_, bool>(0) {
             return Vec::new();
         }
@@ -110,9 +134,12 @@ impl Consumer {
 
     /// Waits until the consumer applies further effects.
     fn wait_for_progress(&mut self) {
-        let amount = |totals: Vec<(i64, i64, i64)>| totals.iter().map(|(_, _, amount)| amount).sum::<i64>();
+        let amount =
+            |totals: Vec<(i64, i64, i64)>| totals.iter().map(|(_, _, amount)| amount).sum::<i64>();
         let before = amount(self.totals());
-        eventually("effects are applied", || (amount(self.totals()) > before).then_some(()));
+        eventually("effects are applied", || {
+            (amount(self.totals()) > before).then_some(())
+        });
     }
 }
 
@@ -124,8 +151,15 @@ impl Drop for Consumer {
 }
 
 fn totals(client: &mut Client, table: &str) -> Vec<(i64, i64, i64)> {
-    let sql = format!("SELECT order_id, revision, amount FROM {table} WHERE revision > 0 ORDER BY order_id");
-    client.query(&sql, &[]).unwrap().iter().map(|row| (row.get(0), row.get(1), row.get(2))).collect()
+    let sql = format!(
+        "SELECT order_id, revision, amount FROM {table} WHERE revision > 0 ORDER BY order_id"
+    );
+    client
+        .query(&sql, &[])
+        .unwrap()
+        .iter()
+        .map(|row| (row.get(0), row.get(1), row.get(2)))
+        .collect()
 }
 
 /// Writers that update orders and insert an outbox event for each update. The row lock is held
@@ -153,7 +187,9 @@ impl Orders {
             std::thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let mut transaction = client.transaction().unwrap();
-                    transaction.execute(Self::GROW, &[&random.i64(1..=20), &random.i64(1..100)]).unwrap();
+                    transaction
+                        .execute(Self::GROW, &[&random.i64(1..=20), &random.i64(1..100)])
+                        .unwrap();
                     if random.u8(0..8) == 0 {
                         transaction.rollback().unwrap();
                     } else {
@@ -169,7 +205,9 @@ impl Orders {
 
     fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.writers.into_iter().for_each(|writer| writer.join().unwrap());
+        self.writers
+            .into_iter()
+            .for_each(|writer| writer.join().unwrap());
     }
 }
 
@@ -191,7 +229,12 @@ fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let tables = format!("{}; {OUTBOX}", Orders::TABLE);
-    let mut env = TestEnv::with(servers::shared_postgres(), Arc::new(Kafka::start(&[])), &tables, &[]);
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        Arc::new(Kafka::start(&[])),
+        &tables,
+        &[],
+    );
     env.settings.kafka = format!("delivery = '{delivery}'");
     env.write_config();
     if delivery == "exactly_once" {
@@ -227,9 +270,14 @@ fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
     }
     orders.stop();
     let expected = totals(&mut env.client, "sales_order");
-    eventually("every effect is applied once", || (consumer.totals() == expected).then_some(()));
+    eventually("every effect is applied once", || {
+        (consumer.totals() == expected).then_some(())
+    });
     let repeats = wait_until_confirmed(&mut env);
-    eprintln!("kills={kills} events={} repeats={repeats}", env.committed().events.len());
+    eprintln!(
+        "kills={kills} events={} repeats={repeats}",
+        env.committed().events.len()
+    );
     // The totals must also match after the last duplicate has been consumed.
     assert_eq!(consumer.totals(), expected);
     assert!(!consumer.log().contains("came after"), "{}", consumer.log());
@@ -247,9 +295,20 @@ fn the_consumer_logs_a_missing_or_late_revision() {
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, {revision}, 'OrderPaid', '{{\"amount\": 1}}')"
         ));
     }
-    eventually("all are applied", || (consumer.totals() == [(7, 5, 4)]).then_some(()));
+    eventually("all are applied", || {
+        (consumer.totals() == [(7, 5, 4)]).then_some(())
+    });
     let log = consumer.log();
-    let warnings: Vec<&str> = log.lines().filter(|line| line.contains("came after")).collect();
-    assert_eq!(warnings, ["order 7: revision 5 came after 2", "order 7: revision 4 came after 5"]);
+    let warnings: Vec<&str> = log
+        .lines()
+        .filter(|line| line.contains("came after"))
+        .collect();
+    assert_eq!(
+        warnings,
+        [
+            "order 7: revision 5 came after 2",
+            "order 7: revision 4 came after 5"
+        ]
+    );
     worker.stop();
 }

@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use crate::quarantine::configure_on_poison;
-use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 const TABLE: &str =
     "CREATE TABLE outbox_event (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id text NOT NULL,
@@ -24,7 +24,10 @@ fn env_with_encoding(encoding: &str) -> TestEnv {
     env.client = env.connect();
     env.sql(TABLE);
     env.write_config();
-    env.exempt(EVENTS, "the observer slot cannot decode the invalid text either");
+    env.exempt(
+        EVENTS,
+        "the observer slot cannot decode the invalid text either",
+    );
     let output = env.run(&["init", "--wait", "100"]);
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     env
@@ -59,15 +62,29 @@ fn an_event_that_cannot_be_converted_to_utf8_halts_the_worker_and_can_be_skipped
         let refused = insert(&mut env, 2, odd, "");
         ids.push(insert(&mut env, 3, good, ""));
         let said = worker.wait_for_refusal("poison");
-        for part in [&*refused, "\"payload\"", "UTF-8", &format!("outbox-tailer skip {refused}")] {
+        for part in [
+            &*refused,
+            "\"payload\"",
+            "UTF-8",
+            &format!("outbox-tailer skip {refused}"),
+        ] {
             assert!(said.contains(part), "{encoding}: {said}");
         }
         env.wait_refusal_recorded();
         let skipped = env.run(&["skip", &refused]);
         assert_eq!(skipped.code, Some(0), "{encoding}: {}", skipped.stderr);
         let messages = env.topic.wait_for_count(2);
-        let came: Vec<_> = messages.iter().map(|message| (message.id(), message.value())).collect();
-        assert_eq!(came, ids.into_iter().map(|id| (id, text.to_owned())).collect::<Vec<_>>(), "{encoding}");
+        let came: Vec<_> = messages
+            .iter()
+            .map(|message| (message.id(), message.value()))
+            .collect();
+        assert_eq!(
+            came,
+            ids.into_iter()
+                .map(|id| (id, text.to_owned()))
+                .collect::<Vec<_>>(),
+            "{encoding}"
+        );
         worker.stop();
     }
 }
@@ -80,7 +97,10 @@ fn unconvertible_bytes_in_an_unpublished_column_are_harmless() {
         insert(&mut env, 1, good, odd);
         insert(&mut env, 2, good, good);
         let messages = env.topic.wait_for_count(2);
-        assert!(messages.iter().all(|message| message.value() == text), "{encoding}: {messages:?}");
+        assert!(
+            messages.iter().all(|message| message.value() == text),
+            "{encoding}: {messages:?}"
+        );
         worker.stop();
     }
 }
@@ -90,19 +110,33 @@ fn unconvertible_bytes_in_an_unpublished_column_are_harmless() {
 fn peek_and_recover_name_the_event_that_cannot_be_converted_to_utf8() {
     for (encoding, good, text, odd) in ENCODINGS {
         let mut env = env_with_encoding(encoding);
-        env.exempt(POSITIONS, "recover creates a slot, and then writes the position");
+        env.exempt(
+            POSITIONS,
+            "recover creates a slot, and then writes the position",
+        );
         insert(&mut env, 1, good, odd);
         let refused = insert(&mut env, 2, odd, "");
         insert(&mut env, 3, good, "");
         let peeked = env.run(&["peek"]);
-        assert!(peeked.stdout.contains(text) && peeked.line().contains(&refused), "{encoding}: {peeked:?}");
+        assert!(
+            peeked.stdout.contains(text) && peeked.line().contains(&refused),
+            "{encoding}: {peeked:?}"
+        );
         let drop = format!("SELECT pg_drop_replication_slot('{}')", env.slot);
         env.sql(&drop);
         let named = env.run(&["recover", "--wait", "100"]);
         let hint = format!("add --skip {refused}");
-        assert!(named.code == Some(3) && named.line().contains(&hint), "{encoding}: {named:?}");
+        assert!(
+            named.code == Some(3) && named.line().contains(&hint),
+            "{encoding}: {named:?}"
+        );
         env.run_ok(&["recover", "--wait", "100", "--skip", &refused]);
-        let values: Vec<_> = env.topic.wait_for_count(2).iter().map(|message| message.value()).collect();
+        let values: Vec<_> = env
+            .topic
+            .wait_for_count(2)
+            .iter()
+            .map(|message| message.value())
+            .collect();
         assert_eq!(values, [text, text], "{encoding}");
         let mut worker = env.start_streaming();
         env.run_ok(&["backfill", "--wait", "100"]);
@@ -122,16 +156,27 @@ fn env_with_on_poison(encoding: &str, on_poison: &str) -> TestEnv {
 
 /// Inserts an event whose id, key, type and payload are given as hexadecimal bytes.
 fn insert_bytes(env: &mut TestEnv, values: [&str; 4]) {
-    let values = values.map(|hex| format!("convert_from('\\x{hex}', getdatabaseencoding())")).join(", ");
-    env.sql(&format!("INSERT INTO outbox_event (event_id, order_id, event_type, payload) VALUES ({values})"));
+    let values = values
+        .map(|hex| format!("convert_from('\\x{hex}', getdatabaseencoding())"))
+        .join(", ");
+    env.sql(&format!(
+        "INSERT INTO outbox_event (event_id, order_id, event_type, payload) VALUES ({values})"
+    ));
 }
 
 /// Returns the id and the key of each parked event, once there are `count` of them.
 fn parked(env: &mut TestEnv, count: i64) -> Vec<String> {
     let stored = "SELECT count(*) FROM outbox_tailer.set_aside WHERE way = 'parked'";
-    eventually("the events are parked", || (env.value::<i64>(stored) == count).then_some(()));
-    let name =
-        |event: Value| format!("{} {}", event["event_id"].as_str().unwrap(), event["key"].as_str().unwrap());
+    eventually("the events are parked", || {
+        (env.value::<i64>(stored) == count).then_some(())
+    });
+    let name = |event: Value| {
+        format!(
+            "{} {}",
+            event["event_id"].as_str().unwrap(),
+            event["key"].as_str().unwrap()
+        )
+    };
     env.run_ok(&["parked", "--json"])
         .stdout
         .lines()
@@ -146,7 +191,11 @@ fn parked_events_that_are_not_utf8_are_listed_stay_parked_and_can_be_given_up() 
         let mut worker = env.start_streaming();
         insert_bytes(&mut env, ["31", "61", "45", "6381"]);
         assert_eq!(parked(&mut env, 1), ["1 a"]);
-        assert_eq!(env.run(&["parked", "--retry", "--wait", "100"]).code, Some(3), "{encoding}");
+        assert_eq!(
+            env.run(&["parked", "--retry", "--wait", "100"]).code,
+            Some(3),
+            "{encoding}"
+        );
         insert_bytes(&mut env, ["32", "6281", "45", "78"]);
         insert_bytes(&mut env, ["33", "63", "4581", "78"]);
         insert_bytes(&mut env, ["3481", "64", "45", "78"]);
@@ -172,12 +221,28 @@ fn a_dead_letter_has_exactly_the_bytes_of_its_row() {
     let mut worker = env.start_streaming();
     // The key's own first byte equals the internal marker.
     insert_bytes(&mut env, ["3181", "ff6181", "4581", "7881"]);
-    let letter = Topic::at(&env.brokers, &format!("{}.dead", env.topic.name), 1).wait_for_count(1).remove(0);
-    let header =
-        |name: &str| letter.headers.iter().find(|(key, _)| key == name).unwrap().1.as_deref().unwrap();
+    let letter = Topic::at(&env.brokers, &format!("{}.dead", env.topic.name), 1)
+        .wait_for_count(1)
+        .remove(0);
+    let header = |name: &str| {
+        letter
+            .headers
+            .iter()
+            .find(|(key, _)| key == name)
+            .unwrap()
+            .1
+            .as_deref()
+            .unwrap()
+    };
     let key = &b"\xffa\x81"[..];
-    assert_eq!((letter.key.as_deref(), letter.value.as_deref()), (Some(key), Some(&b"x\x81"[..])));
-    assert_eq!([header("id"), header("dead_letter_key"), header("eventType")], [b"1\x81", key, b"E\x81"]);
+    assert_eq!(
+        (letter.key.as_deref(), letter.value.as_deref()),
+        (Some(key), Some(&b"x\x81"[..]))
+    );
+    assert_eq!(
+        [header("id"), header("dead_letter_key"), header("eventType")],
+        [b"1\x81", key, b"E\x81"]
+    );
     worker.stop();
 }
 
@@ -201,7 +266,10 @@ fn an_event_whose_key_is_not_utf8_can_be_skipped() {
 fn recover_gets_past_keys_and_ids_that_are_not_utf8() {
     for encoding in ["SQL_ASCII", "WIN1252"] {
         let mut env = env_with_on_poison(encoding, "park_key");
-        env.exempt(POSITIONS, "recover creates a slot, and then writes the position");
+        env.exempt(
+            POSITIONS,
+            "recover creates a slot, and then writes the position",
+        );
         let mut worker = env.start_streaming();
         insert_bytes(&mut env, ["3181", "6181", "45", "78"]);
         assert_eq!(parked(&mut env, 1), [r"1\x81 a\x81"]);
@@ -217,7 +285,18 @@ fn recover_gets_past_keys_and_ids_that_are_not_utf8() {
         insert_bytes(&mut env, ["35", "65", "45", "7881"]);
         insert_bytes(&mut env, ["36", "65", "45", "78"]);
         env.run_ok(&["recover", "--wait", "100", "--skip", r"2\x81"]);
-        assert_eq!(parked(&mut env, 4), [r"1\x81 a\x81", r"4\x81 d", "5 e", "6 e"], "{encoding}");
-        assert_eq!(env.topic.read().iter().map(|message| message.id()).collect::<Vec<_>>(), ["3"]);
+        assert_eq!(
+            parked(&mut env, 4),
+            [r"1\x81 a\x81", r"4\x81 d", "5 e", "6 e"],
+            "{encoding}"
+        );
+        assert_eq!(
+            env.topic
+                .read()
+                .iter()
+                .map(|message| message.id())
+                .collect::<Vec<_>>(),
+            ["3"]
+        );
     }
 }

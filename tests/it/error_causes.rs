@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::check::{findings, names};
 use crate::quarantine::configure_on_poison;
-use crate::support::test_env::{TestEnv, EVENTS, unique};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy, POLICY_VIOLATION};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, free_port};
+use crate::support::test_env::{EVENTS, TestEnv, unique};
 use crate::support::worker::Worker;
 
 /// Gives the worker an HTTP port, so that `status` can reach it.
@@ -23,7 +23,9 @@ fn observed(mut env: TestEnv) -> TestEnv {
 fn skip_blocked(env: &mut TestEnv, id: &str) -> String {
     let first = eventually("status names the event", || {
         let first = env.run(&["status"]).stdout.lines().next()?.to_owned();
-        first.contains(&format!("oldest blocked event is {id} ")).then_some(first)
+        first
+            .contains(&format!("oldest blocked event is {id} "))
+            .then_some(first)
     });
     assert!(
         first.starts_with("UNREACHABLE") && first.contains(&format!("outbox-tailer skip {id}")),
@@ -32,7 +34,10 @@ fn skip_blocked(env: &mut TestEnv, id: &str) -> String {
     eventually("skip knows the event", || {
         let other = env.run(&["skip", "another"]);
         assert_eq!(other.code, Some(2), "{other:#?}");
-        other.stderr.contains(&format!("is blocked by event {id}")).then_some(())
+        other
+            .stderr
+            .contains(&format!("is blocked by event {id}"))
+            .then_some(())
     });
     env.skipped_ids.insert(id.to_owned());
     env.log_in_as("postgres");
@@ -104,7 +109,10 @@ fn throttling_parks_no_event_in_kafka_transactions() {
 /// One broker serves both cases, because starting it takes longer than they do.
 #[apply(test)]
 fn a_broker_that_closes_the_connection_or_has_no_transaction_topic_is_named() {
-    let limits = ["socket.request.max.bytes=200000", "transaction.state.log.replication.factor=3"];
+    let limits = [
+        "socket.request.max.bytes=200000",
+        "transaction.state.log.replication.factor=3",
+    ];
     let kafka = Arc::new(Kafka::start(&limits));
     std::thread::scope(|scope| {
         scope.spawn(|| no_transaction_topic(Arc::clone(&kafka)));
@@ -115,8 +123,15 @@ fn a_broker_that_closes_the_connection_or_has_no_transaction_topic_is_named() {
         let mut worker = env.start_and_deliver(3);
         let id = insert_sized(&mut env, 300_000);
         let first = skip_blocked(&mut env, &id);
-        assert!(first.contains("(3000") && first.contains("socket.request.max.bytes"), "{first}");
-        assert!(worker.logged("security.protocol").is_empty(), "{:#?}", worker.log());
+        assert!(
+            first.contains("(3000") && first.contains("socket.request.max.bytes"),
+            "{first}"
+        );
+        assert!(
+            worker.logged("security.protocol").is_empty(),
+            "{:#?}",
+            worker.log()
+        );
         env.insert(1, 3);
         env.wait_delivered_except_skipped();
         assert_eq!(set_aside_count(&mut env), 0);
@@ -132,10 +147,16 @@ fn no_transaction_topic(kafka: Arc<Kafka>) {
     let mut worker = env.start();
     let found = findings(&env, &[]);
     let names = names(&found);
-    assert!(names.contains("transactions_silent") && !names.contains("postgres_unreachable"), "{found:#?}");
+    assert!(
+        names.contains("transactions_silent") && !names.contains("postgres_unreachable"),
+        "{found:#?}"
+    );
     worker.wait_for_log("__transaction_state");
     let status = env.run(&["status"]);
-    assert!(status.code == Some(4) && status.stdout.contains("__transaction_state"), "{status:#?}");
+    assert!(
+        status.code == Some(4) && status.stdout.contains("__transaction_state"),
+        "{status:#?}"
+    );
     worker.kill();
 }
 
@@ -145,8 +166,9 @@ fn routed(kafka: &str, outbox: &str) -> (TestEnv, String) {
     let prefix = unique();
     env.exempt(EVENTS, "they are in topics of their own");
     kafka.clone_into(&mut env.settings.kafka);
-    env.settings.outbox =
-        format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{prefix}.{{event_type}}'\n{outbox}\n");
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{prefix}.{{event_type}}'\n{outbox}\n"
+    );
     env.write_config();
     env.init();
     (env, prefix)
@@ -161,18 +183,25 @@ fn insert_typed(env: &mut TestEnv, key: i64, event_type: &str) -> String {
 
 #[apply(test)]
 fn an_event_whose_topic_collides_is_parked_and_stays_parked_until_the_topic_can_exist() {
-    let (mut env, prefix) =
-        routed("new_topics = { partitions = 1 }\ntopics_max = 2", "on_poison = 'park_key'");
+    let (mut env, prefix) = routed(
+        "new_topics = { partitions = 1 }\ntopics_max = 2",
+        "on_poison = 'park_key'",
+    );
     let [dotted, underscored] =
         ["a.b", "a_b"].map(|name| Topic::at(&env.topic.brokers, &format!("{prefix}.{name}"), 1));
     let mut worker = env.start_streaming();
     for (key, event_type) in [(1, "a.b"), (2, "a_b"), (3, "a_b"), (1, "a.b")] {
         insert_typed(&mut env, key, event_type);
     }
-    eventually("both are parked", || (set_aside_count(&mut env) == 2).then_some(()));
+    eventually("both are parked", || {
+        (set_aside_count(&mut env) == 2).then_some(())
+    });
     assert_eq!(dotted.wait_for_count(2).len(), 2);
     let parked = env.run_ok(&["parked"]).stdout;
-    assert!(parked.contains(&format!("collides with topic {}", dotted.name)), "{parked}");
+    assert!(
+        parked.contains(&format!("collides with topic {}", dotted.name)),
+        "{parked}"
+    );
     env.run(&["parked", "--retry"]);
     worker.wait_for_log("still parked: its topic");
     insert_typed(&mut env, 1, "a.b");
@@ -180,7 +209,9 @@ fn an_event_whose_topic_collides_is_parked_and_stays_parked_until_the_topic_can_
     dotted.delete();
     eventually("it is deleted", || (!dotted.exists()).then_some(()));
     env.run(&["parked", "--retry"]);
-    eventually("both are delivered", || (set_aside_count(&mut env) == 0).then_some(()));
+    eventually("both are delivered", || {
+        (set_aside_count(&mut env) == 0).then_some(())
+    });
     assert_eq!(underscored.wait_for_count(2).len(), 2);
     worker.stop();
     underscored.delete();
@@ -194,9 +225,17 @@ fn events_whose_topics_collide_or_are_missing_can_be_skipped() {
     let [colliding, missing, _] =
         ["a.b", "typo", "a_b"].map(|event_type| insert_typed(&mut env, 1, event_type));
     let message = worker.wait_for_refusal("poison");
-    assert!(message.contains(&format!("collides with topic {}", topic.name)), "{message}");
+    assert!(
+        message.contains(&format!("collides with topic {}", topic.name)),
+        "{message}"
+    );
     let found = findings(&env, &[]);
-    assert!(found.iter().any(|finding| finding["found"].to_string().contains("collides")), "{found:#?}");
+    assert!(
+        found
+            .iter()
+            .any(|finding| finding["found"].to_string().contains("collides")),
+        "{found:#?}"
+    );
     env.wait_refusal_recorded();
     env.run_ok(&["skip", &colliding]);
     assert!(skip_blocked(&mut env, &missing).contains("does not exist"));
@@ -209,7 +248,12 @@ fn events_whose_topics_collide_or_are_missing_can_be_skipped() {
 fn small_limit_is_respected(kafka: &str) {
     let (mut env, prefix) = routed(kafka, "");
     let limit = [("max.message.bytes", "20000")];
-    let topic = Topic::create(&env.topic.brokers, &format!("{prefix}.OrderPaid"), 2, &limit);
+    let topic = Topic::create(
+        &env.topic.brokers,
+        &format!("{prefix}.OrderPaid"),
+        2,
+        &limit,
+    );
     for batch in 1..=2 {
         env.insert_many(batch, 2000);
         let mut worker = env.start();
@@ -218,7 +262,10 @@ fn small_limit_is_respected(kafka: &str) {
             (topic.count() >= batch * 2000 || !failed(&worker).is_empty()).then_some(())
         });
         assert!(failed(&worker).is_empty(), "{:#?}", failed(&worker));
-        assert_eq!(topic.wait_for_count(batch as usize * 2000).len() as i64, batch * 2000);
+        assert_eq!(
+            topic.wait_for_count(batch as usize * 2000).len() as i64,
+            batch * 2000
+        );
         worker.stop();
         env.wait_slot_released();
     }
@@ -256,15 +303,24 @@ fn batches_shrink_until_a_topic_with_an_unknown_limit_takes_them() {
     let requests = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&requests);
     proxy.set_rule(move |request| {
-        let Some(batch) = request.batch_for(&topic) else { return Action::Forward };
+        let Some(batch) = request.batch_for(&topic) else {
+            return Action::Forward;
+        };
         counted.fetch_add(1, Ordering::Relaxed);
-        if batch.records > 50 { Action::Reject(MESSAGE_TOO_LARGE) } else { Action::Forward }
+        if batch.records > 50 {
+            Action::Reject(MESSAGE_TOO_LARGE)
+        } else {
+            Action::Forward
+        }
     });
     proxy.set_round_trip(std::time::Duration::from_millis(20)); // lets batches grow
     env.insert_many(1, 2000);
     let mut worker = env.start();
     worker.wait_for_log("reducing the batch size");
     env.wait_delivered();
-    assert!(requests.load(Ordering::Relaxed) < 1000, "the events were sent one by one");
+    assert!(
+        requests.load(Ordering::Relaxed) < 1000,
+        "the events were sent one by one"
+    );
     worker.stop();
 }

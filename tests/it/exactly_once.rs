@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::quarantine::configure_on_poison;
-use crate::support::test_env::{TestEnv, EVENTS, Load, POSITIONS, Invariant};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, Invariant, Load, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
 
 /// The reason to exempt `Rule::PositionBehindTopic`: Kafka confirms a commit before its records
@@ -54,11 +54,13 @@ fn a_kill_before_the_position_is_written_causes_no_duplicates() {
     let mut worker = env.start_and_deliver(10);
     let mut other = env.connect();
     let mut lock = other.transaction().unwrap();
-    lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE").unwrap();
+    lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE")
+        .unwrap();
     env.insert(1, 50);
     env.wait_delivered();
     worker.kill();
-    let waiting = "FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()";
+    let waiting =
+        "FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()";
     env.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"));
     eventually("the blocked position write is terminated", || {
         (env.value::<i64>(&format!("SELECT count(*) {waiting}")) == 0).then_some(())
@@ -78,7 +80,9 @@ fn kills_under_load_cause_no_duplicates() {
     for kill in 0..6_u64 {
         let mut worker = env.start_streaming();
         let before = env.topic.read().len();
-        eventually("events flow", || (env.topic.read().len() > before).then_some(()));
+        eventually("events flow", || {
+            (env.topic.read().len() > before).then_some(())
+        });
         std::thread::sleep(Duration::from_millis(kill * 37)); // varies the time of the kill
         worker.kill();
     }
@@ -94,9 +98,14 @@ fn a_kill_during_a_large_transaction_causes_no_duplicates() {
     let mut env = with_small_transactions();
     let mut worker = env.start_streaming();
     env.insert_many(1, 30_000);
-    eventually("a part of it is committed in Kafka", || (env.topic.count() > 0).then_some(()));
+    eventually("a part of it is committed in Kafka", || {
+        (env.topic.count() > 0).then_some(())
+    });
     worker.kill();
-    assert!(env.topic.read().len() < 30_000, "all events were published in one Kafka transaction");
+    assert!(
+        env.topic.read().len() < 30_000,
+        "all events were published in one Kafka transaction"
+    );
     let mut next = env.start_streaming();
     assert_delivered_once(&mut env);
     next.stop();
@@ -109,7 +118,12 @@ fn a_kill_during_a_large_transaction_causes_no_duplicates() {
 fn a_table_added_during_a_large_transaction_does_not_shift_event_positions() {
     let mut env = with_small_transactions();
     env.sql("CREATE TABLE other_event (LIKE outbox_event INCLUDING ALL)");
-    let others = Topic::create(&env.kafka.brokers(), &format!("{}.others", env.topic.name), 1, &[]);
+    let others = Topic::create(
+        &env.kafka.brokers(),
+        &format!("{}.others", env.topic.name),
+        1,
+        &[],
+    );
     let insert_other = |order: u32| {
         format!(
             "INSERT INTO other_event (order_id, revision, event_type, payload)
@@ -123,11 +137,18 @@ fn a_table_added_during_a_large_transaction_does_not_shift_event_positions() {
         env.sql(&insert_other(batch));
     }
     env.sql("COMMIT");
-    eventually("a part of it is committed in Kafka", || (env.topic.count() > 0).then_some(()));
+    eventually("a part of it is committed in Kafka", || {
+        (env.topic.count() > 0).then_some(())
+    });
     worker.kill();
-    assert!(env.topic.read().len() < 30_000, "all events were published in one Kafka transaction");
-    let table = |name: &str, topic: &str| format!("[[outbox]]\ntable = '{name}'\ntopic = '{topic}'\n");
-    env.settings.outbox = table("other_event", &others.name) + &table("outbox_event", &env.topic.name);
+    assert!(
+        env.topic.read().len() < 30_000,
+        "all events were published in one Kafka transaction"
+    );
+    let table =
+        |name: &str, topic: &str| format!("[[outbox]]\ntable = '{name}'\ntopic = '{topic}'\n");
+    env.settings.outbox =
+        table("other_event", &others.name) + &table("outbox_event", &env.topic.name);
     env.write_config();
     env.run_ok(&["init", "--from-now"]);
     let mut next = env.start_streaming();
@@ -162,11 +183,19 @@ fn a_replaced_worker_publishes_nothing_more() {
 fn delivery_can_be_switched_back_and_forth_under_load() {
     let mut env = new_env();
     let load = Load::start(&env, 2, Duration::from_millis(2));
-    for delivery in ["exactly_once", "at_least_once", "exactly_once", "at_least_once", "exactly_once"] {
+    for delivery in [
+        "exactly_once",
+        "at_least_once",
+        "exactly_once",
+        "at_least_once",
+        "exactly_once",
+    ] {
         set_delivery(&mut env, delivery);
         let mut worker = env.start_streaming();
         let before = env.topic.read().len();
-        eventually("events flow", || (env.topic.read().len() > before + 20).then_some(()));
+        eventually("events flow", || {
+            (env.topic.read().len() > before + 20).then_some(())
+        });
         worker.stop();
         assert!(worker.logged("refused: ").is_empty());
     }
@@ -189,11 +218,21 @@ fn exactly_once_requires_a_kafka_witness() {
 fn snapshot(server: &Postgres) -> Postgres {
     let file = std::fs::read_to_string(server.data.join("postmaster.pid")).unwrap();
     let postmaster = file.lines().next().unwrap().to_owned();
-    let children = Command::new("pgrep").args(["-P", &postmaster]).output().unwrap();
+    let children = Command::new("pgrep")
+        .args(["-P", &postmaster])
+        .output()
+        .unwrap();
     let children = String::from_utf8(children.stdout).unwrap();
     let signal = |name: &str| {
         let processes = [&*postmaster].into_iter().chain(children.lines());
-        assert!(Command::new("kill").args(["-s", name]).args(processes).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args(["-s", name])
+                .args(processes)
+                .status()
+                .unwrap()
+                .success()
+        );
     };
     signal("STOP");
     let copy = Postgres::copy_of(server);
@@ -207,14 +246,18 @@ fn snapshot(server: &Postgres) -> Postgres {
 #[apply(test)]
 #[before_release]
 fn a_copy_that_lacks_the_last_event_halts_the_worker_and_no_event_is_skipped() {
-    let mut env = init_exactly_once(TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka()));
+    let mut env = init_exactly_once(TestEnv::on(
+        Arc::new(Postgres::start(&[])),
+        servers::shared_kafka(),
+    ));
     env.exempt(POSITIONS, "the copy's positions are older");
     env.exempt(EVENTS, "the copy lacks events");
     let mut worker = env.start_and_deliver(10);
     let copy = snapshot(&env.postgres);
     let mut other = env.connect();
     let mut lock = other.transaction().unwrap();
-    lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE").unwrap();
+    lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE")
+        .unwrap();
     env.insert(1, 5);
     env.wait_delivered();
     worker.kill();
@@ -226,13 +269,22 @@ fn a_copy_that_lacks_the_last_event_halts_the_worker_and_no_event_is_skipped() {
     env.insert(3, 200);
     let mut worker = env.start();
     let said = worker.wait_for_refusal("identity");
-    assert!(said.contains("last published event") || said.contains("the server's WAL ends"), "{said}");
+    assert!(
+        said.contains("last published event") || said.contains("the server's WAL ends"),
+        "{said}"
+    );
     assert_eq!(env.topic.read().len(), before);
     worker.kill();
     env.run_ok(&["recover", "--accept-identity", "--wait", "60"]);
     let mut worker = env.start_streaming();
     eventually("the copy's own events are there", || {
-        (env.topic.read().iter().filter(|message| message.key() == "3").count() == 200).then_some(())
+        (env.topic
+            .read()
+            .iter()
+            .filter(|message| message.key() == "3")
+            .count()
+            == 200)
+            .then_some(())
     });
     worker.stop();
 }
@@ -243,19 +295,27 @@ fn a_parked_event_survives_a_kill_and_is_delivered_once() {
     let mut env = crate::refusals::small_limit("");
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     configure_on_poison(&mut env, "park_key");
-    env.exempt(&[Invariant::PositionBehindTopic], "the position passes quarantined events");
+    env.exempt(
+        &[Invariant::PositionBehindTopic],
+        "the position passes quarantined events",
+    );
     env.init();
     env.log_in_as_tailer();
     let mut worker = env.start_and_deliver(2);
     crate::refusals::insert_large(&mut env);
     env.insert(2, 3);
     env.insert(1, 3);
-    eventually("the other key continues", || (env.topic.read().len() == 5).then_some(()));
+    eventually("the other key continues", || {
+        (env.topic.read().len() == 5).then_some(())
+    });
     worker.kill();
     let mut worker = env.start_streaming();
     env.topic.set("max.message.bytes", "1000000");
     eventually("it is delivered", || {
-        env.run(&["parked", "--retry"]).stdout.contains("no events are parked or dead-lettered").then_some(())
+        env.run(&["parked", "--retry"])
+            .stdout
+            .contains("no events are parked or dead-lettered")
+            .then_some(())
     });
     env.insert(2, 2);
     assert_delivered_once(&mut env);
@@ -273,7 +333,9 @@ fn an_open_transaction_ends_with_the_next_start() {
     let mut env = init_exactly_once(env);
     let mut worker: Worker = env.start_and_deliver(1);
     env.insert_many(1, 30_000);
-    eventually("a part is there", || (env.topic.read().len() > 1).then_some(()));
+    eventually("a part is there", || {
+        (env.topic.read().len() > 1).then_some(())
+    });
     worker.kill();
     let mut next = env.start_streaming();
     assert_delivered_once(&mut env);

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use crate::kills::postgres_through_a_proxy;
 use crate::servers_fail::wait_for_more_events;
-use crate::support::test_env::{TestEnv, EVENTS, Load, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
 
 /// Starts a primary and a streaming standby.
 fn primary_and_standby(settings: &[&str]) -> (TestEnv, Postgres) {
@@ -24,7 +24,10 @@ fn primary_and_standby(settings: &[&str]) -> (TestEnv, Postgres) {
 /// Stops the primary and promotes the standby, without waiting for it to catch up.
 fn promote(env: &mut TestEnv, standby: Postgres) {
     env.postgres.stop("immediate");
-    standby.connect("postgres").batch_execute("SELECT pg_promote()").unwrap();
+    standby
+        .connect("postgres")
+        .batch_execute("SELECT pg_promote()")
+        .unwrap();
     env.postgres = Arc::new(standby);
     env.client = env.connect();
 }
@@ -32,8 +35,20 @@ fn promote(env: &mut TestEnv, standby: Postgres) {
 /// Returns the stored events in commit order for each key, which is the order of their revisions.
 fn in_the_table(env: &mut TestEnv) -> Committed {
     let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
-    let event = |row: postgres::Row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 };
-    Committed { events: env.client.query(sql, &[]).unwrap().into_iter().map(event).collect() }
+    let event = |row: postgres::Row| Event {
+        key: row.get(0),
+        id: row.get(1),
+        end_lsn: 0,
+    };
+    Committed {
+        events: env
+            .client
+            .query(sql, &[])
+            .unwrap()
+            .into_iter()
+            .map(event)
+            .collect(),
+    }
 }
 
 /// With `synchronized_standby_slots`, the worker receives only WAL that the standby has, so a
@@ -41,7 +56,11 @@ fn in_the_table(env: &mut TestEnv) -> Committed {
 /// itself.
 #[apply(test)]
 fn a_promoted_standby_that_has_the_slot_loses_nothing_behind_the_same_address() {
-    let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
+    let settings = [
+        "hot_standby_feedback=on",
+        "primary_slot_name=standby",
+        "sync_replication_slots=on",
+    ];
     let (mut env, standby) = primary_and_standby(&settings);
     env.reload("SET synchronized_standby_slots = 'standby'");
     let proxy = postgres_through_a_proxy(&mut env);
@@ -56,8 +75,16 @@ fn a_promoted_standby_that_has_the_slot_loses_nothing_behind_the_same_address() 
     env.insert(1, 10);
     let committed = in_the_table(&mut env);
     let verdict = oracle::check(&committed, &env.topic.wait_for(committed.ids()));
-    eprintln!("events={} lost=0 inverted=0 repeats={}", committed.events.len(), verdict.duplicates);
-    assert!(worker.logged("no longer in the database").is_empty(), "{:#?}", worker.log());
+    eprintln!(
+        "events={} lost=0 inverted=0 repeats={}",
+        committed.events.len(),
+        verdict.duplicates
+    );
+    assert!(
+        worker.logged("no longer in the database").is_empty(),
+        "{:#?}",
+        worker.log()
+    );
     worker.stop();
 }
 
@@ -71,7 +98,12 @@ fn a_promoted_standby_without_the_slot_halts_the_worker() {
     let end: postgres::types::PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
     eventually("the standby has all WAL", || {
         let replayed = "SELECT pg_last_wal_replay_lsn() >= $1";
-        standby.connect("postgres").query_one(replayed, &[&end]).unwrap().get::<_, bool>(0).then_some(())
+        standby
+            .connect("postgres")
+            .query_one(replayed, &[&end])
+            .unwrap()
+            .get::<_, bool>(0)
+            .then_some(())
     });
     proxy.repoint(standby.port);
     promote(&mut env, standby);

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::prune::{calm, prune, stored, watermark_passed};
-use crate::support::test_env::{TestEnv, EVENTS, POSITIONS, Invariant};
+use crate::support::test_env::{EVENTS, Invariant, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput, Worker};
-use crate::support::{eventually, env_number};
+use crate::support::{env_number, eventually};
 
 /// Starts a worker, and waits until it has published five events of key 1 and passed a watermark.
 /// The test's own slot sees the events that the worker's slot misses.
@@ -22,13 +22,21 @@ fn delivered(env: &mut TestEnv) -> Worker {
 }
 
 fn of_key(env: &mut TestEnv, key: i64) -> BTreeSet<String> {
-    let rows =
-        env.client.query("SELECT event_id::text FROM outbox_event WHERE order_id = $1", &[&key]).unwrap();
+    let rows = env
+        .client
+        .query(
+            "SELECT event_id::text FROM outbox_event WHERE order_id = $1",
+            &[&key],
+        )
+        .unwrap();
     rows.iter().map(|row| row.get(0)).collect()
 }
 
 fn not_streamed(env: &mut TestEnv) -> BTreeSet<String> {
-    let rows = env.client.query("SELECT event_id FROM outbox_tailer.not_streamed", &[]).unwrap();
+    let rows = env
+        .client
+        .query("SELECT event_id FROM outbox_tailer.not_streamed", &[])
+        .unwrap();
     rows.iter().map(|row| row.get(0)).collect()
 }
 
@@ -46,9 +54,15 @@ fn assert_resumes_without(env: &mut TestEnv, worker: &mut Worker, left_out: &BTr
     crate::refusals::streams_on(worker);
     env.insert(9, 5);
     let mut committed = env.committed();
-    committed.events.retain(|event| !left_out.contains(&event.id));
+    committed
+        .events
+        .retain(|event| !left_out.contains(&event.id));
     let messages = env.topic.wait_for(committed.ids());
-    assert!(messages.iter().all(|message| !left_out.contains(&message.id())));
+    assert!(
+        messages
+            .iter()
+            .all(|message| !left_out.contains(&message.id()))
+    );
     env.skipped_ids.extend(left_out.iter().cloned());
     watermark_passed(env);
     prune(env, &[]);
@@ -57,7 +71,10 @@ fn assert_resumes_without(env: &mut TestEnv, worker: &mut Worker, left_out: &BTr
 }
 
 fn check_gap(env: &mut TestEnv, make_gap: &str) {
-    env.exempt(&[Invariant::SlotBehindPosition], "the slot is moved by hand");
+    env.exempt(
+        &[Invariant::SlotBehindPosition],
+        "the slot is moved by hand",
+    );
     let mut worker = delivered(env);
     worker.stop();
     env.wait_slot_released();
@@ -76,7 +93,10 @@ fn check_gap(env: &mut TestEnv, make_gap: &str) {
         "{}",
         dry.stdout
     );
-    assert_eq!((env.value::<String>(row), not_streamed(env).len()), (before, 0));
+    assert_eq!(
+        (env.value::<String>(row), not_streamed(env).len()),
+        (before, 0)
+    );
     let accepted = accept(env, &["--reason", "a test", "--json"]);
     let report: serde_json::Value = serde_json::from_str(&accepted.stdout).unwrap();
     assert_eq!(report["rows_not_streamed"], 4, "{report}");
@@ -87,13 +107,15 @@ fn check_gap(env: &mut TestEnv, make_gap: &str) {
 
 #[apply(test)]
 fn an_advanced_slot_records_exactly_the_skipped_events() {
-    check_gap(&mut calm(), "SELECT pg_replication_slot_advance('$S', pg_current_wal_lsn())");
+    check_gap(
+        &mut calm(),
+        "SELECT pg_replication_slot_advance('$S', pg_current_wal_lsn())",
+    );
 }
 
 #[apply(test)]
 fn a_recreated_slot_records_exactly_the_skipped_events() {
-    let again =
-        "SELECT pg_drop_replication_slot('$S'); SELECT pg_create_logical_replication_slot('$S', 'pgoutput')";
+    let again = "SELECT pg_drop_replication_slot('$S'); SELECT pg_create_logical_replication_slot('$S', 'pgoutput')";
     check_gap(&mut calm(), again);
 }
 
@@ -104,18 +126,24 @@ fn an_externally_advanced_position_is_moved_back_without_loss() {
         env.settings.witness = witness.to_owned();
         env.write_config();
         env.exempt(POSITIONS, "the position is raised by hand");
-        env.exempt(&[Invariant::PositionBehindTopic], "the position is raised by hand");
+        env.exempt(
+            &[Invariant::PositionBehindTopic],
+            "the position is raised by hand",
+        );
         let mut worker = delivered(&mut env);
         // The worker's next update of the position detects the change.
         env.sql("UPDATE outbox_tailer.position SET confirmed_lsn = pg_current_wal_insert_lsn()");
         env.insert(2, 4);
         worker.wait_for_refusal("gap");
         eventually("the refusal is in the row", || {
-            env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
+            env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
+                .then_some(())
         });
         let accepted = accept(&mut env, &[]);
         assert!(
-            accepted.stdout.contains("every event in the outbox is already published"),
+            accepted
+                .stdout
+                .contains("every event in the outbox is already published"),
             "{}",
             accepted.stdout
         );
@@ -131,14 +159,19 @@ fn events_written_during_a_publication_change_are_recorded() {
     env.wait_slot_released();
     let publication = env.publication.clone();
     env.insert(2, 3); // streamed
-    env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} SET (publish = 'update')"
+    ));
     env.insert(3, 4); // never streamed
     let early = env.run(&["accept-gap"]);
     assert_eq!(early.code, Some(2), "{early:#?}");
     assert!(
-        early.stderr.contains("does not publish inserts") && early.stderr.contains("fix that before")
+        early.stderr.contains("does not publish inserts")
+            && early.stderr.contains("fix that before")
     );
-    env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} SET (publish = 'insert')"
+    ));
     env.insert(4, 3); // streamed
     let mut worker = env.start();
     worker.wait_for_refusal("publication");
@@ -156,7 +189,9 @@ fn a_recreated_publication_records_all_undelivered_events() {
     let publication = env.publication.clone();
     env.sql(&format!("DROP PUBLICATION {publication}"));
     env.insert(2, 3);
-    env.sql(&format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert')"));
+    env.sql(&format!(
+        "CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert')"
+    ));
     worker.wait_for_refusal("publication");
     env.insert(3, 3);
     accept(&mut env, &[]);
@@ -171,12 +206,15 @@ fn accept_gap_waits_for_writers_that_started_before_the_repair() {
     worker.stop();
     env.wait_slot_released();
     let publication = env.publication.clone();
-    env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} SET (publish = 'update')"
+    ));
     let mut writer = env.connect();
-    let insert =
-        "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'OrderPaid', '{}')";
+    let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'OrderPaid', '{}')";
     writer.batch_execute(&format!("BEGIN; {insert}")).unwrap();
-    env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} SET (publish = 'insert')"
+    ));
     let early = env.run(&["accept-gap", "--wait", "2"]);
     assert_eq!(early.code, Some(4), "{early:#?}");
     writer.batch_execute("COMMIT").unwrap();
@@ -194,7 +232,9 @@ fn accept_gap_fails_without_a_gap() {
     let mut worker = delivered(&mut env);
     let early = env.run(&["accept-gap"]);
     assert_eq!(early.code, Some(2), "{early:#?}");
-    assert!(early.stderr.contains("is in use") && early.stderr.contains("there is no gap to accept"));
+    assert!(
+        early.stderr.contains("is in use") && early.stderr.contains("there is no gap to accept")
+    );
     worker.stop();
     env.wait_slot_released();
     env.insert(2, 3);
@@ -209,7 +249,10 @@ fn accept_gap_fails_without_a_gap() {
 #[apply(test)]
 fn a_killed_accept_gap_can_be_run_again() {
     let mut env = calm();
-    env.exempt(&[Invariant::SlotBehindPosition], "the slot is moved by hand");
+    env.exempt(
+        &[Invariant::SlotBehindPosition],
+        "the slot is moved by hand",
+    );
     let mut worker = delivered(&mut env);
     worker.stop();
     env.wait_slot_released();
@@ -218,7 +261,10 @@ fn a_killed_accept_gap_can_be_run_again() {
     let mut random = fastrand::Rng::with_seed(seed);
     for round in 0..8 {
         env.insert(2, 50);
-        let advance = format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", env.slot);
+        let advance = format!(
+            "SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())",
+            env.slot
+        );
         env.sql(&advance);
         env.insert(3, 50);
         let mut accepting = worker::spawn(&env.config, &["accept-gap"]);
@@ -229,11 +275,20 @@ fn a_killed_accept_gap_can_be_run_again() {
         let again = env.run(&["accept-gap"]);
         // The killed process might have finished.
         let done = again.code == Some(2) && again.stderr.contains("has no gap");
-        assert!(again.code == Some(0) || done, "seed {seed}, round {round}: {again:#?}");
+        assert!(
+            again.code == Some(0) || done,
+            "seed {seed}, round {round}: {again:#?}"
+        );
     }
     // Later gaps include the events of key 3 too, except those of the last round.
     let last = "SELECT event_id::text FROM outbox_event WHERE order_id = 3 ORDER BY revision DESC LIMIT 50";
-    let last: BTreeSet<String> = env.client.query(last, &[]).unwrap().iter().map(|row| row.get(0)).collect();
+    let last: BTreeSet<String> = env
+        .client
+        .query(last, &[])
+        .unwrap()
+        .iter()
+        .map(|row| row.get(0))
+        .collect();
     let missed = &(&of_key(&mut env, 2) | &of_key(&mut env, 3)) - &last;
     let mut worker = env.start_streaming();
     assert_resumes_without(&mut env, &mut worker, &missed);
@@ -243,7 +298,10 @@ fn a_killed_accept_gap_can_be_run_again() {
 fn drop_refuses_while_events_are_not_delivered() {
     let mut env = calm();
     env.exempt(EVENTS, "events are abandoned");
-    env.exempt(&[Invariant::SlotBehindPosition], "the slot is moved by hand");
+    env.exempt(
+        &[Invariant::SlotBehindPosition],
+        "the slot is moved by hand",
+    );
     let mut worker = delivered(&mut env);
     let slot = env.slot.clone();
     let early = env.run(&["drop"]);
@@ -255,17 +313,34 @@ fn drop_refuses_while_events_are_not_delivered() {
     let before = env.inventory();
     let kept = env.run(&["drop"]);
     assert_eq!(kept.code, Some(3), "{kept:#?}");
-    assert!(kept.stderr.contains(&format!("{slot} still holds 3 undelivered events")), "{}", kept.stderr);
-    env.assert_usage_error(&["drop", "--give-up-undelivered", "another"], &["does not match", &slot]);
+    assert!(
+        kept.stderr
+            .contains(&format!("{slot} still holds 3 undelivered events")),
+        "{}",
+        kept.stderr
+    );
+    env.assert_usage_error(
+        &["drop", "--give-up-undelivered", "another"],
+        &["does not match", &slot],
+    );
     // After the slot was advanced, delivery cannot be verified.
     let advance = format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())");
     let dry = env.run(&["drop", "--dry-run", "--give-up-undelivered", &slot]);
-    assert!(dry.stdout.contains(&format!("SELECT pg_drop_replication_slot('{slot}')")), "{}", dry.stdout);
+    assert!(
+        dry.stdout
+            .contains(&format!("SELECT pg_drop_replication_slot('{slot}')")),
+        "{}",
+        dry.stdout
+    );
     assert_eq!(env.inventory(), before);
     env.sql(&advance);
     let doubt = env.run(&["drop"]);
     assert_eq!(doubt.code, Some(3), "{doubt:#?}");
-    assert!(doubt.stderr.contains("could not verify"), "{}", doubt.stderr);
+    assert!(
+        doubt.stderr.contains("could not verify"),
+        "{}",
+        doubt.stderr
+    );
     let dropped = env.run(&["drop", "--give-up-undelivered", &slot, "--reason", "a test"]);
     assert_eq!(dropped.code, Some(0), "{dropped:#?}");
     let audit = "SELECT detail->>'reason' FROM outbox_tailer.audit WHERE action = 'drop'";
@@ -329,7 +404,11 @@ fn drop_keeps_a_publication_that_another_slot_uses() {
     assert_eq!(created.code, Some(0), "{created:#?}");
     let dropped = env.run(&["drop", "--slot", &other]);
     assert_eq!(dropped.code, Some(0), "{dropped:#?}");
-    assert!(dropped.stdout.contains("another replication slot uses it"), "{}", dropped.stdout);
+    assert!(
+        dropped.stdout.contains("another replication slot uses it"),
+        "{}",
+        dropped.stdout
+    );
     let mut worker = env.start_streaming();
     env.insert(2, 3);
     env.wait_delivered();

@@ -3,21 +3,31 @@
 
 use std::io::{BufRead, BufReader};
 
-use crate::check::{findings, apply_fixes, names};
+use crate::check::{apply_fixes, findings, names};
 use crate::prune::{EAGER, prune, watermark_passed};
-use crate::support::test_env::{TestEnv, EVENTS, OUTBOX, POSITIONS};
 use crate::support::eventually;
 use crate::support::servers;
+use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
 /// The names of all findings about privileges.
-const PRIVILEGE_FINDINGS: &[&str] =
-    &["privileges", "privileges_after_init", "ownership", "row_security", "role_replication"];
+const PRIVILEGE_FINDINGS: &[&str] = &[
+    "privileges",
+    "privileges_after_init",
+    "ownership",
+    "row_security",
+    "role_replication",
+];
 
 /// Returns a locked-down environment: the outbox is in its own schema, its owner is not a
 /// superuser, and TEMPORARY is revoked from PUBLIC.
 fn locked_down(columns: &str, topic: &[(&str, &str)]) -> TestEnv {
-    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), OUTBOX, topic);
+    let mut env = TestEnv::with(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+        OUTBOX,
+        topic,
+    );
     let name = env.database.clone();
     let topic = env.topic.name.clone();
     env.sql(&format!(
@@ -26,7 +36,8 @@ fn locked_down(columns: &str, topic: &[(&str, &str)]) -> TestEnv {
          ALTER TABLE outbox_event SET SCHEMA \"The Shop\"; SET search_path = \"The Shop\";
          REVOKE TEMPORARY ON DATABASE {name} FROM PUBLIC"
     ));
-    env.settings.outbox = format!("[[outbox]]\ntable = '\"The Shop\".outbox_event'\ntopic = '{topic}'\n");
+    env.settings.outbox =
+        format!("[[outbox]]\ntable = '\"The Shop\".outbox_event'\ntopic = '{topic}'\n");
     env.settings.worker = EAGER.to_owned();
     env.write_config();
     env
@@ -45,20 +56,27 @@ fn role_granted_for(env: &mut TestEnv, name: &str, command: &str) -> String {
     let role = role(env, name);
     let found = findings(env, &["--for", command]);
     let lacks = found.iter().find(|found| found["name"] == "privileges");
-    let fix = lacks.unwrap_or_else(|| panic!("{command}: {found:#?}"))["fix"].as_str().unwrap();
+    let fix = lacks.unwrap_or_else(|| panic!("{command}: {found:#?}"))["fix"]
+        .as_str()
+        .unwrap();
     assert_eq!(
         fix.starts_with("/* log in as the table's owner"),
         names(&found).contains("ownership"),
         "{fix}"
     );
     apply_fixes(&env.postgres.url(&env.database), &found, PRIVILEGE_FINDINGS);
-    assert!(!env.value::<bool>(&format!("SELECT rolsuper FROM pg_roles WHERE rolname = '{role}'")));
+    assert!(!env.value::<bool>(&format!(
+        "SELECT rolsuper FROM pg_roles WHERE rolname = '{role}'"
+    )));
     role
 }
 
 fn does(env: &TestEnv, arguments: &[&str], expected: &str) -> CommandOutput {
     let output = env.run_ok(arguments);
-    assert!(output.stdout.contains(expected), "{arguments:?} does not say {expected:?}: {output:#?}");
+    assert!(
+        output.stdout.contains(expected),
+        "{arguments:?} does not say {expected:?}: {output:#?}"
+    );
     output
 }
 
@@ -74,7 +92,11 @@ fn the_suggested_grants_suffice_to_set_up_publish_and_clean_up() {
     env.exempt(EVENTS, "an event from before the slot is published, too");
     env.insert(1, 1);
     let maker = role_granted_for(&mut env, "makes", "init");
-    does(&env, &["init", "--from-now", "--wait", "100"], "created replication slot");
+    does(
+        &env,
+        &["init", "--from-now", "--wait", "100"],
+        "created replication slot",
+    );
 
     role_granted_for(&mut env, "works", "run");
     let mut worker = env.start_streaming();
@@ -95,18 +117,23 @@ fn the_suggested_grants_suffice_to_set_up_publish_and_clean_up() {
     let id: String = env.value(large);
     worker.wait_for_refusal("poison");
     role_granted_for(&mut env, "skips", "skip");
-    eventually("the refusal is on record", || (env.run(&["skip", &id]).code == Some(0)).then_some(()));
+    eventually("the refusal is on record", || {
+        (env.run(&["skip", &id]).code == Some(0)).then_some(())
+    });
     worker.wait_for_session(2);
     worker.stop();
 
     // A worker that prunes needs additional privileges.
-    env.settings.outbox.insert_str(0, "[prune]\nretention = '1s'\n");
+    env.settings
+        .outbox
+        .insert_str(0, "[prune]\nretention = '1s'\n");
     env.insert(3, 50);
     role_granted_for(&mut env, "works_and_prunes", "run");
     let mut worker = env.start_streaming();
     watermark_passed(&mut env);
     eventually("it prunes", || {
-        (env.value::<i64>("SELECT count(*) FROM outbox_event WHERE order_id = 3") == 0).then_some(())
+        (env.value::<i64>("SELECT count(*) FROM outbox_event WHERE order_id = 3") == 0)
+            .then_some(())
     });
     worker.stop();
     env.log_in_as(&maker);
@@ -133,7 +160,10 @@ fn the_suggested_grants_suffice_to_resume_after_a_gap() {
     does(&env, &["recover"], "created replication slot");
 
     env.insert(1, 3);
-    let advance = format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", env.slot);
+    let advance = format!(
+        "SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())",
+        env.slot
+    );
     env.sql(&advance);
     role_granted_for(&mut env, "accepts", "cutover");
     does(&env, &["accept-gap"], "accepted");
@@ -149,10 +179,17 @@ fn the_suggested_grants_suffice_to_resume_after_a_gap() {
 fn the_suggested_grants_suffice_for_cutover_and_handback() {
     let mut env = locked_down("ADD published_at timestamptz,", &[]);
     env.exempt(POSITIONS, "the slot is recreated");
-    env.exempt(EVENTS, "the slot begins before the last events of the pollers");
+    env.exempt(
+        EVENTS,
+        "the slot begins before the last events of the pollers",
+    );
     env.insert(1, 20);
     role_granted_for(&mut env, "takes", "cutover");
-    does(&env, &["cutover", "--drain", "--wait", "100"], "delivered 20 events");
+    does(
+        &env,
+        &["cutover", "--drain", "--wait", "100"],
+        "delivered 20 events",
+    );
     env.insert(1, 5);
     drop_slot(&mut env);
     role_granted_for(&mut env, "recovers", "recover");
@@ -171,14 +208,20 @@ fn a_missing_privilege_on_the_ownership_column_is_reported() {
     env.exempt(EVENTS, "the pollers have not delivered them");
     env.insert(1, 5);
     let mut cutover = worker::spawn(&env.config, &["cutover"]);
-    let mut message = BufReader::new(cutover.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let mut message = BufReader::new(cutover.stdout.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
     assert!(message.any(|line| line.starts_with("5 events are still to be delivered")));
     cutover.kill().unwrap();
     cutover.wait().unwrap();
     role_granted_for(&mut env, "works", "run");
     let found = findings(&env, &["--for", "run"]);
     assert!(names(&found).contains("unseen_pollers"), "{found:#?}");
-    apply_fixes(&env.postgres.url(&env.database), &found, &["unseen_pollers"]);
+    apply_fixes(
+        &env.postgres.url(&env.database),
+        &found,
+        &["unseen_pollers"],
+    );
     let found = findings(&env, &["--for", "run"]);
     assert!(!names(&found).contains("unseen_pollers"), "{found:#?}");
 }
@@ -188,11 +231,16 @@ fn before_init_the_grants_for_afterwards_are_listed() {
     let mut env = locked_down("", &[]);
     role(&mut env, "works");
     let found = findings(&env, &["--for", "run"]);
-    let later = found.iter().find(|finding| finding["name"] == "privileges_after_init").unwrap().clone();
+    let later = found
+        .iter()
+        .find(|finding| finding["name"] == "privileges_after_init")
+        .unwrap()
+        .clone();
     let grants = later["fix"].as_str().unwrap();
-    for grant in
-        ["GRANT USAGE ON SCHEMA outbox_tailer TO", "GRANT SELECT, UPDATE ON outbox_tailer.position TO"]
-    {
+    for grant in [
+        "GRANT USAGE ON SCHEMA outbox_tailer TO",
+        "GRANT SELECT, UPDATE ON outbox_tailer.position TO",
+    ] {
         assert!(grants.contains(grant), "{grants}");
     }
     env.settings.url = env.postgres.url(&env.database);
@@ -213,14 +261,18 @@ fn role_attributes_and_ownership_have_their_own_fixes() {
     let found = findings(&env, &["--for", "init"]);
     let fix = |name: &str| {
         let finding = found.iter().find(|finding| finding["name"] == name);
-        finding.unwrap_or_else(|| panic!("{name}: {found:#?}"))["fix"].as_str().unwrap().to_owned()
+        finding.unwrap_or_else(|| panic!("{name}: {found:#?}"))["fix"]
+            .as_str()
+            .unwrap()
+            .to_owned()
     };
     assert!(fix("role_replication").starts_with(&format!("ALTER ROLE \"{role}\" REPLICATION;")));
     assert!(fix("row_security").starts_with(&format!("ALTER ROLE \"{role}\" BYPASSRLS;")));
     // The fix must not make the role a member of a superuser.
     let owner = fix("ownership");
     assert!(
-        owner.contains("log in as postgres, or") && owner.contains(&format!("OWNER TO \"{role}\";")),
+        owner.contains("log in as postgres, or")
+            && owner.contains(&format!("OWNER TO \"{role}\";")),
         "{owner}"
     );
 }

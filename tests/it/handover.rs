@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use crate::cutover::sessions_started;
 use crate::prune::{partitioned, watermark_passed};
+use crate::quarantine::configure_on_poison;
 use crate::recover::{PARTITIONED, delete_records, stored};
 use crate::refusals::insert_large;
-use crate::quarantine::configure_on_poison;
-use crate::support::test_env::{TestEnv, EVENTS, Load, OUTBOX, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle;
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, Load, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput, Worker};
 
 /// Starts a worker and streams under load. The server will be replaced, so the test cannot keep an
@@ -22,7 +22,10 @@ fn streaming(version: &str, tables: &str) -> (TestEnv, Worker) {
     // An auto-analyze after the seal would add a commit that the slot has not confirmed.
     let server = Postgres::start_version(version, &["autovacuum=off"]);
     let mut env = TestEnv::with(Arc::new(server), servers::shared_kafka(), tables, &[]);
-    env.exempt(EVENTS, "the test compares the topic with the table at the end");
+    env.exempt(
+        EVENTS,
+        "the test compares the topic with the table at the end",
+    );
     env.exempt(POSITIONS, "the two servers have unrelated LSNs");
     env.settings.worker = "idle_interval_ms = 100".to_owned();
     env.write_config();
@@ -41,8 +44,16 @@ fn hands_over(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
 
 fn seals(env: &TestEnv, worker: &mut Worker) {
     let sealed = hands_over(env, &["--seal"]);
-    assert!(sealed.stdout.contains("every event is published"), "{}", sealed.stdout);
-    assert!(worker.wait_for_refusal("sealed").contains("handover --accept"));
+    assert!(
+        sealed.stdout.contains("every event is published"),
+        "{}",
+        sealed.stdout
+    );
+    assert!(
+        worker
+            .wait_for_refusal("sealed")
+            .contains("handover --accept")
+    );
     env.postgres.stop("fast");
 }
 
@@ -53,15 +64,21 @@ fn accept_and_resume(env: &mut TestEnv, worker: &mut Worker, expected: &str) {
     let streams = sessions_started(worker) + 1;
     let load = Load::start_writers(env, 3..6, Duration::from_millis(2));
     let rows = "SELECT count(*) FROM outbox_event WHERE order_id >= 300";
-    eventually("events are written", || (env.value::<i64>(rows) > 100).then_some(()));
+    eventually("events are written", || {
+        (env.value::<i64>(rows) > 100).then_some(())
+    });
     let accepted = hands_over(env, &["--accept"]);
     assert!(accepted.stdout.contains(expected), "{}", accepted.stdout);
     worker.wait_for_session(streams);
     let rows = env.value::<i64>(rows);
-    eventually("events flow", || (env.topic.count() > before + rows + 100).then_some(()));
+    eventually("events flow", || {
+        (env.topic.count() > before + rows + 100).then_some(())
+    });
     load.stop();
     let mut committed = stored(env);
-    committed.events.retain(|event| !env.skipped_ids.contains(&event.id));
+    committed
+        .events
+        .retain(|event| !env.skipped_ids.contains(&event.id));
     let messages = env.topic.wait_for(committed.ids());
     let verdict = oracle::check(&committed, &messages);
     assert_eq!(verdict.duplicates, 0);
@@ -75,15 +92,19 @@ fn accept_and_resume(env: &mut TestEnv, worker: &mut Worker, expected: &str) {
 /// Starts a new server and restores a `pg_dump` of the database into it.
 pub fn restored(env: &TestEnv, options: &str) -> Postgres {
     let new = Postgres::start(&[]);
-    let script =
-        format!("\"$0/pg_dump\" {options} -d \"$1\" | \"$0/psql\" -X -q -v ON_ERROR_STOP=1 -d \"$2\"");
+    let script = format!(
+        "\"$0/pg_dump\" {options} -d \"$1\" | \"$0/psql\" -X -q -v ON_ERROR_STOP=1 -d \"$2\""
+    );
     let copied = Command::new("sh")
         .args(["-c", &script])
         .arg(Postgres::programs())
         .args([env.postgres.url(&env.database), new.url("postgres")])
         .output()
         .unwrap();
-    assert!(copied.status.success() && copied.stderr.is_empty(), "{copied:?}");
+    assert!(
+        copied.status.success() && copied.stderr.is_empty(),
+        "{copied:?}"
+    );
     new
 }
 
@@ -104,12 +125,22 @@ fn a_logical_replica_is_accepted_once_its_subscription_is_disabled() {
     hands_over(&env, &["--seal"]);
     worker.wait_for_refusal("sealed");
     worker.stop();
-    let sealed = "SELECT FROM outbox_tailer.audit WHERE action = 'seal' AND detail->>'held' IS NOT NULL";
-    eventually("the seal is copied", || (copy.query(sealed, &[]).unwrap().len() == 1).then_some(()));
+    let sealed =
+        "SELECT FROM outbox_tailer.audit WHERE action = 'seal' AND detail->>'held' IS NOT NULL";
+    eventually("the seal is copied", || {
+        (copy.query(sealed, &[]).unwrap().len() == 1).then_some(())
+    });
     env.move_to(Arc::new(new));
     let early = env.run(&["handover", "--accept"]);
-    assert!(early.code == Some(2) && early.line().contains("subscription copy is still"), "{early:#?}");
-    assert!(env.run(&["check", "--json"]).stdout.contains("\"subscription\""));
+    assert!(
+        early.code == Some(2) && early.line().contains("subscription copy is still"),
+        "{early:#?}"
+    );
+    assert!(
+        env.run(&["check", "--json"])
+            .stdout
+            .contains("\"subscription\"")
+    );
     env.sql("ALTER SUBSCRIPTION copy DISABLE"); // its server is gone
     let mut worker = env.start();
     worker.wait_for_refusal("sealed");
@@ -122,7 +153,11 @@ fn an_upgrade_that_keeps_the_slot_resumes_from_it() {
     seals(&env, &mut worker);
     let upgraded = Postgres::upgraded(&env.postgres, &["autovacuum=off"]);
     env.move_to(Arc::new(upgraded));
-    accept_and_resume(&mut env, &mut worker, "holds every event written since the seal");
+    accept_and_resume(
+        &mut env,
+        &mut worker,
+        "holds every event written since the seal",
+    );
 }
 
 #[apply(test)]
@@ -132,7 +167,11 @@ fn an_upgrade_from_17_keeps_the_slot_too() {
     seals(&env, &mut worker);
     let upgraded = Postgres::upgraded(&env.postgres, &["autovacuum=off"]);
     env.move_to(Arc::new(upgraded));
-    accept_and_resume(&mut env, &mut worker, "holds every event written since the seal");
+    accept_and_resume(
+        &mut env,
+        &mut worker,
+        "holds every event written since the seal",
+    );
 }
 
 #[apply(test)]
@@ -150,7 +189,11 @@ fn an_upgrade_from_15_resumes_with_a_new_slot() {
 fn a_restored_dump_of_15_resumes_with_a_new_slot() {
     let (mut env, mut worker) = streaming("15", OUTBOX);
     let sealed = hands_over(&env, &["--seal"]);
-    assert!(sealed.stdout.contains("sealed replication slot"), "{}", sealed.stdout);
+    assert!(
+        sealed.stdout.contains("sealed replication slot"),
+        "{}",
+        sealed.stdout
+    );
     worker.wait_for_refusal("sealed");
     let new = restored(&env, "--create");
     worker.stop();
@@ -160,8 +203,17 @@ fn a_restored_dump_of_15_resumes_with_a_new_slot() {
     // The topic no longer proves that these events were published. The seal does, as long as no row
     // is missing.
     delete_records(&env, 1);
-    let left: Vec<String> = env.topic.read().iter().map(|message| message.id()).collect();
-    env.skipped_ids = stored(&mut env).ids().filter(|id| !left.contains(id)).cloned().collect();
+    let left: Vec<String> = env
+        .topic
+        .read()
+        .iter()
+        .map(|message| message.id())
+        .collect();
+    env.skipped_ids = stored(&mut env)
+        .ids()
+        .filter(|id| !left.contains(id))
+        .cloned()
+        .collect();
     env.sql(
         "CREATE TABLE taken AS SELECT * FROM outbox_event LIMIT 1;
          DELETE FROM outbox_event WHERE event_id = (SELECT event_id FROM taken)",
@@ -169,7 +221,11 @@ fn a_restored_dump_of_15_resumes_with_a_new_slot() {
     env.assert_usage_error(&["handover", "--accept"], &["--repeat-unproven"]);
     env.sql("INSERT INTO outbox_event SELECT * FROM taken; DROP TABLE taken");
     let dry = hands_over(&env, &["--accept", "--dry-run"]);
-    assert!(dry.stdout.contains("would publish 0 events"), "{}", dry.stdout);
+    assert!(
+        dry.stdout.contains("would publish 0 events"),
+        "{}",
+        dry.stdout
+    );
     accept_and_resume(&mut env, &mut worker, "created replication slot ");
 }
 
@@ -181,15 +237,29 @@ fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     env.insert(900, 5);
     let late = env.run(&["handover", "--seal"]);
     assert_eq!(late.code, Some(2), "{late:#?}");
-    assert!(late.line().contains("5 events were written"), "{}", late.line());
+    assert!(
+        late.line().contains("5 events were written"),
+        "{}",
+        late.line()
+    );
     worker.wait_for_session(2);
     eventually("they are published", || {
-        (env.topic.read().iter().filter(|message| message.key() == "900").count() == 5).then_some(())
+        (env.topic
+            .read()
+            .iter()
+            .filter(|message| message.key() == "900")
+            .count()
+            == 5)
+            .then_some(())
     });
     hands_over(&env, &["--seal"]);
     env.insert(901, 5);
     let status = env.run(&["status"]);
-    assert!(status.stdout.contains("handover --accept"), "{}", status.stdout);
+    assert!(
+        status.stdout.contains("handover --accept"),
+        "{}",
+        status.stdout
+    );
     // Two concurrent runs do not interfere.
     let two = [(); 2].map(|()| worker::spawn(&env.config, &["handover", "--accept"]));
     let two = two.map(|accepting| accepting.wait_with_output().unwrap());
@@ -197,7 +267,10 @@ fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     let mut said = two.map(|ended| String::from_utf8(ended.stdout).unwrap());
     said.sort_unstable();
     assert!(said[0].starts_with("nothing to accept"), "{said:#?}");
-    assert!(said[1].contains("holds every event written since the seal"), "{said:#?}");
+    assert!(
+        said[1].contains("holds every event written since the seal"),
+        "{said:#?}"
+    );
     worker.wait_for_session(3);
 
     worker.signal("STOP");
@@ -205,7 +278,10 @@ fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     // An UPDATE gives a published row a new xmin.
     env.sql("UPDATE outbox_event SET payload = '[]' WHERE order_id = 900");
     let mistaken = env.run(&["recover"]);
-    assert!(mistaken.code == Some(3) && mistaken.line().contains("is being sealed"), "{mistaken:#?}");
+    assert!(
+        mistaken.code == Some(3) && mistaken.line().contains("is being sealed"),
+        "{mistaken:#?}"
+    );
     hands_over(&env, &["--accept"]);
     worker.wait_for_session(4);
     let committed = stored(&mut env);
@@ -222,8 +298,10 @@ fn an_incomplete_seal_is_refused_on_another_server() {
     kill_before_seal_completes(&mut env, |env| {
         // The position reaches exactly the LSN that the seal waits for, and one more event follows.
         let mut other = env.connect();
-        let delivered: String =
-            other.query_one("SELECT pg_current_wal_insert_lsn()::text", &[]).unwrap().get(0);
+        let delivered: String = other
+            .query_one("SELECT pg_current_wal_insert_lsn()::text", &[])
+            .unwrap()
+            .get(0);
         let last = format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (900, 1, 'OrderPaid', '{{}}');
              UPDATE outbox_tailer.position SET confirmed_lsn = '{delivered}'"
@@ -238,11 +316,17 @@ fn an_incomplete_seal_is_refused_on_another_server() {
         &["is incomplete", "`outbox-tailer handover --seal`"],
     );
     let recovered = env.run(&["recover", "--accept-identity"]);
-    assert!(recovered.stdout.contains("published 1 event "), "{recovered:#?}");
+    assert!(
+        recovered.stdout.contains("published 1 event "),
+        "{recovered:#?}"
+    );
     let mut worker = env.start_streaming();
 
     env.move_to(old);
-    env.assert_usage_error(&["handover", "--accept"], &["already handed over to the server with system identifier"]);
+    env.assert_usage_error(
+        &["handover", "--accept"],
+        &["already handed over to the server with system identifier"],
+    );
     env.move_to(new);
     env.insert(900, 5);
     let committed = stored(&mut env);
@@ -268,7 +352,10 @@ fn sealing_records_the_rows_that_were_never_streamed() {
     watermark_passed(&mut env);
     worker.wait_for_log("new partitions");
     hands_over(&env, &["--seal"]);
-    assert_eq!(env.value::<Vec<String>>("SELECT array_agg(event_id) FROM outbox_tailer.not_streamed"), [id]);
+    assert_eq!(
+        env.value::<Vec<String>>("SELECT array_agg(event_id) FROM outbox_tailer.not_streamed"),
+        [id]
+    );
     worker.stop();
 }
 
@@ -276,7 +363,9 @@ fn sealing_records_the_rows_that_were_never_streamed() {
 /// that the command waits for.
 fn kill_before_seal_completes(env: &mut TestEnv, deliver: impl FnOnce(&TestEnv)) {
     let mut sealing = worker::spawn(&env.config, &["handover", "--seal"]);
-    let mut notes = BufReader::new(sealing.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let mut notes = BufReader::new(sealing.stderr.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
     assert!(notes.any(|note| note.contains("waiting for the worker to publish")));
     env.sql("BEGIN; LOCK TABLE outbox_event IN ROW EXCLUSIVE MODE");
     deliver(env);
@@ -292,7 +381,10 @@ fn parked_events_survive(moved: impl FnOnce(&TestEnv) -> Postgres) {
     let server = Arc::new(Postgres::start(&["autovacuum=off"]));
     let limit = [("max.message.bytes", "100000")];
     let mut env = TestEnv::with(server, servers::shared_kafka(), OUTBOX, &limit);
-    env.exempt(EVENTS, "the test compares the topic with the table at the end");
+    env.exempt(
+        EVENTS,
+        "the test compares the topic with the table at the end",
+    );
     env.exempt(POSITIONS, "the two servers have unrelated LSNs");
     configure_on_poison(&mut env, "park_key");
     assert_eq!(env.run(&["init"]).code, Some(0));
@@ -304,7 +396,11 @@ fn parked_events_survive(moved: impl FnOnce(&TestEnv) -> Postgres) {
         (env.run(&["parked", "--json"]).stdout.lines().count() == 4).then_some(())
     });
     let sealed = hands_over(&env, &["--seal"]);
-    assert!(sealed.stdout.contains("every event is published"), "{}", sealed.stdout);
+    assert!(
+        sealed.stdout.contains("every event is published"),
+        "{}",
+        sealed.stdout
+    );
     worker.wait_for_refusal("sealed");
     worker.stop();
     let new = moved(&env);
@@ -312,11 +408,17 @@ fn parked_events_survive(moved: impl FnOnce(&TestEnv) -> Postgres) {
     hands_over(&env, &["--accept"]);
     let mut worker = env.start_streaming();
     let listed = env.run(&["parked", "--json"]).stdout;
-    assert!(listed.lines().count() == 4 && listed.contains(&id), "{listed}");
+    assert!(
+        listed.lines().count() == 4 && listed.contains(&id),
+        "{listed}"
+    );
     env.insert(2, 1); // parked behind the others
     env.topic.set("max.message.bytes", "1000000");
     eventually("they are delivered", || {
-        env.run(&["parked", "--retry"]).stdout.contains("no events are parked").then_some(())
+        env.run(&["parked", "--retry"])
+            .stdout
+            .contains("no events are parked")
+            .then_some(())
     });
     let committed = stored(&mut env);
     let messages = env.topic.wait_for(committed.ids());

@@ -2,12 +2,12 @@
 //! next message, so that the kill happens exactly at that point.
 
 use crate::servers_fail::{wait_until_confirmed, wait_until_sent};
-use crate::support::test_env::TestEnv;
 use crate::support::eventually;
+use crate::support::proxy::Direction::{ToClient, ToServer};
 use crate::support::proxy::Fault::{Cut, Hold};
 use crate::support::proxy::Proxy;
-use crate::support::proxy::Direction::{ToClient, ToServer};
 use crate::support::servers;
+use crate::support::test_env::TestEnv;
 use crate::support::worker::Worker;
 
 /// Bytes that identify the startup message of an SQL session and of a walsender session,
@@ -119,17 +119,23 @@ fn a_kill_before_the_position_is_written_duplicates_the_acknowledged_events() {
     let mut lock = other.transaction().unwrap();
     // This lock assigns no xid. Every new slot on the shared server would wait for a transaction
     // that has one.
-    lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE").unwrap();
+    lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE")
+        .unwrap();
     env.insert(1, 50);
     env.wait_delivered();
-    let waiting = "FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()";
+    let waiting =
+        "FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()";
     let waits = format!("SELECT count(*) {waiting}");
-    eventually("the write waits for the lock", || (env.value::<i64>(&waits) == 1).then_some(()));
+    eventually("the write waits for the lock", || {
+        (env.value::<i64>(&waits) == 1).then_some(())
+    });
     worker.kill();
     // The server would execute the statement of a dead client once the lock is free. On a busy machine `lock_timeout`
     // may have ended it already.
     env.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"));
-    eventually("the write is cancelled", || (env.value::<i64>(&waits) == 0).then_some(()));
+    eventually("the write is cancelled", || {
+        (env.value::<i64>(&waits) == 0).then_some(())
+    });
     lock.rollback().unwrap();
     let mut next = env.start_streaming();
     assert_eq!(wait_until_confirmed(&mut env), 50);
@@ -158,9 +164,14 @@ fn a_kill_before_the_position_write_is_answered_causes_no_duplicates() {
     proxy.inject_on(ToServer, &position_write(&env), Hold(ToClient));
     env.insert(1, 10);
     let end = last_end(&mut env);
-    eventually("the position is written", || (env.positions().1 >= end).then_some(()));
+    eventually("the position is written", || {
+        (env.positions().1 >= end).then_some(())
+    });
     proxy.wait_for_faults(1);
-    assert!(env.positions().0 < end, "the slot was confirmed before the worker saw the result of the write");
+    assert!(
+        env.positions().0 < end,
+        "the slot was confirmed before the worker saw the result of the write"
+    );
     kill_and_restart(&mut env, &proxy, &mut worker, 0);
 }
 
@@ -196,7 +207,9 @@ fn a_kill_between_the_position_write_and_the_confirmation_causes_no_duplicates()
     proxy.inject_fault(STREAM, Hold(ToServer));
     env.insert(1, 10);
     let end = last_end(&mut env);
-    eventually("the position is written", || (env.positions().1 >= end).then_some(()));
+    eventually("the position is written", || {
+        (env.positions().1 >= end).then_some(())
+    });
     proxy.wait_for_faults(1);
     assert!(env.positions().0 < end);
     kill_and_restart(&mut env, &proxy, &mut worker, 0);

@@ -3,8 +3,8 @@
 
 use std::io::{BufRead as _, BufReader};
 
-use crate::support::test_env::{TestEnv, POSITIONS};
 use crate::support::servers;
+use crate::support::test_env::{POSITIONS, TestEnv};
 use crate::support::worker;
 
 /// Makes the worker log in as a new role that has these settings.
@@ -19,7 +19,10 @@ fn with_settings(env: &mut TestEnv, settings: &[(&str, &str)]) {
 
 #[apply(test)]
 fn a_slot_is_created_despite_the_timeouts_of_the_role() {
-    let mut env = TestEnv::on(servers::short_transaction_postgres(), servers::shared_kafka());
+    let mut env = TestEnv::on(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+    );
     let short = "'100ms'";
     with_settings(
         &mut env,
@@ -34,11 +37,16 @@ fn a_slot_is_created_despite_the_timeouts_of_the_role() {
     // Recording this many ids takes longer than the timeouts let an exported snapshot stay idle.
     env.insert_many(1, 60_000);
     let mut older = env.connect();
-    older.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
+    older
+        .batch_execute("BEGIN; SELECT pg_current_xact_id()")
+        .unwrap();
     let mut init = worker::spawn(&env.config, &["init", "--from-now", "--wait", "100"]);
     let mut stderr = BufReader::new(init.stderr.take().unwrap()).lines();
     let waits = stderr.next().unwrap().unwrap();
-    assert!(waits.starts_with("waiting for older transactions"), "{waits}");
+    assert!(
+        waits.starts_with("waiting for older transactions"),
+        "{waits}"
+    );
     older.batch_execute("COMMIT").unwrap();
     let rest: Vec<String> = stderr.map_while(Result::ok).collect();
     assert_eq!(init.wait().unwrap().code(), Some(0), "{rest:#?}");
@@ -56,7 +64,9 @@ fn a_transaction_that_takes_longer_than_the_limit_is_published_once() {
     env.settings.worker = "window_events = 1".to_owned();
     env.settings.properties = "'linger.ms' = 5".to_owned();
     // Timeouts in the URL's options are overridden too.
-    env.settings.url.push_str("?options=-c%20transaction_timeout%3D1s%20-c%20statement_timeout%3D1s");
+    env.settings
+        .url
+        .push_str("?options=-c%20transaction_timeout%3D1s%20-c%20statement_timeout%3D1s");
     env.write_config();
     let mut worker = env.start_streaming();
     env.sql(
@@ -77,9 +87,16 @@ const SETTING_DEPENDENT_TABLE: &str = "CREATE TABLE outbox_event (
 
 #[apply(test)]
 fn what_is_published_does_not_depend_on_settings() {
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), SETTING_DEPENDENT_TABLE, &[]);
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        SETTING_DEPENDENT_TABLE,
+        &[],
+    );
     let columns = ["at", "took", "amount", "ratio", "bytes", "source", "kind"];
-    let headers = columns.map(|column| format!("{{ name = '{column}', column = '{column}' }}")).join(", ");
+    let headers = columns
+        .map(|column| format!("{{ name = '{column}', column = '{column}' }}"))
+        .join(", ");
     env.settings.outbox = format!(
         "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nheaders = [{headers}]\norder = 'revision'\n",
         env.topic.name
@@ -132,7 +149,10 @@ fn what_is_published_does_not_depend_on_settings() {
     ];
     let messages = env.topic.wait_for_count(3);
     for message in &messages {
-        assert_eq!(columns.map(|column| message.header(column).unwrap()), by_default);
+        assert_eq!(
+            columns.map(|column| message.header(column).unwrap()),
+            by_default
+        );
     }
     assert_eq!(messages.len(), 3);
 }

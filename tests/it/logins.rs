@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex, Weak};
 
-use crate::usage_errors::TestCa;
 use crate::servers_fail::wait_until_confirmed;
-use crate::support::test_env::TestEnv;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, ROOT};
+use crate::support::test_env::TestEnv;
+use crate::usage_errors::TestCa;
 
 struct AuthenticatingBroker {
     kafka: Arc<Kafka>,
@@ -31,23 +31,44 @@ fn format_log_dir(folder: &Path) -> String {
         data.display()
     );
     std::fs::write(folder.join("format.properties"), settings).unwrap();
-    let fetched = Command::new(format!("{ROOT}/scripts/kafka.sh")).arg("fetch").output().unwrap();
-    let libraries = String::from_utf8(fetched.stdout).unwrap().trim().lines().last().unwrap().to_owned();
+    let fetched = Command::new(format!("{ROOT}/scripts/kafka.sh"))
+        .arg("fetch")
+        .output()
+        .unwrap();
+    let libraries = String::from_utf8(fetched.stdout)
+        .unwrap()
+        .trim()
+        .lines()
+        .last()
+        .unwrap()
+        .to_owned();
     let created = Command::new("java")
-        .args(["-cp", &format!("{libraries}/*"), "kafka.tools.StorageTool", "format", "-t"])
+        .args([
+            "-cp",
+            &format!("{libraries}/*"),
+            "kafka.tools.StorageTool",
+            "format",
+            "-t",
+        ])
         .args(["AAAAAAAAAAAAAAAAAAAAAA", "-c", "format.properties"])
         .args(["--add-scram", "SCRAM-SHA-512=[name=tailer,password=S3cr3t]"])
         .current_dir(folder)
         .output()
         .unwrap();
-    assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
+    assert!(
+        created.status.success(),
+        "{}",
+        String::from_utf8_lossy(&created.stderr)
+    );
     format!("log.dirs={}", data.display())
 }
 
 /// Returns the broker that all concurrently running tests of this file share.
 fn authenticating_broker() -> Arc<AuthenticatingBroker> {
     static BROKER: Mutex<Weak<AuthenticatingBroker>> = Mutex::new(Weak::new());
-    let mut broker = BROKER.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let mut broker = BROKER
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner);
     if let Some(broker) = broker.upgrade() {
         return broker;
     }
@@ -80,13 +101,25 @@ fn authenticating_broker() -> Arc<AuthenticatingBroker> {
         "listener.name.bearer.oauthbearer.connections.max.reauth.ms=3600000",
         "listener.name.certificate.ssl.client.auth=required",
         "listener.name.certificate.ssl.keystore.type=PEM",
-        &format!("listener.name.certificate.ssl.keystore.certificate.chain={}", line(&chain)),
+        &format!(
+            "listener.name.certificate.ssl.keystore.certificate.chain={}",
+            line(&chain)
+        ),
         &format!("listener.name.certificate.ssl.keystore.key={}", line(&key)),
         "listener.name.certificate.ssl.truststore.type=PEM",
-        &format!("listener.name.certificate.ssl.truststore.certificates={}", line(&trusted)),
+        &format!(
+            "listener.name.certificate.ssl.truststore.certificates={}",
+            line(&trusted)
+        ),
     ]);
     std::fs::write(folder.join("token.sh"), TOKEN).unwrap();
-    let started = Arc::new(AuthenticatingBroker { kafka: Arc::new(kafka), folder, scram, certificate, bearer });
+    let started = Arc::new(AuthenticatingBroker {
+        kafka: Arc::new(kafka),
+        folder,
+        scram,
+        certificate,
+        bearer,
+    });
     *broker = Arc::downgrade(&started);
     started
 }
@@ -111,7 +144,11 @@ impl AuthenticatingBroker {
 
     fn token(&self) -> String {
         let script = self.folder.join("token.sh");
-        let made = Command::new("sh").arg(script).args(["600", ""]).output().unwrap();
+        let made = Command::new("sh")
+            .arg(script)
+            .args(["600", ""])
+            .output()
+            .unwrap();
         String::from_utf8(made.stdout).unwrap().trim().to_owned()
     }
 }
@@ -157,12 +194,16 @@ fn client_certificate_authentication_works() {
     let certificate = file("client.crt");
     let key = file("client.key");
     let trusted = format!("'ssl.ca.location' = '{ca}'");
-    let shown =
-        format!("{trusted}\n'ssl.certificate.location' = '{certificate}'\n'ssl.key.location' = '{key}'");
+    let shown = format!(
+        "{trusted}\n'ssl.certificate.location' = '{certificate}'\n'ssl.key.location' = '{key}'"
+    );
     let mut env = broker.env(broker.certificate, "SSL", &trusted);
     env.write_config();
     let output = env.run(&["init"]);
-    assert!(output.code == Some(4) && output.line().contains("correct ssl.*"), "{output:#?}");
+    assert!(
+        output.code == Some(4) && output.line().contains("correct ssl.*"),
+        "{output:#?}"
+    );
     env.settings.properties = format!("'security.protocol' = 'SSL'\n{shown}");
     assert_all_clients_authenticate(&mut env);
 }
@@ -183,7 +224,8 @@ fn token_endpoint(token: String) -> u16 {
                 line.clear();
             }
             let _ = reader.read_exact(&mut vec![0; length]);
-            let body = format!(r#"{{"access_token":"{token}","token_type":"bearer","expires_in":600}}"#);
+            let body =
+                format!(r#"{{"access_token":"{token}","token_type":"bearer","expires_in":600}}"#);
             let head = format!(
                 "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
                 body.len()
@@ -212,7 +254,12 @@ fn every_client_fetches_tokens_from_an_oidc_server() {
 }
 
 fn create_witness_topic(env: &TestEnv) -> Topic {
-    Topic::create(&env.kafka.brokers(), &witness(env), 1, &[("cleanup.policy", "compact")])
+    Topic::create(
+        &env.kafka.brokers(),
+        &witness(env),
+        1,
+        &[("cleanup.policy", "compact")],
+    )
 }
 
 #[apply(test)]
@@ -225,7 +272,10 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
     env.settings.kafka = format!("oauth_token_command = ['sh', {script:?}, '14', {runs:?}]");
     env.write_config();
     let output = env.run(&["init"]);
-    assert!(output.code == Some(2) && output.line().contains("create it manually"), "{output:#?}");
+    assert!(
+        output.code == Some(2) && output.line().contains("create it manually"),
+        "{output:#?}"
+    );
     let _witness = create_witness_topic(&env);
     assert_all_clients_authenticate(&mut env);
     // The broker closes the connection when a token expires, so the next token must be there before
@@ -240,7 +290,10 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
     assert_eq!(wait_until_confirmed(&mut env), 0);
     assert_eq!(worker.stream_starts().len(), 1, "{:#?}", worker.log());
     worker.stop();
-    assert!(!format!("{:?}", worker.log()).contains("eyJ"), "a token was printed");
+    assert!(
+        !format!("{:?}", worker.log()).contains("eyJ"),
+        "a token was printed"
+    );
 }
 
 #[apply(test)]
@@ -254,7 +307,10 @@ fn a_token_from_a_file_is_reread() {
     env.write_config();
     let _witness = create_witness_topic(&env);
     let output = env.run(&["init"]);
-    assert!(output.code == Some(4) && output.line().contains("an expired token"), "{output:#?}");
+    assert!(
+        output.code == Some(4) && output.line().contains("an expired token"),
+        "{output:#?}"
+    );
     std::fs::write(&file, broker.token() + "\n").unwrap();
     assert_all_clients_authenticate(&mut env);
 }

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use crate::check::{findings, names};
 use crate::prune::{calm, prune, stored, watermark_passed};
 use crate::quarantine::configure_on_poison;
-use crate::support::test_env::{TestEnv, EVENTS, unique};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
+use crate::support::test_env::{EVENTS, TestEnv, unique};
 use crate::support::worker::Worker;
 
 const LOST: &str = "has lost events that Kafka had acknowledged";
@@ -24,7 +24,11 @@ fn delivered(kafka: &str) -> (TestEnv, Worker) {
     env.insert(1, 5);
     env.topic.wait_for_count(5);
     watermark_passed(&mut env);
-    assert!(prune(&env, &["--dry-run"]).stdout.contains("would delete 5 delivered events"));
+    assert!(
+        prune(&env, &["--dry-run"])
+            .stdout
+            .contains("would delete 5 delivered events")
+    );
     (env, worker)
 }
 
@@ -46,17 +50,29 @@ fn assert_rows_are_kept(env: &mut TestEnv) {
     let before = stored(env);
     let pruned = prune(env, &[]).stdout;
     assert_eq!(stored(env), before, "{pruned}");
-    assert!(pruned.contains(&format!("init --accept-lost-topic {}", env.topic.name)), "{pruned}");
+    assert!(
+        pruned.contains(&format!("init --accept-lost-topic {}", env.topic.name)),
+        "{pruned}"
+    );
     let status = status(env);
     assert_eq!(status["lost_topics"], json!([env.topic.name]), "{status:#}");
-    assert!(status["summary"].as_str().unwrap().contains("lost acknowledged events"), "{status:#}");
+    assert!(
+        status["summary"]
+            .as_str()
+            .unwrap()
+            .contains("lost acknowledged events"),
+        "{status:#}"
+    );
 }
 
 #[apply(test)]
 fn a_topic_recreated_under_the_worker_keeps_its_rows_until_the_loss_is_accepted() {
     let (mut env, mut worker) = delivered("");
     let name = env.topic.name.clone();
-    env.assert_usage_error(&["init", "--accept-lost-topic", &name], &["is not known to have lost events"]);
+    env.assert_usage_error(
+        &["init", "--accept-lost-topic", &name],
+        &["is not known to have lost events"],
+    );
     recreate(&mut env, 6);
     // The new topic outgrows the old one at once, so only the offsets of the acknowledgements show the loss.
     env.insert(1, 20);
@@ -69,7 +85,9 @@ fn a_topic_recreated_under_the_worker_keeps_its_rows_until_the_loss_is_accepted(
     let mut worker = env.start_streaming();
     let has_lost = |worker: &mut Worker, count: u8| {
         let line = format!("outbox_tailer_lost_topics {count}");
-        eventually(&line, || worker.get("/metrics").1.contains(&line).then_some(()));
+        eventually(&line, || {
+            worker.get("/metrics").1.contains(&line).then_some(())
+        });
     };
     has_lost(&mut worker, 1);
 
@@ -154,22 +172,42 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
 
     let advice = "their outbox rows are the last copy";
     worker.wait_for_log(advice);
-    for message in [prune(&env, &[]).stdout, env.run(&["status"]).stdout, env.run(&["check"]).stdout] {
-        assert!(message.contains("last copy") && !message.contains("republish the events"), "{message}");
+    for message in [
+        prune(&env, &[]).stdout,
+        env.run(&["status"]).stdout,
+        env.run(&["check"]).stdout,
+    ] {
+        assert!(
+            message.contains("last copy") && !message.contains("republish the events"),
+            "{message}"
+        );
     }
     assert_eq!(stored(&mut env).len(), 7);
 
     let dry = env.run_ok(&["backfill", "--dry-run"]).stdout;
-    assert!(dry.starts_with("would publish 5 events\nomitted 2: dead letters"), "{dry}");
-    assert_eq!(env.run_ok(&["backfill", "--dry-run", "--key", "1"]).stdout, "would publish 5 events\n");
+    assert!(
+        dry.starts_with("would publish 5 events\nomitted 2: dead letters"),
+        "{dry}"
+    );
+    assert_eq!(
+        env.run_ok(&["backfill", "--dry-run", "--key", "1"]).stdout,
+        "would publish 5 events\n"
+    );
     let real = env.run_ok(&["backfill"]).stdout;
-    assert!(real.starts_with("published 5 ") && real.contains("except for the omitted rows"), "{real}");
+    assert!(
+        real.starts_with("published 5 ") && real.contains("except for the omitted rows"),
+        "{real}"
+    );
     assert!(real.contains("\nomitted 2: dead letters"), "{real}");
-    for (arguments, key) in
-        [(&["backfill", "--json"][..], "published"), (&["backfill", "--json", "--dry-run"], "events")]
-    {
+    for (arguments, key) in [
+        (&["backfill", "--json"][..], "published"),
+        (&["backfill", "--json", "--dry-run"], "events"),
+    ] {
         let report: Value = serde_json::from_str(&env.run_ok(arguments).stdout).unwrap();
-        assert!(report[key] == 5 && report["omitted"]["dead_letter"] == 2, "{report}");
+        assert!(
+            report[key] == 5 && report["omitted"]["dead_letter"] == 2,
+            "{report}"
+        );
     }
 
     // The manual's query finds the rows.
@@ -179,8 +217,13 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     );
     assert_eq!(found, 2);
     for dry_run in [&["--dry-run"][..], &[]] {
-        let message = env.run_ok(&[&["init", "--accept-lost-topic", &name], dry_run].concat()).stdout;
-        assert!(message.contains("rows of its dead letters, which are the last copy"), "{message}");
+        let message = env
+            .run_ok(&[&["init", "--accept-lost-topic", &name], dry_run].concat())
+            .stdout;
+        assert!(
+            message.contains("rows of its dead letters, which are the last copy"),
+            "{message}"
+        );
     }
     prune(&env, &[]);
     assert!(stored(&mut env).is_empty());
@@ -197,7 +240,8 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     ));
     let dry = env.run_ok(&["backfill", "--dry-run"]).stdout;
     assert!(
-        dry.starts_with("would publish 0 events\nomitted 1: skipped") && dry.contains("\nomitted 1: the id or the key"),
+        dry.starts_with("would publish 0 events\nomitted 1: skipped")
+            && dry.contains("\nomitted 1: the id or the key"),
         "{dry}"
     );
 }
@@ -225,13 +269,24 @@ fn an_open_transaction_of_another_producer_is_not_a_loss() {
     env.exempt(EVENTS, "the topic has another producer's records");
     env.init();
     let mut config = rdkafka::ClientConfig::new();
-    config.set("bootstrap.servers", &env.topic.brokers).set("transactional.id", unique());
-    let other: BaseProducer = config.set("transaction.timeout.ms", "600000").create().unwrap();
+    config
+        .set("bootstrap.servers", &env.topic.brokers)
+        .set("transactional.id", unique());
+    let other: BaseProducer = config
+        .set("transaction.timeout.ms", "600000")
+        .create()
+        .unwrap();
     let limit = std::time::Duration::from_secs(120);
     other.init_transactions(limit).unwrap();
     other.begin_transaction().unwrap();
     for partition in 0..6 {
-        other.send(BaseRecord::<(), str>::to(&env.topic.name).partition(partition).payload("open")).unwrap();
+        other
+            .send(
+                BaseRecord::<(), str>::to(&env.topic.name)
+                    .partition(partition)
+                    .payload("open"),
+            )
+            .unwrap();
     }
     other.flush(limit).unwrap();
     let mut worker = env.start_streaming();
@@ -256,13 +311,23 @@ fn a_witness_topic_that_expires_or_is_deleted_is_reported() {
     env.write_config();
     env.init();
     let found = findings(&env, &[]);
-    let warning = found.iter().find(|finding| finding["name"] == "witness_topic");
-    assert!(warning.is_some_and(|warning| warning["found"].to_string().contains("can expire")), "{found:#?}");
+    let warning = found
+        .iter()
+        .find(|finding| finding["name"] == "witness_topic");
+    assert!(
+        warning.is_some_and(|warning| warning["found"].to_string().contains("can expire")),
+        "{found:#?}"
+    );
     delete(&witness);
     let output = env.run(&["status"]);
     let first = output.stdout.lines().next().unwrap();
-    assert!(output.code == Some(4) && first.contains(&format!("{} does not exist", witness.name)), "{output:#?}");
+    assert!(
+        output.code == Some(4) && first.contains(&format!("{} does not exist", witness.name)),
+        "{output:#?}"
+    );
     env.run_ok(&["init"]);
-    eventually("status is fine again", || (env.run(&["status"]).code == Some(0)).then_some(()));
+    eventually("status is fine again", || {
+        (env.run(&["status"]).code == Some(0)).then_some(())
+    });
     witness.delete();
 }

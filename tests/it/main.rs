@@ -60,9 +60,8 @@ mod adopt;
 mod agreement;
 mod alerts;
 mod backfill;
-mod error_causes;
-mod brokers;
 mod broker_errors;
+mod brokers;
 mod cases;
 mod check;
 mod clock;
@@ -74,6 +73,7 @@ mod differential;
 mod disks;
 mod effects;
 mod encodings;
+mod error_causes;
 mod exactly_once;
 mod failovers;
 mod formats;
@@ -82,32 +82,33 @@ mod grants;
 mod handover;
 mod inputs;
 mod kills;
-mod not_streamed;
 mod limits;
 mod logins;
 mod lost_topics;
 mod manual;
 mod messages;
-mod usage_errors;
+mod monitoring;
+mod network_faults;
+mod not_streamed;
 mod open_transactions;
 mod operations;
 mod oracles;
 mod page;
 mod parked;
 mod peek;
+mod privileges;
 mod producers;
 mod prune;
 mod prune_histories;
+mod publication_changes;
+mod quarantine;
 mod quiet;
 mod quoting;
 mod recover;
 mod refusals;
 mod reused_ids;
-mod privileges;
 mod servers_fail;
-mod quarantine;
 mod settings;
-mod publication_changes;
 mod setup;
 mod sharding;
 mod standbys;
@@ -118,8 +119,7 @@ mod suggestions;
 mod tls;
 mod topics;
 mod transactions;
-mod monitoring;
-mod network_faults;
+mod usage_errors;
 mod witness;
 
 use std::collections::HashMap;
@@ -139,24 +139,35 @@ fn main() {
     let missing = support::servers::missing();
     if let Some(reason) = &missing {
         eprintln!("the tests on real servers are not run: {reason}");
-        assert!(std::env::var_os("OUTBOX_TESTS_MUST_RUN").is_none(), "they must run here");
+        assert!(
+            std::env::var_os("OUTBOX_TESTS_MUST_RUN").is_none(),
+            "they must run here"
+        );
     }
     // Tests that share a precondition function evaluate it once.
     let mut asked = HashMap::new();
     let mut cannot_run = |test: &Test| {
-        let Some((name, missing)) = test.unless else { return false };
+        let Some((name, missing)) = test.unless else {
+            return false;
+        };
         *asked.entry(name).or_insert_with(|| {
             let reason = missing();
-            reason.iter().for_each(|reason| eprintln!("some tests are not run: {reason}"));
+            reason
+                .iter()
+                .for_each(|reason| eprintln!("some tests are not run: {reason}"));
             reason.is_some()
         })
     };
     let is_named = arguments.filter.is_some();
     let has_all = is_named || std::env::var_os("OUTBOX_TESTS").is_some_and(|which| which == "all");
-    let (tests, left_out): (Vec<&Test>, Vec<&Test>) =
-        inventory::iter::<Test>.into_iter().partition(|test| has_all || !test.before_release);
+    let (tests, left_out): (Vec<&Test>, Vec<&Test>) = inventory::iter::<Test>
+        .into_iter()
+        .partition(|test| has_all || !test.before_release);
     if !left_out.is_empty() {
-        eprintln!("{} tests are left for `make test ALL=1`, before a release", left_out.len());
+        eprintln!(
+            "{} tests are left for `make test ALL=1`, before a release",
+            left_out.len()
+        );
     }
     let mut trials: Vec<Trial> = tests
         .into_iter()
@@ -171,13 +182,23 @@ fn main() {
     let beside_others = libtest_mimic::run(&arguments, trials);
     let late = std::mem::take(&mut *TIMED_OUT.lock().unwrap());
     let alone = (!late.is_empty()).then(|| {
-        eprintln!("{} tests timed out in the parallel run and are retried alone:", late.len());
+        eprintln!(
+            "{} tests timed out in the parallel run and are retried alone:",
+            late.len()
+        );
         arguments.test_threads = Some(1);
-        libtest_mimic::run(&arguments, late.into_iter().map(|test| trial(test, false)).collect())
+        libtest_mimic::run(
+            &arguments,
+            late.into_iter().map(|test| trial(test, false)).collect(),
+        )
     });
     support::servers::stop_shared();
     print_slowest();
-    if [&beside_others].into_iter().chain(&alone).any(libtest_mimic::Conclusion::has_failed) {
+    if [&beside_others]
+        .into_iter()
+        .chain(&alone)
+        .any(libtest_mimic::Conclusion::has_failed)
+    {
         support::panics::print_summary();
     }
     beside_others.exit_if_failed();
@@ -226,7 +247,11 @@ fn print_slowest() {
     let mut took = std::mem::take(&mut *DURATIONS.lock().unwrap());
     took.sort_unstable();
     let all: Duration = took.iter().map(|(time, _)| *time).sum();
-    eprintln!("the slowest of {} tests, which took {} s one by one:", took.len(), all.as_secs());
+    eprintln!(
+        "the slowest of {} tests, which took {} s one by one:",
+        took.len(),
+        all.as_secs()
+    );
     for (time, name) in took.iter().rev().take(15) {
         eprintln!("{:4} s  {name}", time.as_secs());
     }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use outbox_tailer::internal::config::{self, Overrides};
 
 use self::blocks::{PagePart, parts};
-use self::stage::{OutputTrigger, ManualEnv, TABLE};
+use self::stage::{ManualEnv, OutputTrigger, TABLE};
 use crate::support::eventually;
 use crate::support::servers::{Postgres, ROOT};
 
@@ -39,7 +39,10 @@ const MARK: &str = "UPDATE outbox SET published_at = now() WHERE published_at IS
 fn every_command_in_the_manual_prints_what_the_page_shows() {
     let began = Instant::now();
     let mut stage = ManualEnv::new();
-    println!("{:5.1} s  until the servers are there", began.elapsed().as_secs_f64());
+    println!(
+        "{:5.1} s  until the servers are there",
+        began.elapsed().as_secs_f64()
+    );
     let mut elsewhere: BTreeMap<(String, String), usize> = BTreeMap::new();
     let mut run = 0;
     let pages = pages();
@@ -52,7 +55,10 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                     let began = Instant::now();
                     prepare_section(&mut stage, page, &heading, &mut debezium);
                     if began.elapsed() > Duration::from_secs(3) {
-                        println!("{:5.1} s  until {page} is at {heading}", began.elapsed().as_secs_f64());
+                        println!(
+                            "{:5.1} s  until {page} is at {heading}",
+                            began.elapsed().as_secs_f64()
+                        );
                     }
                 }
                 PagePart::Sql(sql) => {
@@ -72,17 +78,25 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                 PagePart::Console(steps) => {
                     for step in steps {
                         let began = Instant::now();
-                        if ["--for-good", "drop"].iter().any(|word| step.command.contains(word)) {
+                        if ["--for-good", "drop"]
+                            .iter()
+                            .any(|word| step.command.contains(word))
+                        {
                             stage.stop(); // the page tells the reader to stop the worker
                         }
-                        let mut polls = |client: &mut postgres::Client| client.batch_execute(MARK).unwrap();
+                        let mut polls =
+                            |client: &mut postgres::Client| client.batch_execute(MARK).unwrap();
                         let mut stops = |_: &mut postgres::Client| drop(debezium.take());
                         let cues: &mut [OutputTrigger<'_>] = &mut [
                             ("still to be delivered by the pollers", &mut polls),
                             ("stop the Debezium connector", &mut stops),
                         ];
                         stage.run_and_compare(&step, cues);
-                        println!("{:5.1} s  {page}: {}", began.elapsed().as_secs_f64(), step.command);
+                        println!(
+                            "{:5.1} s  {page}: {}",
+                            began.elapsed().as_secs_f64(),
+                            step.command
+                        );
                         run += 1;
                     }
                 }
@@ -96,18 +110,27 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
         }
     }
     stage.stop();
-    assert!(stage.mismatches.is_empty(), "{}", stage.mismatches.join("\n"));
+    assert!(
+        stage.mismatches.is_empty(),
+        "{}",
+        stage.mismatches.join("\n")
+    );
     println!("{run} commands and scripts were run, and not: {elsewhere:?}");
-    let of_pages = NOT_RUN.iter().filter(|(page, ..)| pages.iter().any(|name| name == page));
-    let known = of_pages.map(|(page, program, count)| (((*page).to_owned(), (*program).to_owned()), *count));
+    let of_pages = NOT_RUN
+        .iter()
+        .filter(|(page, ..)| pages.iter().any(|name| name == page));
+    let known = of_pages
+        .map(|(page, program, count)| (((*page).to_owned(), (*program).to_owned()), *count));
     assert_eq!(elsewhere, known.collect());
 }
 
 fn pages() -> Vec<String> {
     let docs = std::fs::read_dir(format!("{ROOT}/docs")).unwrap();
     let names = docs.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let mut pages: Vec<String> =
-        names.filter(|name| name.ends_with(".md")).map(|name| format!("docs/{name}")).collect();
+    let mut pages: Vec<String> = names
+        .filter(|name| name.ends_with(".md"))
+        .map(|name| format!("docs/{name}"))
+        .collect();
     pages.push("README.md".to_owned());
     pages.sort();
     let only = std::env::var("OUTBOX_PAGE").unwrap_or_default();
@@ -116,7 +139,12 @@ fn pages() -> Vec<String> {
 }
 
 /// Creates the state that the section under this heading assumes.
-fn prepare_section(stage: &mut ManualEnv, page: &str, heading: &str, debezium: &mut Option<FakeDebezium>) {
+fn prepare_section(
+    stage: &mut ManualEnv,
+    page: &str,
+    heading: &str,
+    debezium: &mut Option<FakeDebezium>,
+) {
     if page == "docs/commands.md" {
         *debezium = None; // the sections of this page are independent
     }
@@ -156,7 +184,11 @@ fn prepare_section(stage: &mut ManualEnv, page: &str, heading: &str, debezium: &
             stage.reset(TABLE);
             stage.topic();
             let parks = "[[outbox]]\non_poison = \"park_key\"\n";
-            stage.copy("outbox-tailer.toml", "outbox-tailer.toml", &[("[[outbox]]\n", parks)]);
+            stage.copy(
+                "outbox-tailer.toml",
+                "outbox-tailer.toml",
+                &[("[[outbox]]\n", parks)],
+            );
             stage.run("outbox-tailer init");
             stage.start_worker();
             stage.sql("INSERT INTO outbox (order_id, type, payload) VALUES (42, 'Large', to_jsonb(repeat('x', 2000000))), (42, 'OrderPaid', '1'), (42, 'OrderSent', '2'), (43, 'Large', to_jsonb(repeat('x', 2000000)))");
@@ -195,7 +227,10 @@ fn prepare_section(stage: &mut ManualEnv, page: &str, heading: &str, debezium: &
         }
         ("docs/commands.md", "adopt") | ("docs/migration.md", "From Debezium") => {
             stage.reset(DEBEZIUM);
-            stage.write("connector.json", &CONNECTOR.replace("PORT", &stage.postgres.port.to_string()));
+            stage.write(
+                "connector.json",
+                &CONNECTOR.replace("PORT", &stage.postgres.port.to_string()),
+            );
             stage.remove("outbox-tailer.toml");
             stage.sql("SELECT pg_create_logical_replication_slot('debezium', 'pgoutput')");
             *debezium = Some(FakeDebezium::start(stage));
@@ -216,9 +251,11 @@ fn prepare_section(stage: &mut ManualEnv, page: &str, heading: &str, debezium: &
             stage.start_worker();
             stage.insert(3);
         }
-        ("docs/scaling.md", "Migrating from a single worker") => {
-            stage.copy("outbox_1.toml", "outbox_0.toml", &[("_1", "_0"), ("9465", "9464")])
-        }
+        ("docs/scaling.md", "Migrating from a single worker") => stage.copy(
+            "outbox_1.toml",
+            "outbox_0.toml",
+            &[("_1", "_0"), ("9465", "9464")],
+        ),
         ("docs/operations.md", "Operations") => {
             stage.reset(PARTITIONED);
             stage.sql("SELECT pg_create_logical_replication_slot('outbox_tailer', 'pgoutput')");
@@ -264,14 +301,28 @@ impl FakeDebezium {
                 "--slot",
                 "debezium",
             ])
-            .args(["-p", &stage.postgres.port.to_string(), "--status-interval", "1", "--fsync-interval", "1"])
-            .args(["-o", "proto_version=1", "-o", "publication_names=dbz_publication"])
+            .args([
+                "-p",
+                &stage.postgres.port.to_string(),
+                "--status-interval",
+                "1",
+                "--fsync-interval",
+                "1",
+            ])
+            .args([
+                "-o",
+                "proto_version=1",
+                "-o",
+                "publication_names=dbz_publication",
+            ])
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
         let mut client = stage.connect();
         let active = "SELECT FROM pg_replication_slots WHERE slot_name = 'debezium' AND active";
-        eventually("pg_recvlogical holds the slot", || client.query_opt(active, &[]).unwrap());
+        eventually("pg_recvlogical holds the slot", || {
+            client.query_opt(active, &[]).unwrap()
+        });
         FakeDebezium(child)
     }
 }
@@ -285,20 +336,41 @@ impl Drop for FakeDebezium {
 
 fn psql(stage: &ManualEnv, sql: &str) {
     let mut psql = Command::new(Postgres::programs().join("psql"));
-    psql.args(["-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", &stage.postgres.url("shop")]);
+    psql.args([
+        "-X",
+        "-q",
+        "-v",
+        "ON_ERROR_STOP=1",
+        "-d",
+        &stage.postgres.url("shop"),
+    ]);
     // With a script file, psql runs each statement separately, as it does interactively.
-    let script = std::env::temp_dir().join(format!("outbox-tailer-manual-{}.sql", std::process::id()));
+    let script =
+        std::env::temp_dir().join(format!("outbox-tailer-manual-{}.sql", std::process::id()));
     std::fs::write(&script, sql).unwrap();
-    let output = psql.arg("-f").arg(&script).stdin(Stdio::null()).output().unwrap();
+    let output = psql
+        .arg("-f")
+        .arg(&script)
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     std::fs::remove_file(&script).unwrap();
-    assert!(output.status.success(), "{sql}\n{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{sql}\n{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// Asserts that the packages ship the configuration that the page shows.
 fn assert_matches_packaged_config(shown: &str) {
     let text = std::fs::read_to_string(format!("{ROOT}/packaging/outbox-tailer.toml")).unwrap();
     let (_, configuration) = text.split_once("\n\n").unwrap();
-    assert_eq!(configuration.trim_end(), shown, "packaging/outbox-tailer.toml");
+    assert_eq!(
+        configuration.trim_end(),
+        shown,
+        "packaging/outbox-tailer.toml"
+    );
 }
 
 /// Asserts that a configuration fragment is valid.
@@ -308,6 +380,11 @@ fn assert_config_loads(text: &str) {
         brokers: Some("localhost:9092".to_owned()),
         ..Overrides::default()
     };
-    let loaded = config::parse(Some(text), "the page".to_owned(), std::iter::empty(), &flags);
+    let loaded = config::parse(
+        Some(text),
+        "the page".to_owned(),
+        std::iter::empty(),
+        &flags,
+    );
     loaded.unwrap_or_else(|e| panic!("{text}\n{}", e.line()));
 }

@@ -6,9 +6,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use outbox_tailer::core::router::partition;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
-use crate::support::test_env::{TestEnv, EVENTS};
 use crate::support::oracle::{self, Message, Topic};
 use crate::support::servers::{shared_kafka, shared_postgres};
+use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::worker::Worker;
 
 /// Returns the DDL of the default test table, with the given payload type.
@@ -68,9 +68,14 @@ fn verbatim(env: &mut TestEnv) -> Vec<Message> {
             (row.get(0), row.get(1), row.get(2), row.get(3));
         let message = messages.iter().find(|m| m.id() == id).unwrap();
         assert_eq!(message.key(), key);
-        assert_eq!(message.value.as_deref(), value.as_deref().map(str::as_bytes));
-        let headers =
-            [("id".to_owned(), Some(id.into_bytes())), ("eventType".to_owned(), Some(kind.into_bytes()))];
+        assert_eq!(
+            message.value.as_deref(),
+            value.as_deref().map(str::as_bytes)
+        );
+        let headers = [
+            ("id".to_owned(), Some(id.into_bytes())),
+            ("eventType".to_owned(), Some(kind.into_bytes())),
+        ];
         assert_eq!(message.headers, headers);
     }
     messages.sort_by_key(|m| m.id().parse::<i64>().unwrap());
@@ -89,9 +94,21 @@ fn stop_and_assert_no_warnings(mut worker: Worker) {
     // busy machine.
     let is_late = |line: &serde_json::Value| {
         let message = line["message"].as_str().unwrap_or_default();
-        let silent = ["no answer", "no response", "not answer", "did not respond", "witness topic"];
-                ["Kafka does not answer", "Kafka has not acknowledged", "Kafka is not acknowledging"].iter().any(|text| message.starts_with(text))
-                    || message.starts_with("the position has not been written to the witness")
+        let silent = [
+            "no answer",
+            "no response",
+            "not answer",
+            "did not respond",
+            "witness topic",
+        ];
+        [
+            "Kafka does not answer",
+            "Kafka has not acknowledged",
+            "Kafka is not acknowledging",
+        ]
+        .iter()
+        .any(|text| message.starts_with(text))
+            || message.starts_with("the position has not been written to the witness")
             || message.starts_with("waiting: ") && silent.iter().any(|text| message.contains(text))
     };
     let troubled = |line: &serde_json::Value| {
@@ -103,7 +120,12 @@ fn stop_and_assert_no_warnings(mut worker: Worker) {
 }
 
 fn now_ms() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis().try_into().unwrap()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_millis()
+        .try_into()
+        .unwrap()
 }
 
 #[apply(test)]
@@ -116,8 +138,7 @@ fn an_order_event_has_exactly_these_bytes() {
     }
     let (messages, verdict) = env.wait_delivered();
     assert_eq!(verdict.duplicates, 0);
-    let sql =
-        "SELECT event_id::text, order_id::text, revision::text, event_type, payload::text FROM outbox_event";
+    let sql = "SELECT event_id::text, order_id::text, revision::text, event_type, payload::text FROM outbox_event";
     let rows = env.client.query(sql, &[]).unwrap();
     assert_eq!((rows.len(), messages.len()), (12, 12));
     for row in rows {
@@ -130,22 +151,39 @@ fn an_order_event_has_exactly_these_bytes() {
         let header = |name: &str, value: String| (name.to_owned(), Some(value.into_bytes()));
         assert_eq!(
             message.headers,
-            [header("id", id), header("eventType", kind), header("revision", revision)]
+            [
+                header("id", id),
+                header("eventType", kind),
+                header("revision", revision)
+            ]
         );
     }
-    assert!(messages.iter().map(|m| m.partition).collect::<BTreeSet<_>>().len() > 2, "keys are spread");
+    assert!(
+        messages
+            .iter()
+            .map(|m| m.partition)
+            .collect::<BTreeSet<_>>()
+            .len()
+            > 2,
+        "keys are spread"
+    );
     stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn the_timestamp_is_the_time_of_producing_or_of_the_commit() {
     let table = |name: &str| case_table("jsonb").replace("outbox_event", name);
-    let outbox =
-        |name: &str, timestamp: &str| format!("{}{timestamp}\n", CASE_OUTBOX.replace("outbox_event", name));
+    let outbox = |name: &str, timestamp: &str| {
+        format!("{}{timestamp}\n", CASE_OUTBOX.replace("outbox_event", name))
+    };
     let tables = format!("{};{}", table("produced"), table("committed"));
     let mut env = env_with(
         &tables,
-        &format!("{}{}", outbox("produced", ""), outbox("committed", "timestamp = 'commit'")),
+        &format!(
+            "{}{}",
+            outbox("produced", ""),
+            outbox("committed", "timestamp = 'commit'")
+        ),
         &[],
     );
     env.exempt(EVENTS, "the two tables have the same ids");
@@ -153,13 +191,30 @@ fn the_timestamp_is_the_time_of_producing_or_of_the_commit() {
     let before = now_ms();
     env.sql("BEGIN; INSERT INTO produced (order_id) VALUES ('p'); INSERT INTO committed (order_id) VALUES ('c'); COMMIT");
     let after = now_ms();
-    crate::support::eventually("the clock has moved on", || (now_ms() > after + 5).then_some(()));
+    crate::support::eventually("the clock has moved on", || {
+        (now_ms() > after + 5).then_some(())
+    });
     let started = now_ms();
     let worker = env.start_streaming();
     let messages = env.topic.wait_for_count(2);
-    let timestamp = |key: &str| messages.iter().find(|m| m.key() == key).unwrap().timestamp_ms.unwrap();
-    assert!((started..=now_ms()).contains(&timestamp("p")), "{} from {started}", timestamp("p"));
-    assert!((before..=after).contains(&timestamp("c")), "{} in {before} to {after}", timestamp("c"));
+    let timestamp = |key: &str| {
+        messages
+            .iter()
+            .find(|m| m.key() == key)
+            .unwrap()
+            .timestamp_ms
+            .unwrap()
+    };
+    assert!(
+        (started..=now_ms()).contains(&timestamp("p")),
+        "{} from {started}",
+        timestamp("p")
+    );
+    assert!(
+        (before..=after).contains(&timestamp("c")),
+        "{} in {before} to {after}",
+        timestamp("c")
+    );
     stop_and_assert_no_warnings(worker);
 }
 
@@ -200,20 +255,35 @@ fn a_null_payload_becomes_a_null_value() {
 #[apply(test)]
 fn empty_containers_arrive_as_they_are() {
     let (mut env, worker) = case_env("jsonb");
-    insert_payloads(&mut env, &[r#"{"lines":[],"meta":{},"a":[[],[1]]}"#, "{}", "[]"]);
+    insert_payloads(
+        &mut env,
+        &[r#"{"lines":[],"meta":{},"a":[[],[1]]}"#, "{}", "[]"],
+    );
     let messages = verbatim(&mut env);
-    assert_eq!(values(&messages), [r#"{"a": [[], [1]], "meta": {}, "lines": []}"#, "{}", "[]"]);
+    assert_eq!(
+        values(&messages),
+        [r#"{"a": [[], [1]], "meta": {}, "lines": []}"#, "{}", "[]"]
+    );
     stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn arrays_of_mixed_types_arrive_as_they_are() {
     let (mut env, worker) = case_env("jsonb");
-    insert_payloads(&mut env, &[r#"{"a":[null,1,"x",{"k":1},{"k":"s","j":[]}]}"#, r#"{"ok":true}"#]);
+    insert_payloads(
+        &mut env,
+        &[
+            r#"{"a":[null,1,"x",{"k":1},{"k":"s","j":[]}]}"#,
+            r#"{"ok":true}"#,
+        ],
+    );
     let messages = verbatim(&mut env);
     assert_eq!(
         values(&messages),
-        [r#"{"a": [null, 1, "x", {"k": 1}, {"j": [], "k": "s"}]}"#, r#"{"ok": true}"#]
+        [
+            r#"{"a": [null, 1, "x", {"k": 1}, {"j": [], "k": "s"}]}"#,
+            r#"{"ok": true}"#
+        ]
     );
     stop_and_assert_no_warnings(worker);
 }
@@ -221,7 +291,10 @@ fn arrays_of_mixed_types_arrive_as_they_are() {
 #[apply(test)]
 fn json_is_encoded_once() {
     let (mut env, worker) = case_env("jsonb");
-    insert_payloads(&mut env, &[r#"{"a":"q\"uote"}"#, "[1,2]", r#""plain""#, "true", "7"]);
+    insert_payloads(
+        &mut env,
+        &[r#"{"a":"q\"uote"}"#, "[1,2]", r#""plain""#, "true", "7"],
+    );
     let messages = verbatim(&mut env);
     let parsed = |m: &Message| serde_json::from_slice(m.value.as_deref().unwrap()).unwrap();
     let parsed: Vec<serde_json::Value> = messages.iter().map(parsed).collect();
@@ -235,7 +308,10 @@ fn json_is_encoded_once() {
 #[apply(test)]
 fn unicode_escapes_of_jsonb_are_not_touched() {
     let (mut env, worker) = case_env("jsonb");
-    insert_payloads(&mut env, &[r#"{"a":"\u00e9\ud83d\ude00","b":"\\u0000","c":"tab\tend","d":"\u2028"}"#]);
+    insert_payloads(
+        &mut env,
+        &[r#"{"a":"\u00e9\ud83d\ude00","b":"\\u0000","c":"tab\tend","d":"\u2028"}"#],
+    );
     let messages = verbatim(&mut env);
     // jsonb decodes escapes, but keeps an escaped backslash before u0000.
     assert_eq!(
@@ -256,9 +332,15 @@ fn unicode_escapes_of_json_are_not_touched() {
 
 #[apply(test)]
 fn values_stored_out_of_line_arrive_whole() {
-    let table =
-        format!("{}; ALTER TABLE outbox_event ALTER payload SET STORAGE EXTERNAL", case_table("text"));
-    let (mut env, worker) = started(env_with(&table, CASE_OUTBOX, &[("max.message.bytes", "2097152")]));
+    let table = format!(
+        "{}; ALTER TABLE outbox_event ALTER payload SET STORAGE EXTERNAL",
+        case_table("text")
+    );
+    let (mut env, worker) = started(env_with(
+        &table,
+        CASE_OUTBOX,
+        &[("max.message.bytes", "2097152")],
+    ));
     for kilobytes in [300, 900] {
         env.sql(&format!(
             "INSERT INTO outbox_event (order_id, payload)
@@ -266,7 +348,10 @@ fn values_stored_out_of_line_arrive_whole() {
         ));
     }
     let messages = verbatim(&mut env);
-    assert_eq!(messages.iter().map(|m| m.value().len()).collect::<Vec<_>>(), [300_000, 900_000]);
+    assert_eq!(
+        messages.iter().map(|m| m.value().len()).collect::<Vec<_>>(),
+        [300_000, 900_000]
+    );
     // The updated rows have unchanged TOAST values, and an UPDATE is not an event.
     env.sql("UPDATE outbox_event SET event_type = 'X'; INSERT INTO outbox_event (order_id) VALUES ('after')");
     assert_eq!(env.topic.wait_for_count(3).len(), 3);
@@ -276,7 +361,11 @@ fn values_stored_out_of_line_arrive_whole() {
 #[apply(test)]
 #[before_release]
 fn batches_stay_below_the_topics_limit() {
-    let mut env = env_with(&case_table("text"), CASE_OUTBOX, &[("max.message.bytes", "262144")]);
+    let mut env = env_with(
+        &case_table("text"),
+        CASE_OUTBOX,
+        &[("max.message.bytes", "262144")],
+    );
     env.settings.properties = "'linger.ms' = 200".to_owned();
     env.write_config();
     let (mut env, worker) = started(env);
@@ -318,18 +407,27 @@ fn a_bytea_payload_arrives_unchanged_with_every_kind_of_header() {
     let (mut env, worker) = started(env_with(table, outbox, &[]));
     env.sql(r#"INSERT INTO outbox_event VALUES (1, 5, 'x', '\x00ff10', '2025-03-01 08:00:01.5+00', '{"tenant": "north", "n": 7}'), (2, 5, 'x', '', NULL, NULL)"#);
     let messages = env.topic.wait_for_count(2);
-    let [first, second] = &messages[..] else { panic!("{messages:?}") };
+    let [first, second] = &messages[..] else {
+        panic!("{messages:?}")
+    };
     assert_eq!(first.value.as_deref(), Some(&b"\x00\xff\x10"[..]));
     assert_eq!(second.value.as_deref(), Some(&b""[..]));
     assert_eq!(first.timestamp_ms, Some(1_740_816_001_500));
-    let headers: Vec<_> = first.headers.iter().map(|(name, _)| name.as_str()).collect();
+    let headers: Vec<_> = first
+        .headers
+        .iter()
+        .map(|(name, _)| name.as_str())
+        .collect();
     assert_eq!(headers, ["id", "at", "source", "n", "tenant"]);
     stop_and_assert_no_warnings(worker);
 }
 
 #[apply(test)]
 fn json_and_text_arrive_byte_for_byte() {
-    let typed = ["{ \"b\" : 1,  \"a\":2 , \"b\":3 }", "\n[ 1.10, 19.999999999999999999 ]\t"];
+    let typed = [
+        "{ \"b\" : 1,  \"a\":2 , \"b\":3 }",
+        "\n[ 1.10, 19.999999999999999999 ]\t",
+    ];
     for kind in ["json", "text"] {
         let (mut env, worker) = case_env(kind);
         insert_payloads(&mut env, &typed);
@@ -343,8 +441,16 @@ fn keys_of_every_type_are_the_servers_text() {
     let cases = [
         ("int", "-5", "-5"),
         ("bigint", "9223372036854775807", "9223372036854775807"),
-        ("uuid", "'4D47E190-0402-4048-BC2C-89DD54343CDC'", "4d47e190-0402-4048-bc2c-89dd54343cdc"),
-        ("numeric(20,0)", "12345678901234567890", "12345678901234567890"),
+        (
+            "uuid",
+            "'4D47E190-0402-4048-BC2C-89DD54343CDC'",
+            "4d47e190-0402-4048-bc2c-89dd54343cdc",
+        ),
+        (
+            "numeric(20,0)",
+            "12345678901234567890",
+            "12345678901234567890",
+        ),
         ("varchar", "' 7 '", " 7 "),
         // char is padded, as PostgreSQL prints it.
         ("char(5)", "'ab'", "ab   "),
@@ -357,11 +463,15 @@ fn keys_of_every_type_are_the_servers_text() {
         )
     };
     let tables: Vec<String> = cases.iter().enumerate().map(table).collect();
-    let outbox: String = (0..cases.len()).map(|n| CASE_OUTBOX.replace("outbox_event", &name(n))).collect();
+    let outbox: String = (0..cases.len())
+        .map(|n| CASE_OUTBOX.replace("outbox_event", &name(n)))
+        .collect();
     let (mut env, worker) = started(env_with(&tables.join(";"), &outbox, &[]));
     for (n, (_, literal, key)) in cases.iter().enumerate() {
-        let id: String =
-            env.value(&format!("INSERT INTO {} (order_id) VALUES ({literal}) RETURNING id::text", name(n)));
+        let id: String = env.value(&format!(
+            "INSERT INTO {} (order_id) VALUES ({literal}) RETURNING id::text",
+            name(n)
+        ));
         let (messages, _) = env.wait_delivered();
         let message = messages.iter().find(|m| m.id() == id).unwrap();
         assert_eq!(message.key.as_deref(), Some(key.as_bytes()));
@@ -378,26 +488,44 @@ fn an_empty_key_is_a_key_and_a_null_key_halts_the_worker() {
     );
     let messages = verbatim(&mut env);
     let partitions_of = |key: &[u8]| {
-        let of_key: Vec<&Message> = messages.iter().filter(|m| m.key.as_deref() == Some(key)).collect();
+        let of_key: Vec<&Message> = messages
+            .iter()
+            .filter(|m| m.key.as_deref() == Some(key))
+            .collect();
         assert_eq!(of_key.len(), 50);
         of_key.iter().map(|m| m.partition).collect::<BTreeSet<_>>()
     };
     assert_eq!(partitions_of(b""), BTreeSet::from([partition(b"", 6)]));
     assert_eq!(partitions_of(b"a"), BTreeSet::from([partition(b"a", 6)]));
     env.wait_confirmed();
-    let id: String = env.value("INSERT INTO outbox_event (order_id) VALUES (NULL) RETURNING id::text");
+    let id: String =
+        env.value("INSERT INTO outbox_event (order_id) VALUES (NULL) RETURNING id::text");
     env.sql("INSERT INTO outbox_event (order_id) VALUES ('after')");
     let message = worker.wait_for_refusal("poison");
-    assert!(message.contains("key is NULL") && message.contains(&format!("skip {id}")), "{message}");
+    assert!(
+        message.contains("key is NULL") && message.contains(&format!("skip {id}")),
+        "{message}"
+    );
     assert_eq!(env.topic.read().len(), 100);
-    let refused = env.committed().events.into_iter().find(|event| event.id == id).unwrap();
+    let refused = env
+        .committed()
+        .events
+        .into_iter()
+        .find(|event| event.id == id)
+        .unwrap();
     let (confirmed, persisted) = env.positions();
-    assert!(confirmed <= persisted && persisted < refused.end_lsn, "confirmed past an unpublishable event");
+    assert!(
+        confirmed <= persisted && persisted < refused.end_lsn,
+        "confirmed past an unpublishable event"
+    );
 }
 
 #[apply(test)]
 fn a_null_header_differs_from_an_empty_one() {
-    let table = format!("{}; ALTER TABLE outbox_event ADD trace_id text", case_table("jsonb"));
+    let table = format!(
+        "{}; ALTER TABLE outbox_event ADD trace_id text",
+        case_table("jsonb")
+    );
     let outbox = "[[outbox]]
 table = 'outbox_event'
 topic = 'TOPIC'
@@ -406,14 +534,20 @@ key = 'order_id'
 headers = [{ name = 'traceId', column = 'trace_id' }, { name = 'eventType', column = 'event_type' }]
 ";
     let (mut env, worker) = started(env_with(&table, outbox, &[]));
-    env.sql("INSERT INTO outbox_event (order_id, trace_id) VALUES ('k', NULL), ('k', ''), ('k', 't-1')");
+    env.sql(
+        "INSERT INTO outbox_event (order_id, trace_id) VALUES ('k', NULL), ('k', ''), ('k', 't-1')",
+    );
     let (messages, _) = env.wait_delivered();
     for (id, trace) in [("1", None), ("2", Some("")), ("3", Some("t-1"))] {
-        let header =
-            |name: &str, value: Option<&str>| (name.to_owned(), value.map(|v| v.as_bytes().to_vec()));
+        let header = |name: &str, value: Option<&str>| {
+            (name.to_owned(), value.map(|v| v.as_bytes().to_vec()))
+        };
         let message = messages.iter().find(|m| m.id() == id).unwrap();
-        let expected =
-            [header("id", Some(id)), header("traceId", trace), header("eventType", Some("OrderPlaced"))];
+        let expected = [
+            header("id", Some(id)),
+            header("traceId", trace),
+            header("eventType", Some("OrderPlaced")),
+        ];
         assert_eq!(message.headers, expected);
     }
     stop_and_assert_no_warnings(worker);
@@ -430,17 +564,30 @@ fn topic_and_headers_are_used_exactly() {
     let long = "e".repeat(260);
     for kind in ["OrderPlaced", "commande-créée", "a/b c", &long] {
         env.client
-            .execute("INSERT INTO outbox_event (order_id, event_type) VALUES ('k', $1)", &[&kind])
+            .execute(
+                "INSERT INTO outbox_event (order_id, event_type) VALUES ('k', $1)",
+                &[&kind],
+            )
             .unwrap();
     }
     let messages = verbatim(&mut env);
-    assert_eq!(messages[1].headers[1].1.as_deref(), Some("commande-créée".as_bytes()));
+    assert_eq!(
+        messages[1].headers[1].1.as_deref(),
+        Some("commande-créée".as_bytes())
+    );
     let consumer: BaseConsumer = oracle::consumer(&env.kafka.brokers());
     let metadata = crate::support::eventually("Kafka answers", || {
-        consumer.fetch_metadata(None, std::time::Duration::from_secs(10)).ok()
+        consumer
+            .fetch_metadata(None, std::time::Duration::from_secs(10))
+            .ok()
     });
     let of_that_name = |topic: &&str| topic.eq_ignore_ascii_case(&name);
-    let topics: Vec<&str> = metadata.topics().iter().map(|t| t.name()).filter(of_that_name).collect();
+    let topics: Vec<&str> = metadata
+        .topics()
+        .iter()
+        .map(|t| t.name())
+        .filter(of_that_name)
+        .collect();
     assert_eq!(topics, [name.as_str()]);
     stop_and_assert_no_warnings(worker);
 }
@@ -450,7 +597,12 @@ fn times_in_headers_do_not_depend_on_the_time_zone() {
     let outbox = CASE_OUTBOX.replace("event_type", "created_at");
     let mut env = env_with(&case_table("jsonb"), &outbox, &[]);
     env.init();
-    let zones = ["UTC", "Asia/Kolkata", "America/St_Johns", "Europe/Amsterdam"];
+    let zones = [
+        "UTC",
+        "Asia/Kolkata",
+        "America/St_Johns",
+        "Europe/Amsterdam",
+    ];
     for zone in zones {
         let database = env.database.clone();
         env.sql(&format!("ALTER DATABASE {database} SET TimeZone = '{zone}'; ALTER DATABASE {database} SET DateStyle = 'German'"));
@@ -489,11 +641,20 @@ headers = [{ name = 'eventType', column = '類型' }]
 ";
     let mut env = env_with(table, outbox, &[]);
     let init = env.run_ok(&["init", "--wait", "100"]);
-    assert!(init.stdout.contains("commande_événement_表🎉"), "{}", init.stdout);
+    assert!(
+        init.stdout.contains("commande_événement_表🎉"),
+        "{}",
+        init.stdout
+    );
     let worker = env.start_streaming();
-    env.sql(r#"INSERT INTO "commande_événement_表🎉" ("clé", "données") VALUES ('é', '{"ü": "表"}')"#);
+    env.sql(
+        r#"INSERT INTO "commande_événement_表🎉" ("clé", "données") VALUES ('é', '{"ü": "表"}')"#,
+    );
     let [message] = env.topic.wait_for_count(1).try_into().unwrap();
-    assert_eq!((message.key(), message.value()), ("é".to_owned(), r#"{"ü": "表"}"#.to_owned()));
+    assert_eq!(
+        (message.key(), message.value()),
+        ("é".to_owned(), r#"{"ü": "表"}"#.to_owned())
+    );
     assert_eq!(message.header("eventType").as_deref(), Some("créée"));
     stop_and_assert_no_warnings(worker);
 }
@@ -515,15 +676,27 @@ headers = []
         env.observer_publication = publication.to_owned();
         env.write_config();
         let database = env.database.clone();
-        env.sql(&format!("ALTER DATABASE {database} SET standard_conforming_strings = off"));
+        env.sql(&format!(
+            "ALTER DATABASE {database} SET standard_conforming_strings = off"
+        ));
         env.init();
         let worker = env.start_streaming();
-        env.sql(r#"INSERT INTO "out\box" ("'quoted'", "pay""load") VALUES ('k\''s', '{"a": "\\"}')"#);
+        env.sql(
+            r#"INSERT INTO "out\box" ("'quoted'", "pay""load") VALUES ('k\''s', '{"a": "\\"}')"#,
+        );
         let [message] = env.topic.wait_for_count(1).try_into().unwrap();
-        assert_eq!((message.key(), message.value()), (r"k\'s".to_owned(), r#"{"a": "\\"}"#.to_owned()));
+        assert_eq!(
+            (message.key(), message.value()),
+            (r"k\'s".to_owned(), r#"{"a": "\\"}"#.to_owned())
+        );
         assert!(env.value::<bool>("SELECT to_regclass('t') IS NOT NULL"));
         let published = "SELECT EXISTS (SELECT FROM pg_publication WHERE pubname = $1)";
-        assert!(env.client.query_one(published, &[&publication]).unwrap().get::<_, bool>(0));
+        assert!(
+            env.client
+                .query_one(published, &[&publication])
+                .unwrap()
+                .get::<_, bool>(0)
+        );
         stop_and_assert_no_warnings(worker);
     }
 }
@@ -543,8 +716,10 @@ fn columns_that_differ_by_case_are_distinguished() {
 #[apply(test)]
 fn the_same_table_in_two_schemas_is_distinguished() {
     let table = case_table("jsonb");
-    let tables =
-        format!("{table}; CREATE SCHEMA tenant2; {}", table.replace("outbox_event", "tenant2.outbox_event"));
+    let tables = format!(
+        "{table}; CREATE SCHEMA tenant2; {}",
+        table.replace("outbox_event", "tenant2.outbox_event")
+    );
     let mut env = env_with(&tables, &CASE_OUTBOX.replace("public.", "tenant2."), &[]);
     let publication = env.publication.clone();
     env.sql(&format!(
@@ -552,7 +727,10 @@ fn the_same_table_in_two_schemas_is_distinguished() {
     ));
     env.run_ok(&["init", "--wait", "100"]);
     env.observer_publication = format!("{publication}_tenant2");
-    let observe = format!("CREATE PUBLICATION {} FOR TABLE tenant2.outbox_event", env.observer_publication);
+    let observe = format!(
+        "CREATE PUBLICATION {} FOR TABLE tenant2.outbox_event",
+        env.observer_publication
+    );
     env.sql(&observe);
     let mut worker = env.start_streaming();
     env.sql(
@@ -564,7 +742,9 @@ fn the_same_table_in_two_schemas_is_distinguished() {
     assert!(messages.iter().all(|m| m.key() == "tenant2"));
     worker.stop();
     // The count includes the ten rows, and the writes of `init` and the worker to their own tables.
-    let ignored = worker.logged("session ended")[0]["ignored_other_tables"].as_i64().unwrap();
+    let ignored = worker.logged("session ended")[0]["ignored_other_tables"]
+        .as_i64()
+        .unwrap();
     assert!((10..20).contains(&ignored), "{ignored}");
 }
 
@@ -582,7 +762,10 @@ fn enums_and_domains_arrive_as_text() {
     assert_eq!(verbatim(&mut env).len(), 1);
     env.sql("ALTER TYPE st ADD VALUE 'paid'");
     env.sql(&insert("paid"));
-    assert_eq!(verbatim(&mut env)[1].header("eventType").as_deref(), Some("paid"));
+    assert_eq!(
+        verbatim(&mut env)[1].header("eventType").as_deref(),
+        Some("paid")
+    );
     assert_eq!(worker.stream_starts().len(), 1);
     stop_and_assert_no_warnings(worker);
 }
@@ -591,7 +774,8 @@ fn enums_and_domains_arrive_as_text() {
 fn the_order_is_that_of_the_commits() {
     let (mut env, worker) = case_env("jsonb");
     let mut slow = env.connect();
-    slow.batch_execute("BEGIN; INSERT INTO outbox_event (id, order_id) VALUES (101, '7')").unwrap();
+    slow.batch_execute("BEGIN; INSERT INTO outbox_event (id, order_id) VALUES (101, '7')")
+        .unwrap();
     env.sql("INSERT INTO outbox_event (id, order_id) VALUES (102, '7')");
     slow.batch_execute("COMMIT").unwrap();
     env.sql(
@@ -613,8 +797,14 @@ fn several_outbox_tables_have_their_own_topics_and_columns() {
         CREATE TABLE billing.invoice_outbox (id bigserial PRIMARY KEY, invoice text, body text, amount numeric(10,2));
         CREATE TABLE billing.outbox (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text, aggregateid text, type text, payload json)";
     let mut env = env_with(tables, "", &[]);
-    let topic =
-        |suffix: &str| Topic::create(&env.kafka.brokers(), &format!("{}-{suffix}", env.database), 3, &[]);
+    let topic = |suffix: &str| {
+        Topic::create(
+            &env.kafka.brokers(),
+            &format!("{}-{suffix}", env.database),
+            3,
+            &[],
+        )
+    };
     let invoices = topic("invoices");
     let others = topic("others");
     env.settings.outbox = format!(
@@ -649,18 +839,34 @@ topic = '{}'
         let [message] = topic.wait_for_count(1).try_into().unwrap();
         let headers: Vec<(String, String)> = message.headers[1..]
             .iter()
-            .map(|(name, value)| (name.clone(), String::from_utf8(value.clone().unwrap()).unwrap()))
+            .map(|(name, value)| {
+                (
+                    name.clone(),
+                    String::from_utf8(value.clone().unwrap()).unwrap(),
+                )
+            })
             .collect();
         (message.key(), message.value(), headers, message.partition)
     };
     let header = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     let orders = vec![header("eventType", "OrderPaid"), header("revision", "1")];
-    assert_eq!(seen(&env.topic), ("1".into(), "{}".into(), orders, partition(b"1", 6)));
+    assert_eq!(
+        seen(&env.topic),
+        ("1".into(), "{}".into(), orders, partition(b"1", 6))
+    );
     let amount = vec![header("amount", "19.90")];
-    assert_eq!(seen(&invoices), ("i-1".into(), "hello".into(), amount, partition(b"i-1", 3)));
+    assert_eq!(
+        seen(&invoices),
+        ("i-1".into(), "hello".into(), amount, partition(b"i-1", 3))
+    );
     assert_eq!(
         seen(&others),
-        ("o-1".into(), "[ ]".into(), vec![header("eventType", "Made")], partition(b"o-1", 3))
+        (
+            "o-1".into(),
+            "[ ]".into(),
+            vec![header("eventType", "Made")],
+            partition(b"o-1", 3)
+        )
     );
     stop_and_assert_no_warnings(worker);
     [&invoices, &others].into_iter().for_each(Topic::delete);

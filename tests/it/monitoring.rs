@@ -7,29 +7,43 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::kills::kafka_through_a_proxy;
+use crate::network_faults::signal_all;
 use crate::servers_fail::wait_until_confirmed;
-use crate::support::test_env::{TestEnv, Load};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{Load, TestEnv};
 use crate::support::worker::Worker;
-use crate::network_faults::signal_all;
 
 /// Scrapes the metrics, keyed by name and labels without the `outbox_tailer_` prefix.
 pub fn scrape(worker: &mut Worker) -> HashMap<String, f64> {
     let (status, text) = worker.get("/metrics");
     assert_eq!(status, 200);
-    let lines = text.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
+    let lines = text
+        .lines()
+        .filter(|line| !line.starts_with('#') && !line.is_empty());
     let figure = |line: &str| {
         let (name, value) = line.rsplit_once(' ').unwrap();
-        (name.trim_start_matches("outbox_tailer_").to_owned(), value.parse().unwrap())
+        (
+            name.trim_start_matches("outbox_tailer_").to_owned(),
+            value.parse().unwrap(),
+        )
     };
     let figures: HashMap<String, f64> = lines.map(figure).collect();
-    assert!(figures.values().all(|value| value.is_nan() || *value >= 0.0), "never negative: {text}");
+    assert!(
+        figures
+            .values()
+            .all(|value| value.is_nan() || *value >= 0.0),
+        "never negative: {text}"
+    );
     figures
 }
 
 /// Waits until a metric satisfies the predicate, and returns that scrape.
-pub fn wait_for_metric(worker: &mut Worker, name: &str, right: impl Fn(f64) -> bool) -> HashMap<String, f64> {
+pub fn wait_for_metric(
+    worker: &mut Worker,
+    name: &str,
+    right: impl Fn(f64) -> bool,
+) -> HashMap<String, f64> {
     let mut last = None;
     eventually(name, || {
         let all = scrape(worker);
@@ -48,7 +62,9 @@ pub fn wait_for_readyz(worker: &mut Worker, status: u16, expected: &str) {
 
 fn slot_value(env: &mut TestEnv, what: &str) -> f64 {
     let slot = env.slot.clone();
-    env.value(&format!("SELECT ({what})::float8 FROM pg_replication_slots WHERE slot_name = '{slot}'"))
+    env.value(&format!(
+        "SELECT ({what})::float8 FROM pg_replication_slots WHERE slot_name = '{slot}'"
+    ))
 }
 
 #[apply(test)]
@@ -67,29 +83,48 @@ fn the_metrics_agree_with_those_of_the_servers() {
     let all = wait_for_metric(&mut worker, "events_acknowledged_total", |n| n == 50.0);
     assert_eq!(all["events_published_total"], 50.0);
     assert_eq!(all["commit_to_acknowledgement_seconds_count"], 50.0);
-    assert_eq!((all["in_flight_events"], all["events_repeated_total"]), (0.0, 0.0));
-    assert_eq!(all[&format!("topic_partitions{{topic=\"{}\"}}", env.topic.name)], 6.0);
+    assert_eq!(
+        (all["in_flight_events"], all["events_repeated_total"]),
+        (0.0, 0.0)
+    );
+    assert_eq!(
+        all[&format!("topic_partitions{{topic=\"{}\"}}", env.topic.name)],
+        6.0
+    );
     let confirmed = slot_value(&mut env, "confirmed_flush_lsn - '0/0'");
-    wait_for_metric(&mut worker, "position_lsn{position=\"confirmed\"}", |lsn| lsn >= confirmed);
+    wait_for_metric(&mut worker, "position_lsn{position=\"confirmed\"}", |lsn| {
+        lsn >= confirmed
+    });
 
     // Block Kafka under load, so that the slot stalls while the WAL grows.
     proxy.black_hole();
     env.insert_in_transactions(7, 30_000, 100);
     let compared = [
-        ("slot_unconfirmed_bytes", "pg_current_wal_lsn() - confirmed_flush_lsn"),
+        (
+            "slot_unconfirmed_bytes",
+            "pg_current_wal_lsn() - confirmed_flush_lsn",
+        ),
         ("slot_retained_bytes", "pg_current_wal_lsn() - restart_lsn"),
-        ("slot_headroom_bytes", "10000000000 - (pg_current_wal_lsn() - restart_lsn)"),
+        (
+            "slot_headroom_bytes",
+            "10000000000 - (pg_current_wal_lsn() - restart_lsn)",
+        ),
     ];
     // Other tests write to the same server, so compare with a range.
     let before = compared.map(|(_, sql)| slot_value(&mut env, sql));
     let sampled = scrape(&mut worker)["slot_sampled_timestamp_seconds"];
-    let all = wait_for_metric(&mut worker, "slot_sampled_timestamp_seconds", |at| at > sampled);
+    let all = wait_for_metric(&mut worker, "slot_sampled_timestamp_seconds", |at| {
+        at > sampled
+    });
     for ((figure, sql), before) in compared.into_iter().zip(before) {
         let reported = all[figure];
         let after = slot_value(&mut env, sql);
         let least = before.min(after) * 0.9;
         let most = before.max(after) * 1.1;
-        assert!((least..=most).contains(&reported), "{figure}: {reported}, the server says {before} to {after}");
+        assert!(
+            (least..=most).contains(&reported),
+            "{figure}: {reported}, the server says {before} to {after}"
+        );
     }
     assert_eq!(all["slot_wal_status{wal_status=\"reserved\"}"], 1.0);
     assert_eq!(all["slot_active"], 1.0);
@@ -114,7 +149,10 @@ fn duplicates_and_latencies_agree_with_the_topic() {
     let all = wait_for_metric(&mut worker, "events_acknowledged_total", |n| n == 20.0);
     let sum = all["commit_to_acknowledgement_seconds_sum"];
     let took = began.elapsed().as_secs_f64();
-    assert!(sum > 0.0 && sum < 20.0 * took, "{sum} s for 20 events in {took} s");
+    assert!(
+        sum > 0.0 && sum < 20.0 * took,
+        "{sum} s for 20 events in {took} s"
+    );
     env.terminate("walsender");
     worker.wait_for_session(2);
     let all = wait_for_metric(&mut worker, "events_acknowledged_total", |n| n >= 40.0);
@@ -127,31 +165,64 @@ fn duplicates_and_latencies_agree_with_the_topic() {
 #[apply(test)]
 #[before_release]
 fn limits_positions_and_partitions_agree_with_those_of_the_servers() {
-    let settings = ["max_slot_wal_keep_size=2GB", "idle_replication_slot_timeout=1h"];
-    let mut env = TestEnv::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
+    let settings = [
+        "max_slot_wal_keep_size=2GB",
+        "idle_replication_slot_timeout=1h",
+    ];
+    let mut env = TestEnv::on(
+        Arc::new(Postgres::start(&settings)),
+        servers::shared_kafka(),
+    );
     env.init();
     let mut worker = env.start_and_deliver(50);
     let end = slot_value(&mut env, "pg_current_wal_lsn() - '0/0'");
     let all = wait_for_metric(&mut worker, "slot_active", |active| active == 1.0); // the first sample may predate the stream
     for position in ["received", "published", "acknowledged", "confirmed"] {
         let reported = all[&format!("position_lsn{{position=\"{position}\"}}")];
-        assert!(reported <= end + 1e6 && reported > 0.0, "{position}: {reported}, the WAL ends at {end}");
+        assert!(
+            reported <= end + 1e6 && reported > 0.0,
+            "{position}: {reported}, the WAL ends at {end}"
+        );
     }
-    let close = |reported: f64, is: f64| assert!((reported - is).abs() <= is / 10.0, "{reported}, the server says {is}");
-    close(all["slot_safe_wal_bytes"], slot_value(&mut env, "safe_wal_size"));
-    close(all["slot_headroom_bytes"], slot_value(&mut env, "safe_wal_size"));
-    assert_eq!(all["slot_seconds_until_idle_timeout"], f64::INFINITY, "a worker has the slot");
+    let close = |reported: f64, is: f64| {
+        assert!(
+            (reported - is).abs() <= is / 10.0,
+            "{reported}, the server says {is}"
+        )
+    };
+    close(
+        all["slot_safe_wal_bytes"],
+        slot_value(&mut env, "safe_wal_size"),
+    );
+    close(
+        all["slot_headroom_bytes"],
+        slot_value(&mut env, "safe_wal_size"),
+    );
+    assert_eq!(
+        all["slot_seconds_until_idle_timeout"],
+        f64::INFINITY,
+        "a worker has the slot"
+    );
 
     env.topic.grow(9);
     let topic = format!("{{topic=\"{}\"}}", env.topic.name);
-    let all = wait_for_metric(&mut worker, &format!("topic_partitions{topic}"), |n| n == 9.0);
+    let all = wait_for_metric(&mut worker, &format!("topic_partitions{topic}"), |n| {
+        n == 9.0
+    });
     assert_eq!(all[&format!("topic_placed_partitions{topic}")], 6.0);
 
     env.sql("ALTER TABLE outbox_tailer.position RENAME TO hidden");
     env.terminate("walsender");
-    let all = wait_for_metric(&mut worker, "slot_seconds_until_idle_timeout", f64::is_finite);
+    let all = wait_for_metric(
+        &mut worker,
+        "slot_seconds_until_idle_timeout",
+        f64::is_finite,
+    );
     let left = "3600 - extract(epoch FROM now() - inactive_since)";
-    close(all["slot_seconds_until_idle_timeout"], slot_value(&mut env, left));
+    close(
+        all["slot_seconds_until_idle_timeout"],
+        slot_value(&mut env, left),
+    );
     env.sql("ALTER TABLE outbox_tailer.hidden RENAME TO position");
     wait_for_readyz(&mut worker, 200, "streaming");
     worker.stop();
@@ -168,7 +239,8 @@ fn an_old_transaction_retains_wal_that_is_confirmed() {
     env.init();
     let mut worker = env.start_streaming();
     let mut old = env.connect();
-    old.batch_execute("BEGIN; CREATE TABLE held (n int)").unwrap();
+    old.batch_execute("BEGIN; CREATE TABLE held (n int)")
+        .unwrap();
     env.sql("CREATE TABLE noise (t text)");
     // The server moves restart_lsn only with a running-xacts record.
     let all = eventually("more is retained than unconfirmed", || {
@@ -190,12 +262,12 @@ fn the_lag_grows_while_disconnected_but_not_with_the_wal_of_other_tables() {
     // The worker skips the WAL of other tables at once. The slot is confirmed lazily, but that must
     // not count as lag.
     env.sql("CREATE TABLE noise (t text)");
-    let before =
-        wait_for_metric(&mut worker, "slot_sampled_timestamp_seconds", |at| at > 0.0)["slot_sampled_timestamp_seconds"];
+    let before = wait_for_metric(&mut worker, "slot_sampled_timestamp_seconds", |at| at > 0.0)["slot_sampled_timestamp_seconds"];
     eventually("the WAL of others is sampled three times", || {
         env.sql("INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 5000)");
         let all = scrape(&mut worker);
-        (all["slot_sampled_timestamp_seconds"] > before + 10.0 && all["slot_lag_seconds"] < 9.0).then_some(())
+        (all["slot_sampled_timestamp_seconds"] > before + 10.0 && all["slot_lag_seconds"] < 9.0)
+            .then_some(())
     });
     // Hide the position table, so that the worker cannot stream while the WAL grows.
     env.sql("ALTER TABLE outbox_tailer.position RENAME TO hidden");
@@ -221,7 +293,7 @@ fn readiness_names_the_unreachable_server_and_recovers_automatically() {
     proxy.black_hole();
     // Depending on timing, either the unacknowledged event or the unresponsive brokers are reported
     // first.
-        wait_for_readyz(&mut worker, 503, "blocked: Kafka ");
+    wait_for_readyz(&mut worker, 503, "blocked: Kafka ");
     assert_eq!(worker.get("/healthz").0, 200, "a restart would not help");
     proxy.heal();
     wait_for_readyz(&mut worker, 200, "streaming");
@@ -240,7 +312,11 @@ fn readiness_names_the_unreachable_server_and_recovers_automatically() {
     env.init();
     let mut worker = env.start_streaming();
     env.postgres.stop("fast");
-    wait_for_readyz(&mut worker, 503, "disconnected: could not connect to PostgreSQL");
+    wait_for_readyz(
+        &mut worker,
+        503,
+        "disconnected: could not connect to PostgreSQL",
+    );
     let failures = scrape(&mut worker)["slot_sample_failures_total"];
     wait_for_metric(&mut worker, "slot_sample_failures_total", |n| n > failures);
     env.postgres.start_again();
@@ -258,14 +334,21 @@ fn a_suspended_postgresql_is_reported_before_the_stream_times_out() {
     wait_for_metric(&mut worker, "slot_sampled_timestamp_seconds", |at| at > 0.0);
     signal_all(&env.postgres, "STOP");
     let reported = std::panic::catch_unwind(AssertUnwindSafe(|| {
-        wait_for_readyz(&mut worker, 503, "disconnected: PostgreSQL has stopped responding");
+        wait_for_readyz(
+            &mut worker,
+            503,
+            "disconnected: PostgreSQL has stopped responding",
+        );
         worker.wait_for_log("PostgreSQL has stopped responding: ")
     }));
     signal_all(&env.postgres, "CONT"); // otherwise the server could not be shut down
     reported.unwrap();
     wait_for_readyz(&mut worker, 200, "streaming");
     worker.wait_for_log("PostgreSQL is responding again");
-    assert_eq!(worker.logged("PostgreSQL has stopped responding: ").len(), 1);
+    assert_eq!(
+        worker.logged("PostgreSQL has stopped responding: ").len(),
+        1
+    );
     assert!(worker.stream_starts().len() == 1, "one session");
     worker.stop();
 }
@@ -275,7 +358,10 @@ fn a_deleted_topic_is_reported_within_seconds() {
     let mut env = TestEnv::new();
     env.init();
     let mut worker = env.start_and_deliver(1);
-    env.exempt(crate::support::test_env::EVENTS, "the topic is deleted with what it held");
+    env.exempt(
+        crate::support::test_env::EVENTS,
+        "the topic is deleted with what it held",
+    );
     env.topic.delete();
     wait_for_readyz(&mut worker, 503, "blocked: topic ");
     worker.kill();
@@ -292,9 +378,14 @@ fn a_standby_worker_is_alive_and_names_the_active_worker() {
     wait_for_readyz(&mut standby, 503, "standby: ");
     let (ready, says) = standby.get("/readyz?standby=ok");
     let instance: String = env.value("SELECT instance FROM outbox_tailer.position");
-    assert!(ready == 200 && says.contains(&instance), "{says} does not name {instance}");
+    assert!(
+        ready == 200 && says.contains(&instance),
+        "{says} does not name {instance}"
+    );
     assert_eq!(standby.get("/healthz").0, 200);
-    let all = wait_for_metric(&mut standby, "slot_sampled_timestamp_seconds", |at| at > 0.0);
+    let all = wait_for_metric(&mut standby, "slot_sampled_timestamp_seconds", |at| {
+        at > 0.0
+    });
     assert_eq!(all["state{state=\"standby\"}"], 1.0);
     // A standby worker reports NaN while little WAL is unconfirmed, because only the streaming
     // worker knows the lag then.
@@ -318,7 +409,8 @@ fn a_standby_that_could_not_take_over_is_not_ready() {
     // A standby worker must detect the problems that it would hit on taking over: a missing topic,
     // witness topic or column.
     let topic = env.topic.name.clone();
-    let outbox = |topic: &str| format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'");
+    let outbox =
+        |topic: &str| format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'");
     env.settings.outbox = outbox("not-there");
     env.write_config();
     let mut standby = env.start();
@@ -373,7 +465,9 @@ fn http_clients_cannot_exhaust_the_workers_file_descriptors() {
     env.init();
     let mut worker = env.start_streaming();
     let address = worker.address();
-    let idle: Vec<TcpStream> = (0..500).map(|_| TcpStream::connect(&address).unwrap()).collect();
+    let idle: Vec<TcpStream> = (0..500)
+        .map(|_| TcpStream::connect(&address).unwrap())
+        .collect();
     // Count only sockets. The worker inherits the pipes of every Kafka client that another test had
     // open when it was started, because librdkafka creates them without close-on-exec
     // (`rd_pipe_nonblocking` in rdposix.h).

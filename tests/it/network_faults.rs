@@ -4,18 +4,22 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::kills::{SQL, STREAM, insert_with_payload, kafka_through_a_proxy, postgres_through_a_proxy};
-use crate::servers_fail::{RSS_LIMIT, wait_until_confirmed, wait_for_more_events};
-use crate::support::test_env::{TestEnv, Load};
+use crate::kills::{
+    SQL, STREAM, insert_with_payload, kafka_through_a_proxy, postgres_through_a_proxy,
+};
+use crate::servers_fail::{RSS_LIMIT, wait_for_more_events, wait_until_confirmed};
 use crate::support::env_number;
-use crate::support::proxy::Fault::{Corrupt, Cut, Hold};
 use crate::support::proxy::Direction::{ToClient, ToServer};
+use crate::support::proxy::Fault::{Corrupt, Cut, Hold};
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{Load, TestEnv};
 
 /// Sets `wal_sender_timeout` for the worker's sessions: the time that the server waits for a silent
 /// client.
 fn wal_sender_timeout(env: &mut TestEnv, seconds: u32) {
-    env.settings.url.push_str(&format!("?options=-c%20wal_sender_timeout%3D{seconds}s"));
+    env.settings
+        .url
+        .push_str(&format!("?options=-c%20wal_sender_timeout%3D{seconds}s"));
     env.write_config();
 }
 
@@ -89,7 +93,11 @@ fn connections_to_kafka_cut_at_random_bytes_cause_no_duplicates() {
         proxy.wait_for_faults(usize::try_from(cut).unwrap());
     }
     load.stop();
-    assert_eq!(wait_until_confirmed(&mut env), 0, "the producer is idempotent");
+    assert_eq!(
+        wait_until_confirmed(&mut env),
+        0,
+        "the producer is idempotent"
+    );
     assert_eq!(worker.stream_starts().len(), 1, "{:#?}", worker.log());
     worker.stop();
 }
@@ -114,7 +122,10 @@ fn connections_to_postgresql_cut_at_random_bytes_lose_nothing() {
     }
     load.stop();
     let repeats = wait_until_confirmed(&mut env);
-    eprintln!("cuts={cuts} events={} lost=0 inverted=0 repeats={repeats}", env.committed().events.len());
+    eprintln!(
+        "cuts={cuts} events={} lost=0 inverted=0 repeats={repeats}",
+        env.committed().events.len()
+    );
     worker.stop();
 }
 
@@ -143,10 +154,17 @@ fn a_producer_is_replaced_after_a_fatal_error() {
     // ProduceResponse, from version 9 on: length, correlation id, no tags, one topic and its name, one
     // partition and its number, error code.
     let error = 4 + 4 + 1 + 1 + (1 + env.topic.name.len()) + 1 + 4 + 1;
-    proxy.inject_on(ToServer, "a marked event", Corrupt(ToClient, error as u64, INVALID_REQUEST));
+    proxy.inject_on(
+        ToServer,
+        "a marked event",
+        Corrupt(ToClient, error as u64, INVALID_REQUEST),
+    );
     insert_with_payload(&mut env, 1, "a marked event");
     proxy.wait_for_faults(1);
-    assert_eq!(worker.wait_for_log("could not deliver an event to Kafka")["ready"], false);
+    assert_eq!(
+        worker.wait_for_log("could not deliver an event to Kafka")["ready"],
+        false
+    );
     worker.wait_for_session(2);
     assert_eq!(wait_until_confirmed(&mut env), 1, "it was appended");
     worker.stop();
@@ -187,7 +205,10 @@ fn a_silent_postgresql_connection_is_closed_and_reopened() {
     env.wait_delivered();
     proxy.black_hole();
     env.insert(1, 10);
-    assert_eq!(worker.wait_for_log("PostgreSQL has sent nothing")["ready"], false);
+    assert_eq!(
+        worker.wait_for_log("PostgreSQL has sent nothing")["ready"],
+        false
+    );
     assert_eq!(worker.wait_for_log(": timed out")["ready"], false);
     proxy.heal();
     worker.wait_for_session(2);
@@ -207,7 +228,10 @@ fn a_silent_sql_session_is_closed_even_while_the_stream_is_alive() {
     proxy.inject_fault(SQL, Hold(ToServer));
     env.insert(1, 10);
     env.wait_delivered();
-    assert_eq!(worker.wait_for_log("the connection that updates the position row")["ready"], false);
+    assert_eq!(
+        worker.wait_for_log("the connection that updates the position row")["ready"],
+        false
+    );
     worker.wait_for_session(2);
     wait_until_confirmed(&mut env);
     worker.stop();
@@ -237,16 +261,26 @@ fn a_worker_waits_for_a_slot_held_by_a_dead_connection() {
 pub fn signal_all(postgres: &Postgres, signal: &str) {
     let postmaster = std::fs::read_to_string(postgres.data.join("postmaster.pid")).unwrap();
     let postmaster = postmaster.lines().next().unwrap();
-    let children = Command::new("ps").args(["-o", "pid=", "--ppid", postmaster]).output().unwrap().stdout;
+    let children = Command::new("ps")
+        .args(["-o", "pid=", "--ppid", postmaster])
+        .output()
+        .unwrap()
+        .stdout;
     let children = String::from_utf8(children).unwrap();
     // Ignore errors for processes that have exited in the meantime.
-    let _ = Command::new("kill").args(["-s", signal, postmaster]).args(children.split_whitespace()).output();
+    let _ = Command::new("kill")
+        .args(["-s", signal, postmaster])
+        .args(children.split_whitespace())
+        .output();
 }
 
 #[apply(test)]
 #[before_release]
 fn the_worker_detects_and_survives_a_frozen_postgresql() {
-    let mut env = TestEnv::on(Arc::new(Postgres::start(&["wal_sender_timeout=3s"])), servers::shared_kafka());
+    let mut env = TestEnv::on(
+        Arc::new(Postgres::start(&["wal_sender_timeout=3s"])),
+        servers::shared_kafka(),
+    );
     env.init();
     env.settings.postgres = "silence_timeout_ms = 2000\nconnect_timeout_ms = 1000".to_owned();
     env.write_config();
@@ -254,7 +288,10 @@ fn the_worker_detects_and_survives_a_frozen_postgresql() {
     env.insert(1, 10);
     env.wait_delivered();
     signal_all(&env.postgres, "STOP");
-    assert_eq!(worker.wait_for_log("PostgreSQL has sent nothing")["ready"], false);
+    assert_eq!(
+        worker.wait_for_log("PostgreSQL has sent nothing")["ready"],
+        false
+    );
     worker.wait_for_log(": timed out");
     signal_all(&env.postgres, "CONT");
     worker.wait_for_session(2);
@@ -271,7 +308,10 @@ fn an_unresponsive_broker_is_reported_while_nothing_is_in_flight() {
     proxy.black_hole();
     assert_eq!(worker.wait_for_log("Kafka does not answer")["ready"], false);
     proxy.heal();
-    assert_eq!(worker.wait_for_log("Kafka is reachable again")["ready"], true);
+    assert_eq!(
+        worker.wait_for_log("Kafka is reachable again")["ready"],
+        true
+    );
     env.insert(1, 10);
     assert_eq!(wait_until_confirmed(&mut env), 0);
     worker.stop();

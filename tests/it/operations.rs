@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::servers_fail::{wait_until_confirmed, wait_for_more_events};
-use crate::support::test_env::{TestEnv, Load, Invariant};
+use crate::servers_fail::{wait_for_more_events, wait_until_confirmed};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{Invariant, Load, TestEnv};
 use crate::support::worker::Worker;
 
 /// Inserts a payload that is larger than a page and incompressible, so that it is TOASTed.
@@ -26,7 +26,9 @@ fn other_binaries_of_the_same_major_version_lose_nothing() {
     for (version, session) in [("18.4", 2), ("18", 3)] {
         wait_for_more_events(&env, 200);
         env.postgres.stop("fast");
-        Arc::get_mut(&mut env.postgres).expect("the server is not shared").version = version.to_owned();
+        Arc::get_mut(&mut env.postgres)
+            .expect("the server is not shared")
+            .version = version.to_owned();
         env.postgres.start_again();
         worker.wait_for_session(session);
     }
@@ -71,7 +73,10 @@ fn rewrites_and_new_indexes_of_the_outbox_under_load_disturb_nothing() {
 #[apply(test)]
 #[before_release]
 fn swapping_files_as_pg_repack_does_is_not_a_table_change() {
-    let mut env = TestEnv::on(Arc::new(Postgres::start(&["autovacuum=off"])), servers::shared_kafka());
+    let mut env = TestEnv::on(
+        Arc::new(Postgres::start(&["autovacuum=off"])),
+        servers::shared_kafka(),
+    );
     env.init();
     let mut worker = env.start_streaming();
     env.insert(1, 100);
@@ -96,7 +101,10 @@ fn swapping_files_as_pg_repack_does_is_not_a_table_change() {
 /// Returns an environment with a running worker that has delivered some events.
 fn delivering() -> (TestEnv, Worker) {
     let mut env = TestEnv::new();
-    env.exempt(&[Invariant::SlotBehindPosition], "the new slot is created before the new position is written");
+    env.exempt(
+        &[Invariant::SlotBehindPosition],
+        "the new slot is created before the new position is written",
+    );
     // When events stop arriving, the worker notices the change only through other WAL, so check
     // that often.
     env.settings.worker = "idle_interval_ms = 100".to_owned();
@@ -112,14 +120,30 @@ fn delivering() -> (TestEnv, Worker) {
 /// Runs every SQL statement and command that the message has in backticks, in order.
 fn follow(env: &mut TestEnv, message: &str) {
     let steps: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
-    assert!(steps.last().is_some_and(|step| *step == "outbox-tailer recover"), "{message}");
+    assert!(
+        steps
+            .last()
+            .is_some_and(|step| *step == "outbox-tailer recover"),
+        "{message}"
+    );
     for step in steps {
         let Some(command) = step.strip_prefix("outbox-tailer ") else {
             env.sql(step);
             continue;
         };
-        let output = env.run(&command.split(' ').chain(["--wait", "100"]).collect::<Vec<_>>());
-        assert_eq!(output.code, Some(0), "{step}: {}{}", output.stdout, output.stderr);
+        let output = env.run(
+            &command
+                .split(' ')
+                .chain(["--wait", "100"])
+                .collect::<Vec<_>>(),
+        );
+        assert_eq!(
+            output.code,
+            Some(0),
+            "{step}: {}{}",
+            output.stdout,
+            output.stderr
+        );
     }
 }
 
@@ -134,7 +158,10 @@ fn following_the_hint_resumes_after_the_outbox_is_replaced_by_a_copy() {
     env.sql(
         "CREATE TABLE fresh (LIKE outbox_event INCLUDING ALL); INSERT INTO fresh SELECT * FROM outbox_event",
     );
-    env.sql(&format!("ALTER PUBLICATION {} ADD TABLE fresh", env.observer_publication.clone()));
+    env.sql(&format!(
+        "ALTER PUBLICATION {} ADD TABLE fresh",
+        env.observer_publication.clone()
+    ));
     env.sql(
         "BEGIN; ALTER TABLE outbox_event RENAME TO old; ALTER TABLE fresh RENAME TO outbox_event; COMMIT",
     );
@@ -160,7 +187,10 @@ fn following_the_hint_resumes_after_the_outbox_is_renamed() {
     let message = worker.wait_for_refusal("publication");
     assert!(message.contains("its new name in"), "{message}");
     worker.stop();
-    env.settings.outbox = format!("[[outbox]]\ntable = 'public.events'\ntopic = {:?}", env.topic.name);
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'public.events'\ntopic = {:?}",
+        env.topic.name
+    );
     env.write_config();
     let mut worker = env.start();
     worker.wait_for_refusal("publication");
@@ -177,13 +207,26 @@ fn an_outbox_renamed_while_no_worker_runs_is_recognized_as_the_same_table() {
     worker.stop();
     env.insert(1, 5);
     env.sql("ALTER TABLE outbox_event RENAME TO events");
-    env.settings.outbox = format!("[[outbox]]\ntable = 'public.events'\ntopic = {:?}", env.topic.name);
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'public.events'\ntopic = {:?}",
+        env.topic.name
+    );
     env.write_config();
     let checked = env.run(&["check"]);
-    assert!(checked.stdout.contains("public.outbox_event was renamed to public.events"), "{}", checked.stdout);
+    assert!(
+        checked
+            .stdout
+            .contains("public.outbox_event was renamed to public.events"),
+        "{}",
+        checked.stdout
+    );
     let before = env.inventory();
     let output = env.run(&["init", "--from-now"]);
-    assert!(output.stderr.contains("run `outbox-tailer recover`"), "{}", output.stderr);
+    assert!(
+        output.stderr.contains("run `outbox-tailer recover`"),
+        "{}",
+        output.stderr
+    );
     assert_eq!(env.inventory(), before);
     follow(&mut env, &output.stderr);
     let mut worker = env.start_streaming();
@@ -205,8 +248,13 @@ fn following_the_hint_resumes_after_a_publication_change() {
         env.insert(1, 5); // never streamed
         noise(&mut env);
         let refusals = || worker.logged("refused: ");
-        eventually("it refuses", || (refusals().len() == session - 1).then_some(()));
-        let message = refusals().pop().unwrap()["message"].as_str().unwrap().to_owned();
+        eventually("it refuses", || {
+            (refusals().len() == session - 1).then_some(())
+        });
+        let message = refusals().pop().unwrap()["message"]
+            .as_str()
+            .unwrap()
+            .to_owned();
         follow(&mut env, &message);
         worker.wait_for_session(session);
         env.insert(1, 5);
@@ -227,7 +275,10 @@ fn following_the_hint_resumes_after_the_key_column_is_dropped() {
     };
     insert(&mut env, "payload", 6);
     let message = worker.wait_for_refusal("columns");
-    assert!(message.contains("no column \"order_id\"") && message.contains("in [[outbox]]"), "{message}");
+    assert!(
+        message.contains("no column \"order_id\"") && message.contains("in [[outbox]]"),
+        "{message}"
+    );
     worker.stop();
     env.settings.outbox = format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}\nkey = ['order_id', 'aggregateid']",

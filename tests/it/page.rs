@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 
 use crate::kills::kafka_through_a_proxy;
 use crate::quoting::{ODD_KEY, insert, insert_too_large, text_outbox};
-use crate::support::test_env::TestEnv;
 use crate::support::eventually;
 use crate::support::servers::{self, ROOT};
+use crate::support::test_env::TestEnv;
 
 /// The environment variable with the browser's path, for when it is not on `PATH`.
 const BROWSER: &str = "OUTBOX_CHROMIUM";
@@ -23,14 +23,24 @@ const PAGE: &str = include_str!("../../src/worker/observe/page.html");
 /// Returns why these tests cannot run on this machine. If they are required to run, first tries to
 /// install the browser.
 fn missing() -> Option<String> {
-    if Command::new(browser()).arg("--version").output().is_ok_and(|output| output.status.success()) {
+    if Command::new(browser())
+        .arg("--version")
+        .output()
+        .is_ok_and(|output| output.status.success())
+    {
         return None;
     }
     if std::env::var_os("OUTBOX_TESTS_MUST_RUN").is_none() {
-        return Some(format!("Chromium is not installed, and {BROWSER} does not say where it is"));
+        return Some(format!(
+            "Chromium is not installed, and {BROWSER} does not say where it is"
+        ));
     }
     let script = format!("{ROOT}/scripts/debian.sh");
-    let output = Command::new(script).arg("chromium").stdin(Stdio::null()).output().unwrap();
+    let output = Command::new(script)
+        .arg("chromium")
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     let reason = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     match output.status.code() {
         Some(0) => None,
@@ -47,22 +57,33 @@ fn browser() -> OsString {
 fn open(url: &str, arguments: &[&str]) -> String {
     let mut browser = Command::new(browser());
     let profile = servers::folder("browser");
-    browser.arg(format!("--user-data-dir={}", profile.display())).args([
-        "--headless",
-        "--disable-gpu",
-        "--disable-quic",
-        "--no-first-run",
-        "--disable-background-networking",
-        "--disable-component-update",
-        "--disable-sync",
-        "--virtual-time-budget=5000",
-    ]);
+    browser
+        .arg(format!("--user-data-dir={}", profile.display()))
+        .args([
+            "--headless",
+            "--disable-gpu",
+            "--disable-quic",
+            "--no-first-run",
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--disable-sync",
+            "--virtual-time-budget=5000",
+        ]);
     if std::fs::metadata("/proc/self").unwrap().uid() == 0 {
         browser.arg("--no-sandbox");
     }
-    let output = browser.args(arguments).arg(url).stdin(Stdio::null()).output().unwrap();
+    let output = browser
+        .args(arguments)
+        .arg(url)
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     let _ = std::fs::remove_dir_all(profile);
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -96,7 +117,10 @@ fn the_page_shows_state_positions_and_events_and_no_payload() {
     for text in [">Streaming<", &env.slot, &id, ">4711<"] {
         assert!(page.contains(text), "{text:?} is not on the page: {page}");
     }
-    assert!(!page.contains("not for your eyes"), "a payload is on the page: {page}");
+    assert!(
+        !page.contains("not for your eyes"),
+        "a payload is on the page: {page}"
+    );
     worker.stop();
 }
 
@@ -125,11 +149,13 @@ fn the_page_escapes_data_and_tolerates_unknown_values() {
     let mut refused = status("refused", script);
     refused["slot"] = script.into();
     refused["last_events"] = json!([{ "at": 0, "table": script, "id": script, "key": script }]);
-    refused["findings"] =
-        json!([{ "severity": "fault", "name": script, "found": script, "needed": script, "fix": script }]);
+    refused["findings"] = json!([{ "severity": "fault", "name": script, "found": script, "needed": script, "fix": script }]);
     let page = dom(&serve(&refused, usize::MAX));
     assert!(page.contains(">Refused<"), "{page}");
-    assert!(!page.contains("<img") && !page.contains("<title>run"), "data became a part of the page: {page}");
+    assert!(
+        !page.contains("<img") && !page.contains("<title>run"),
+        "data became a part of the page: {page}"
+    );
     assert!(page.matches("&lt;img src=x").count() >= 8, "{page}");
     for text in ["NaN", "undefined", "null", "Infinity"] {
         let body = page.split("<script").next().unwrap();
@@ -147,7 +173,10 @@ fn backticks_in_a_fix_and_in_a_hint_are_rendered_as_code() {
     let page = dom(&serve(&refused, usize::MAX));
     let body = page.split("<script").next().unwrap();
     let rendered = "run <code class=\"\">outbox-tailer skip &lt;b&gt;x&lt;/b&gt;</code> now";
-    assert!(body.matches(rendered).count() == 3 && !body.contains('`'), "{body}");
+    assert!(
+        body.matches(rendered).count() == 3 && !body.contains('`'),
+        "{body}"
+    );
 }
 
 #[apply(test)]
@@ -155,9 +184,16 @@ fn backticks_in_a_fix_and_in_a_hint_are_rendered_as_code() {
 fn the_time_to_catch_up_is_shown_only_with_a_measured_rate() {
     let meaning = |rate: Value| {
         let mut behind = status("catching_up", "");
-        behind["slot_sample"] = json!({ "unconfirmed_bytes": 3000, "unconfirmed_bytes_per_second": rate });
+        behind["slot_sample"] =
+            json!({ "unconfirmed_bytes": 3000, "unconfirmed_bytes_per_second": rate });
         let page = dom(&serve(&behind, usize::MAX));
-        page.split("<p id=\"meaning\">").nth(1).unwrap().split('<').next().unwrap().to_owned()
+        page.split("<p id=\"meaning\">")
+            .nth(1)
+            .unwrap()
+            .split('<')
+            .next()
+            .unwrap()
+            .to_owned()
     };
     assert!(!meaning(Value::Null).contains("cleared"));
     assert!(meaning(json!(-100)).contains("cleared in 30 s"));
@@ -166,7 +202,10 @@ fn the_time_to_catch_up_is_shown_only_with_a_measured_rate() {
 #[unless(missing)]
 fn the_page_shows_that_the_worker_has_stopped_responding() {
     let page = dom(&serve(&status("streaming", ""), 1));
-    assert!(page.contains(">No response<") && page.contains("when the state was “Streaming”"), "{page}");
+    assert!(
+        page.contains(">No response<") && page.contains("when the state was “Streaming”"),
+        "{page}"
+    );
 }
 
 #[apply(test)]
@@ -183,13 +222,25 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
     });
     let page = dom(&format!("http://{}/", worker.address()));
     let page = page.split("<script").next().unwrap();
-    assert!(page.contains("<strong>unknown</strong>") && !page.contains("under 1 s"), "{page}");
-        let text = page.replace("<code class=\"\">", "`").replace("</code>", "`").replace("<span class=\"\">", "");
-        for (id, field) in [("reason", "message"), ("hint", "hint")] {
-            let expected = status[field].as_str().unwrap();
-            assert!(text.contains(&format!("<p id=\"{id}\">{expected}</")), "{expected}: {page}");
-        }
-    assert!(page.contains("<li class=\"\"><code class=\"\">outbox-tailer recover</code></li>"), "{page}");
+    assert!(
+        page.contains("<strong>unknown</strong>") && !page.contains("under 1 s"),
+        "{page}"
+    );
+    let text = page
+        .replace("<code class=\"\">", "`")
+        .replace("</code>", "`")
+        .replace("<span class=\"\">", "");
+    for (id, field) in [("reason", "message"), ("hint", "hint")] {
+        let expected = status[field].as_str().unwrap();
+        assert!(
+            text.contains(&format!("<p id=\"{id}\">{expected}</")),
+            "{expected}: {page}"
+        );
+    }
+    assert!(
+        page.contains("<li class=\"\"><code class=\"\">outbox-tailer recover</code></li>"),
+        "{page}"
+    );
     worker.stop();
 }
 
@@ -204,9 +255,18 @@ fn row_data_becomes_no_command_on_the_page_and_does_not_mirror_it() {
     worker.wait_for_refusal("poison");
     let page = dom(&format!("http://{}/", worker.address()));
     let only = "<li class=\"\"><code class=\"\">outbox-tailer skip 'x; echo INJECTED'</code></li>";
-    assert!(page.contains(&format!("<ul id=\"commands\">{only}</ul>")), "{page}");
-    assert!(!page.contains(">echo INJECTED</code>") && !page.contains(['\u{202e}', '\x1b']), "{page}");
-    assert!(page.contains("\\u{202e}k</td>"), "the key is among the last events: {page}");
+    assert!(
+        page.contains(&format!("<ul id=\"commands\">{only}</ul>")),
+        "{page}"
+    );
+    assert!(
+        !page.contains(">echo INJECTED</code>") && !page.contains(['\u{202e}', '\x1b']),
+        "{page}"
+    );
+    assert!(
+        page.contains("\\u{202e}k</td>"),
+        "the key is among the last events: {page}"
+    );
     worker.stop();
 }
 
@@ -218,7 +278,11 @@ fn an_event_that_kafka_has_not_acknowledged_is_marked_as_such() {
     let mut worker = env.start_streaming();
     let url = format!("http://{}/", worker.address());
     env.insert(1, 1);
-    let shows = |text: &str| eventually(text, || dom(&url).contains(&format!(">{text}</td>")).then_some(()));
+    let shows = |text: &str| {
+        eventually(text, || {
+            dom(&url).contains(&format!(">{text}</td>")).then_some(())
+        })
+    };
     shows("acknowledged");
     proxy.black_hole();
     env.insert(2, 1);
@@ -264,14 +328,18 @@ fn serve(status: &Value, answers: usize) -> String {
 }
 
 fn answer(mut connection: TcpStream, status: &str, left: &AtomicUsize) {
-    let mut head =
-        BufReader::new(&connection).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+    let mut head = BufReader::new(&connection)
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty());
     let Some(request) = head.next() else { return };
     head.for_each(drop);
     let (kind, body) = match request.split(' ').nth(1) {
         Some("/") => ("text/html", PAGE),
         Some("/status.json") => {
-            let more = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+            let more = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+                left.checked_sub(1)
+            });
             if more.is_err() {
                 return;
             }

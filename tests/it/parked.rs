@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use outbox_tailer::core::router::partition;
 
+use crate::quarantine::configure_on_poison;
 use crate::quoting::{insert, insert_too_large, text_outbox};
 use crate::refusals::{insert_large, small_limit};
-use crate::quarantine::configure_on_poison;
-use crate::support::test_env::{TestEnv, EVENTS};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, POLICY_VIOLATION};
 use crate::support::servers::free_port;
+use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::worker::Worker;
 
 const MIB: u64 = 1 << 20;
@@ -28,13 +28,17 @@ fn wait_for_parked(env: &mut TestEnv, events: i64) {
         "SELECT count(*) FROM outbox_tailer.set_aside WHERE way = 'parked' AND slot = '{}'",
         env.slot
     );
-    eventually(&format!("{events} events are parked"), || (env.value::<i64>(&sql) == events).then_some(()));
+    eventually(&format!("{events} events are parked"), || {
+        (env.value::<i64>(&sql) == events).then_some(())
+    });
 }
 
 /// Raises the topic's limit and retries. The broker may apply the new limit a moment after it was set.
 fn retry_all(env: &TestEnv) {
     env.topic.set("max.message.bytes", "3000000");
-    eventually("the retry succeeds", || (env.run(&["parked", "--retry"]).code == Some(0)).then_some(()));
+    eventually("the retry succeeds", || {
+        (env.run(&["parked", "--retry"]).code == Some(0)).then_some(())
+    });
 }
 
 fn insert_2_mb_rows(env: &mut TestEnv, rows: i64) {
@@ -55,7 +59,12 @@ fn a_transaction_of_large_rows_is_parked_and_retried_in_bounded_memory() {
     let parking = worker.peak_rss_bytes() - idle;
     retry_all(&env);
     let retrying = worker.peak_rss_bytes() - idle;
-    eprintln!("idle {} MiB, parking +{} MiB, retrying +{} MiB", idle / MIB, parking / MIB, retrying / MIB);
+    eprintln!(
+        "idle {} MiB, parking +{} MiB, retrying +{} MiB",
+        idle / MIB,
+        parking / MIB,
+        retrying / MIB
+    );
     assert!(retrying < 100 * MIB);
     assert_eq!(env.topic.count(), 72);
     worker.stop();
@@ -68,12 +77,18 @@ fn rows_that_a_killed_worker_has_staged_are_invisible_and_parked_once() {
     let mut worker = start(&mut env);
     let mut other = env.connect();
     let mut lock = other.transaction().unwrap();
-    lock.batch_execute("SELECT FROM outbox_tailer.position FOR UPDATE").unwrap();
+    lock.batch_execute("SELECT FROM outbox_tailer.position FOR UPDATE")
+        .unwrap();
     insert_large(&mut env);
     env.insert(2, 50);
     let all = "SELECT count(*) FROM outbox_tailer.set_aside";
-    eventually("rows are staged", || (env.value::<i64>(all) > 0).then_some(()));
-    assert_eq!(env.run_ok(&["parked"]).stdout, "no events are parked or dead-lettered\n");
+    eventually("rows are staged", || {
+        (env.value::<i64>(all) > 0).then_some(())
+    });
+    assert_eq!(
+        env.run_ok(&["parked"]).stdout,
+        "no events are parked or dead-lettered\n"
+    );
     worker.kill();
     env.terminate("client backend");
     lock.rollback().unwrap();
@@ -94,7 +109,8 @@ fn decoding_stops_when_unwritten_parked_rows_fill_the_window() {
     wait_for_parked(&mut env, 1);
     let mut other = env.connect();
     let mut lock = other.transaction().unwrap();
-    lock.batch_execute("LOCK outbox_tailer.set_aside IN SHARE MODE").unwrap();
+    lock.batch_execute("LOCK outbox_tailer.set_aside IN SHARE MODE")
+        .unwrap();
     worker.signal("STOP"); // so that it finds many rows in one read
     env.insert(2, 100);
     let end: String = env.value("SELECT pg_current_wal_flush_lsn()::text");
@@ -102,11 +118,15 @@ fn decoding_stops_when_unwritten_parked_rows_fill_the_window() {
         "SELECT count(*) > 0 FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid
          WHERE database = current_database() AND sent_lsn >= '{end}'"
     );
-    eventually("the rows are sent", || env.value::<bool>(&sent).then_some(()));
+    eventually("the rows are sent", || {
+        env.value::<bool>(&sent).then_some(())
+    });
     worker.signal("CONT");
     let parked = eventually("more rows are parked", || {
         let metrics = worker.get("/metrics").1;
-        let count = metrics.lines().find_map(|line| line.strip_prefix("outbox_tailer_parked_events "))?;
+        let count = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("outbox_tailer_parked_events "))?;
         count.parse::<f64>().ok().filter(|count| *count > 10.0)
     });
     assert_eq!(parked, 11.0);
@@ -126,8 +146,10 @@ fn parked_before(change: &str, headers: &[&str]) -> (TestEnv, Worker) {
     wait_for_parked(&mut env, 1);
     worker.stop();
     env.sql(&format!("ALTER TABLE texts {change}"));
-    let headers: Vec<_> =
-        headers.iter().map(|name| format!("{{ name = '{name}', column = '{name}' }}")).collect();
+    let headers: Vec<_> = headers
+        .iter()
+        .map(|name| format!("{{ name = '{name}', column = '{name}' }}"))
+        .collect();
     env.settings.outbox += &format!("headers = [{}]\n", headers.join(", "));
     env.write_config();
     let worker = env.start_streaming();
@@ -136,8 +158,7 @@ fn parked_before(change: &str, headers: &[&str]) -> (TestEnv, Worker) {
 
 #[apply(test)]
 fn a_header_column_that_was_added_after_parking_has_the_value_of_the_row() {
-    let change =
-        "ADD kind text, ADD tenant text NOT NULL DEFAULT 'a \"b\", {c}', ADD tags int[] DEFAULT '{1,2}'";
+    let change = "ADD kind text, ADD tenant text NOT NULL DEFAULT 'a \"b\", {c}', ADD tags int[] DEFAULT '{1,2}'";
     let (env, mut worker) = parked_before(change, &["kind", "tenant", "tags"]);
     retry_all(&env);
     let event = env.topic.wait_for_count(1).remove(0);
@@ -220,12 +241,16 @@ fn a_kill_during_an_exactly_once_retry_duplicates_nothing() {
     env.skipped_ids.extend([first.clone(), last.clone()]);
     env.log_in_as("postgres");
     env.run(&["parked", "--give-up", &first, "--wait", "0"]);
-    let waiting = "FROM pg_stat_activity WHERE wait_event = 'advisory' AND datname = current_database()";
+    let waiting =
+        "FROM pg_stat_activity WHERE wait_event = 'advisory' AND datname = current_database()";
     eventually("the DELETE waits", || {
-        env.value::<bool>(&format!("SELECT count(*) > 0 {waiting}")).then_some(())
+        env.value::<bool>(&format!("SELECT count(*) > 0 {waiting}"))
+            .then_some(())
     });
     worker.kill();
-    env.sql(&format!("SELECT pg_terminate_backend(pid, 100000) {waiting}; SELECT pg_advisory_unlock(1)"));
+    env.sql(&format!(
+        "SELECT pg_terminate_backend(pid, 100000) {waiting}; SELECT pg_advisory_unlock(1)"
+    ));
     let mut worker = env.start_streaming();
     wait_for_parked(&mut env, 1);
     env.run_ok(&["parked", "--give-up", &last, "--wait", "100"]);
@@ -262,7 +287,10 @@ fn failing_retry(error: i16) -> (TestEnv, Worker, Arc<AtomicBool>) {
     let proxy = KafkaProxy::start(&env.brokers);
     env.brokers = proxy.brokers();
     env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
-    env.sql(&format!("ALTER DATABASE {} SET wal_sender_timeout = '6s'", env.database));
+    env.sql(&format!(
+        "ALTER DATABASE {} SET wal_sender_timeout = '6s'",
+        env.database
+    ));
     let worker = start(&mut env);
     insert_large(&mut env);
     env.insert(2, 3);
@@ -278,7 +306,8 @@ fn failing_retry(error: i16) -> (TestEnv, Worker, Arc<AtomicBool>) {
     });
     // Skipping the first event retries the others.
     env.log_in_as("postgres");
-    let first: String = env.value("SELECT event_id FROM outbox_tailer.set_aside ORDER BY id LIMIT 1");
+    let first: String =
+        env.value("SELECT event_id FROM outbox_tailer.set_aside ORDER BY id LIMIT 1");
     env.run(&["parked", "--give-up", &first, "--wait", "0"]);
     env.skipped_ids.insert(first);
     (env, worker, fails)
@@ -294,14 +323,15 @@ fn a_retry_that_waits_for_kafka_is_not_ready_keeps_its_stream_and_stops_on_sigte
         (code == 503 && names_the_retry(&text)).then_some(())
     });
     let status = env.run(&["status"]);
-    assert!(status.code != Some(0) && names_the_retry(&status.stdout), "{status:#?}");
-    // The retry has now lasted longer than wal_sender_timeout.
     assert!(
-        env.value::<bool>(&format!(
-            "SELECT active FROM pg_replication_slots WHERE slot_name = '{}'",
-            env.slot
-        ))
+        status.code != Some(0) && names_the_retry(&status.stdout),
+        "{status:#?}"
     );
+    // The retry has now lasted longer than wal_sender_timeout.
+    assert!(env.value::<bool>(&format!(
+        "SELECT active FROM pg_replication_slots WHERE slot_name = '{}'",
+        env.slot
+    )));
     worker.stop();
     fails.store(false, Ordering::Relaxed);
     let mut worker = env.start_streaming();
@@ -314,7 +344,10 @@ fn a_failed_retry_does_not_halt_the_stream(error: i16, reason: &str) {
     let (mut env, mut worker, fails) = failing_retry(error);
     worker.wait_for_log("still parked");
     let listed = env.run_ok(&["parked"]).stdout;
-    assert!(listed.starts_with("3 parked") && listed.contains(reason), "{listed}");
+    assert!(
+        listed.starts_with("3 parked") && listed.contains(reason),
+        "{listed}"
+    );
     env.insert(1, 1);
     env.topic.wait_for_count(3);
     fails.store(false, Ordering::Relaxed);
@@ -343,9 +376,20 @@ fn an_id_with_a_newline_is_listed_differently_from_one_with_a_backslash() {
     insert_too_large(&mut env, r"a\nb", "2");
     wait_for_parked(&mut env, 2);
     let listed = env.run_ok(&["parked"]).stdout;
-    assert!(listed.contains(r"$'a\012b' of public.texts, key 1"), "{listed}");
-    assert!(listed.contains(r" 'a\nb' of public.texts, key 2"), "{listed}");
-    let left = env.run_ok(&["parked", "--give-up", "a\nb", "--wait", "100"]).stdout;
-    assert!(left.starts_with("1 parked") && left.contains("key 2"), "{left}");
+    assert!(
+        listed.contains(r"$'a\012b' of public.texts, key 1"),
+        "{listed}"
+    );
+    assert!(
+        listed.contains(r" 'a\nb' of public.texts, key 2"),
+        "{listed}"
+    );
+    let left = env
+        .run_ok(&["parked", "--give-up", "a\nb", "--wait", "100"])
+        .stdout;
+    assert!(
+        left.starts_with("1 parked") && left.contains("key 2"),
+        "{left}"
+    );
     worker.stop();
 }

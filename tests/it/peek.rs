@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::test_env::{TestEnv, Load, OUTBOX};
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::servers::{self, Postgres, free_port};
+use crate::support::test_env::{Load, OUTBOX, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
 /// Counts the temporary slot copies that `peek` has created in this database.
@@ -20,27 +20,45 @@ fn peek(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
         let output = env.run(&[&["peek", "--json"], arguments].concat());
         (!output.stderr.contains("no answer from Kafka")).then_some(output)
     });
-    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""), "{output:#?}");
+    assert_eq!(
+        (output.code, output.stderr.as_str()),
+        (Some(0), ""),
+        "{output:#?}"
+    );
     messages(&output)
 }
 
 fn messages(output: &CommandOutput) -> Vec<Value> {
-    output.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    output
+        .stdout
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
 }
 
 /// Asserts that the shown records equal the published ones, except for offset and timestamp.
 fn assert_published(shown: &[Value], published: &[Message]) {
     assert_eq!(shown.len(), published.len());
     for shown in shown {
-        let message = published.iter().find(|m| m.id() == shown["id"].as_str().unwrap()).unwrap();
+        let message = published
+            .iter()
+            .find(|m| m.id() == shown["id"].as_str().unwrap())
+            .unwrap();
         let text = |bytes: &Option<Vec<u8>>| bytes.clone().map(|b| String::from_utf8(b).unwrap());
         assert_eq!(shown["partition"], message.partition);
         assert_eq!(shown["key"].as_str().map(str::to_owned), text(&message.key));
-        assert_eq!(shown["value"].as_str().map(str::to_owned), text(&message.value));
+        assert_eq!(
+            shown["value"].as_str().map(str::to_owned),
+            text(&message.value)
+        );
         let headers = shown["headers"].as_object().unwrap();
         assert_eq!(headers.len(), message.headers.len());
         for (name, value) in &message.headers {
-            assert_eq!(headers[name].as_str().map(str::to_owned), text(value), "header {name}");
+            assert_eq!(
+                headers[name].as_str().map(str::to_owned),
+                text(value),
+                "header {name}"
+            );
         }
     }
 }
@@ -59,14 +77,24 @@ fn peek_shows_the_records_that_are_then_published() {
     );
     let before = env.inventory();
     let shown = peek(&env, &["--limit", "100"]);
-    assert_eq!(peek(&env, &["--limit", "100"]), shown, "nothing was consumed");
+    assert_eq!(
+        peek(&env, &["--limit", "100"]),
+        shown,
+        "nothing was consumed"
+    );
     let for_people = env.run(&["peek", "--limit", "100"]);
     assert_eq!(for_people.code, Some(0), "{for_people:#?}");
     assert!(!for_people.stdout.contains('\x1b'), "{}", for_people.stdout);
     for message in &shown {
-        assert!(for_people.stdout.contains(message["id"].as_str().unwrap()), "{}", for_people.stdout);
+        assert!(
+            for_people.stdout.contains(message["id"].as_str().unwrap()),
+            "{}",
+            for_people.stdout
+        );
     }
-    eventually("the copies are gone", || (env.value::<i64>(COPIES) == 0).then_some(()));
+    eventually("the copies are gone", || {
+        (env.value::<i64>(COPIES) == 0).then_some(())
+    });
     assert_eq!(env.inventory(), before, "slot or position have changed");
 
     let committed = env.committed();
@@ -89,7 +117,11 @@ fn peek_does_not_disturb_a_running_worker() {
     }
     load.stop();
     let (_, verdict) = env.wait_delivered();
-    assert_eq!((verdict.duplicates, worker.stream_starts().len()), (0, 1), "the stream was disturbed");
+    assert_eq!(
+        (verdict.duplicates, worker.stream_starts().len()),
+        (0, 1),
+        "the stream was disturbed"
+    );
     worker.stop();
 }
 
@@ -121,7 +153,10 @@ fn peek_reports_that_no_records_are_pending() {
     env.sql("CREATE TABLE other AS SELECT n FROM generate_series(1, 1000) n");
     let output = env.run(&["peek"]);
     assert_eq!(output.code, Some(0), "{output:#?}");
-    assert!(output.stdout.starts_with("no pending records"), "{output:#?}");
+    assert!(
+        output.stdout.starts_with("no pending records"),
+        "{output:#?}"
+    );
 }
 
 #[apply(test)]
@@ -134,17 +169,28 @@ fn peek_filters_by_key_and_respects_the_limit() {
     }
     assert_eq!(peek(&env, &[]).len(), 10);
     let shown = peek(&env, &["--key", "2", "--limit", "7"]);
-    let revisions: Vec<_> = shown.iter().map(|m| m["headers"]["revision"].as_str().unwrap()).collect();
+    let revisions: Vec<_> = shown
+        .iter()
+        .map(|m| m["headers"]["revision"].as_str().unwrap())
+        .collect();
     assert_eq!(revisions, ["1", "2", "3", "4", "5", "6", "7"]);
     assert!(shown.iter().all(|m| m["key"] == "2"));
     let none = env.run(&["peek", "--key", "3"]);
-    assert!(none.stdout.starts_with("no pending records with key 3"), "{none:#?}");
+    assert!(
+        none.stdout.starts_with("no pending records with key 3"),
+        "{none:#?}"
+    );
 }
 
 #[apply(test)]
 fn peek_stops_at_an_unpublishable_event() {
     let limit = [("max.message.bytes", "10000")];
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        OUTBOX,
+        &limit,
+    );
     env.init();
     env.insert(1, 2);
     env.sql(
@@ -153,8 +199,15 @@ fn peek_stops_at_an_unpublishable_event() {
     );
     env.insert(1, 2);
     let output = env.run(&["peek", "--json"]);
-    assert_eq!((output.code, messages(&output).len()), (Some(3), 2), "{output:#?}");
-    assert!(output.line().contains("key 7") && output.line().contains("outbox-tailer skip"), "{output:#?}");
+    assert_eq!(
+        (output.code, messages(&output).len()),
+        (Some(3), 2),
+        "{output:#?}"
+    );
+    assert!(
+        output.line().contains("key 7") && output.line().contains("outbox-tailer skip"),
+        "{output:#?}"
+    );
 }
 
 #[apply(test)]
@@ -167,8 +220,15 @@ fn peek_shows_pending_events_despite_a_refusal() {
         "ALTER PUBLICATION {publication} DROP TABLE outbox_event; ALTER PUBLICATION {publication} ADD TABLE outbox_event"
     ));
     let output = env.run(&["peek", "--json"]);
-    assert_eq!((output.code, messages(&output).len()), (Some(0), 2), "{output:#?}");
-    assert!(output.line().starts_with("note: the worker cannot publish"), "{output:#?}");
+    assert_eq!(
+        (output.code, messages(&output).len()),
+        (Some(0), 2),
+        "{output:#?}"
+    );
+    assert!(
+        output.line().starts_with("note: the worker cannot publish"),
+        "{output:#?}"
+    );
 }
 
 #[apply(test)]
@@ -181,14 +241,24 @@ fn peek_works_without_kafka_once_the_partition_counts_are_recorded() {
     env.brokers = format!("127.0.0.1:{}", free_port());
     env.write_config();
     let output = env.run(&["peek", "--json"]);
-    assert_eq!((output.code, messages(&output)), (Some(0), shown), "{output:#?}");
-    assert!(output.line().starts_with("note: ") && output.line().contains("no answer from Kafka"), "{output:#?}");
+    assert_eq!(
+        (output.code, messages(&output)),
+        (Some(0), shown),
+        "{output:#?}"
+    );
+    assert!(
+        output.line().starts_with("note: ") && output.line().contains("no answer from Kafka"),
+        "{output:#?}"
+    );
 }
 
 #[apply(test)]
 fn peek_resolves_the_partitions_of_a_topic_without_events() {
     let mut env = TestEnv::new();
-    env.sql(&format!("ALTER TABLE outbox_event ADD topic text DEFAULT '{}'", env.topic.name));
+    env.sql(&format!(
+        "ALTER TABLE outbox_event ADD topic text DEFAULT '{}'",
+        env.topic.name
+    ));
     env.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n".to_owned();
     env.write_config();
     env.init();
@@ -208,11 +278,18 @@ fn a_killed_peek_leaves_no_slot_behind() {
     for signal in ["TERM", "KILL"] {
         // The test does not read its output, so it blocks while it holds the slot copy.
         let mut peeking = worker::spawn(&env.config, &["peek", "--limit", "5000"]);
-        eventually("the copy is there", || (env.value::<i64>(COPIES) == 1).then_some(()));
-        let sent = Command::new("kill").args(["-s", signal, &peeking.id().to_string()]).status().unwrap();
+        eventually("the copy is there", || {
+            (env.value::<i64>(COPIES) == 1).then_some(())
+        });
+        let sent = Command::new("kill")
+            .args(["-s", signal, &peeking.id().to_string()])
+            .status()
+            .unwrap();
         assert!(sent.success());
         peeking.wait().unwrap();
-        eventually("the copy is gone", || (env.value::<i64>(COPIES) == 0).then_some(()));
+        eventually("the copy is gone", || {
+            (env.value::<i64>(COPIES) == 0).then_some(())
+        });
     }
 }
 
@@ -223,6 +300,13 @@ fn peek_reports_that_no_slot_is_free() {
     let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
     env.init();
     let output = env.run(&["peek"]);
-    assert_eq!((output.code, output.stdout.as_str()), (Some(4), ""), "{output:#?}");
-    assert!(output.line().contains("max_replication_slots"), "{output:#?}");
+    assert_eq!(
+        (output.code, output.stdout.as_str()),
+        (Some(4), ""),
+        "{output:#?}"
+    );
+    assert!(
+        output.line().contains("max_replication_slots"),
+        "{output:#?}"
+    );
 }

@@ -8,13 +8,14 @@ use std::time::Duration;
 use outbox_tailer::core::router::partition;
 
 use crate::exactly_once::VISIBLE_LATER;
-use crate::support::test_env::{TestEnv, EVENTS, Load, Invariant, unique};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{
-    Action, DUPLICATE_SEQUENCE_NUMBER, END_TXN, KafkaProxy, NOT_LEADER_OR_FOLLOWER, UNKNOWN_PRODUCER_ID,
+    Action, DUPLICATE_SEQUENCE_NUMBER, END_TXN, KafkaProxy, NOT_LEADER_OR_FOLLOWER,
+    UNKNOWN_PRODUCER_ID,
 };
 use crate::support::oracle::{self, Committed, Topic};
 use crate::support::servers::{self, Kafka};
+use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv, unique};
 use crate::support::worker::Worker;
 
 const WITNESS: &str = "outbox-tailer.witness";
@@ -52,7 +53,9 @@ fn behind_proxy(mut env: TestEnv, exactly_once: bool) -> (TestEnv, KafkaProxy) {
 
 fn wait_for_in_flight(worker: &mut Worker, events: u32) {
     let line = format!("outbox_tailer_in_flight_events {events}.0\n");
-    eventually("the worker has read the events", || worker.get("/metrics").1.contains(&line).then_some(()));
+    eventually("the worker has read the events", || {
+        worker.get("/metrics").1.contains(&line).then_some(())
+    });
 }
 
 /// Answers the next batch of key 1 with a retriable error, after three more events of that key have reached the worker.
@@ -69,7 +72,10 @@ fn reject_first_of_two_batches(
     let topic = env.topic.name.clone();
     let flags = (held.clone(), release.clone(), bumped.clone());
     proxy.set_rule(move |request| {
-        match request.batch_for(&topic).map(|batch| batch.partition == partition(b"1", 6)) {
+        match request
+            .batch_for(&topic)
+            .map(|batch| batch.partition == partition(b"1", 6))
+        {
             Some(true) if flags.0.raise() => {
                 flags.1.wait("the test releases the batch");
                 Action::Reject(NOT_LEADER_OR_FOLLOWER)
@@ -99,7 +105,9 @@ fn a_retriable_error_in_a_recreated_topic_loses_and_reorders_nothing() {
     eventually("the topic is gone", || (!env.topic.exists()).then_some(()));
     env.topic = Topic::create(&env.topic.brokers, &env.topic.name, 6, &[]);
     reject_first_of_two_batches(&mut env, &proxy, &mut worker, None);
-    let after = Committed { events: env.committed().events.split_off(1) };
+    let after = Committed {
+        events: env.committed().events.split_off(1),
+    };
     let messages = env.topic.wait_for(after.ids().skip(3));
     oracle::check(&after, &messages);
     assert_eq!(proxy.overlaps(), 0);
@@ -108,7 +116,10 @@ fn a_retriable_error_in_a_recreated_topic_loses_and_reorders_nothing() {
 
 #[apply(test)]
 fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
-    let expiry = ["producer.id.expiration.ms=1", "producer.id.expiration.check.interval.ms=10"];
+    let expiry = [
+        "producer.id.expiration.ms=1",
+        "producer.id.expiration.check.interval.ms=10",
+    ];
     let cluster = Kafka::cluster(&expiry);
     for (in_flight, bumps_epoch) in [(5, false), (1, true), (2, true)] {
         let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&cluster[0]));
@@ -116,10 +127,17 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
         let (mut env, proxy) = behind_proxy(env, false);
         let mut worker = env.start_and_deliver(1);
         let other_key = bumps_epoch.then(|| {
-            let led = || cluster.iter().filter_map(|broker| oracle::led_by(&env.topic, broker.port));
-            let colocated =
-                eventually("key 1 has a leader", || led().find(|led| led.contains(&partition(b"1", 6))));
-            (2..).find(|key: &i64| !colocated.contains(&partition(key.to_string().as_bytes(), 6))).unwrap()
+            let led = || {
+                cluster
+                    .iter()
+                    .filter_map(|broker| oracle::led_by(&env.topic, broker.port))
+            };
+            let colocated = eventually("key 1 has a leader", || {
+                led().find(|led| led.contains(&partition(b"1", 6)))
+            });
+            (2..)
+                .find(|key: &i64| !colocated.contains(&partition(key.to_string().as_bytes(), 6)))
+                .unwrap()
         });
         reject_first_of_two_batches(&mut env, &proxy, &mut worker, other_key);
         let committed = env.committed();
@@ -134,7 +152,12 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
 #[apply(test)]
 fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answered() {
     let small = "'batch.size' = 2000\n'batch.num.messages' = 3";
-    for (properties, exactly_once) in [("", false), (small, false), ("'linger.ms' = 2", false), ("", true)] {
+    for (properties, exactly_once) in [
+        ("", false),
+        (small, false),
+        ("'linger.ms' = 2", false),
+        ("", true),
+    ] {
         let mut env = TestEnv::new();
         properties.clone_into(&mut env.settings.properties);
         let (mut env, proxy) = behind_proxy(env, exactly_once);
@@ -142,15 +165,22 @@ fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answe
         let merged = Arc::new(AtomicU32::new(0));
         let counter = Arc::clone(&merged);
         proxy.set_rule(move |request| {
-            counter
-                .fetch_add(request.batch_for(&topic).is_some_and(|batch| batch.records > 1).into(), SeqCst);
+            counter.fetch_add(
+                request
+                    .batch_for(&topic)
+                    .is_some_and(|batch| batch.records > 1)
+                    .into(),
+                SeqCst,
+            );
             Action::Forward
         });
         proxy.set_round_trip(Duration::from_millis(5));
         let mut worker = env.start_streaming();
         let load = Load::start(&env, 2, Duration::from_millis(1));
         env.insert_many(1, 500);
-        eventually("batches of several records flow", || (merged.load(SeqCst) >= 30).then_some(()));
+        eventually("batches of several records flow", || {
+            (merged.load(SeqCst) >= 30).then_some(())
+        });
         load.stop();
         assert_eq!(env.wait_delivered().1.duplicates, 0);
         assert_eq!(proxy.overlaps(), 0, "{properties}");
@@ -197,7 +227,10 @@ fn the_witness_record_is_sent_after_the_events_of_its_transaction_are_acknowledg
     });
     env.insert(1, 1);
     env.wait_delivered();
-    assert!(!early.is_raised(), "the witness record was sent while its event was being retried");
+    assert!(
+        !early.is_raised(),
+        "the witness record was sent while its event was being retried"
+    );
     worker.stop();
 }
 
@@ -247,7 +280,10 @@ fn a_late_end_txn_is_fenced_and_neither_loses_nor_duplicates() {
     assert_eq!(env.wait_delivered().1.duplicates, 0);
     env.wait_confirmed();
     let epochs = epochs.lock().unwrap().clone();
-    assert!(epochs[1] > epochs[0], "the epoch of the repeated EndTxn was used again: {epochs:?}");
+    assert!(
+        epochs[1] > epochs[0],
+        "the epoch of the repeated EndTxn was used again: {epochs:?}"
+    );
     worker.stop();
 }
 
@@ -290,7 +326,11 @@ fn a_topic_from_a_column_gets_batches_within_its_own_size_limit() {
     env.insert_many(1, 5000);
     let mut worker = env.start_streaming();
     eventually("the events arrive", || {
-        assert!(worker.logged("rejected a record batch").is_empty(), "{:#?}", worker.log());
+        assert!(
+            worker.logged("rejected a record batch").is_empty(),
+            "{:#?}",
+            worker.log()
+        );
         (topic.count() >= 5000).then_some(())
     });
     assert_eq!(oracle::check(&env.committed(), &topic.read()).duplicates, 0);

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::backfill::{commit_times, measured};
-use crate::support::test_env::{TestEnv, EVENTS, OUTBOX, POSITIONS, Invariant};
-use crate::support::timeouts::assert_within;
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, Invariant, OUTBOX, POSITIONS, TestEnv};
+use crate::support::timeouts::assert_within;
 use crate::support::worker::{CommandOutput, Worker};
 use crate::support::{eventually, within};
 
@@ -23,13 +23,19 @@ pub fn eager(mut env: TestEnv) -> TestEnv {
 
 /// Returns an environment with [`EAGER`] settings, on a server without long-running transactions.
 pub fn calm() -> TestEnv {
-    eager(TestEnv::on(servers::short_transaction_postgres(), servers::shared_kafka()))
+    eager(TestEnv::on(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+    ))
 }
 
 /// Waits until the slot has confirmed a watermark that is newer than now. No transaction may be open.
 pub fn watermark_passed(env: &mut TestEnv) {
     let next: i64 = env.value("SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint");
-    watermark_after(env, &format!("pg_snapshot_xmin(w.snapshot)::text::bigint >= {next}"));
+    watermark_after(
+        env,
+        &format!("pg_snapshot_xmin(w.snapshot)::text::bigint >= {next}"),
+    );
 }
 
 /// Waits until the slot has confirmed a watermark `w` that matches an SQL condition.
@@ -47,26 +53,50 @@ fn watermark_after(env: &mut TestEnv, condition: &str) {
 }
 
 pub fn prune(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
-    let output = env.run(&[&["prune", "--retention", "0s", "--pause-ms", "0"], arguments].concat());
-    assert_eq!(output.code, Some(0), "{arguments:?}: {}{}", output.stdout, output.stderr);
+    let output = env.run(
+        &[
+            &["prune", "--retention", "0s", "--pause-ms", "0"],
+            arguments,
+        ]
+        .concat(),
+    );
+    assert_eq!(
+        output.code,
+        Some(0),
+        "{arguments:?}: {}{}",
+        output.stdout,
+        output.stderr
+    );
     output
 }
 
 pub fn refused(env: &TestEnv, expected: &str) {
     let output = env.run(&["prune", "--retention", "0s"]);
     assert_eq!(output.code, Some(3), "{output:#?}");
-    assert!(output.stderr.contains(expected), "{expected:?} is not in {}", output.stderr);
+    assert!(
+        output.stderr.contains(expected),
+        "{expected:?} is not in {}",
+        output.stderr
+    );
 }
 
 pub fn stored(env: &mut TestEnv) -> BTreeSet<String> {
-    let rows = env.client.query("SELECT event_id::text FROM outbox_event", &[]).unwrap();
+    let rows = env
+        .client
+        .query("SELECT event_id::text FROM outbox_event", &[])
+        .unwrap();
     rows.iter().map(|row| row.get(0)).collect()
 }
 
 /// Returns the ids of a key's rows.
 fn of_key(env: &mut TestEnv, key: i64) -> BTreeSet<String> {
-    let rows =
-        env.client.query("SELECT event_id::text FROM outbox_event WHERE order_id = $1", &[&key]).unwrap();
+    let rows = env
+        .client
+        .query(
+            "SELECT event_id::text FROM outbox_event WHERE order_id = $1",
+            &[&key],
+        )
+        .unwrap();
     rows.iter().map(|row| row.get(0)).collect()
 }
 
@@ -89,11 +119,19 @@ fn delivered_events_are_deleted_and_others_are_kept() {
     let undelivered = of_key(&mut env, 2);
 
     let some = prune(&env, &["--max-rows", "300", "--batch-rows", "70"]);
-    assert!(some.stdout.starts_with("deleted 300 delivered events committed before "), "{}", some.stdout);
+    assert!(
+        some.stdout
+            .starts_with("deleted 300 delivered events committed before "),
+        "{}",
+        some.stdout
+    );
     assert_eq!(stored(&mut env).len(), 710);
     let rest = prune(&env, &["--json"]);
     let report: serde_json::Value = serde_json::from_str(&rest.stdout).unwrap();
-    assert_eq!((&report["rows"], &report["dry_run"]), (&700.into(), &false.into()));
+    assert_eq!(
+        (&report["rows"], &report["dry_run"]),
+        (&700.into(), &false.into())
+    );
     assert_eq!(stored(&mut env), undelivered);
     let audited: Vec<i64> = env
         .client
@@ -106,7 +144,11 @@ fn delivered_events_are_deleted_and_others_are_kept() {
         .map(|row| row.get(0))
         .collect();
     assert_eq!(audited, [300, 700]);
-    assert!(prune(&env, &[]).stdout.starts_with("deleted 0 delivered events"));
+    assert!(
+        prune(&env, &[])
+            .stdout
+            .starts_with("deleted 0 delivered events")
+    );
 
     let mut worker = env.start_streaming();
     env.wait_delivered();
@@ -143,7 +185,10 @@ fn the_retention_counts_from_the_watermark_and_a_wrong_clock_deletes_nothing() {
     env.sql("UPDATE outbox_tailer.watermark SET taken_at = now() - interval '2 hours'");
     keeps(&mut env, "3h");
     let output = env.run(&["prune", "--retention", "1h"]);
-    assert!(output.stdout.starts_with("deleted 5 delivered events"), "{output:#?}");
+    assert!(
+        output.stdout.starts_with("deleted 5 delivered events"),
+        "{output:#?}"
+    );
     let mistake = env.run(&["prune", "--retention", "1 hour"]);
     assert_eq!(mistake.code, Some(2), "{}", mistake.stderr);
 }
@@ -156,7 +201,11 @@ fn a_dry_run_counts_and_deletes_nothing() {
     env.insert(2, 10);
     let before = (env.inventory(), stored(&mut env));
     let dry = prune(&env, &["--dry-run"]);
-    assert!(dry.stdout.starts_with("would delete 100 delivered events"), "{}", dry.stdout);
+    assert!(
+        dry.stdout.starts_with("would delete 100 delivered events"),
+        "{}",
+        dry.stdout
+    );
     assert_eq!((env.inventory(), stored(&mut env)), before);
 }
 
@@ -183,7 +232,12 @@ fn rows_that_were_never_streamed_are_kept_after_updates_and_rewrites() {
 #[apply(test)]
 fn a_skipped_event_is_kept() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
-    let mut env = eager(TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &table, &[]));
+    let mut env = eager(TestEnv::with(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+        &table,
+        &[],
+    ));
     let mut worker = delivered(&mut env, 5);
     let id: String = env.value(
         "INSERT INTO outbox_event (revision, event_type, payload) VALUES (1, 'OrderPaid', '{}') RETURNING event_id::text",
@@ -192,7 +246,9 @@ fn a_skipped_event_is_kept() {
     // Events before the unpublishable one are still published and pruned.
     prune(&env, &[]);
     assert_eq!(stored(&mut env), BTreeSet::from([id.clone()]));
-    eventually("the refusal is recorded", || (env.run(&["skip", &id]).code == Some(0)).then_some(()));
+    eventually("the refusal is recorded", || {
+        (env.run(&["skip", &id]).code == Some(0)).then_some(())
+    });
     env.skipped_ids.insert(id.clone());
     worker.wait_for_session(2);
     env.insert(1, 5);
@@ -208,19 +264,30 @@ fn a_skipped_event_is_kept() {
 fn a_subtransaction_that_was_open_at_the_watermark_is_not_treated_as_finished() {
     let mut env = calm();
     let mut worker = delivered(&mut env, 5);
-    let insert =
-        "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (5, 1, 'OrderPaid', '{}')";
+    let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (5, 1, 'OrderPaid', '{}')";
     let mut open = env.connect();
-    open.batch_execute("BEGIN; SELECT pg_current_xact_id(); SAVEPOINT a; SAVEPOINT b").unwrap();
+    open.batch_execute("BEGIN; SELECT pg_current_xact_id(); SAVEPOINT a; SAVEPOINT b")
+        .unwrap();
     open.batch_execute(insert).unwrap();
-    let row = open.query_one("SELECT xmin::text::bigint FROM outbox_event WHERE order_id = 5", &[]).unwrap();
+    let row = open
+        .query_one(
+            "SELECT xmin::text::bigint FROM outbox_event WHERE order_id = 5",
+            &[],
+        )
+        .unwrap();
     let xid: i64 = row.get(0);
     let output = format!("pg_visible_in_snapshot('{xid}'::xid8, w.snapshot)");
-    watermark_after(&mut env, &format!("pg_snapshot_xmax(w.snapshot)::text::bigint > {xid} + 1"));
+    watermark_after(
+        &mut env,
+        &format!("pg_snapshot_xmax(w.snapshot)::text::bigint > {xid} + 1"),
+    );
     worker.stop();
     open.batch_execute("COMMIT").unwrap(); // not published
     let naive = format!("SELECT bool_or({output}) FROM outbox_tailer.watermark w");
-    assert!(env.value::<bool>(&naive), "the test did not reproduce the misleading snapshot");
+    assert!(
+        env.value::<bool>(&naive),
+        "the test did not reproduce the misleading snapshot"
+    );
     prune(&env, &[]);
     assert_eq!(stored(&mut env), of_key(&mut env, 5));
     assert_eq!(stored(&mut env).len(), 1);
@@ -232,7 +299,12 @@ fn a_changed_type_of_the_id_column_is_refused() {
         "event_id uuid PRIMARY KEY DEFAULT gen_random_uuid()",
         "event_id text PRIMARY KEY DEFAULT upper(gen_random_uuid()::text)",
     );
-    let mut env = eager(TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), &table, &[]));
+    let mut env = eager(TestEnv::with(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+        &table,
+        &[],
+    ));
     env.insert(7, 3);
     env.init_with(&["--from-now"]);
     let mut worker = env.start_streaming();
@@ -245,7 +317,10 @@ fn a_changed_type_of_the_id_column_is_refused() {
     refused(&env, "now has type uuid");
     assert_eq!(stored(&mut env).len(), 6);
     worker.stop();
-    env.exempt(&[Invariant::Topic, Invariant::PositionBehindTopic], "the ids have a different text format now");
+    env.exempt(
+        &[Invariant::Topic, Invariant::PositionBehindTopic],
+        "the ids have a different text format now",
+    );
 }
 
 #[apply(test)]
@@ -286,15 +361,21 @@ fn prune_refuses_when_delivery_is_uncertain() {
     let slot = env.slot.clone();
     let publication = env.publication.clone();
 
-    env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} SET (publish = 'update')"
+    ));
     refused(&env, "was altered");
-    env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} SET (publish = 'insert')"
+    ));
     refused(&env, "was altered");
     let accepted = env.run(&["accept-gap"]);
     assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
 
     env.insert(2, 5);
-    env.sql(&format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())"));
+    env.sql(&format!(
+        "SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())"
+    ));
     refused(&env, "was advanced");
     env.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
     refused(&env, "does not exist");
@@ -317,7 +398,12 @@ fn insert_past(env: &mut TestEnv, from: i64, at: &str) {
 }
 
 pub fn partitioned() -> TestEnv {
-    eager(TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), PARTITIONED, &[]))
+    eager(TestEnv::with(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+        PARTITIONED,
+        &[],
+    ))
 }
 
 #[apply(test)]
@@ -337,7 +423,9 @@ fn a_partition_that_was_attached_with_rows_is_left_alone() {
     watermark_passed(&mut env);
     let output = prune(&env, &[]);
     assert!(
-        output.stdout.contains("public.old: cannot determine which rows were delivered"),
+        output
+            .stdout
+            .contains("public.old: cannot determine which rows were delivered"),
         "{}",
         output.stdout
     );
@@ -358,24 +446,43 @@ fn an_expired_partition_is_dropped() {
     insert_past(&mut env, 5, "2020-06-01");
     let there = "SELECT to_regclass('past') IS NOT NULL";
     let output = prune(&env, &[]);
-    assert!(output.stdout.starts_with("deleted 10 delivered events") && env.value::<bool>(there), "{}", output.stdout);
+    assert!(
+        output.stdout.starts_with("deleted 10 delivered events") && env.value::<bool>(there),
+        "{}",
+        output.stdout
+    );
     assert_eq!(env.value::<i64>("SELECT count(*) FROM past"), 5);
     let mut worker = env.start_streaming();
     env.wait_delivered();
     watermark_passed(&mut env);
     let dry = prune(&env, &["--dry-run"]);
-    assert!(dry.stdout.contains("would drop 1 partition: public.past"), "{}", dry.stdout);
+    assert!(
+        dry.stdout.contains("would drop 1 partition: public.past"),
+        "{}",
+        dry.stdout
+    );
     // A reader's lock prevents the drop.
     let mut reader = env.connect();
     reader.batch_execute("BEGIN; SELECT FROM past").unwrap();
     let busy = prune(&env, &[]);
-    assert!(busy.stdout.contains("public.past: the partition is locked"), "{}", busy.stdout);
+    assert!(
+        busy.stdout.contains("public.past: the partition is locked"),
+        "{}",
+        busy.stdout
+    );
     assert!(env.value::<bool>(there));
     reader.batch_execute("ROLLBACK").unwrap();
     let output = prune(&env, &[]);
-    assert!(output.stdout.contains("dropped 1 partition: public.past\n"), "{}", output.stdout);
+    assert!(
+        output.stdout.contains("dropped 1 partition: public.past\n"),
+        "{}",
+        output.stdout
+    );
     assert!(!env.value::<bool>(there));
-    assert!(env.value::<bool>("SELECT to_regclass('present') IS NOT NULL"), "writers need it");
+    assert!(
+        env.value::<bool>("SELECT to_regclass('present') IS NOT NULL"),
+        "writers need it"
+    );
     env.insert(1, 5);
     env.wait_delivered();
     worker.stop();
@@ -405,7 +512,10 @@ fn transaction_ids_after_a_wraparound_are_not_treated_as_old() {
     env.insert(3, 3); // not published
     let newest = "SELECT max(xmin::text::bigint) FROM outbox_event WHERE order_id = 3";
     let oldest = "SELECT min(xmin::text::bigint) FROM outbox_event WHERE order_id = 1";
-    assert!(env.value::<i64>(newest) < env.value::<i64>(oldest), "the transaction ids did not wrap around");
+    assert!(
+        env.value::<i64>(newest) < env.value::<i64>(oldest),
+        "the transaction ids did not wrap around"
+    );
     env.sql("VACUUM FREEZE outbox_event");
     prune(&env, &[]);
     assert_eq!(stored(&mut env), of_key(&mut env, 3));
@@ -417,15 +527,25 @@ fn locked_rows_are_left_for_the_next_pass() {
     let mut env = calm();
     let mut worker = delivered(&mut env, 5);
     let mut reader = env.connect();
-    reader.batch_execute("BEGIN; SELECT FROM outbox_event WHERE revision = 3 FOR UPDATE").unwrap();
+    reader
+        .batch_execute("BEGIN; SELECT FROM outbox_event WHERE revision = 3 FOR UPDATE")
+        .unwrap();
     let began = Instant::now();
     let output = prune(&env, &[]);
-    assert!(output.stdout.contains("some rows were locked by other sessions"), "{}", output.stdout);
+    assert!(
+        output
+            .stdout
+            .contains("some rows were locked by other sessions"),
+        "{}",
+        output.stdout
+    );
     assert_within(began.elapsed(), Duration::from_secs(100));
     worker.stop(); // no newer watermark
     // A row that is updated while prune waits for it is checked again.
     let mut writer = env.connect();
-    writer.batch_execute("BEGIN; UPDATE outbox_event SET event_type = 'x' WHERE revision = 4").unwrap();
+    writer
+        .batch_execute("BEGIN; UPDATE outbox_event SET event_type = 'x' WHERE revision = 4")
+        .unwrap();
     reader.batch_execute("ROLLBACK").unwrap();
     let pruning = std::thread::spawn({
         let config = env.config.clone();
@@ -438,10 +558,16 @@ fn locked_rows_are_left_for_the_next_pass() {
     writer.batch_execute("COMMIT").unwrap();
     let output = pruning.join().unwrap();
     assert_eq!(output.code, Some(0));
-    if output.stdout.contains("some rows were locked by other sessions") {
+    if output
+        .stdout
+        .contains("some rows were locked by other sessions")
+    {
         prune(&env, &[]); // the lock timeout is only two seconds
     }
-    assert_eq!(env.value::<String>("SELECT string_agg(event_type, ' ') FROM outbox_event"), "x");
+    assert_eq!(
+        env.value::<String>("SELECT string_agg(event_type, ' ') FROM outbox_event"),
+        "x"
+    );
 }
 
 #[apply(test)]
@@ -460,7 +586,10 @@ fn the_worker_prunes_in_the_background() {
     }
     env.wait_delivered();
     worker.wait_for_log("pruned delivered events");
-    assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_tailer.audit WHERE action = 'prune'"), 0);
+    assert_eq!(
+        env.value::<i64>("SELECT count(*) FROM outbox_tailer.audit WHERE action = 'prune'"),
+        0
+    );
     worker.stop();
 }
 
@@ -470,13 +599,17 @@ fn the_least_privileges_are_enough() {
     let mut env = calm();
     env.init();
     let name = env.log_in_as_tailer();
-    env.sql(&format!("REVOKE ALL ON outbox_tailer.watermark FROM {name}"));
+    env.sql(&format!(
+        "REVOKE ALL ON outbox_tailer.watermark FROM {name}"
+    ));
     let mut worker = env.start_streaming();
     env.insert(1, 5);
     env.wait_delivered();
     worker.wait_for_log("`outbox-tailer prune` will find nothing to delete");
     worker.stop();
-    env.sql(&format!("GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {name}"));
+    env.sql(&format!(
+        "GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {name}"
+    ));
     let mut worker = env.start_streaming();
     watermark_passed(&mut env);
     let denied = env.run(&["prune", "--retention", "0s"]);
@@ -502,16 +635,21 @@ fn a_large_outbox_is_pruned_in_little_memory_and_leaves_writers_alone() {
     within(Duration::from_secs(600), "all is published", &mut { sent });
     watermark_passed(&mut env);
     worker.stop();
-    let (alone, ()) =
-        commit_times(&env, 1, || std::thread::sleep(Duration::from_secs(if rows > 100_000 { 3 } else { 0 })));
+    let (alone, ()) = commit_times(&env, 1, || {
+        std::thread::sleep(Duration::from_secs(if rows > 100_000 { 3 } else { 0 }))
+    });
     let began = Instant::now();
-    let (beside, (peak, said)) = commit_times(&env, 2, || measured(&env, &["prune", "--retention", "0s"]));
+    let (beside, (peak, said)) =
+        commit_times(&env, 2, || measured(&env, &["prune", "--retention", "0s"]));
     eprintln!(
         "rows={rows} peak_kb={} took={:?} commit p50, p99: {alone:?} alone, {beside:?} beside: {said}",
         peak >> 10,
         began.elapsed()
     );
-    assert!(said.starts_with(&format!("deleted {rows} delivered events")), "{said}");
+    assert!(
+        said.starts_with(&format!("deleted {rows} delivered events")),
+        "{said}"
+    );
     assert!(peak < 64 << 20, "prune took {peak} bytes");
 }
 

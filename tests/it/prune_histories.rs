@@ -12,9 +12,9 @@ use fastrand::Rng;
 use postgres::Client;
 
 use crate::prune::{EAGER, watermark_passed};
-use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::env_number;
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::{self, Worker};
 use crate::support::{Defer, eventually};
 
@@ -137,11 +137,19 @@ impl History {
 
     fn id(&mut self) -> String {
         self.events += 1;
-        format!("{:08x}-0000-0000-0000-{:012x}", self.seed as u32, self.events)
+        format!(
+            "{:08x}-0000-0000-0000-{:012x}",
+            self.seed as u32, self.events
+        )
     }
 
     fn attached(&mut self) -> u64 {
-        let attached: Vec<u64> = self.parts.iter().filter(|(_, is)| *is).map(|(part, _)| *part).collect();
+        let attached: Vec<u64> = self
+            .parts
+            .iter()
+            .filter(|(_, is)| *is)
+            .map(|(part, _)| *part)
+            .collect();
         attached[self.random.usize(..attached.len())]
     }
 
@@ -158,7 +166,11 @@ impl History {
     /// succeeded.
     fn attempt(&mut self, sql: &str) -> bool {
         let done = self.env.client.batch_execute(sql);
-        let outcome = done.as_ref().err().and_then(|e| e.as_db_error()).map(|e| e.message().to_owned());
+        let outcome = done
+            .as_ref()
+            .err()
+            .and_then(|e| e.as_db_error())
+            .map(|e| e.message().to_owned());
         self.log_step(format!("{sql}: {}", outcome.as_deref().unwrap_or("done")));
         assert!(done.is_ok() || outcome.is_some(), "{done:?}");
         done.is_ok()
@@ -192,8 +204,13 @@ impl History {
     fn begin_transaction(&mut self) {
         if self.open.len() < 3 {
             let mut client = self.env.connect();
-            client.batch_execute("SET lock_timeout = '300ms'; BEGIN").unwrap();
-            self.open.push(OpenTransaction { client, frames: vec![Vec::new()] });
+            client
+                .batch_execute("SET lock_timeout = '300ms'; BEGIN")
+                .unwrap();
+            self.open.push(OpenTransaction {
+                client,
+                frames: vec![Vec::new()],
+            });
             self.log_step("BEGIN");
             self.continue_a_transaction();
         }
@@ -266,7 +283,8 @@ impl History {
         }
         if self.random.u32(0..3) == 0 {
             let part = self.parts.len() as u64;
-            let attach = format!("ALTER TABLE outbox_event ATTACH PARTITION e{part} FOR VALUES IN ({part})");
+            let attach =
+                format!("ALTER TABLE outbox_event ATTACH PARTITION e{part} FOR VALUES IN ({part})");
             if !self.attempt(&format!("CREATE TABLE e{part} ({COLUMNS})")) {
                 return;
             }
@@ -315,7 +333,10 @@ impl History {
         // Rows in not_streamed can be published later, and are then prunable like any other.
         if self.random.u32(0..6) == 0 {
             let ended = self.env.run(&["backfill", "--not-streamed", "--wait", "1"]);
-            self.log_step(format!("backfill: {:?} {}{}", ended.code, ended.stdout, ended.stderr));
+            self.log_step(format!(
+                "backfill: {:?} {}{}",
+                ended.code, ended.stdout, ended.stderr
+            ));
         }
         for _ in 0..self.random.u32(0..10) {
             self.noise();
@@ -324,7 +345,9 @@ impl History {
     }
 
     fn end_the_worker(&mut self) {
-        let Some(mut worker) = self.worker.take() else { return };
+        let Some(mut worker) = self.worker.take() else {
+            return;
+        };
         if self.random.bool() {
             worker.stop();
             self.log_step("the worker stops");
@@ -346,13 +369,17 @@ impl History {
                 }
             }
             1 => {
-                self.attempt(&format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())"));
+                self.attempt(&format!(
+                    "SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())"
+                ));
             }
             _ if self.open.is_empty() => {
                 let drop = format!("SELECT pg_drop_replication_slot('{slot}')");
                 if self.attempt(&drop) {
                     self.insert();
-                    self.succeed(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
+                    self.succeed(&format!(
+                        "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"
+                    ));
                 }
             }
             _ => {}
@@ -370,10 +397,16 @@ impl History {
             _ => vec!["accept-gap", "--wait", "1"],
         };
         let ended = self.env.run(&arguments);
-        self.log_step(format!("{kind}: {arguments:?}: {:?} {}{}", ended.code, ended.stdout, ended.stderr));
+        self.log_step(format!(
+            "{kind}: {arguments:?}: {:?} {}{}",
+            ended.code, ended.stdout, ended.stderr
+        ));
         // Exit code 4: an open writer blocks the command. Exit code 2: the worker has already
         // resumed.
-        assert!([Some(0), Some(2), Some(4)].contains(&ended.code), "{ended:#?}");
+        assert!(
+            [Some(0), Some(2), Some(4)].contains(&ended.code),
+            "{ended:#?}"
+        );
         true
     }
 
@@ -387,7 +420,15 @@ impl History {
             self.insert();
         }
         let batch = self.random.u32(1..20).to_string();
-        let arguments = ["prune", "--retention", "0s", "--pause-ms", "0", "--batch-rows", &batch];
+        let arguments = [
+            "prune",
+            "--retention",
+            "0s",
+            "--pause-ms",
+            "0",
+            "--batch-rows",
+            &batch,
+        ];
         let mut pruning = worker::spawn(&self.env.config, &arguments);
         self.log_step("prune begins");
         if self.random.bool() {
@@ -414,7 +455,11 @@ impl History {
         ));
         // The run was killed, succeeded, refused because delivery is uncertain, or timed out on a
         // lock.
-        assert!([None, Some(0), Some(3), Some(4)].contains(&output.status.code()), "{:#?}", self.last());
+        assert!(
+            [None, Some(0), Some(3), Some(4)].contains(&output.status.code()),
+            "{:#?}",
+            self.last()
+        );
         if output.status.success() {
             self.prunes.0 += 1;
         } else {
@@ -431,10 +476,18 @@ impl History {
             self.pruned += gone.len();
             let there = self.published();
             let lost: Vec<&String> = gone.difference(&there).collect();
-            assert!(lost.is_empty(), "deleted and never published: {lost:?}\n{:#?}", self.last());
+            assert!(
+                lost.is_empty(),
+                "deleted and never published: {lost:?}\n{:#?}",
+                self.last()
+            );
         }
         let unknown: Vec<&String> = now.difference(&self.present).collect();
-        assert!(unknown.is_empty(), "the test has lost count of {unknown:?}\n{:#?}", self.last());
+        assert!(
+            unknown.is_empty(),
+            "the test has lost count of {unknown:?}\n{:#?}",
+            self.last()
+        );
         self.present = now;
     }
 
@@ -443,17 +496,28 @@ impl History {
     }
 
     fn stored(&mut self) -> BTreeSet<String> {
-        let mut all = ids(&mut self.env.client, "SELECT event_id::text FROM outbox_event");
+        let mut all = ids(
+            &mut self.env.client,
+            "SELECT event_id::text FROM outbox_event",
+        );
         if self.is_partitioned {
             for (part, _) in self.parts.iter().filter(|(_, is_attached)| !is_attached) {
-                all.extend(ids(&mut self.env.client, &format!("SELECT event_id::text FROM e{part}")));
+                all.extend(ids(
+                    &mut self.env.client,
+                    &format!("SELECT event_id::text FROM e{part}"),
+                ));
             }
         }
         all
     }
 
     fn published(&self) -> BTreeSet<String> {
-        self.env.topic.read().iter().map(|message| message.id()).collect()
+        self.env
+            .topic
+            .read()
+            .iter()
+            .map(|message| message.id())
+            .collect()
     }
 
     /// Lets the system settle, then asserts that every unpublished row is recorded as such and
@@ -466,8 +530,9 @@ impl History {
             for at in 0..self.parts.len() {
                 let (part, is_attached) = self.parts[at];
                 if !is_attached {
-                    let attach =
-                        format!("ALTER TABLE outbox_event ATTACH PARTITION e{part} FOR VALUES IN ({part})");
+                    let attach = format!(
+                        "ALTER TABLE outbox_event ATTACH PARTITION e{part} FOR VALUES IN ({part})"
+                    );
                     self.succeed(&attach);
                     self.parts[at].1 = true;
                 }
@@ -478,7 +543,10 @@ impl History {
         eventually("the worker streams and has no refusal", || {
             let worker = self.worker.as_ref().unwrap();
             let last_line = |matches: fn(&str) -> bool| {
-                worker.log().iter().rposition(|l| l["message"].as_str().is_some_and(matches))
+                worker
+                    .log()
+                    .iter()
+                    .rposition(|l| l["message"].as_str().is_some_and(matches))
             };
             let streams = last_line(|m| m == "streaming" || m.starts_with("streaming: "));
             let refuses = last_line(|m| m.contains("refused: "));
@@ -500,18 +568,27 @@ impl History {
                    WHERE leaf.key = 'public.outbox_event/' || e.tableoid::bigint AND NOT coalesce((leaf.value->>'traced')::boolean, false)";
         let known = ids(&mut self.env.client, known);
         let there = self.published();
-        let silent: Vec<&String> =
-            self.present.iter().filter(|id| !there.contains(*id) && !known.contains(*id)).collect();
+        let silent: Vec<&String> = self
+            .present
+            .iter()
+            .filter(|id| !there.contains(*id) && !known.contains(*id))
+            .collect();
         assert!(
             silent.is_empty(),
             "neither published nor known to be missing: {silent:?}\n{:#?}",
             self.last()
         );
-        let ended = self.env.run(&["prune", "--retention", "0s", "--pause-ms", "0"]);
+        let ended = self
+            .env
+            .run(&["prune", "--retention", "0s", "--pause-ms", "0"]);
         assert_eq!(ended.code, Some(0), "{ended:#?}");
         self.check_deleted_rows();
         let idle: Vec<&String> = self.present.difference(&known).collect();
-        assert!(idle.is_empty(), "delivered and not deleted: {idle:?}\n{ended:#?}\n{:#?}", self.last());
+        assert!(
+            idle.is_empty(),
+            "delivered and not deleted: {idle:?}\n{ended:#?}\n{:#?}",
+            self.last()
+        );
         let (done, refused) = self.prunes;
         eprintln!(
             "history {}: {} events, {pruned} gone on the way, {} left; {done} prunes, {refused} refused or killed",
@@ -524,5 +601,10 @@ impl History {
 }
 
 fn ids(client: &mut Client, sql: &str) -> BTreeSet<String> {
-    client.query(sql, &[]).unwrap().iter().map(|row| row.get(0)).collect()
+    client
+        .query(sql, &[])
+        .unwrap()
+        .iter()
+        .map(|row| row.get(0))
+        .collect()
 }

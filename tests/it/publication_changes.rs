@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::servers::{Postgres, shared_kafka, shared_postgres};
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 /// Writes WAL, so that the worker moves its position and therefore checks the publication.
 fn noise(env: &mut TestEnv) {
@@ -32,7 +32,9 @@ fn a_change_that_excludes_no_row_does_not_halt_the_worker() {
         worker.signal("STOP"); // keeps it from checking in between
         env.sql(change);
         if change.contains("DROP") {
-            env.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
+            env.sql(&format!(
+                "ALTER PUBLICATION {publication} ADD TABLE outbox_event"
+            ));
         }
         worker.signal("CONT");
         env.insert(n, 3);
@@ -52,16 +54,23 @@ fn a_change_that_excludes_no_row_does_not_halt_the_worker() {
 #[apply(test)]
 fn a_row_excluded_by_a_reverted_change_is_reported() {
     let mut env = TestEnv::new();
-    env.exempt(POSITIONS, "recover creates a slot, and then writes the position");
+    env.exempt(
+        POSITIONS,
+        "recover creates a slot, and then writes the position",
+    );
     env.create_observer_now();
     env.run_ok(&["init", "--wait", "100"]);
     let mut worker = env.start_streaming();
     env.insert(1, 3);
     let publication = env.publication.clone();
     worker.signal("STOP"); // keeps it from checking in between
-    env.sql(&format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} DROP TABLE outbox_event"
+    ));
     env.insert(2, 1);
-    env.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} ADD TABLE outbox_event"
+    ));
     worker.signal("CONT");
     env.insert(1, 3);
     noise(&mut env);
@@ -75,19 +84,26 @@ fn a_row_excluded_by_a_reverted_change_is_reported() {
 #[apply(test)]
 fn a_row_written_during_a_change_and_committed_later_is_detected() {
     let mut env = TestEnv::new();
-    env.exempt(POSITIONS, "recover creates a slot, and then writes the position");
+    env.exempt(
+        POSITIONS,
+        "recover creates a slot, and then writes the position",
+    );
     env.create_observer_now();
     env.run_ok(&["init", "--wait", "100"]);
     let mut worker = env.start_streaming();
     let publication = env.publication.clone();
     let mut late = env.connect();
     worker.signal("STOP"); // keeps it from checking in between
-    env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} SET (publish = 'update')"
+    ));
     late.batch_execute(
         "BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, 1, 'Late', '{}')",
     )
     .unwrap();
-    env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} SET (publish = 'insert')"
+    ));
     worker.signal("CONT");
     // No other row may come first, because the server would cache from it how the table is
     // published.
@@ -110,7 +126,10 @@ fn a_change_that_is_undone_before_the_next_start_still_halts_the_worker() {
          CREATE TABLE first PARTITION OF outbox_event FOR VALUES FROM (0) TO (100)",
         &[],
     );
-    env.exempt(EVENTS, "the test's own slot does not see unlogged rows either");
+    env.exempt(
+        EVENTS,
+        "the test's own slot does not see unlogged rows either",
+    );
     env.init();
     let mut worker = env.start_streaming();
     env.insert(1, 1);
@@ -126,7 +145,10 @@ fn a_change_that_is_undone_before_the_next_start_still_halts_the_worker() {
 
 #[apply(test)]
 fn without_a_free_slot_to_check_the_wal_a_change_halts_the_worker() {
-    let server = Arc::new(Postgres::start(&["wal_level=logical", "max_replication_slots=2"]));
+    let server = Arc::new(Postgres::start(&[
+        "wal_level=logical",
+        "max_replication_slots=2",
+    ]));
     let mut env = TestEnv::on(server, shared_kafka());
     env.run_ok(&["init", "--wait", "100"]);
     env.create_observer();
@@ -134,7 +156,9 @@ fn without_a_free_slot_to_check_the_wal_a_change_halts_the_worker() {
     env.insert(1, 1);
     env.topic.wait_for_count(1);
     let publication = env.publication.clone();
-    env.sql(&format!("ALTER PUBLICATION {publication} SET (publish = 'insert')"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} SET (publish = 'insert')"
+    ));
     noise(&mut env);
     worker.wait_for_refusal("publication");
     worker.stop();

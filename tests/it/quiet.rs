@@ -5,10 +5,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use postgres::types::PgLsn;
 
-use crate::support::test_env::{TestEnv, EVENTS, OUTBOX};
 use crate::support::eventually;
-use crate::support::timeouts::assert_within;
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
+use crate::support::timeouts::assert_within;
 use crate::support::worker::Worker;
 
 /// Disables periodic position updates on an idle stream, so that only a waiting commit can trigger
@@ -35,7 +35,9 @@ fn wait_for_idle_wal(env: &mut TestEnv) {
         let before: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
         for _ in 0..2 {
             let last: Option<SystemTime> = env.value(look);
-            eventually("the worker checks the catalogs", || (env.value::<Option<SystemTime>>(look) > last).then_some(()));
+            eventually("the worker checks the catalogs", || {
+                (env.value::<Option<SystemTime>>(look) > last).then_some(())
+            });
         }
         (env.value::<PgLsn>("SELECT pg_current_wal_insert_lsn()") == before).then_some(())
     });
@@ -45,9 +47,18 @@ fn wait_for_idle_wal(env: &mut TestEnv) {
 fn a_changed_publication_is_refused_although_nothing_is_written() {
     let server = Arc::new(Postgres::start(&[]));
     let changes = [
-        ("ALTER PUBLICATION $P DROP TABLE outbox_event", "removed from publication"),
-        ("ALTER PUBLICATION $P SET TABLE outbox_event WHERE (order_id < 2)", "added again"),
-        ("ALTER TABLE outbox_event SET SCHEMA old", "no longer exists"),
+        (
+            "ALTER PUBLICATION $P DROP TABLE outbox_event",
+            "removed from publication",
+        ),
+        (
+            "ALTER PUBLICATION $P SET TABLE outbox_event WHERE (order_id < 2)",
+            "added again",
+        ),
+        (
+            "ALTER TABLE outbox_event SET SCHEMA old",
+            "no longer exists",
+        ),
         (
             "BEGIN; ALTER TABLE outbox_event RENAME TO old_outbox; CREATE TABLE outbox_event (LIKE old_outbox INCLUDING ALL); COMMIT",
             "replaced by another table",
@@ -56,7 +67,10 @@ fn a_changed_publication_is_refused_although_nothing_is_written() {
     ];
     let started = changes.map(|(change, expected)| {
         let (mut env, worker) = quiet(&server, &format!("CREATE SCHEMA old; {OUTBOX}"), "");
-        env.exempt(EVENTS, "the publication that the test's own slot is read with is changed");
+        env.exempt(
+            EVENTS,
+            "the publication that the test's own slot is read with is changed",
+        );
         env.sql("ALTER TABLE outbox_event REPLICA IDENTITY FULL");
         (env, worker, change, expected)
     });
@@ -66,7 +80,10 @@ fn a_changed_publication_is_refused_although_nothing_is_written() {
     });
     for (_bed, mut worker, expected, changed) in refused {
         let message = worker.wait_for_refusal("publication");
-        assert!(message.contains(expected), "{message} does not say {expected:?}");
+        assert!(
+            message.contains(expected),
+            "{message} does not say {expected:?}"
+        );
         assert_within(changed.elapsed(), Duration::from_secs(30));
         assert_eq!(worker.get("/readyz").0, 503);
     }
@@ -117,9 +134,13 @@ fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
     // Also test a commit in another database, which is not streamed, and COMMIT PREPARED, which has
     // no transaction id of its own.
     let mut elsewhere = env.postgres.connect("postgres");
-    elsewhere.batch_execute("SET statement_timeout = '60s'").unwrap();
+    elsewhere
+        .batch_execute("SET statement_timeout = '60s'")
+        .unwrap();
     let asked = Instant::now();
-    elsewhere.batch_execute("CREATE TABLE other (n int)").unwrap();
+    elsewhere
+        .batch_execute("CREATE TABLE other (n int)")
+        .unwrap();
     assert_within(asked.elapsed(), Duration::from_secs(5));
     for step in [
         "BEGIN; INSERT INTO other VALUES (1); PREPARE TRANSACTION 'two steps'",
@@ -133,9 +154,11 @@ fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
     let mut busy = env.connect();
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let writer = std::thread::spawn(move || {
-        busy.batch_execute("SET synchronous_commit = local").unwrap();
+        busy.batch_execute("SET synchronous_commit = local")
+            .unwrap();
         while stopped.recv_timeout(Duration::from_millis(100)).is_err() {
-            busy.batch_execute("INSERT INTO other SELECT generate_series(1, 1000)").unwrap();
+            busy.batch_execute("INSERT INTO other SELECT generate_series(1, 1000)")
+                .unwrap();
         }
     });
     for n in 0..5 {
@@ -162,7 +185,8 @@ fn an_open_transaction_does_not_cause_constant_position_writes() {
     env.reload("SET synchronous_standby_names = '*'");
     worker.wait_for_log("treats it as a synchronous standby");
     let mut open = env.connect();
-    open.batch_execute("SET synchronous_commit = on; BEGIN; INSERT INTO other VALUES (1)").unwrap();
+    open.batch_execute("SET synchronous_commit = on; BEGIN; INSERT INTO other VALUES (1)")
+        .unwrap();
     env.sql("INSERT INTO other VALUES (2)");
     let began = Instant::now();
     let mut seen = Vec::new();
@@ -187,7 +211,10 @@ fn a_change_of_the_publication_that_waits_for_the_worker_is_released() {
     // Up to version 14 the stream also has transactions without a published row.
     let server = Arc::new(Postgres::start_version("14", &["autovacuum=off"]));
     let (mut env, mut worker) = quiet(&server, OUTBOX, "");
-    env.exempt(EVENTS, "the publication that the test's own slot is read with is changed");
+    env.exempt(
+        EVENTS,
+        "the publication that the test's own slot is read with is changed",
+    );
     env.insert(1, 10);
     env.wait_confirmed();
     env.sql("SET synchronous_commit = local");
@@ -197,23 +224,36 @@ fn a_change_of_the_publication_that_waits_for_the_worker_is_released() {
     let publication = env.publication.clone();
     let change = std::thread::spawn(move || {
         let asked = Instant::now();
-        changing.batch_execute(&format!("ALTER PUBLICATION {publication} DROP TABLE outbox_event")).unwrap();
+        changing
+            .batch_execute(&format!(
+                "ALTER PUBLICATION {publication} DROP TABLE outbox_event"
+            ))
+            .unwrap();
         asked.elapsed()
     });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    eventually("the change waits", || (env.value::<i64>(waits) == 1).then_some(()));
+    eventually("the change waits", || {
+        (env.value::<i64>(waits) == 1).then_some(())
+    });
     env.insert(2, 10); // never streamed
     let after: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
     let took = change.join().unwrap();
     assert_within(took, Duration::from_secs(20));
     worker.wait_for_refusal("publication");
-    assert!(env.positions().1 < u64::from(after), "the position has passed events that were never streamed");
+    assert!(
+        env.positions().1 < u64::from(after),
+        "the position has passed events that were never streamed"
+    );
     env.reload("RESET synchronous_standby_names");
     let publication = env.publication.clone();
-    env.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} ADD TABLE outbox_event"
+    ));
     env.log_in_as("postgres");
     env.stop_sampling(); // `recover` recreates the slot and the position row
     env.run_ok(&["recover"]);
-    eventually("the unstreamed events are published", || (env.topic.count() == 20).then_some(()));
+    eventually("the unstreamed events are published", || {
+        (env.topic.count() == 20).then_some(())
+    });
     worker.stop();
 }

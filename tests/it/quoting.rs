@@ -5,9 +5,9 @@ use std::process::Command;
 use outbox_tailer::core::quote;
 use serde_json::Value;
 
-use crate::check::{findings, apply_fixes};
-use crate::support::test_env::{TestEnv, EVENTS, OUTBOX};
+use crate::check::{apply_fixes, findings};
 use crate::support::servers::{free_port, shared_kafka, shared_postgres};
+use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::{eventually, worker};
 
 /// A key that imitates a suggested command, clears the screen, starts a new line and mirrors the text.
@@ -16,13 +16,23 @@ pub const ODD_KEY: &str = "k: run `echo INJECTED`\x1b[2J\u{9b}\nFINE \u{202e}k";
 /// Returns a test environment whose outbox `texts` has text ids and keys, and whose topic rejects a
 /// record above 10 kB.
 pub fn text_outbox(settings: &str) -> TestEnv {
-    let table = "CREATE TABLE texts (id text NOT NULL, aggregateid text NOT NULL, type text, payload text)";
+    let table =
+        "CREATE TABLE texts (id text NOT NULL, aggregateid text NOT NULL, type text, payload text)";
     let limit = [("max.message.bytes", "10000")];
-    let mut env = TestEnv::with(shared_postgres(), shared_kafka(), &format!("{OUTBOX}; {table}"), &limit);
-    env.exempt(EVENTS, "the events are in another table than the order outbox");
+    let mut env = TestEnv::with(
+        shared_postgres(),
+        shared_kafka(),
+        &format!("{OUTBOX}; {table}"),
+        &limit,
+    );
+    env.exempt(
+        EVENTS,
+        "the events are in another table than the order outbox",
+    );
     let topic = &env.topic.name;
-    env.settings.outbox =
-        format!("[[outbox]]\ntable = 'texts'\npreset = 'debezium'\ntopic = '{topic}'\n{settings}\n");
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'texts'\npreset = 'debezium'\ntopic = '{topic}'\n{settings}\n"
+    );
     env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
     env.write_config();
     env.init();
@@ -30,7 +40,12 @@ pub fn text_outbox(settings: &str) -> TestEnv {
 }
 
 pub fn insert(env: &mut TestEnv, id: &str, key: &str, payload: &str) {
-    env.client.execute("INSERT INTO texts VALUES ($1, $2, 'Test', $3)", &[&id, &key, &payload]).unwrap();
+    env.client
+        .execute(
+            "INSERT INTO texts VALUES ($1, $2, 'Test', $3)",
+            &[&id, &key, &payload],
+        )
+        .unwrap();
 }
 
 pub fn insert_too_large(env: &mut TestEnv, id: &str, key: &str) {
@@ -39,7 +54,10 @@ pub fn insert_too_large(env: &mut TestEnv, id: &str, key: &str) {
 
 fn assert_printable(output: &str) {
     let hidden = |c: char| (c.is_control() && c != '\n') || c == '\u{202e}';
-    assert!(!output.contains(hidden) && !output.contains("\nFINE"), "{output:?}");
+    assert!(
+        !output.contains(hidden) && !output.contains("\nFINE"),
+        "{output:?}"
+    );
 }
 
 /// Runs a line in a real shell, where `outbox-tailer` is the program under test. Returns stdout.
@@ -49,7 +67,9 @@ fn paste(env: &TestEnv, shell: &str, line: &str) -> String {
     let _ = std::os::unix::fs::symlink(program.get_program(), folder.join("outbox-tailer"));
     let mut shell = Command::new(shell);
     shell.args(["-c", line]).current_dir(folder).env_clear();
-    shell.env("PATH", format!("{}:/usr/bin:/bin", folder.display())).env("OUTBOX_TAILER_CONFIG", &env.config);
+    shell
+        .env("PATH", format!("{}:/usr/bin:/bin", folder.display()))
+        .env("OUTBOX_TAILER_CONFIG", &env.config);
     let output = shell.output().unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -72,12 +92,22 @@ fn the_printed_skip_command_works_in_a_shell_for_any_id() {
     let mut worker = env.start_streaming();
     for (id, shell) in ids.into_iter().zip(["sh", "bash"].into_iter().cycle()) {
         insert_too_large(&mut env, id, ODD_KEY);
-        let refused = "SELECT FROM outbox_tailer.position WHERE refusal->'detail'->>'event_id' = $1";
-        eventually("the refusal is recorded", || env.client.query_opt(refused, &[&id]).unwrap());
-        let status =
-            eventually("status reports it", || Some(env.run(&["status"])).filter(|s| s.code == Some(3)));
-        let (_, command) = status.stdout.lines().next().unwrap().rsplit_once("to skip the event, run `").unwrap();
-                let (command, _) = command.split_once('`').unwrap();
+        let refused =
+            "SELECT FROM outbox_tailer.position WHERE refusal->'detail'->>'event_id' = $1";
+        eventually("the refusal is recorded", || {
+            env.client.query_opt(refused, &[&id]).unwrap()
+        });
+        let status = eventually("status reports it", || {
+            Some(env.run(&["status"])).filter(|s| s.code == Some(3))
+        });
+        let (_, command) = status
+            .stdout
+            .lines()
+            .next()
+            .unwrap()
+            .rsplit_once("to skip the event, run `")
+            .unwrap();
+        let (command, _) = command.split_once('`').unwrap();
         if id == ids[0] {
             assert_eq!(command, "outbox-tailer skip 'x; echo INJECTED'");
             let document: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
@@ -85,7 +115,10 @@ fn the_printed_skip_command_works_in_a_shell_for_any_id() {
             let check = env.run(&["check"]).stdout;
             let peek = env.run(&["peek"]).stderr;
             for output in [&status.stdout, &check, &peek, &worker.get("/readyz").1] {
-                assert!(output.contains(command) && !output.contains("`echo"), "{output}");
+                assert!(
+                    output.contains(command) && !output.contains("`echo"),
+                    "{output}"
+                );
                 assert_printable(output);
             }
             assert_printable(&env.run(&["status", "--json"]).stdout);
@@ -94,13 +127,15 @@ fn the_printed_skip_command_works_in_a_shell_for_any_id() {
             assert_printable(&log);
         }
         let printed = paste(&env, shell, command);
-        assert!(printed.lines().count() == 1 && printed.contains("will be skipped"), "{printed}");
+        assert!(
+            printed.lines().count() == 1 && printed.contains("will be skipped"),
+            "{printed}"
+        );
         assert_printable(&printed);
     }
     insert(&mut env, "last", "k", "{}");
     assert_eq!(env.topic.wait_for_count(1)[0].id(), "last");
-    let skipped =
-        "SELECT array_agg(detail->>'event_id' ORDER BY id) FROM outbox_tailer.audit WHERE action = 'skip'";
+    let skipped = "SELECT array_agg(detail->>'event_id' ORDER BY id) FROM outbox_tailer.audit WHERE action = 'skip'";
     assert_eq!(env.value::<Vec<String>>(skipped), ids);
     worker.stop();
 }
@@ -116,8 +151,17 @@ fn an_id_that_parked_lists_can_be_pasted_into_a_shell() {
         });
         assert_printable(&listed);
         assert!(!listed.contains('`'), "{listed}");
-        let (shown, _) = listed.split_once("\nparked").unwrap().1.split_once(" of public.texts").unwrap();
-        let printed = paste(&env, "sh", &format!("outbox-tailer parked --wait 100 --give-up {shown}"));
+        let (shown, _) = listed
+            .split_once("\nparked")
+            .unwrap()
+            .1
+            .split_once(" of public.texts")
+            .unwrap();
+        let printed = paste(
+            &env,
+            "sh",
+            &format!("outbox-tailer parked --wait 100 --give-up {shown}"),
+        );
         assert_eq!(printed, "no events are parked or dead-lettered\n");
     }
     worker.stop();
@@ -138,8 +182,12 @@ fn the_sql_that_check_and_init_print_works_for_any_name() {
     env.log_in_as(&role);
     assert_printable(&env.run(&["check", "--for", "init"]).stdout);
     let names = ["privileges", "ownership", "nullable_column"];
-    let count =
-        |found: &[Value]| found.iter().filter(|f| names.iter().any(|name| f["name"] == *name)).count();
+    let count = |found: &[Value]| {
+        found
+            .iter()
+            .filter(|f| names.iter().any(|name| f["name"] == *name))
+            .count()
+    };
     let found = findings(&env, &["--for", "init"]);
     assert_eq!(count(&found), names.len(), "{found:#?}");
     apply_fixes(&env.postgres.url(&env.database), &found, &names);
@@ -147,7 +195,10 @@ fn the_sql_that_check_and_init_print_works_for_any_name() {
 
     let script = env.run_ok(&["init", "--dry-run"]).stdout;
     assert_printable(&script);
-    let create = script.lines().find(|line| line.starts_with("CREATE PUBLICATION")).unwrap();
+    let create = script
+        .lines()
+        .find(|line| line.starts_with("CREATE PUBLICATION"))
+        .unwrap();
     env.sql(&format!("BEGIN; {create} ROLLBACK"));
     let created = env.run_ok(&["init", "--wait", "100"]).stdout;
     assert!(created.contains("created publication"), "{created}");
@@ -157,12 +208,31 @@ fn the_sql_that_check_and_init_print_works_for_any_name() {
 #[apply(test)]
 fn postgres_and_bash_read_what_was_quoted() {
     let mut client = shared_postgres().connect("postgres");
-    for row in client.query("SELECT word FROM pg_get_keywords() WHERE catcode <> 'U'", &[]).unwrap() {
+    for row in client
+        .query(
+            "SELECT word FROM pg_get_keywords() WHERE catcode <> 'U'",
+            &[],
+        )
+        .unwrap()
+    {
         let word: &str = row.get(0);
         assert_eq!(quote::identifier(word), format!("\"{word}\""));
     }
-    for data in [ODD_KEY, "a'b\"c", "\\", "\\'\\\\\n", "#é *", "~", "$HOME!", "=a"] {
-        let sql = format!("SELECT {}::text AS {}", quote::literal(data), quote::identifier(data));
+    for data in [
+        ODD_KEY,
+        "a'b\"c",
+        "\\",
+        "\\'\\\\\n",
+        "#é *",
+        "~",
+        "$HOME!",
+        "=a",
+    ] {
+        let sql = format!(
+            "SELECT {}::text AS {}",
+            quote::literal(data),
+            quote::identifier(data)
+        );
         let by_server = "SELECT format('SELECT %L::text AS %I', $1::text, $1::text)";
         let by_server = quote::sql(client.query_one(by_server, &[&data]).unwrap().get(0));
         for sql in [sql, by_server] {
@@ -172,7 +242,11 @@ fn postgres_and_bash_read_what_was_quoted() {
         }
         let line = quote::Command::new("printf %s").operand(data).to_string();
         assert_eq!(
-            Command::new("bash").args(["-c", &line]).output().unwrap().stdout,
+            Command::new("bash")
+                .args(["-c", &line])
+                .output()
+                .unwrap()
+                .stdout,
             data.as_bytes(),
             "{line}"
         );

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::check::findings;
-use crate::support::test_env::{TestEnv, EVENTS, Load, OUTBOX, POSITIONS, Invariant};
+use crate::monitoring::{scrape, wait_for_metric};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Topic};
 use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::test_env::{EVENTS, Invariant, Load, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
-use crate::monitoring::{scrape, wait_for_metric};
 
 /// Starts a worker and waits until it has published ten events of two keys.
 fn streaming(env: &mut TestEnv) -> Worker {
@@ -41,13 +41,23 @@ fn assert_stays_halted(env: &mut TestEnv, mut worker: Worker, reason: &str) -> (
     let line = worker.logged("refused: ").remove(0);
     assert_eq!(line["ready"], false, "{line}");
     let (ready, says) = worker.get("/readyz");
-    assert!(ready == 503 && says.starts_with("refused: ") && says.contains(&message[9..]), "{says}: {message}");
+    assert!(
+        ready == 503 && says.starts_with("refused: ") && says.contains(&message[9..]),
+        "{says}: {message}"
+    );
     assert_eq!(worker.get("/healthz").0, 200, "a restart would not help");
-    assert_eq!(scrape(&mut worker)[&format!("refusal{{refusal=\"{reason}\"}}")], 1.0);
+    assert_eq!(
+        scrape(&mut worker)[&format!("refusal{{refusal=\"{reason}\"}}")],
+        1.0
+    );
     // The worker's last status update might still be in transit.
-    let sql =
-        format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}' AND active", env.slot);
-    eventually("the slot is released", || (env.value::<i64>(&sql) == 0).then_some(()));
+    let sql = format!(
+        "SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}' AND active",
+        env.slot
+    );
+    eventually("the slot is released", || {
+        (env.value::<i64>(&sql) == 0).then_some(())
+    });
     let before = (env.topic.count(), slot_row(env));
     // This row must not be published. The insert fails if the table was dropped.
     let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 77000, 'OrderPaid', '{}')";
@@ -62,7 +72,10 @@ fn assert_stays_halted(env: &mut TestEnv, mut worker: Worker, reason: &str) -> (
         env.wait_refusal_recorded(); // the running worker rewrites the refusal that the other one cleared
     }
     assert_eq!(worker.get("/readyz").0, 503);
-    assert!(worker.logged("whether the worker can resume").is_empty(), "nothing but an operator's command clears it");
+    assert!(
+        worker.logged("whether the worker can resume").is_empty(),
+        "nothing but an operator's command clears it"
+    );
     assert_eq!((env.topic.count(), slot_row(env)), before);
     (worker, message)
 }
@@ -73,17 +86,28 @@ fn assert_topic_is_consistent(env: &mut TestEnv) {
     let committed = env.committed();
     let persisted: Option<postgres::types::PgLsn> = env
         .client
-        .query_opt("SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1", &[&env.slot])
+        .query_opt(
+            "SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1",
+            &[&env.slot],
+        )
         .unwrap()
         .map(|row| row.get(0));
     let messages = env.topic.read();
     let there: HashSet<String> = messages.iter().map(|m| m.id()).collect();
     for event in &committed.events {
         let persisted = persisted.is_some_and(|p| event.end_lsn <= p.into());
-        assert!(!persisted || there.contains(&event.id), "event {} is persisted and not published", event.id);
+        assert!(
+            !persisted || there.contains(&event.id),
+            "event {} is persisted and not published",
+            event.id
+        );
     }
     // Apart from the missing events, the topic is in order and has no unknown records.
-    let events = committed.events.into_iter().filter(|e| there.contains(&e.id)).collect();
+    let events = committed
+        .events
+        .into_iter()
+        .filter(|e| there.contains(&e.id))
+        .collect();
     oracle::check(&Committed { events }, &messages);
 }
 
@@ -99,7 +123,9 @@ fn starts_over(env: &mut TestEnv, worker: &mut Worker) {
 
 /// Returns whether a log line announces the start of a streaming session.
 fn is_session_start(line: &serde_json::Value) -> bool {
-    line["message"].as_str().is_some_and(|text| text == "streaming" || text.starts_with("streaming: "))
+    line["message"]
+        .as_str()
+        .is_some_and(|text| text == "streaming" || text.starts_with("streaming: "))
 }
 
 pub fn has_streamed(worker: &Worker) -> bool {
@@ -108,9 +134,15 @@ pub fn has_streamed(worker: &Worker) -> bool {
 
 /// Waits until the worker has started a session after its last refusal.
 pub fn streams_on(worker: &mut Worker) {
-    let is_refusal =
-        |line: &serde_json::Value| line["message"].as_str().is_some_and(|text| text.contains("refused: "));
-    let what = format!("the worker (pid {}) streams after the refusal", worker.pid());
+    let is_refusal = |line: &serde_json::Value| {
+        line["message"]
+            .as_str()
+            .is_some_and(|text| text.contains("refused: "))
+    };
+    let what = format!(
+        "the worker (pid {}) streams after the refusal",
+        worker.pid()
+    );
     eventually(&what, || {
         let log = worker.log();
         (log.iter().rposition(is_session_start) > log.iter().rposition(is_refusal)).then_some(())
@@ -122,8 +154,9 @@ fn assert_new_events_arrive(env: &mut TestEnv, worker: &mut Worker, before: &Has
     env.insert(1, 5);
     env.insert(3, 5);
     let all = env.committed().events;
-    let (events, given_up): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(|e| before.contains(&e.id) || e.end_lsn > u64::from(from));
+    let (events, given_up): (Vec<_>, Vec<_>) = all
+        .into_iter()
+        .partition(|e| before.contains(&e.id) || e.end_lsn > u64::from(from));
     env.skipped_ids = given_up.into_iter().map(|e| e.id).collect();
     assert_eq!(events.len(), before.len() + 10);
     let committed = Committed { events };
@@ -140,12 +173,20 @@ fn drop_slot(env: &mut TestEnv) {
          SELECT pg_drop_replication_slot('{0}')",
         env.slot
     );
-    eventually("the slot is dropped", || env.client.batch_execute(&drop).ok());
+    eventually("the slot is dropped", || {
+        env.client.batch_execute(&drop).ok()
+    });
 }
 
 fn make_slot(env: &mut TestEnv) {
-    env.exempt(&[Invariant::SlotBehindPosition], "a newly created slot is ahead of the position");
-    let make = format!("SELECT pg_create_logical_replication_slot('{}', 'pgoutput')", env.slot);
+    env.exempt(
+        &[Invariant::SlotBehindPosition],
+        "a newly created slot is ahead of the position",
+    );
+    let make = format!(
+        "SELECT pg_create_logical_replication_slot('{}', 'pgoutput')",
+        env.slot
+    );
     env.sql(&make);
 }
 
@@ -157,7 +198,10 @@ fn a_dropped_slot_halts_the_worker() {
     drop_slot(&mut env);
     env.insert(1, 3);
     let (worker, said) = assert_stays_halted(&mut env, worker, "gap");
-    assert!(said.contains("does not exist") && said.contains("run `outbox-tailer recover`"), "{said}");
+    assert!(
+        said.contains("does not exist") && said.contains("run `outbox-tailer recover`"),
+        "{said}"
+    );
     // Recreating the slot resolves nothing, for the running worker or for a new one.
     make_slot(&mut env);
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "gap");
@@ -187,15 +231,24 @@ fn a_slot_advanced_by_hand_halts_the_worker() {
     env.wait_confirmed();
     worker.stop();
     env.wait_slot_released();
-    let position: postgres::types::PgLsn = env.value("SELECT confirmed_lsn FROM outbox_tailer.position");
-    env.exempt(&[Invariant::SlotBehindPosition], "the slot is advanced by hand");
+    let position: postgres::types::PgLsn =
+        env.value("SELECT confirmed_lsn FROM outbox_tailer.position");
+    env.exempt(
+        &[Invariant::SlotBehindPosition],
+        "the slot is advanced by hand",
+    );
     env.insert(1, 10);
-    let advance =
-        format!("SELECT end_lsn FROM pg_replication_slot_advance('{}', pg_current_wal_lsn())", env.slot);
+    let advance = format!(
+        "SELECT end_lsn FROM pg_replication_slot_advance('{}', pg_current_wal_lsn())",
+        env.slot
+    );
     let advanced: postgres::types::PgLsn = env.value(&advance);
     let worker = env.start();
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "gap");
-    assert!(said.contains(&format!("({position}, {advanced}]")), "{said}");
+    assert!(
+        said.contains(&format!("({position}, {advanced}]")),
+        "{said}"
+    );
     starts_over(&mut env, &mut worker);
 }
 
@@ -210,19 +263,31 @@ fn a_slot_advanced_while_the_worker_starts_halts_it() {
     env.insert(1, 1);
     let broker = env.kafka.pid();
     let signal = |name: &str| {
-        let sent = std::process::Command::new("kill").args(["-s", name, &broker.to_string()]).status();
+        let sent = std::process::Command::new("kill")
+            .args(["-s", name, &broker.to_string()])
+            .status();
         assert!(sent.unwrap().success());
     };
     signal("STOP");
     let mut worker = env.start();
     let sessions = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
                     AND application_name = 'outbox-tailer'";
-    eventually("the worker has connected", || (env.value::<i64>(sessions) == 2).then_some(()));
+    eventually("the worker has connected", || {
+        (env.value::<i64>(sessions) == 2).then_some(())
+    });
     let looked = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
                   AND application_name = 'outbox-tailer' AND query LIKE '%commit_lsn%'";
-    eventually("the worker asks Kafka", || (env.value::<i64>(looked) == 1).then_some(()));
-    env.exempt(&[Invariant::SlotBehindPosition], "the slot is advanced by hand");
-    env.sql(&format!("SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())", env.slot));
+    eventually("the worker asks Kafka", || {
+        (env.value::<i64>(looked) == 1).then_some(())
+    });
+    env.exempt(
+        &[Invariant::SlotBehindPosition],
+        "the slot is advanced by hand",
+    );
+    env.sql(&format!(
+        "SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())",
+        env.slot
+    ));
     signal("CONT");
     worker.wait_for_refusal("gap");
 }
@@ -239,7 +304,10 @@ fn a_change_that_waits_for_synchronous_replication_holds_back_the_position() {
     env.sql("ALTER SYSTEM SET synchronous_standby_names = 'nobody'");
     env.sql("SELECT pg_reload_conf()");
     eventually("the setting is in force", || {
-        (env.connect().query_one("SHOW synchronous_standby_names", &[]).unwrap().get::<_, String>(0)
+        (env.connect()
+            .query_one("SHOW synchronous_standby_names", &[])
+            .unwrap()
+            .get::<_, String>(0)
             == "nobody")
             .then_some(())
     });
@@ -248,10 +316,16 @@ fn a_change_that_waits_for_synchronous_replication_holds_back_the_position() {
     let mut changing = env.connect();
     let publication = env.publication.clone();
     let change = std::thread::spawn(move || {
-        changing.batch_execute(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')")).unwrap();
+        changing
+            .batch_execute(&format!(
+                "ALTER PUBLICATION {publication} SET (publish = 'update')"
+            ))
+            .unwrap();
     });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    eventually("the change waits", || (env.value::<i64>(waits) == 1).then_some(()));
+    eventually("the change waits", || {
+        (env.value::<i64>(waits) == 1).then_some(())
+    });
     let after: postgres::types::PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
     env.sql("SET synchronous_commit = local");
     env.sql("CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 2000)");
@@ -296,10 +370,19 @@ fn a_lost_slot_halts_the_worker() {
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "gap");
     assert!(said.contains("is lost (wal_removed)"), "{said}");
     crate::prune::refused(&env, "is lost (wal_removed)");
-    let all = wait_for_metric(&mut worker, "slot_wal_status{wal_status=\"lost\"}", |lost| lost == 1.0);
-    assert!(all["slot_retained_bytes"].is_nan() && all["slot_headroom_bytes"] == 0.0, "{all:#?}");
+    let all = wait_for_metric(
+        &mut worker,
+        "slot_wal_status{wal_status=\"lost\"}",
+        |lost| lost == 1.0,
+    );
+    assert!(
+        all["slot_retained_bytes"].is_nan() && all["slot_headroom_bytes"] == 0.0,
+        "{all:#?}"
+    );
     // The test's own slot must be recreated together with the worker's.
-    env.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active");
+    env.sql(
+        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active",
+    );
     let output = env.run(&["init", "--start-over", "--from-now"]);
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     env.create_observer();
@@ -309,7 +392,10 @@ fn a_lost_slot_halts_the_worker() {
     let messages = env.topic.wait_for(committed.ids());
     assert_eq!(messages.len(), delivered.len() + 5);
     let ids: HashSet<_> = delivered.iter().map(|m| m.id()).collect();
-    let new: Vec<_> = messages.into_iter().filter(|m| !ids.contains(&m.id())).collect();
+    let new: Vec<_> = messages
+        .into_iter()
+        .filter(|m| !ids.contains(&m.id()))
+        .collect();
     oracle::check(&committed, &new);
     worker.stop();
 }
@@ -317,13 +403,18 @@ fn a_lost_slot_halts_the_worker() {
 #[apply(test)]
 #[before_release]
 fn a_slot_that_was_idle_for_too_long_halts_the_worker() {
-    let mut env =
-        TestEnv::on(Arc::new(Postgres::start(&["idle_replication_slot_timeout=1s"])), servers::shared_kafka());
+    let mut env = TestEnv::on(
+        Arc::new(Postgres::start(&["idle_replication_slot_timeout=1s"])),
+        servers::shared_kafka(),
+    );
     env.exempt(EVENTS, "the test's own slot is lost as well");
     let mut worker = streaming(&mut env);
     env.wait_confirmed();
     worker.stop();
-    let status = format!("SELECT wal_status FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
+    let status = format!(
+        "SELECT wal_status FROM pg_replication_slots WHERE slot_name = '{}'",
+        env.slot
+    );
     eventually("the slot is lost", || {
         env.sql("CHECKPOINT");
         (env.value::<String>(&status) == "lost").then_some(())
@@ -344,7 +435,8 @@ fn status_warns_before_an_idle_slot_is_invalidated() {
     eventually("status reports the idle slot", || {
         let output = env.run(&["status"]);
         let first = output.stdout.lines().next().unwrap_or_default();
-        let reported = first.starts_with("LAGGING") && first.contains("the slot at its next checkpoint");
+        let reported =
+            first.starts_with("LAGGING") && first.contains("the slot at its next checkpoint");
         (reported && output.code == Some(6)).then_some(())
     });
 }
@@ -355,14 +447,18 @@ fn a_publication_recreated_under_load_halts_the_worker() {
     let worker = streaming(&mut env);
     let load = Load::start(&env, 2, Duration::from_millis(2));
     let before = env.topic.count();
-    eventually("events flow", || (env.topic.count() > before + 100).then_some(()));
+    eventually("events flow", || {
+        (env.topic.count() > before + 100).then_some(())
+    });
     let name = env.publication.clone();
     env.sql(&format!("DROP PUBLICATION {name}"));
     let rows: i64 = env.value("SELECT count(*) FROM outbox_event");
     eventually("rows are committed without a publication", || {
         (env.value::<i64>("SELECT count(*) FROM outbox_event") > rows + 20).then_some(())
     });
-    env.sql(&format!("CREATE PUBLICATION {name} FOR TABLE outbox_event WITH (publish = 'insert')"));
+    env.sql(&format!(
+        "CREATE PUBLICATION {name} FOR TABLE outbox_event WITH (publish = 'insert')"
+    ));
     let mut worker = worker;
     worker.wait_for_refusal("publication");
     load.stop();
@@ -382,8 +478,14 @@ fn changed_and_back(there: &str, back: &str) {
     env.insert(1, 5); // never streamed
     env.sql(&back.replace("$P", &name));
     env.insert(1, 5);
-    eventually("the events after the changes are published", || (env.topic.count() >= 15).then_some(()));
-    assert_eq!(env.topic.count(), 15, "the events between the changes are not streamed");
+    eventually("the events after the changes are published", || {
+        (env.topic.count() >= 15).then_some(())
+    });
+    assert_eq!(
+        env.topic.count(),
+        15,
+        "the events between the changes are not streamed"
+    );
     env.terminate("walsender"); // the next session checks the publication
     worker.wait_for_refusal("publication");
     assert_topic_is_consistent(&mut env);
@@ -419,7 +521,9 @@ fn a_row_filter_halts_the_worker_and_start_over_does_not_accept_it() {
     let worker = streaming(&mut env);
     env.sql("ALTER TABLE outbox_event REPLICA IDENTITY FULL");
     let name = env.publication.clone();
-    env.sql(&format!("ALTER PUBLICATION {name} SET TABLE outbox_event WHERE (order_id < 2)"));
+    env.sql(&format!(
+        "ALTER PUBLICATION {name} SET TABLE outbox_event WHERE (order_id < 2)"
+    ));
     env.insert(2, 1); // filtered out
     env.insert(1, 1);
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "publication");
@@ -448,7 +552,9 @@ fn a_table_swapped_with_a_copy_halts_the_worker() {
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "publication");
     assert!(said.contains("replaced by another table"), "{said}");
     for publication in [&env.publication.clone(), &env.observer_publication.clone()] {
-        env.sql(&format!("ALTER PUBLICATION {publication} SET TABLE outbox_event, old_outbox"));
+        env.sql(&format!(
+            "ALTER PUBLICATION {publication} SET TABLE outbox_event, old_outbox"
+        ));
     }
     starts_over(&mut env, &mut worker);
 }
@@ -468,7 +574,9 @@ fn a_dropped_table_halts_the_worker() {
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "publication");
     assert!(said.contains("no longer exists"), "{said}");
     for publication in [&env.publication.clone(), &env.observer_publication.clone()] {
-        env.sql(&format!("ALTER PUBLICATION {publication} ADD TABLE outbox_event"));
+        env.sql(&format!(
+            "ALTER PUBLICATION {publication} ADD TABLE outbox_event"
+        ));
     }
     starts_over(&mut env, &mut worker);
 }
@@ -481,7 +589,10 @@ fn a_renamed_key_column_halts_the_worker_and_loses_nothing() {
     let row = "INSERT INTO outbox_event (aggregateid, revision, event_type, payload) VALUES (1, 100, 'OrderPaid', '{}')";
     env.sql(row);
     let message = worker.wait_for_refusal("columns");
-    assert!(message.contains("outbox_event") && message.contains("order_id"), "{message}");
+    assert!(
+        message.contains("outbox_event") && message.contains("order_id"),
+        "{message}"
+    );
     env.sql("ALTER TABLE outbox_event RENAME aggregateid TO order_id");
     env.insert(1, 1);
     // The WAL has the row with the other column name, so the configuration must list both.
@@ -506,13 +617,18 @@ fn a_deleted_position_row_halts_the_worker() {
     env.sql("DELETE FROM outbox_tailer.position");
     env.insert(1, 5);
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "gap");
-    assert!(said.contains("position row") && said.contains("deleted"), "{said}");
+    assert!(
+        said.contains("position row") && said.contains("deleted"),
+        "{said}"
+    );
     starts_over(&mut env, &mut worker);
 }
 
 /// Injects the fault by editing the position row directly.
 fn raise_position(env: &mut TestEnv, to: &str) {
-    env.sql(&format!("UPDATE outbox_tailer.position SET confirmed_lsn = {to}"));
+    env.sql(&format!(
+        "UPDATE outbox_tailer.position SET confirmed_lsn = {to}"
+    ));
 }
 
 #[apply(test)]
@@ -541,7 +657,8 @@ fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
         assert!(message.contains(expected), "{message}");
         // A new process cannot detect the change, so it relies on the stored refusal.
         eventually("the refusal is in the row", || {
-            env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
+            env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
+                .then_some(())
         });
         worker.kill();
         env.settings.worker.clear();
@@ -556,7 +673,10 @@ fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
 #[apply(test)]
 fn a_position_raised_by_hand_past_the_end_of_the_wal_halts_the_worker() {
     let mut env = TestEnv::new();
-    env.exempt(&[Invariant::PositionBehindTopic], "the position is past everything");
+    env.exempt(
+        &[Invariant::PositionBehindTopic],
+        "the position is past everything",
+    );
     let mut worker = streaming(&mut env);
     env.wait_confirmed();
     worker.stop();
@@ -564,7 +684,10 @@ fn a_position_raised_by_hand_past_the_end_of_the_wal_halts_the_worker() {
     env.insert(1, 3);
     let worker = env.start();
     let (_worker, said) = assert_stays_halted(&mut env, worker, "gap");
-    assert!(said.contains("beyond the end of the server's WAL"), "{said}");
+    assert!(
+        said.contains("beyond the end of the server's WAL"),
+        "{said}"
+    );
 }
 
 #[apply(test)]
@@ -572,32 +695,60 @@ fn a_position_raised_by_hand_past_the_end_of_the_wal_halts_the_worker() {
 fn another_server_behind_the_url_halts_the_worker() {
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     env.exempt(EVENTS, "the topic holds what another server committed");
-    env.exempt(POSITIONS, "the two servers' positions have nothing to do with each other");
+    env.exempt(
+        POSITIONS,
+        "the two servers' positions have nothing to do with each other",
+    );
     let worker = streaming(&mut env);
     env.wait_confirmed();
     let programs = Postgres::programs();
     let run = |program: &str, port: u16, arguments: &[&str], input: Option<std::fs::File>| {
         let mut command = Command::new(programs.join(program));
-        command.args(["-h", "127.0.0.1", "-U", "postgres", "-p", &port.to_string()]).args(arguments);
+        command
+            .args(["-h", "127.0.0.1", "-U", "postgres", "-p", &port.to_string()])
+            .args(arguments);
         if let Some(input) = input {
             command.stdin(input);
         }
         let output = command.output().unwrap();
-        assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{program}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         output.stdout
     };
     let dump = servers::folder("dump").join("dump.sql");
-    std::fs::write(&dump, run("pg_dump", env.postgres.port, &[&env.database], None)).unwrap();
+    std::fs::write(
+        &dump,
+        run("pg_dump", env.postgres.port, &[&env.database], None),
+    )
+    .unwrap();
     let mut other = Postgres::stopped("18", &[]);
     env.postgres.stop("fast");
     other.port = env.postgres.port;
     other.start_again();
-    other.connect("postgres").batch_execute(&format!("CREATE DATABASE {}", env.database)).unwrap();
+    other
+        .connect("postgres")
+        .batch_execute(&format!("CREATE DATABASE {}", env.database))
+        .unwrap();
     let original = std::mem::replace(&mut env.postgres, Arc::new(other));
     env.client = env.connect();
     make_slot(&mut env);
-    let load = ["--single-transaction", "-q", "-v", "ON_ERROR_STOP=1", "-d", &env.database];
-    run("psql", env.postgres.port, &load, Some(std::fs::File::open(&dump).unwrap()));
+    let load = [
+        "--single-transaction",
+        "-q",
+        "-v",
+        "ON_ERROR_STOP=1",
+        "-d",
+        &env.database,
+    ];
+    run(
+        "psql",
+        env.postgres.port,
+        &load,
+        Some(std::fs::File::open(&dump).unwrap()),
+    );
     env.create_observer();
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "identity");
     assert!(said.contains("system identifier"), "{said}");
@@ -622,16 +773,24 @@ fn another_server_behind_the_url_halts_the_worker() {
 /// skips it.
 fn assert_halts_then_skip(env: &mut TestEnv, worker: Worker, id: &str, expected: &[&str]) {
     let (worker, said) = assert_stays_halted(env, worker, "poison");
-    for text in ["public.outbox_event", id, &format!("skip {id}")].iter().chain(expected) {
+    for text in ["public.outbox_event", id, &format!("skip {id}")]
+        .iter()
+        .chain(expected)
+    {
         assert!(said.contains(text), "{text:?} is not in {said}");
     }
     let committed = env.committed();
     let place = committed.events.iter().position(|e| e.id == id).unwrap();
-    let before = Committed { events: committed.events[..place].to_vec() };
+    let before = Committed {
+        events: committed.events[..place].to_vec(),
+    };
     oracle::check(&before, &env.topic.read());
     let confirmed = env.positions().0;
     let poisoned = &committed.events[place];
-    assert!(confirmed >= before.events.last().unwrap().end_lsn, "the earlier events are confirmed");
+    assert!(
+        confirmed >= before.events.last().unwrap().end_lsn,
+        "the earlier events are confirmed"
+    );
     assert!(confirmed < poisoned.end_lsn);
 
     skips(env, worker, id, &before.events[0].id);
@@ -673,7 +832,12 @@ pub fn insert_large(env: &mut TestEnv) -> String {
 
 pub fn small_limit(properties: &str) -> TestEnv {
     let limit = [("max.message.bytes", "100000")];
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), OUTBOX, &limit);
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        OUTBOX,
+        &limit,
+    );
     env.settings.properties = properties.to_owned();
     env.write_config();
     env
@@ -687,7 +851,12 @@ fn an_oversized_payload_halts_the_worker_until_it_is_skipped() {
     let id = insert_large(&mut env);
     env.insert(1, 5);
     env.insert(2, 5);
-    let expected = ["key 2", "max.message.bytes is 100000", "message.max.bytes is 1004096", "too large (200"];
+    let expected = [
+        "key 2",
+        "max.message.bytes is 100000",
+        "message.max.bytes is 1004096",
+        "too large (200",
+    ];
     assert_halts_then_skip(&mut env, worker, &id, &expected);
 }
 
@@ -699,12 +868,19 @@ fn a_payload_that_only_the_broker_rejects_halts_the_worker_until_it_is_skipped()
     let mut worker = streaming(&mut env);
     env.wait_confirmed();
     env.insert(1, 5);
-    eventually("they are in the topic", || (env.topic.count() >= 15).then_some(()));
+    eventually("they are in the topic", || {
+        (env.topic.count() >= 15).then_some(())
+    });
     let id = insert_large(&mut env);
     env.insert(1, 5);
     env.insert(2, 5);
     let message = worker.wait_for_refusal("poison");
-    for text in ["public.outbox_event", "key 2", "rejected the record (200", &format!("skip {id}")] {
+    for text in [
+        "public.outbox_event",
+        "key 2",
+        "rejected the record (200",
+        &format!("skip {id}"),
+    ] {
         assert!(message.contains(text), "{text:?} is not in {message}");
     }
     let published = env.topic.read().len();
@@ -714,15 +890,31 @@ fn a_payload_that_only_the_broker_rejects_halts_the_worker_until_it_is_skipped()
     let skip = format!("outbox-tailer skip {id}");
     env.wait_refusal_recorded();
     let found = findings(&env, &[]);
-    assert!(found.iter().any(|found| found["commands"][0] == skip), "{found:#?}");
+    assert!(
+        found.iter().any(|found| found["commands"][0] == skip),
+        "{found:#?}"
+    );
     assert_topic_is_consistent(&mut env);
-    assert_eq!(env.topic.read().len(), published, "the restart duplicated events");
+    assert_eq!(
+        env.topic.read().len(),
+        published,
+        "the restart duplicated events"
+    );
     let committed = env.committed();
     let poisoned = committed.events.iter().find(|e| e.id == id).unwrap();
     assert!(env.positions().1 < poisoned.end_lsn);
-    let after: HashSet<_> =
-        committed.events.iter().filter(|e| e.end_lsn >= poisoned.end_lsn).map(|e| &e.id).collect();
-    let past = env.topic.read().iter().filter(|m| after.contains(&m.id())).count();
+    let after: HashSet<_> = committed
+        .events
+        .iter()
+        .filter(|e| e.end_lsn >= poisoned.end_lsn)
+        .map(|e| &e.id)
+        .collect();
+    let past = env
+        .topic
+        .read()
+        .iter()
+        .filter(|m| after.contains(&m.id()))
+        .count();
     assert_eq!(past, 0, "nothing after it is published");
     skips(&mut env, worker, &id, &committed.events[0].id);
 }
@@ -742,9 +934,11 @@ fn a_rejected_payload_is_published_in_order_after_the_limit_is_raised() {
     // The broker may apply the new limit a moment after it was set.
     let mut worker = eventually("the topic accepts the event", || {
         let mut worker = env.start_streaming();
-        let is_refused = eventually("the worker publishes or halts", || match worker.logged("refused: ").len() {
-            0 => (env.topic.count() > before).then_some(false),
-            _ => Some(true),
+        let is_refused = eventually("the worker publishes or halts", || {
+            match worker.logged("refused: ").len() {
+                0 => (env.topic.count() > before).then_some(false),
+                _ => Some(true),
+            }
         });
         if is_refused {
             worker.stop();
@@ -759,7 +953,12 @@ fn a_rejected_payload_is_published_in_order_after_the_limit_is_raised() {
 #[apply(test)]
 fn a_null_key_halts_the_worker_until_it_is_skipped() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &table, &[]);
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        &table,
+        &[],
+    );
     let worker = streaming(&mut env);
     let id: String = env.value(
         "INSERT INTO outbox_event (revision, event_type, payload) VALUES (1, 'OrderPaid', '{}') RETURNING event_id::text",
@@ -772,12 +971,28 @@ fn a_null_key_halts_the_worker_until_it_is_skipped() {
 /// too old. The broker rejects the whole batch without naming the record.
 #[apply(test)]
 fn the_invalid_event_in_a_rejected_batch_is_identified() {
-    let late = OUTBOX.replace("outbox_event (", "late (").replace("outbox_order_revision_key", "late_key");
+    let late = OUTBOX
+        .replace("outbox_event (", "late (")
+        .replace("outbox_order_revision_key", "late_key");
     let limit = [("message.timestamp.before.max.ms", "8000")];
     let tables = format!("{OUTBOX}; {late}");
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &tables, &limit);
-    let outbox = |table: &str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", env.topic.name);
-    env.settings.outbox = format!("{}{}timestamp = 'commit'\n", outbox("outbox_event"), outbox("late"));
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        &tables,
+        &limit,
+    );
+    let outbox = |table: &str| {
+        format!(
+            "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n",
+            env.topic.name
+        )
+    };
+    env.settings.outbox = format!(
+        "{}{}timestamp = 'commit'\n",
+        outbox("outbox_event"),
+        outbox("late")
+    );
     env.settings.properties = "\"linger.ms\" = 100".to_owned();
     env.write_config();
     env.init();
@@ -786,18 +1001,28 @@ fn the_invalid_event_in_a_rejected_batch_is_identified() {
     // batch.
     worker.signal("STOP");
     env.insert(1, 5);
-    let insert =
-        "INSERT INTO late (order_id, revision, event_type, payload) VALUES (1, 1, 'OrderPaid', '{}')";
+    let insert = "INSERT INTO late (order_id, revision, event_type, payload) VALUES (1, 1, 'OrderPaid', '{}')";
     let id: String = env.value(&format!("{insert} RETURNING event_id::text"));
     let committed = std::time::Instant::now();
     env.insert(1, 5);
-    eventually("the commit is too old", || (committed.elapsed() > Duration::from_secs(9)).then_some(()));
+    eventually("the commit is too old", || {
+        (committed.elapsed() > Duration::from_secs(9)).then_some(())
+    });
     worker.signal("CONT");
     let message = worker.wait_for_refusal("poison");
-    for text in ["public.late", "key 1", "too old for the topic", &format!("skip {id}")] {
+    for text in [
+        "public.late",
+        "key 1",
+        "too old for the topic",
+        &format!("skip {id}"),
+    ] {
         assert!(message.contains(text), "{text:?} is not in {message}");
     }
-    assert_eq!(env.topic.count(), 6, "only the events before it are published");
+    assert_eq!(
+        env.topic.count(),
+        6,
+        "only the events before it are published"
+    );
     let first = env.committed().events[0].id.clone();
     skips(&mut env, worker, &id, &first);
 }
@@ -806,7 +1031,12 @@ fn the_invalid_event_in_a_rejected_batch_is_identified() {
 #[apply(test)]
 fn a_refusal_that_could_not_be_recorded_is_recorded_later() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &table, &[]);
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        &table,
+        &[],
+    );
     env.init();
     let mut worker = env.start_with(&["--log", "outbox_tailer=debug"]);
     worker.wait_until_streaming();
@@ -825,14 +1055,19 @@ fn a_refusal_that_could_not_be_recorded_is_recorded_later() {
     env.sql("DROP TRIGGER not_now ON outbox_tailer.position");
     let recorded = "SELECT refusal->'detail'->>'event_id' FROM outbox_tailer.position";
     eventually("the refusal is recorded", || {
-        env.value::<Option<String>>(recorded).filter(|found| *found == id)
+        env.value::<Option<String>>(recorded)
+            .filter(|found| *found == id)
     });
     let first = env.committed().events[0].id.clone();
     skips(&mut env, worker, &id, &first);
 }
 
 /// Checks that a new topic receives new events, and none of the `known` ones.
-fn assert_only_new_events_arrive(env: &mut TestEnv, worker: &mut Worker, known: &HashMap<String, ()>) {
+fn assert_only_new_events_arrive(
+    env: &mut TestEnv,
+    worker: &mut Worker,
+    known: &HashMap<String, ()>,
+) {
     env.insert(1, 5);
     env.insert(3, 5);
     let mut committed = env.committed();
@@ -856,7 +1091,12 @@ fn another_kafka_cluster_halts_the_worker_until_it_is_accepted() {
     env.wait_confirmed();
     let known = known(&mut env);
     let output = env.run(&["init", "--accept-kafka"]);
-    assert_eq!(output.code, Some(2), "a running worker must be stopped first: {}", output.stderr);
+    assert_eq!(
+        output.code,
+        Some(2),
+        "a running worker must be stopped first: {}",
+        output.stderr
+    );
     worker.stop();
     env.kafka = Arc::new(Kafka::start(&[]));
     env.brokers = env.kafka.brokers();
@@ -885,7 +1125,10 @@ fn a_topic_recreated_with_fewer_partitions_halts_the_worker() {
     env.topic = Topic::create(&env.topic.brokers, &env.topic.name, 3, &[]);
     let worker = env.start();
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "kafka");
-    assert!(said.contains("3 partitions") && said.contains("recorded 6"), "{said}");
+    assert!(
+        said.contains("3 partitions") && said.contains("recorded 6"),
+        "{said}"
+    );
     worker.stop();
     let output = env.run(&["init", "--accept-kafka"]);
     assert_eq!(output.code, Some(0), "{}", output.stderr);
@@ -907,7 +1150,11 @@ fn keys_keep_their_partitions_when_partitions_are_added() {
     worker = env.start_streaming();
     let message = worker.wait_for_log("partitions were added");
     assert_eq!(
-        (&message["level"], &message["partitions"], &message["recorded"]),
+        (
+            &message["level"],
+            &message["partitions"],
+            &message["recorded"]
+        ),
         (&"WARN".into(), &12.into(), &6.into())
     );
     insert(&mut env);
@@ -945,7 +1192,9 @@ fn rows_written_under_another_table_name_halt_the_worker() {
         assert!(message.contains("recover"), "{message}");
         assert_eq!(env.topic.count(), 1);
         let recorded = "SELECT refusal IS NOT NULL FROM outbox_tailer.position";
-        eventually("the refusal is recorded", || env.value::<bool>(recorded).then_some(()));
+        eventually("the refusal is recorded", || {
+            env.value::<bool>(recorded).then_some(())
+        });
         let publication = env.publication.clone();
         let back = if name == "archive" {
             format!("ALTER PUBLICATION {publication} SET TABLE outbox_event")
@@ -980,12 +1229,22 @@ fn deleted_rows_written_under_another_table_name_can_be_accepted_as_a_gap() {
     env.insert(3, 2);
     worker.wait_for_refusal("publication");
     let recorded = "SELECT refusal IS NOT NULL FROM outbox_tailer.position";
-    eventually("the refusal is recorded", || env.value::<bool>(recorded).then_some(()));
+    eventually("the refusal is recorded", || {
+        env.value::<bool>(recorded).then_some(())
+    });
     let named = env.run(&["recover", "--wait", "100"]);
-    assert!(named.code == Some(2) && named.line().contains("`outbox-tailer accept-gap`"), "{named:?}");
+    assert!(
+        named.code == Some(2) && named.line().contains("`outbox-tailer accept-gap`"),
+        "{named:?}"
+    );
     env.run_ok(&["accept-gap", "--wait", "100"]);
     worker.wait_for_session(2);
-    let keys: Vec<_> = env.topic.wait_for_count(3).iter().map(|message| message.key()).collect();
+    let keys: Vec<_> = env
+        .topic
+        .wait_for_count(3)
+        .iter()
+        .map(|message| message.key())
+        .collect();
     assert_eq!(keys, ["1", "3", "3"]);
     worker.stop();
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::handover::restored;
-use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
 const IDENTITY: &str = "bigint GENERATED ALWAYS AS IDENTITY";
@@ -33,7 +33,12 @@ fn environment(id: &str, witness: &str, delivery: &str) -> TestEnv {
         "CREATE TABLE outbox_event (event_id {id} PRIMARY KEY, order_id bigint NOT NULL, revision bigint NOT NULL,
            event_type text NOT NULL, payload jsonb NOT NULL, UNIQUE (order_id, revision))"
     );
-    let mut env = TestEnv::with(Arc::new(Postgres::start(&[])), servers::shared_kafka(), &table, &[]);
+    let mut env = TestEnv::with(
+        Arc::new(Postgres::start(&[])),
+        servers::shared_kafka(),
+        &table,
+        &[],
+    );
     env.exempt(EVENTS, "two histories share one topic");
     env.exempt(POSITIONS, "there are two slots and two rows");
     env.settings.witness = witness.to_owned();
@@ -50,7 +55,9 @@ fn publish(env: &mut TestEnv, events: usize) {
     let before_commit: String = env.value("SELECT pg_current_wal_insert_lsn()::text");
     env.sql("COMMIT");
     let passed = format!("SELECT confirmed_lsn > '{before_commit}' FROM outbox_tailer.position");
-    eventually("the position passes the events", || env.value::<bool>(&passed).then_some(()));
+    eventually("the position passes the events", || {
+        env.value::<bool>(&passed).then_some(())
+    });
 }
 
 /// Publishes `KEPT` events and `lost` more, then switches to a server without the latter. Returns
@@ -59,7 +66,11 @@ fn fail_over(env: &mut TestEnv, failure: Failure, lost: usize) -> usize {
     let mut worker = env.start_streaming();
     let copy = if failure == Failure::PromotionWithSlot {
         env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
-        let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
+        let settings = [
+            "hot_standby_feedback=on",
+            "primary_slot_name=standby",
+            "sync_replication_slots=on",
+        ];
         let standby = Postgres::standby_of(&env.postgres, &settings);
         env.wait_slot_synced(&standby);
         publish(env, KEPT);
@@ -76,19 +87,32 @@ fn fail_over(env: &mut TestEnv, failure: Failure, lost: usize) -> usize {
         publish(env, lost);
     }
     worker.stop();
-    let published = env.value::<i64>("SELECT count(*) FROM outbox_event").try_into().unwrap();
+    let published = env
+        .value::<i64>("SELECT count(*) FROM outbox_event")
+        .try_into()
+        .unwrap();
     env.postgres.stop("immediate");
     match failure {
         Failure::Restore => std::fs::remove_file(copy.data.join("standby.signal")).unwrap(),
         Failure::PointInTime => {
-            std::fs::rename(copy.data.join("standby.signal"), copy.data.join("recovery.signal")).unwrap();
-            std::fs::write(copy.data.join("postgresql.auto.conf"), "restore_command = 'false'\n").unwrap();
+            std::fs::rename(
+                copy.data.join("standby.signal"),
+                copy.data.join("recovery.signal"),
+            )
+            .unwrap();
+            std::fs::write(
+                copy.data.join("postgresql.auto.conf"),
+                "restore_command = 'false'\n",
+            )
+            .unwrap();
         }
         Failure::Promotion | Failure::PromotionWithSlot => {}
     }
     copy.start_again();
     if matches!(failure, Failure::Promotion | Failure::PromotionWithSlot) {
-        copy.connect("postgres").batch_execute("SELECT pg_promote()").unwrap();
+        copy.connect("postgres")
+            .batch_execute("SELECT pg_promote()")
+            .unwrap();
     }
     env.move_to(Arc::new(copy));
     eventually("the server accepts writes", || {
@@ -136,7 +160,10 @@ fn drop_slot(env: &mut TestEnv) {
 fn check_warning(env: &mut TestEnv, warning: &str, first: i64, reused: usize) {
     let after = |events: usize| first + i64::try_from(events).unwrap();
     let ids = format!("eused ids: {first} to {}.", after(reused) - 1);
-    assert!(warning.contains(WARNING) && warning.contains(&ids), "{warning}");
+    assert!(
+        warning.contains(WARNING) && warning.contains(&ids),
+        "{warning}"
+    );
     let setval = &warning[warning.find("SELECT setval(").unwrap()..];
     env.sql(setval.split(';').next().unwrap());
     assert_eq!(
@@ -159,8 +186,17 @@ fn check_recovery(failure: Failure, witness: &str, delivery: &str, arguments: &[
     assert_eq!(report["unproven"], 20, "{ended:#?}");
     assert_eq!(env.topic.wait_for_count(before + 20).len(), before + 20);
     let logged = worker.wait_for_log(WARNING);
-    assert!(logged["message"].as_str().unwrap().contains(&format!("eused ids: {first} to ")), "{logged}");
-    assert!(ended.stderr.contains("Possibly reused ids: "), "equal contents are no evidence: {ended:#?}");
+    assert!(
+        logged["message"]
+            .as_str()
+            .unwrap()
+            .contains(&format!("eused ids: {first} to ")),
+        "{logged}"
+    );
+    assert!(
+        ended.stderr.contains("Possibly reused ids: "),
+        "equal contents are no evidence: {ended:#?}"
+    );
     check_warning(&mut env, &ended.stderr, first, 20);
     worker.wait_until_streaming();
     worker.stop();
@@ -210,7 +246,14 @@ fn a_worker_that_keeps_its_slot_warns_and_a_later_recover_still_distrusts_the_lo
     let (ended, report) = recover(&env, &[]);
     assert!(report["unproven"].as_u64().unwrap() >= 5, "{ended:#?}");
     let last = (first + 25).to_string();
-    assert_eq!(env.topic.read().iter().filter(|message| message.id() == last).count(), 2);
+    assert_eq!(
+        env.topic
+            .read()
+            .iter()
+            .filter(|message| message.id() == last)
+            .count(),
+        2
+    );
     check_warning(&mut env, logged["message"].as_str().unwrap(), first, 20);
 }
 
@@ -226,8 +269,12 @@ fn a_rerun_recognizes_its_own_records_and_a_later_recover_remembers_the_loss() {
 
     // The new slot waits for this transaction, after the events are published.
     let mut open = env.connect();
-    open.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
-    let mut killed = worker::spawn(&env.config, &["recover", "--accept-identity", "--wait", "100"]);
+    open.batch_execute("BEGIN; SELECT pg_current_xact_id()")
+        .unwrap();
+    let mut killed = worker::spawn(
+        &env.config,
+        &["recover", "--accept-identity", "--wait", "100"],
+    );
     env.topic.wait_for_count(before + 20);
     killed.kill().unwrap();
     killed.wait().unwrap();
@@ -255,7 +302,10 @@ fn a_promotion_that_loses_nothing_causes_neither_duplicates_nor_a_warning() {
     assert_eq!(env.topic.read().len(), before + 5);
     worker.wait_until_streaming();
     worker.stop();
-    assert!(!ended.stderr.contains(WARNING) && worker.logged(WARNING).is_empty(), "{ended:#?}");
+    assert!(
+        !ended.stderr.contains(WARNING) && worker.logged(WARNING).is_empty(),
+        "{ended:#?}"
+    );
 }
 
 /// No sequence is involved: the application derives the id from the key and the revision.
@@ -287,8 +337,20 @@ fn a_worker_that_may_not_read_the_outbox_still_prints_the_setval() {
     env.write_config();
     let mut worker = env.start();
     let logged = worker.wait_for_log(WARNING);
-    assert!(logged["message"].as_str().unwrap().contains("permission denied"), "{logged}");
-    assert!(logged["setval"].as_str().unwrap().contains(&format!("greatest({}, ", KEPT + LOST)), "{logged}");
+    assert!(
+        logged["message"]
+            .as_str()
+            .unwrap()
+            .contains("permission denied"),
+        "{logged}"
+    );
+    assert!(
+        logged["setval"]
+            .as_str()
+            .unwrap()
+            .contains(&format!("greatest({}, ", KEPT + LOST)),
+        "{logged}"
+    );
     worker.kill();
 }
 
@@ -304,9 +366,14 @@ fn recover_publishes_reused_ids_but_not_the_restored_rows_after_a_dump_is_restor
     worker.stop();
     env.move_to(Arc::new(copy));
     let first = reissue(&mut env, 20);
-    env.sql(&format!("UPDATE outbox_event SET payload = '[]' WHERE event_id >= {first}"));
+    env.sql(&format!(
+        "UPDATE outbox_event SET payload = '[]' WHERE event_id >= {first}"
+    ));
     let (ended, report) = recover(&env, &["--accept-identity"]);
-    assert!(ended.stderr.contains(" Reused ids: ") && !ended.stderr.contains("Possibly"), "{ended:#?}");
+    assert!(
+        ended.stderr.contains(" Reused ids: ") && !ended.stderr.contains("Possibly"),
+        "{ended:#?}"
+    );
     assert_eq!(report["published"], 20, "{ended:#?}");
     check_warning(&mut env, &ended.stderr, first, 20);
 }
@@ -341,8 +408,14 @@ fn without_a_witness_the_worker_warns_on_a_snapshot_that_has_its_slot() {
 fn a_topic_that_only_the_lost_history_used_is_searched() {
     let mut env = environment(IDENTITY, "", "at_least_once");
     let prefix = env.topic.name.clone();
-    Topic::create_all(&env.brokers, &[format!("{prefix}.OrderPaid"), format!("{prefix}.Lost")], 1, &[]);
-    env.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{prefix}.{{event_type}}'\n");
+    Topic::create_all(
+        &env.brokers,
+        &[format!("{prefix}.OrderPaid"), format!("{prefix}.Lost")],
+        1,
+        &[],
+    );
+    env.settings.outbox =
+        format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{prefix}.{{event_type}}'\n");
     env.write_config();
     let mut worker = env.start_streaming();
     publish(&mut env, KEPT);
@@ -369,7 +442,10 @@ fn promote(env: &mut TestEnv, standby: Postgres, mode: &str) {
     if !standby.data.join("postmaster.pid").exists() {
         standby.start_again();
     }
-    standby.connect("postgres").batch_execute("SELECT pg_promote()").unwrap();
+    standby
+        .connect("postgres")
+        .batch_execute("SELECT pg_promote()")
+        .unwrap();
     env.move_to(Arc::new(standby));
 }
 
@@ -378,7 +454,11 @@ fn promote(env: &mut TestEnv, standby: Postgres, mode: &str) {
 #[before_release]
 fn a_switchover_and_a_switchover_back_cause_no_warning() {
     let mut env = environment(IDENTITY, "", "at_least_once");
-    let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
+    let settings = [
+        "hot_standby_feedback=on",
+        "primary_slot_name=standby",
+        "sync_replication_slots=on",
+    ];
     let mut worker = env.start_streaming();
     for _ in 0..2 {
         env.sql("SELECT pg_create_physical_replication_slot('standby', true)");

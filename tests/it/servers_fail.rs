@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use outbox_tailer::core::Lsn;
 use outbox_tailer::core::start_check::Checkpoint;
 use outbox_tailer::internal::config;
-use outbox_tailer::internal::{WitnessWriter, WitnessSink};
+use outbox_tailer::internal::{WitnessSink, WitnessWriter};
 
-use crate::support::test_env::{TestEnv, EVENTS, Load, Invariant};
-use crate::support::oracle::{self, Committed, Topic};
-use crate::support::timeouts::assert_within;
-use crate::support::servers::{self, Kafka, Postgres};
-use crate::support::worker::Worker;
-use crate::support::{eventually, env_number};
 use crate::monitoring::wait_for_metric;
+use crate::support::oracle::{self, Committed, Topic};
+use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv};
+use crate::support::timeouts::assert_within;
+use crate::support::worker::Worker;
+use crate::support::{env_number, eventually};
 
 /// The time after which a shutdown counts as hung. A normal shutdown takes far less.
 const HANG: Duration = Duration::from_secs(30);
@@ -38,7 +38,9 @@ pub fn wait_until_confirmed(env: &mut TestEnv) -> usize {
 
 pub fn wait_for_more_events(env: &TestEnv, events: i64) {
     let before = env.topic.count();
-    eventually("events flow", || (env.topic.count() >= before + events).then_some(()));
+    eventually("events flow", || {
+        (env.topic.count() >= before + events).then_some(())
+    });
 }
 
 #[apply(test)]
@@ -67,7 +69,10 @@ fn kills_at_random_moments_lose_and_reorder_nothing() {
     load.stop();
     let mut worker = env.start_streaming();
     let repeats = wait_until_confirmed(&mut env);
-    eprintln!("kills={kills} events={} lost=0 inverted=0 repeats={repeats}", env.committed().events.len());
+    eprintln!(
+        "kills={kills} events={} lost=0 inverted=0 repeats={repeats}",
+        env.committed().events.len()
+    );
     assert!(repeats > 0, "no kill came while events were in flight");
     worker.stop();
 }
@@ -95,7 +100,10 @@ fn sigterm_under_load_loses_nothing() {
         let mut worker = env.start_streaming();
         wait_for_more_events(&env, 200);
         worker.stop();
-        assert!(worker.logged("stopped before").is_empty(), "Kafka was available to acknowledge everything");
+        assert!(
+            worker.logged("stopped before").is_empty(),
+            "Kafka was available to acknowledge everything"
+        );
     }
     load.stop();
     let mut worker = env.start_streaming();
@@ -111,7 +119,9 @@ pub fn wait_until_sent(env: &mut TestEnv) {
            ON active_pid = pid WHERE slot_name = '{}'), false)",
         env.slot
     );
-    eventually("the server has sent it", || env.value::<bool>(&sql).then_some(()));
+    eventually("the server has sent it", || {
+        env.value::<bool>(&sql).then_some(())
+    });
 }
 
 #[apply(test)]
@@ -133,7 +143,10 @@ fn sigterm_while_kafka_is_down_ends_in_time_and_reports_undelivered_events() {
     assert_eq!(message.len(), 1, "{:#?}", worker.log());
     assert_eq!(message[0]["undelivered"], 100);
     let end = env.committed().events.last().unwrap().end_lsn;
-    assert!(env.positions().1 < end, "the position does not pass undelivered events");
+    assert!(
+        env.positions().1 < end,
+        "the position does not pass undelivered events"
+    );
     env.kafka.start_again();
     let mut worker = env.start_streaming();
     wait_until_confirmed(&mut env);
@@ -165,7 +178,10 @@ fn a_second_signal_forces_the_exit() {
 #[before_release]
 fn an_immediate_shutdown_of_postgresql_under_load_loses_nothing() {
     let mut env = own_postgres(&[]);
-    env.exempt(&[Invariant::SlotForward], "a crash resets the slot to its last saved state");
+    env.exempt(
+        &[Invariant::SlotForward],
+        "a crash resets the slot to its last saved state",
+    );
     env.init();
     let mut worker = env.start_streaming();
     let load = Load::start(&env, 3, Duration::from_millis(1));
@@ -233,9 +249,13 @@ fn a_fast_shutdown_does_not_wait_for_a_backlog() {
     env.init();
     env.insert_in_transactions(1, 20_000, 10);
     let mut worker = env.start_streaming();
-    eventually("some of it is in Kafka", || (env.topic.count() > 1000).then_some(()));
+    eventually("some of it is in Kafka", || {
+        (env.topic.count() > 1000).then_some(())
+    });
     fast_restart(&mut env, &mut worker);
-    let published = worker.wait_for_log("session ended")["published"].as_i64().unwrap();
+    let published = worker.wait_for_log("session ended")["published"]
+        .as_i64()
+        .unwrap();
     assert!(published < 20_000, "the shutdown came after the backlog");
     wait_until_confirmed(&mut env);
     worker.stop();
@@ -371,8 +391,14 @@ fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
     env.kafka.stop("TERM");
     start_fenced(&env.kafka);
     eventually("the client loses its brokers", || {
-        let message = ["lost all its brokers", "still cannot be delivered: Kafka does not answer"];
-        message.iter().any(|text| !worker.logged(text).is_empty()).then_some(())
+        let message = [
+            "lost all its brokers",
+            "still cannot be delivered: Kafka does not answer",
+        ];
+        message
+            .iter()
+            .any(|text| !worker.logged(text).is_empty())
+            .then_some(())
     });
     env.kafka.stop("TERM");
     env.kafka.start_again();
@@ -385,24 +411,51 @@ fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
 /// Asserts that the witness writer detects the lost brokers too. It has its own client, which the
 /// session does not monitor.
 fn assert_witness_write_fails(env: &TestEnv) {
-    let config = config::load(Some(&env.config), [].into_iter(), &config::Overrides::default()).unwrap();
+    let config = config::load(
+        Some(&env.config),
+        [].into_iter(),
+        &config::Overrides::default(),
+    )
+    .unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let mut notary = WitnessWriter::start(WitnessSink::new(&config).unwrap().unwrap(), "another".to_owned());
+        let mut notary = WitnessWriter::start(
+            WitnessSink::new(&config).unwrap().unwrap(),
+            "another".to_owned(),
+        );
         let error = loop {
-            notary.requests.send(Box::new(Checkpoint { lsn: Lsn::from(1), ..Checkpoint::empty() })).await.unwrap();
-            let written = tokio::time::timeout(Duration::from_secs(60), notary.results.recv()).await;
+            notary
+                .requests
+                .send(Box::new(Checkpoint {
+                    lsn: Lsn::from(1),
+                    ..Checkpoint::empty()
+                }))
+                .await
+                .unwrap();
+            let written =
+                tokio::time::timeout(Duration::from_secs(60), notary.results.recv()).await;
             if let Err(error) = written.expect("the witness write hangs").unwrap() {
                 break error;
             }
         };
-        assert!(error.line().contains("lost all its brokers"), "{}", error.line());
+        assert!(
+            error.line().contains("lost all its brokers"),
+            "{}",
+            error.line()
+        );
     });
 }
 
 fn start_fenced(kafka: &Kafka) {
     let mut script = Command::new(format!("{}/scripts/kafka.sh", servers::ROOT));
-    script.args(["start", kafka.folder.to_str().unwrap(), &kafka.port.to_string()]);
-    script.args(["broker.heartbeat.interval.ms=4000", "broker.session.timeout.ms=3000"]);
+    script.args([
+        "start",
+        kafka.folder.to_str().unwrap(),
+        &kafka.port.to_string(),
+    ]);
+    script.args([
+        "broker.heartbeat.interval.ms=4000",
+        "broker.session.timeout.ms=3000",
+    ]);
     assert!(script.stdin(Stdio::null()).status().unwrap().success());
 }
 
@@ -420,8 +473,14 @@ fn the_worker_waits_until_a_deleted_topic_is_recreated() {
     env.insert(1, 50);
     let message = worker.wait_for_log(" exist"); // "no longer exists" or "does not exist", depending on which check runs first
     assert_eq!(message["ready"], false);
-    let after =
-        Committed { events: env.committed().events.into_iter().filter(|e| e.end_lsn > confirmed).collect() };
+    let after = Committed {
+        events: env
+            .committed()
+            .events
+            .into_iter()
+            .filter(|e| e.end_lsn > confirmed)
+            .collect(),
+    };
     assert_eq!(after.events.len(), 50);
     assert!(env.positions().0 < after.events[0].end_lsn);
     env.topic = Topic::create(&env.topic.brokers, &env.topic.name, 6, &[]);
@@ -441,9 +500,18 @@ fn a_second_worker_waits_and_takes_over() {
         let mut waiting = env.start();
         let message = waiting.wait_for_log("in use by another worker");
         assert_eq!(message["ready"], false);
-        let sql = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'", env.slot);
+        let sql = format!(
+            "SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'",
+            env.slot
+        );
         let pid: i32 = env.value(&sql);
-        assert!(message["message"].as_str().unwrap().contains(&format!("PID {pid}")), "{message}");
+        assert!(
+            message["message"]
+                .as_str()
+                .unwrap()
+                .contains(&format!("PID {pid}")),
+            "{message}"
+        );
         wait_for_more_events(&env, 100);
         assert!(waiting.stream_starts().is_empty());
         if round % 2 == 0 {
@@ -500,10 +568,19 @@ fn a_frozen_worker_that_resumes_after_a_takeover_changes_neither_epoch_nor_order
         first.signal("CONT");
         first.wait_for_log("waiting: ");
         wait_for_more_events(&env, 200);
-        assert_eq!(env.value::<i64>("SELECT epoch FROM outbox_tailer.position"), epoch);
+        assert_eq!(
+            env.value::<i64>("SELECT epoch FROM outbox_tailer.position"),
+            epoch
+        );
         assert_eq!(first.stream_starts().len(), 1);
-        let is_fine = |message: &str| message.contains("in use") || message.contains("no answer from Kafka");
-        assert!(second.logged("waiting").iter().all(|line| is_fine(line["message"].as_str().unwrap())));
+        let is_fine =
+            |message: &str| message.contains("in use") || message.contains("no answer from Kafka");
+        assert!(
+            second
+                .logged("waiting")
+                .iter()
+                .all(|line| is_fine(line["message"].as_str().unwrap()))
+        );
         first.kill();
         first = second;
     }
@@ -519,7 +596,10 @@ fn a_read_only_default_does_not_stop_the_confirmation() {
     let mut worker = env.start_streaming();
     env.reload("SET default_transaction_read_only = on");
     eventually("the setting is in force", || {
-        let setting = env.connect().query_one("SHOW default_transaction_read_only", &[]).unwrap();
+        let setting = env
+            .connect()
+            .query_one("SHOW default_transaction_read_only", &[])
+            .unwrap();
         (setting.get::<_, String>(0) == "on").then_some(())
     });
     env.sql("SET default_transaction_read_only = off");
@@ -601,12 +681,21 @@ fn a_deadlock_between_a_publication_change_and_the_worker_is_reported() {
     let mut changing = env.connect();
     let publication = env.publication.clone();
     let change = std::thread::spawn(move || {
-        changing.batch_execute(&format!("ALTER PUBLICATION {publication} SET (publish = 'update')")).unwrap();
+        changing
+            .batch_execute(&format!(
+                "ALTER PUBLICATION {publication} SET (publish = 'update')"
+            ))
+            .unwrap();
     });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    eventually("the change waits", || (env.value::<i64>(waits) == 1).then_some(()));
+    eventually("the change waits", || {
+        (env.value::<i64>(waits) == 1).then_some(())
+    });
     let message = worker.wait_for_refusal("publication");
-    assert!(message.contains("waiting for synchronous replication"), "{message}");
+    assert!(
+        message.contains("waiting for synchronous replication"),
+        "{message}"
+    );
     assert_eq!(worker.logged("treats it as a synchronous standby").len(), 1);
     env.reload("RESET synchronous_standby_names");
     change.join().unwrap();
@@ -621,7 +710,8 @@ fn a_locked_position_row_delays_only_the_confirmation() {
     let before = env.positions();
     let mut other = env.connect();
     let mut lock = other.transaction().unwrap();
-    lock.execute("SELECT FROM outbox_tailer.position FOR UPDATE", &[]).unwrap();
+    lock.execute("SELECT FROM outbox_tailer.position FOR UPDATE", &[])
+        .unwrap();
     env.insert(1, 100);
     env.wait_delivered();
     worker.wait_for_log("the position row cannot be updated");
@@ -641,7 +731,9 @@ fn the_worker_waits_while_a_privilege_on_the_position_table_is_revoked() {
     let role = env.log_in_as_tailer();
     let mut worker = env.start_and_deliver(10);
     let before = env.positions();
-    env.sql(&format!("REVOKE UPDATE ON outbox_tailer.position FROM {role}"));
+    env.sql(&format!(
+        "REVOKE UPDATE ON outbox_tailer.position FROM {role}"
+    ));
     env.insert(1, 100);
     env.wait_delivered();
     let message = worker.wait_for_log("permission denied");
@@ -673,7 +765,9 @@ fn a_small_producer_queue_and_an_unavailable_broker_only_delay_the_stream() {
     env.kafka.start_again();
     worker.wait_until_streaming();
     // Stop Kafka again, this time with a full producer queue.
-    eventually("some of it arrives", || (env.topic.count() > 1000).then_some(()));
+    eventually("some of it arrives", || {
+        (env.topic.count() > 1000).then_some(())
+    });
     env.kafka.stop("KILL");
     env.kafka.start_again();
     wait_until_confirmed(&mut env);

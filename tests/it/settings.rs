@@ -6,9 +6,9 @@ use std::process::Command;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
-use crate::support::test_env::TestEnv;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, shared_postgres};
+use crate::support::test_env::TestEnv;
 use crate::support::worker::CommandOutput;
 
 /// Runs the program in `folder`, with only the given environment variables.
@@ -21,7 +21,11 @@ fn run_at(folder: &Path, environment: &[(&str, &str)], arguments: &[&str]) -> Co
         .output()
         .unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    CommandOutput { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
+    CommandOutput {
+        code: output.status.code(),
+        stdout: text(&output.stdout),
+        stderr: text(&output.stderr),
+    }
 }
 
 /// Copies the test's configuration into a new directory under the default file name, and returns
@@ -39,15 +43,29 @@ fn the_file_in_the_working_directory_is_used_and_reported() {
     let folder = directory_with_config(&env);
     let output = run_at(&folder, &[], &["status"]);
     assert!(output.stdout.contains(&env.slot), "{output:#?}");
-    assert!(output.stderr.contains("using configuration file outbox-tailer.toml"));
+    assert!(
+        output
+            .stderr
+            .contains("using configuration file outbox-tailer.toml")
+    );
     let named = run_at(&folder, &[], &["--config", "other.toml", "status"]);
     assert_eq!(named.code, Some(2));
-    assert!(named.stderr.contains("could not read configuration file other.toml"), "{}", named.stderr);
+    assert!(
+        named
+            .stderr
+            .contains("could not read configuration file other.toml"),
+        "{}",
+        named.stderr
+    );
     // `adopt` does not use the default file, so it cannot take over a slot by accident.
     let connector = folder.join("connector.json");
     std::fs::write(&connector, "{}").unwrap();
     let adopt = run_at(&folder, &[], &["adopt", connector.to_str().unwrap()]);
-    assert!(!adopt.stderr.contains("outbox-tailer.toml"), "{}", adopt.stderr);
+    assert!(
+        !adopt.stderr.contains("outbox-tailer.toml"),
+        "{}",
+        adopt.stderr
+    );
 }
 
 #[apply(test)]
@@ -70,7 +88,13 @@ fn the_default_file_is_ignored_if_the_environment_is_complete() {
     assert!(output.stdout.contains(&env.slot), "{output:#?}");
     let without = run_at(&folder, &environment[1..], &["status"]);
     assert_eq!(without.code, Some(2));
-    assert!(without.stderr.contains("outbox-tailer.toml: unknown field `of`"), "{}", without.stderr);
+    assert!(
+        without
+            .stderr
+            .contains("outbox-tailer.toml: unknown field `of`"),
+        "{}",
+        without.stderr
+    );
 }
 
 #[apply(test)]
@@ -83,7 +107,9 @@ fn an_applications_url_connects_to_its_server() {
             "postgres://postgres@127.0.0.1:{port}/{database}?schema=public&connection_limit=5&pgbouncer=true"
         ),
         format!("postgresql+asyncpg://postgres@127.0.0.1:{port}/{database}?ssl=false"),
-        format!("jdbc:postgresql://127.0.0.1:{port}/{database}?user=postgres&ssl=false&currentSchema=public"),
+        format!(
+            "jdbc:postgresql://127.0.0.1:{port}/{database}?user=postgres&ssl=false&currentSchema=public"
+        ),
         format!(
             "postgres://postgres@localhost:{port}/{database}?hostaddr=127.0.0.1&sslmode=prefer&connect_timeout=5&client_encoding=UTF8&gssencmode=disable&keepalives_count=3&sslsni=1"
         ),
@@ -95,19 +121,43 @@ fn an_applications_url_connects_to_its_server() {
     }
     env.settings.url = format!("postgres://postgres@127.0.0.1:{port}/{database}?sslrotcert=/x");
     env.write_config();
-    env.assert_usage_error(&["init"], &["unknown parameter `sslrotcert`", "did you mean `sslrootcert`?"]);
+    env.assert_usage_error(
+        &["init"],
+        &[
+            "unknown parameter `sslrotcert`",
+            "did you mean `sslrootcert`?",
+        ],
+    );
 }
 
 #[apply(test)]
 fn a_passfile_logs_in() {
     let env = TestEnv::new();
     let file = env.config.with_file_name("passfile");
-    std::fs::write(&file, format!("127.0.0.1:{}:*:postgres:S3cr3t\n", env.postgres.port + 1)).unwrap();
-    let url = format!("{}?passfile={}", env.postgres.url(&env.database), file.display());
+    std::fs::write(
+        &file,
+        format!("127.0.0.1:{}:*:postgres:S3cr3t\n", env.postgres.port + 1),
+    )
+    .unwrap();
+    let url = format!(
+        "{}?passfile={}",
+        env.postgres.url(&env.database),
+        file.display()
+    );
     let output = env.run(&["--database-url", &url, "init"]);
     assert_eq!(output.code, Some(2));
-    assert!(output.stderr.contains("no entry for this host, port, database and user"), "{}", output.stderr);
-    std::fs::write(&file, format!("127.0.0.1:{}:*:postgres:S3cr3t\n", env.postgres.port)).unwrap();
+    assert!(
+        output
+            .stderr
+            .contains("no entry for this host, port, database and user"),
+        "{}",
+        output.stderr
+    );
+    std::fs::write(
+        &file,
+        format!("127.0.0.1:{}:*:postgres:S3cr3t\n", env.postgres.port),
+    )
+    .unwrap();
     let output = env.run(&["--database-url", &url, "init"]);
     assert_eq!(output.code, Some(0), "{}", output.stderr);
 }
@@ -119,13 +169,29 @@ fn ignored_url_parameters_are_logged() {
     env.write_config();
     let output = env.run(&["--log", "Information", "init"]);
     assert_eq!(output.code, Some(0), "{}", output.stderr);
-    assert!(output.stderr.contains("ignoring pool: only an application's"), "{}", output.stderr);
-    assert!(output.stderr.contains("ignoring schema: the schema is part of outbox.table"));
+    assert!(
+        output
+            .stderr
+            .contains("ignoring pool: only an application's"),
+        "{}",
+        output.stderr
+    );
+    assert!(
+        output
+            .stderr
+            .contains("ignoring schema: the schema is part of outbox.table")
+    );
     let quiet = env.run(&["--log", "warning", "init"]);
     assert!(!quiet.stderr.contains("ignoring"), "{}", quiet.stderr);
     let refused = env.run(&["--log", "inof", "init"]);
     assert_eq!(refused.code, Some(2));
-    assert!(refused.line().contains("--log \"inof\" is not a valid log filter"), "{}", refused.stderr);
+    assert!(
+        refused
+            .line()
+            .contains("--log \"inof\" is not a valid log filter"),
+        "{}",
+        refused.stderr
+    );
 }
 
 #[apply(test)]
@@ -134,27 +200,65 @@ fn a_demo_that_fails_leaves_nothing_behind() {
     // librdkafka's mock broker does not create topics on request.
     let brokers = MockCluster::<DefaultProducerContext>::new(1).unwrap();
     let url = server.url("postgres");
-    let arguments =
-        ["--database-url", &url, "--brokers", &brokers.bootstrap_servers(), "demo", "--events", "1"];
+    let arguments = [
+        "--database-url",
+        &url,
+        "--brokers",
+        &brokers.bootstrap_servers(),
+        "demo",
+        "--events",
+        "1",
+    ];
     let output = run_at(Path::new("."), &[], &arguments);
     assert_ne!(output.code, Some(0), "{output:#?}");
-    assert!(output.stderr.contains("could not create the demo's topic"), "{output:#?}");
+    assert!(
+        output.stderr.contains("could not create the demo's topic"),
+        "{output:#?}"
+    );
     let left = "SELECT count(*) FROM pg_database WHERE datname = 'outbox_tailer_demo'";
-    assert_eq!(server.connect("postgres").query_one(left, &[]).unwrap().get::<_, i64>(0), 0, "{output:#?}");
+    assert_eq!(
+        server
+            .connect("postgres")
+            .query_one(left, &[])
+            .unwrap()
+            .get::<_, i64>(0),
+        0,
+        "{output:#?}"
+    );
 }
 
 #[apply(test)]
 fn a_demo_ignores_the_configured_tables_and_reports_why_kafka_is_unreachable() {
     let server = servers::Postgres::start(&[]);
     let folder = servers::folder("demo");
-    std::fs::write(folder.join("ours.toml"), "[[outbox]]\ntable = 'billing.events'\ntopic = 'bills'\n")
-        .unwrap();
-    let demo = ["--config", "ours.toml", "--database-url", &server.url("postgres"), "demo", "--events", "5"];
+    std::fs::write(
+        folder.join("ours.toml"),
+        "[[outbox]]\ntable = 'billing.events'\ntopic = 'bills'\n",
+    )
+    .unwrap();
+    let demo = [
+        "--config",
+        "ours.toml",
+        "--database-url",
+        &server.url("postgres"),
+        "demo",
+        "--events",
+        "5",
+    ];
     let output = run_at(&folder, &[], &demo);
     assert!(output.stdout.contains("published=5 lost=0"), "{output:#?}");
     let nowhere = format!("127.0.0.1:{}", servers::free_port());
-    let output = run_at(&folder, &[], &[&demo[..], &["--brokers", &nowhere]].concat());
-    assert!(output.stderr.contains(&format!("could not connect to {nowhere}")), "{output:#?}");
+    let output = run_at(
+        &folder,
+        &[],
+        &[&demo[..], &["--brokers", &nowhere]].concat(),
+    );
+    assert!(
+        output
+            .stderr
+            .contains(&format!("could not connect to {nowhere}")),
+        "{output:#?}"
+    );
 }
 
 #[apply(test)]

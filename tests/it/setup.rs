@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::check;
-use crate::usage_errors::server_with_passwords;
 use crate::prune::{EAGER, prune, watermark_passed};
-use crate::support::test_env::{TestEnv, EVENTS, OUTBOX};
 use crate::support::oracle::Message;
-use crate::support::timeouts::assert_within;
 use crate::support::servers::{Postgres, ROOT, shared_kafka, shared_postgres};
+use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
+use crate::support::timeouts::assert_within;
 use crate::support::worker::{self, Worker};
+use crate::usage_errors::server_with_passwords;
 
 #[apply(test)]
 fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
@@ -28,17 +28,28 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
         format!("created replication slot {slot}, position "),
     ];
     for line in &lines {
-        assert!(created.stdout.contains(line.as_str()), "{line}: {}", created.stdout);
+        assert!(
+            created.stdout.contains(line.as_str()),
+            "{line}: {}",
+            created.stdout
+        );
     }
-    let failover: bool =
-        env.value(&format!("SELECT failover FROM pg_replication_slots WHERE slot_name = '{slot}'"));
+    let failover: bool = env.value(&format!(
+        "SELECT failover FROM pg_replication_slots WHERE slot_name = '{slot}'"
+    ));
     assert!(failover);
     // A second init must keep the unconfirmed events in the slot.
     env.insert(1, 3);
     let before = env.inventory();
     let kept = env.run(&["init"]);
     assert_eq!(kept.code, Some(0), "{}", kept.stderr);
-    assert!(kept.stdout.contains(&format!("kept publication {publication}, replication slot {slot}")), "{}", kept.stdout);
+    assert!(
+        kept.stdout.contains(&format!(
+            "kept publication {publication}, replication slot {slot}"
+        )),
+        "{}",
+        kept.stdout
+    );
     assert_eq!(env.inventory(), before);
     let _worker = env.start_streaming();
     assert_eq!(env.topic.wait_for_count(3).len(), 3);
@@ -58,7 +69,9 @@ fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
     let output = env.run(&["init"]);
     assert_eq!(output.code, Some(3), "{output:#?}");
     assert!(
-        output.line().contains(&format!("publication {publication} no longer exists")),
+        output
+            .line()
+            .contains(&format!("publication {publication} no longer exists")),
         "{}",
         output.line()
     );
@@ -66,8 +79,17 @@ fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
 
     let mut env = TestEnv::new();
     env.init();
-    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot.clone()));
-    env.assert_usage_error(&["init"], &[&format!("slot {} does not exist", env.slot.clone()), "--start-over"]);
+    env.sql(&format!(
+        "SELECT pg_drop_replication_slot('{}')",
+        env.slot.clone()
+    ));
+    env.assert_usage_error(
+        &["init"],
+        &[
+            &format!("slot {} does not exist", env.slot.clone()),
+            "--start-over",
+        ],
+    );
     assert_ne!(slot, env.slot);
     // Follow the error's hint.
     let again = env.run(&["init", "--start-over", "--from-now"]);
@@ -87,7 +109,11 @@ fn a_dry_run_prints_each_statement_and_changes_nothing() {
         let output = env.run(&[&["init", "--dry-run"], arguments].concat());
         assert_eq!(output.code, Some(0), "{arguments:?}: {}", output.stderr);
         for text in expected {
-            assert!(output.stdout.contains(text), "{arguments:?} does not print {text:?}: {}", output.stdout);
+            assert!(
+                output.stdout.contains(text),
+                "{arguments:?} does not print {text:?}: {}",
+                output.stdout
+            );
         }
         assert_eq!(env.inventory(), before);
     };
@@ -111,9 +137,16 @@ fn a_dry_run_prints_each_statement_and_changes_nothing() {
     dry(
         &mut env,
         &["--start-over"],
-        &[&format!("SELECT pg_drop_replication_slot('{slot}')"), "CREATE_REPLICATION_SLOT"],
+        &[
+            &format!("SELECT pg_drop_replication_slot('{slot}')"),
+            "CREATE_REPLICATION_SLOT",
+        ],
     );
-    env.sql(&OUTBOX.replace("outbox_event (", "extra (").replace("outbox_order_revision_key", "extra_key"));
+    env.sql(
+        &OUTBOX
+            .replace("outbox_event (", "extra (")
+            .replace("outbox_order_revision_key", "extra_key"),
+    );
     configure(&mut env, &["outbox_event", "extra"]);
     dry(
         &mut env,
@@ -130,7 +163,11 @@ fn a_dry_run_prints_each_statement_and_changes_nothing() {
         "CREATE TABLE outbox_event (event_id int, order_id int, revision int, event_type int, payload int)",
         &[],
     );
-    dry(&mut env, &["--sample"], &["CREATE TABLE IF NOT EXISTS sales_order"]);
+    dry(
+        &mut env,
+        &["--sample"],
+        &["CREATE TABLE IF NOT EXISTS sales_order"],
+    );
     assert!(!env.value::<bool>("SELECT to_regclass('sales_order') IS NOT NULL"));
 }
 
@@ -139,11 +176,18 @@ fn an_equivalent_existing_publication_is_kept() {
     let mut env = TestEnv::new();
     let publication = env.publication.clone();
     env.sql(&format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert', publish_via_partition_root = true)"));
-    let identity = format!("SELECT oid || ' ' || xmin FROM pg_publication WHERE pubname = '{publication}'");
+    let identity =
+        format!("SELECT oid || ' ' || xmin FROM pg_publication WHERE pubname = '{publication}'");
     let before: String = env.value(&identity);
     let created = env.run(&["init"]);
     assert_eq!(created.code, Some(0), "{}", created.stderr);
-    assert!(created.stdout.contains(&format!("kept publication {publication}")), "{}", created.stdout);
+    assert!(
+        created
+            .stdout
+            .contains(&format!("kept publication {publication}")),
+        "{}",
+        created.stdout
+    );
     assert!(!created.stdout.contains("note:"), "{}", created.stdout);
     assert_eq!(env.value::<String>(&identity), before);
     env.create_observer();
@@ -158,10 +202,19 @@ fn a_publication_that_would_leave_rows_out_is_refused() {
     env.sql("CREATE TABLE other (id int)");
     let publication = env.publication.clone();
     let cases = [
-        ("FOR TABLE other", "table public.outbox_event is not in publication"),
+        (
+            "FOR TABLE other",
+            "table public.outbox_event is not in publication",
+        ),
         ("", "table public.outbox_event is not in publication"),
-        ("FOR TABLE outbox_event WITH (publish = 'update, delete')", "does not publish inserts"),
-        ("FOR TABLE outbox_event WHERE (event_type = 'A')", "row filter"),
+        (
+            "FOR TABLE outbox_event WITH (publish = 'update, delete')",
+            "does not publish inserts",
+        ),
+        (
+            "FOR TABLE outbox_event WHERE (event_type = 'A')",
+            "row filter",
+        ),
         ("FOR TABLE outbox_event (event_id, order_id)", "column list"),
     ];
     for (definition, expected) in cases {
@@ -173,7 +226,8 @@ fn a_publication_that_would_leave_rows_out_is_refused() {
 
 #[apply(test)]
 fn a_publication_for_all_tables_is_accepted_with_a_note() {
-    let tables = format!("{OUTBOX}; CREATE TABLE orders (order_id bigint PRIMARY KEY, payload jsonb)");
+    let tables =
+        format!("{OUTBOX}; CREATE TABLE orders (order_id bigint PRIMARY KEY, payload jsonb)");
     let mut env = TestEnv::with(shared_postgres(), shared_kafka(), &tables, &[]);
     let publication = env.publication.clone();
     env.sql(&format!(
@@ -205,7 +259,10 @@ fn a_publication_for_all_tables_is_accepted_with_a_note() {
     let lines = worker.log();
     assert!(lines.len() < 20, "{lines:#?}");
     let output = &worker.logged("session ended")[0];
-    assert!(output["ignored_other_tables"].as_i64().unwrap() >= 10_000, "{output}");
+    assert!(
+        output["ignored_other_tables"].as_i64().unwrap() >= 10_000,
+        "{output}"
+    );
     // The publication includes the worker's own tables.
     for counter in ["ignored_updates", "ignored_deletes"] {
         assert!(output[counter].as_i64().unwrap() >= 10_000, "{output}");
@@ -216,11 +273,20 @@ fn a_publication_for_all_tables_is_accepted_with_a_note() {
 fn rows_that_exist_are_refused_or_recorded_and_never_published() {
     let mut env = TestEnv::new();
     env.insert(1, 3);
-    env.assert_usage_error(&["init"], &["table public.outbox_event already contains rows", "--from-now", "delete them"]);
+    env.assert_usage_error(
+        &["init"],
+        &[
+            "table public.outbox_event already contains rows",
+            "--from-now",
+            "delete them",
+        ],
+    );
     let created = env.run(&["init", "--from-now"]);
     assert_eq!(created.code, Some(0), "{}", created.stderr);
     assert!(
-        created.stdout.contains("3 rows that are already in the outbox table will not be published"),
+        created
+            .stdout
+            .contains("3 rows that are already in the outbox table will not be published"),
         "{}",
         created.stdout
     );
@@ -240,7 +306,10 @@ fn rows_that_exist_are_refused_or_recorded_and_never_published() {
 #[apply(test)]
 fn init_killed_at_any_moment_can_be_run_again() {
     let mut env = TestEnv::new();
-    env.exempt(EVENTS, "the publication is dropped and recreated, and no other slot may exist");
+    env.exempt(
+        EVENTS,
+        "the publication is dropped and recreated, and no other slot may exist",
+    );
     let seed = std::env::var("OUTBOX_TESTS_SEED")
         .ok()
         .and_then(|s| s.parse().ok())
@@ -263,19 +332,32 @@ fn init_killed_at_any_moment_can_be_run_again() {
             whole = began.elapsed();
         }
         let again = env.run(&["init", "--wait", "100"]);
-        assert_eq!(again.code, Some(0), "seed {seed}, round {round}: {}{}", again.stdout, again.stderr);
+        assert_eq!(
+            again.code,
+            Some(0),
+            "seed {seed}, round {round}: {}{}",
+            again.stdout,
+            again.stderr
+        );
         crate::support::eventually("the slot is the only one", || {
             let sql = "SELECT array_agg(slot_name::text) FROM pg_replication_slots WHERE database = current_database() OR slot_name ~ '^outbox_tailer_init_'
                          AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = active_pid AND a.datname <> current_database())";
-            (env.value::<Option<Vec<String>>>(sql).unwrap_or_default() == [slot.clone()]).then_some(())
+            (env.value::<Option<Vec<String>>>(sql).unwrap_or_default() == [slot.clone()])
+                .then_some(())
         });
-        assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_tailer.position"), 1);
+        assert_eq!(
+            env.value::<i64>("SELECT count(*) FROM outbox_tailer.position"),
+            1
+        );
         let mut worker = env.start_streaming();
         env.insert(round + 1, 1);
-        env.topic.wait_for_count(usize::try_from(round).unwrap() + 1);
+        env.topic
+            .wait_for_count(usize::try_from(round).unwrap() + 1);
         worker.stop();
         let active = format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{slot}'");
-        crate::support::eventually("the slot is inactive", || (!env.value::<bool>(&active)).then_some(()));
+        crate::support::eventually("the slot is inactive", || {
+            (!env.value::<bool>(&active)).then_some(())
+        });
         env.sql(&format!(
             "SELECT pg_drop_replication_slot('{slot}'); DROP PUBLICATION {publication}; DROP SCHEMA outbox_tailer CASCADE; TRUNCATE outbox_event"
         ));
@@ -287,8 +369,9 @@ fn init_killed_at_any_moment_can_be_run_again() {
 fn several_inits_at_once_do_not_disturb_each_other() {
     for round in 0..5 {
         let mut env = TestEnv::new();
-        let inits: Vec<Child> =
-            (0..3).map(|_| worker::spawn(&env.config, &["init", "--wait", "100"])).collect();
+        let inits: Vec<Child> = (0..3)
+            .map(|_| worker::spawn(&env.config, &["init", "--wait", "100"]))
+            .collect();
         for init in inits {
             let output = init.wait_with_output().unwrap();
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -332,7 +415,9 @@ fn init_enables_failover_if_an_earlier_run_was_killed_before_that() {
 /// Asserts that a failed `init` left nothing behind, except possibly the worker's empty schema.
 fn nothing_is_left(env: &mut TestEnv, before: &[String]) {
     let walsenders = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'walsender'";
-    crate::support::eventually("no walsender is left", || (env.value::<i64>(walsenders) == 0).then_some(()));
+    crate::support::eventually("no walsender is left", || {
+        (env.value::<i64>(walsenders) == 0).then_some(())
+    });
     assert_eq!(env.inventory(), before);
 }
 
@@ -344,14 +429,30 @@ fn gives_up(env: &mut TestEnv, pid: i32) {
     assert_eq!(output.code, Some(4), "{output:#?}");
     assert_within(began.elapsed(), Duration::from_secs(100));
     let last = output.stderr.lines().last().unwrap();
-    assert!(last.contains(&format!("PID {pid} (postgres")), "{}", output.stderr);
+    assert!(
+        last.contains(&format!("PID {pid} (postgres")),
+        "{}",
+        output.stderr
+    );
     // The command also reports the blocker while it waits.
-    assert!(output.stderr.lines().next().unwrap().starts_with("waiting for "), "{}", output.stderr);
+    assert!(
+        output
+            .stderr
+            .lines()
+            .next()
+            .unwrap()
+            .starts_with("waiting for "),
+        "{}",
+        output.stderr
+    );
     nothing_is_left(env, &before);
 }
 
 fn pid(client: &mut postgres::Client) -> i32 {
-    client.query_one("SELECT pg_backend_pid()", &[]).unwrap().get(0)
+    client
+        .query_one("SELECT pg_backend_pid()", &[])
+        .unwrap()
+        .get(0)
 }
 
 #[apply(test)]
@@ -373,8 +474,12 @@ fn an_open_transaction_elsewhere_is_waited_for_and_named() {
     let database = env.database.clone();
     let mut writer = env.connect();
     // This timeout is shorter than the command's wait.
-    env.sql(&format!("ALTER DATABASE {database} SET statement_timeout = '1s'"));
-    writer.batch_execute("BEGIN; INSERT INTO noise VALUES (1)").unwrap();
+    env.sql(&format!(
+        "ALTER DATABASE {database} SET statement_timeout = '1s'"
+    ));
+    writer
+        .batch_execute("BEGIN; INSERT INTO noise VALUES (1)")
+        .unwrap();
     let named = format!("PID {} (postgres", pid(&mut writer));
     assert!(env.run_ok(&["init", "--dry-run"]).stdout.contains(&named));
     gives_up(&mut env, pid(&mut writer));
@@ -387,11 +492,16 @@ fn a_missing_privilege_is_reported_before_anything_is_created() {
     let mut env = TestEnv::new();
     let role = format!("low_{}", env.database);
     let database = env.database.clone();
-    env.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION; GRANT ALL ON outbox_event TO {role}"));
+    env.sql(&format!(
+        "CREATE ROLE {role} LOGIN REPLICATION; GRANT ALL ON outbox_event TO {role}"
+    ));
     env.log_in_as(&role);
     for (grant, lacks) in [
         ("SELECT", "GRANT CREATE ON DATABASE"),
-        (&*format!("GRANT CREATE ON DATABASE {database} TO {role}"), "is owned by postgres"),
+        (
+            &*format!("GRANT CREATE ON DATABASE {database} TO {role}"),
+            "is owned by postgres",
+        ),
     ] {
         env.sql(grant);
         env.assert_usage_error(&["init", "--dry-run"], &[lacks]);
@@ -418,9 +528,14 @@ fn a_role_without_pg_read_all_stats_is_warned_of_open_transactions_and_waits_for
     let mut env = TestEnv::with(shared_postgres(), shared_kafka(), &tables, &[]);
     owner(&mut env);
     let mut writer = env.connect();
-    writer.batch_execute("BEGIN; INSERT INTO noise VALUES (1)").unwrap();
+    writer
+        .batch_execute("BEGIN; INSERT INTO noise VALUES (1)")
+        .unwrap();
     let found = env.run(&["check"]).stdout;
-    for text in [&format!("PID {} (postgres)", pid(&mut writer)), "GRANT pg_read_all_stats TO"] {
+    for text in [
+        &format!("PID {} (postgres)", pid(&mut writer)),
+        "GRANT pg_read_all_stats TO",
+    ] {
         assert!(found.contains(text), "{text}: {found}");
     }
     gives_up(&mut env, pid(&mut writer));
@@ -432,15 +547,19 @@ fn a_role_without_pg_read_all_stats_is_warned_of_open_transactions_and_waits_for
 
 #[apply(test)]
 fn autovacuum_is_cancelled_even_for_a_role_without_pg_read_all_stats() {
-    let slow =
-        ["autovacuum_naptime=1s", "autovacuum_vacuum_cost_delay=100ms", "autovacuum_vacuum_cost_limit=1"];
+    let slow = [
+        "autovacuum_naptime=1s",
+        "autovacuum_vacuum_cost_delay=100ms",
+        "autovacuum_vacuum_cost_limit=1",
+    ];
     let mut env = TestEnv::on(std::sync::Arc::new(Postgres::start(&slow)), shared_kafka());
     owner(&mut env);
     env.insert_many(1, 20_000);
     env.sql("DELETE FROM outbox_event");
-    let vacuums =
-        "SELECT EXISTS (SELECT FROM pg_stat_progress_vacuum WHERE relid = 'outbox_event'::regclass)";
-    crate::support::eventually("autovacuum is running", || env.value::<bool>(vacuums).then_some(()));
+    let vacuums = "SELECT EXISTS (SELECT FROM pg_stat_progress_vacuum WHERE relid = 'outbox_event'::regclass)";
+    crate::support::eventually("autovacuum is running", || {
+        env.value::<bool>(vacuums).then_some(())
+    });
     let init = env.run_ok(&["init", "--wait", "20"]);
     assert!(init.stderr.contains("(autovacuum)"), "{}", init.stderr);
 }
@@ -452,7 +571,10 @@ fn says(child: &mut Child, text: &str) {
     let mut seen = String::new();
     loop {
         let at = seen.len();
-        assert!(lines.read_line(&mut seen).unwrap() > 0, "the command exited without printing {text:?}: {seen}");
+        assert!(
+            lines.read_line(&mut seen).unwrap() > 0,
+            "the command exited without printing {text:?}: {seen}"
+        );
         if seen[at..].contains(text) {
             break;
         }
@@ -481,12 +603,16 @@ fn is_interrupted(signal: &str) {
     let tables = format!("{OUTBOX}; CREATE TABLE noise (n int)");
     let mut env = TestEnv::with(shared_postgres(), shared_kafka(), &tables, &[]);
     let mut writer = env.connect();
-    writer.batch_execute("BEGIN; INSERT INTO noise VALUES (1)").unwrap();
+    writer
+        .batch_execute("BEGIN; INSERT INTO noise VALUES (1)")
+        .unwrap();
     let before = env.inventory();
     let mut init = worker::spawn(&env.config, &["init"]);
     says(&mut init, &format!("PID {} ", pid(&mut writer)));
-    let interrupted =
-        std::process::Command::new("kill").args(["-s", signal, &init.id().to_string()]).status().unwrap();
+    let interrupted = std::process::Command::new("kill")
+        .args(["-s", signal, &init.id().to_string()])
+        .status()
+        .unwrap();
     assert!(interrupted.success());
     assert_eq!(init.wait().unwrap().code(), Some(4));
     nothing_is_left(&mut env, &before);
@@ -499,17 +625,31 @@ fn a_command_interrupted_while_waiting_for_writers_says_that_it_can_be_rerun() {
     let mut env = TestEnv::new();
     env.init();
     let mut writer = env.connect();
-    writer.batch_execute("BEGIN; LOCK TABLE outbox_event IN ROW EXCLUSIVE MODE").unwrap();
+    writer
+        .batch_execute("BEGIN; LOCK TABLE outbox_event IN ROW EXCLUSIVE MODE")
+        .unwrap();
     for (command, signal, code) in [("drop", "INT", 130), ("accept-gap", "TERM", 143)] {
         let before = env.inventory();
         let mut child = worker::spawn(&env.config, &[command, "--wait", "600"]);
         let mut reported = BufReader::new(child.stderr.take().unwrap()).lines();
         let waits = reported.next().unwrap().unwrap();
-        assert!(waits.starts_with("waiting for a lock on the outbox table"), "{command}: {waits}");
+        assert!(
+            waits.starts_with("waiting for a lock on the outbox table"),
+            "{command}: {waits}"
+        );
         let pid = child.id().to_string();
-        assert!(std::process::Command::new("kill").args(["-s", signal, &pid]).status().unwrap().success());
+        assert!(
+            std::process::Command::new("kill")
+                .args(["-s", signal, &pid])
+                .status()
+                .unwrap()
+                .success()
+        );
         assert_eq!(child.wait().unwrap().code(), Some(code), "{command}");
-        assert_eq!(reported.last().unwrap().unwrap(), "outbox-tailer: interrupted; run the command again to resume");
+        assert_eq!(
+            reported.last().unwrap().unwrap(),
+            "outbox-tailer: interrupted; run the command again to resume"
+        );
         assert_eq!(env.inventory(), before, "{command}");
     }
     writer.batch_execute("ROLLBACK").unwrap();
@@ -524,11 +664,23 @@ fn an_existing_slot_is_adopted_only_on_request() {
     let created = format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");
     env.sql(&created);
     // Without the publication, the slot's WAL could never be decoded.
-    env.assert_usage_error(&["init", "--adopt-slot", &slot], &[&format!("publication {publication} does not")]);
+    env.assert_usage_error(
+        &["init", "--adopt-slot", &slot],
+        &[&format!("publication {publication} does not")],
+    );
     env.sql(&format!("SELECT pg_drop_replication_slot('{slot}'); CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert')"));
     env.sql(&created);
-    env.assert_usage_error(&["init"], &[&format!("slot {slot} already exists"), &format!("--adopt-slot {slot}")]);
-    env.assert_usage_error(&["init", "--adopt-slot", "another"], &["does not match the configured", &slot]);
+    env.assert_usage_error(
+        &["init"],
+        &[
+            &format!("slot {slot} already exists"),
+            &format!("--adopt-slot {slot}"),
+        ],
+    );
+    env.assert_usage_error(
+        &["init", "--adopt-slot", "another"],
+        &["does not match the configured", &slot],
+    );
     env.insert(1, 3); // committed after the slot was created, so it must arrive
     env.create_observer();
     let adopted = env.run(&["init", "--adopt-slot", &slot]);
@@ -542,20 +694,33 @@ fn an_existing_slot_is_adopted_only_on_request() {
 
 /// Configures one `[[outbox]]` section for each table, all with the sample columns.
 fn configure(env: &mut TestEnv, tables: &[&str]) {
-    let entry = |table: &&str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n", env.topic.name);
+    let entry = |table: &&str| {
+        format!(
+            "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n",
+            env.topic.name
+        )
+    };
     env.settings.outbox = tables.iter().map(entry).collect();
     env.write_config();
 }
 
 fn insert_extra(client: &mut postgres::Client, key: i64) {
-    let sql = "INSERT INTO extra (order_id, revision, event_type, payload) VALUES ($1, 1, 'Extra', '{}')";
+    let sql =
+        "INSERT INTO extra (order_id, revision, event_type, payload) VALUES ($1, 1, 'Extra', '{}')";
     client.execute(sql, &[&key]).unwrap();
 }
 
 /// Sets up the order outbox, and creates a second table that is not configured yet.
 fn bed_with_extra() -> TestEnv {
-    let extra = OUTBOX.replace("outbox_event (", "extra (").replace("outbox_order_revision_key", "extra_key");
-    let mut env = TestEnv::with(shared_postgres(), shared_kafka(), &format!("{OUTBOX}; {extra}"), &[]);
+    let extra = OUTBOX
+        .replace("outbox_event (", "extra (")
+        .replace("outbox_order_revision_key", "extra_key");
+    let mut env = TestEnv::with(
+        shared_postgres(),
+        shared_kafka(),
+        &format!("{OUTBOX}; {extra}"),
+        &[],
+    );
     configure(&mut env, &["outbox_event"]);
     env.init();
     env
@@ -589,11 +754,15 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
     }
     env.insert(1, 1);
     let message = old.wait_for_refusal("publication");
-    assert!(message.contains("table public.extra is set up for this"), "{message}");
+    assert!(
+        message.contains("table public.extra is set up for this"),
+        "{message}"
+    );
     // The old configuration's refusal is stored in the position row, but does not halt a worker
     // with the new one.
     crate::support::eventually("the refusal is in the row", || {
-        env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
+        env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
+            .then_some(())
     });
     old.stop();
     env.settings.worker = EAGER.to_owned();
@@ -613,14 +782,21 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
     let mut found = [recorded.clone(), streamed].concat();
     all.sort();
     found.sort();
-    assert_eq!(found, all, "each row is either recorded or streamed, and no row is both");
+    assert_eq!(
+        found, all,
+        "each row is either recorded or streamed, and no row is both"
+    );
     assert!(!recorded.is_empty());
     assert!(messages.iter().any(|m| m.key() == "124"));
     prune(&env, &[]);
     let left = "SELECT array_agg(event_id::text ORDER BY event_id::text) FROM (SELECT event_id FROM extra UNION ALL SELECT event_id FROM outbox_event) e";
     let mut recorded = recorded;
     recorded.sort();
-    assert_eq!(env.value::<Vec<String>>(left), recorded, "only the rows that were never streamed are kept");
+    assert_eq!(
+        env.value::<Vec<String>>(left),
+        recorded,
+        "only the rows that were never streamed are kept"
+    );
 }
 
 #[apply(test)]
@@ -646,7 +822,13 @@ fn a_table_is_removed_once_its_events_are_delivered() {
     env.wait_slot_released();
     let removed = env.run(&["init"]);
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
-    assert!(removed.stdout.contains("removed \"public\".\"extra\" from publication"), "{}", removed.stdout);
+    assert!(
+        removed
+            .stdout
+            .contains("removed \"public\".\"extra\" from publication"),
+        "{}",
+        removed.stdout
+    );
     let members = format!(
         "SELECT array_agg(tablename::text) FROM pg_publication_tables WHERE pubname = '{}'",
         env.publication
@@ -671,7 +853,11 @@ fn a_table_that_was_dropped_can_be_removed() {
     env.exempt(EVENTS, "an event is abandoned with its table");
     env.assert_usage_error(
         &["init"],
-        &["table public.extra was dropped", "1 event that can no longer be published", "--start-over"],
+        &[
+            "table public.extra was dropped",
+            "1 event that can no longer be published",
+            "--start-over",
+        ],
     );
     // The event can never be published, so the operator must start over.
     let again = env.run(&["init", "--start-over", "--from-now"]);
@@ -726,10 +912,13 @@ fn a_least_privileged_role_runs_the_worker() {
     let mut worker = env.start_and_deliver(3);
     // A refusal is recorded with the same privileges.
     env.sql("ALTER TABLE outbox_event RENAME payload TO body");
-    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, body) VALUES (2, 1, 'x', '{}')");
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, body) VALUES (2, 1, 'x', '{}')",
+    );
     worker.wait_for_refusal("columns");
     crate::support::eventually("the refusal is recorded", || {
-        env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
+        env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
+            .then_some(())
     });
     worker.stop();
 }
@@ -746,17 +935,31 @@ fn the_roles_of_the_container_stack_are_enough() {
     }
     let roles = std::fs::read_to_string(format!("{ROOT}/docker/roles.sql")).unwrap();
     let roles = roles
-        .replace("\\i /migrations/", &format!("\\i {ROOT}/migrations/worker/"))
+        .replace(
+            "\\i /migrations/",
+            &format!("\\i {ROOT}/migrations/worker/"),
+        )
         .replace("/run/secrets", secrets.to_str().unwrap())
         .replace("DATABASE shop", &format!("DATABASE {}", env.database));
     let script = secrets.join("roles.sql");
     std::fs::write(&script, roles).unwrap();
     let psql = Command::new(Postgres::programs().join("psql"))
-        .args(["-X", "-v", "ON_ERROR_STOP=1", "-d", &env.postgres.url(&env.database), "-f"])
+        .args([
+            "-X",
+            "-v",
+            "ON_ERROR_STOP=1",
+            "-d",
+            &env.postgres.url(&env.database),
+            "-f",
+        ])
         .arg(&script)
         .output()
         .unwrap();
-    assert!(psql.status.success(), "{}", String::from_utf8_lossy(&psql.stderr));
+    assert!(
+        psql.status.success(),
+        "{}",
+        String::from_utf8_lossy(&psql.stderr)
+    );
     let with_password = |env: &mut TestEnv, name: &str| {
         env.settings.postgres = format!("password_file = '{}'", secrets.join(name).display());
         env.log_in_as(name);
@@ -766,7 +969,10 @@ fn the_roles_of_the_container_stack_are_enough() {
     with_password(&mut env, "tailer");
     let mut worker = env.start_streaming();
     let manual = std::fs::read_to_string(format!("{ROOT}/docs/setup.md")).unwrap();
-    let insert = manual.split("psql shop -c \"").nth(1).and_then(|rest| rest.split('"').next());
+    let insert = manual
+        .split("psql shop -c \"")
+        .nth(1)
+        .and_then(|rest| rest.split('"').next());
     env.sql(insert.expect("the manual pays an order"));
     let (messages, _) = env.wait_delivered();
     assert_eq!((messages.len(), messages[0].key()), (1, "1".to_owned()));
@@ -790,9 +996,15 @@ fn the_migration_history_matches_that_of_the_first_release() {
     };
     assert_eq!(
         recorded(&mut env, "outbox_tailer.migration"),
-        ["1 position 7078271873877255490 t", "2 ownership 2641287899542375474 t"]
+        [
+            "1 position 7078271873877255490 t",
+            "2 ownership 2641287899542375474 t"
+        ]
     );
-    assert_eq!(recorded(&mut env, "public.sample_migration"), ["1 orders 8390490853052462738 t"]);
+    assert_eq!(
+        recorded(&mut env, "public.sample_migration"),
+        ["1 orders 8390490853052462738 t"]
+    );
 }
 
 #[apply(test)]
@@ -803,7 +1015,10 @@ fn a_newer_schema_version_is_refused() {
     let before = env.inventory();
     let mut worker = env.start();
     let message = worker.wait_for_refusal("schema");
-    assert!(message.contains("version 99") && message.contains("upgrade outbox-tailer"), "{message}");
+    assert!(
+        message.contains("version 99") && message.contains("upgrade outbox-tailer"),
+        "{message}"
+    );
     worker.stop();
     for arguments in [&["init"][..], &["run", "--exit-on-refusal"]] {
         let output = env.run(arguments);
@@ -870,7 +1085,12 @@ fn a_paid_order_of_the_sample_has_its_event_in_the_same_transaction() {
     let mut worker = env.start_streaming();
     env.sql("INSERT INTO sales_order (order_id, state) VALUES (1, 'pending'), (2, 'pending')");
 
-    let [paid] = env.client.query(PAY, &[&1_i64]).unwrap().try_into().unwrap();
+    let [paid] = env
+        .client
+        .query(PAY, &[&1_i64])
+        .unwrap()
+        .try_into()
+        .unwrap();
     let (id, revision): (String, i64) = (paid.get(0), paid.get(1));
     assert_eq!(revision, 1);
     // The order is already paid, which the application sees as an empty result.
@@ -881,7 +1101,10 @@ fn a_paid_order_of_the_sample_has_its_event_in_the_same_transaction() {
     assert_eq!(rolled_back.query(PAY, &[&2_i64]).unwrap().len(), 1);
     rolled_back.rollback().unwrap();
     let states = "SELECT jsonb_object_agg(order_id, state || revision)::text FROM sales_order";
-    assert_eq!(env.value::<String>(states), r#"{"1": "paid1", "2": "pending0"}"#);
+    assert_eq!(
+        env.value::<String>(states),
+        r#"{"1": "paid1", "2": "pending0"}"#
+    );
     assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_event"), 1);
 
     let twice = env.client.batch_execute(
@@ -889,7 +1112,10 @@ fn a_paid_order_of_the_sample_has_its_event_in_the_same_transaction() {
     );
     let error = twice.unwrap_err();
     let error = error.as_db_error().unwrap();
-    assert_eq!((error.code().code(), error.constraint()), ("23505", Some("outbox_order_revision_key")));
+    assert_eq!(
+        (error.code().code(), error.constraint()),
+        ("23505", Some("outbox_order_revision_key"))
+    );
 
     // Once a later commit has arrived, no event of the rolled-back transaction can still follow.
     env.sql("UPDATE sales_order SET state = 'shipped', revision = 2 WHERE order_id = 1;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::prune::{calm, stored, watermark_passed};
 use crate::servers_fail::wait_for_more_events;
-use crate::support::test_env::{TestEnv, Load};
 use crate::support::eventually;
 use crate::support::servers::ROOT;
+use crate::support::test_env::{Load, TestEnv};
 use crate::support::worker::{self, CommandOutput, Worker};
 
 /// The slot and configuration file of one of the two workers.
@@ -21,8 +21,14 @@ impl Share {
         let name = format!("{}_{number}", env.publication);
         let text = std::fs::read_to_string(&env.config).unwrap();
         let text = text
-            .replace(&format!("slot = {:?}", env.slot), &format!("slot = {name:?}\nrow_filter = true"))
-            .replace(&format!("publication = {:?}", env.publication), &format!("publication = {name:?}"));
+            .replace(
+                &format!("slot = {:?}", env.slot),
+                &format!("slot = {name:?}\nrow_filter = true"),
+            )
+            .replace(
+                &format!("publication = {:?}", env.publication),
+                &format!("publication = {name:?}"),
+            );
         let config = env.config.with_file_name(format!("{number}.toml"));
         std::fs::write(&config, text).unwrap();
         Share { slot: name, config }
@@ -30,7 +36,13 @@ impl Share {
 
     fn run(&self, arguments: &[&str]) -> CommandOutput {
         let ended = worker::run(&self.config, arguments);
-        assert_eq!(ended.code, Some(0), "{arguments:?}: {}{}", ended.stdout, ended.stderr);
+        assert_eq!(
+            ended.code,
+            Some(0),
+            "{arguments:?}: {}{}",
+            ended.stdout,
+            ended.stderr
+        );
         ended
     }
 
@@ -44,7 +56,10 @@ impl Share {
 /// Returns the SQL blocks of `docs/scaling.md`, with the test's object names substituted.
 fn statements(env: &TestEnv) -> Vec<String> {
     let manual = std::fs::read_to_string(format!("{ROOT}/docs/scaling.md")).unwrap();
-    let blocks = manual.split("```sql\n").skip(1).map(|block| block.split("```").next().unwrap());
+    let blocks = manual
+        .split("```sql\n")
+        .skip(1)
+        .map(|block| block.split("```").next().unwrap());
     let names = |block: &str| {
         let block = block.replace("TABLE outbox ", "TABLE outbox_event ");
         let block = block.replace("'outbox_tailer'", &format!("'{}'", env.slot));
@@ -72,14 +87,19 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     let mut alone = env.start_streaming();
     let load = Load::start(&env, 3, Duration::from_millis(4));
     wait_for_more_events(&env, 100);
-    let [publications, wait, copy, record] = &statements(&env)[..] else { panic!("the manual has four") };
+    let [publications, wait, copy, record] = &statements(&env)[..] else {
+        panic!("the manual has four")
+    };
     eventually("the outbox can be locked", || {
         let done = env.client.batch_execute(publications);
-        done.or_else(|e| env.client.batch_execute("ROLLBACK").and(Err(e))).ok()
+        done.or_else(|e| env.client.batch_execute("ROLLBACK").and(Err(e)))
+            .ok()
     });
     env.sql(wait);
     alone.stop();
-    eventually("the slot is released", || env.client.batch_execute(copy).ok());
+    eventually("the slot is released", || {
+        env.client.batch_execute(copy).ok()
+    });
     let shares = [0, 1].map(|number| Share::new(&env, number));
     for share in &shares {
         share.run(&["init", "--adopt-slot", &share.slot]);
@@ -88,7 +108,13 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     env.sql(record);
     let one = env.slot.clone();
     let dropped = env.run(&["drop", "--give-up-undelivered", &one]);
-    assert_eq!(dropped.code, Some(0), "{}{}", dropped.stdout, dropped.stderr);
+    assert_eq!(
+        dropped.code,
+        Some(0),
+        "{}{}",
+        dropped.stdout,
+        dropped.stderr
+    );
     wait_for_more_events(&env, 200);
     load.stop();
     assert_eq!(env.wait_delivered().1.duplicates, 0);
@@ -106,7 +132,9 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     let ours = "SELECT count(*) FROM outbox_event WHERE hashint8(order_id) & 1 = 0";
     let ours: i64 = env.value(ours);
     assert!((1..40).contains(&ours), "{ours} of 40");
-    eventually("the first has delivered its events", || (env.topic.count() == before + ours).then_some(()));
+    eventually("the first has delivered its events", || {
+        (env.topic.count() == before + ours).then_some(())
+    });
     watermark_passed(&mut env);
     prune(&shares[0]);
     assert_eq!(stored(&mut env).len(), 40);
@@ -115,16 +143,29 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     first.stop();
     insert(&mut env);
     let drop = format!("SELECT pg_drop_replication_slot('{}')", shares[0].slot);
-    eventually("the slot can be dropped", || env.client.batch_execute(&drop).ok()); // once the server has released it
+    eventually("the slot can be dropped", || {
+        env.client.batch_execute(&drop).ok()
+    }); // once the server has released it
     let recovered = shares[0].run(&["recover"]);
-    assert!(recovered.stdout.contains(&format!("published {ours} events")), "{}", recovered.stdout);
+    assert!(
+        recovered
+            .stdout
+            .contains(&format!("published {ours} events")),
+        "{}",
+        recovered.stdout
+    );
     let [mut first, mut second] = shares.each_ref().map(Share::streaming);
     assert_eq!(env.wait_delivered().1.duplicates, 0);
 
     // check reports rows that no remaining row filter covers.
     second.stop();
-    let active = format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{}'", shares[1].slot);
-    eventually("the slot is inactive", || (!env.value::<bool>(&active)).then_some(()));
+    let active = format!(
+        "SELECT active FROM pg_replication_slots WHERE slot_name = '{}'",
+        shares[1].slot
+    );
+    eventually("the slot is inactive", || {
+        (!env.value::<bool>(&active)).then_some(())
+    });
     shares[1].run(&["drop", "--give-up-undelivered", &shares[1].slot]);
     let found = worker::run(&shares[0].config, &["check"]);
     assert!(found.stdout.contains("row_filter_gap"), "{}", found.stdout);
@@ -135,19 +176,35 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
 fn a_row_filter_is_accepted_only_if_configured_and_every_event_has_a_key() {
     let mut env = TestEnv::new();
     let publication = env.publication.clone();
-    let make = |filter: &str| format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event {filter}");
+    let make =
+        |filter: &str| format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event {filter}");
     env.sql(&make("WHERE (hashint8(order_id) & 1 = 0)"));
-    env.assert_usage_error(&["init"], &["has a row filter on table public.outbox_event", "postgres.row_filter"]);
+    env.assert_usage_error(
+        &["init"],
+        &[
+            "has a row filter on table public.outbox_event",
+            "postgres.row_filter",
+        ],
+    );
     env.settings.postgres = "row_filter = true".to_owned();
     env.write_config();
     env.sql(&format!("DROP PUBLICATION {publication}"));
     env.assert_usage_error(&["init"], &["does not exist", "create it yourself"]);
     env.sql(&make(""));
-    env.assert_usage_error(&["init"], &["has no row filter on table public.outbox_event"]);
+    env.assert_usage_error(
+        &["init"],
+        &["has no row filter on table public.outbox_event"],
+    );
     env.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL");
-    let message = env.assert_usage_error(&["init"], &["column order_id of table public.outbox_event allows NULL"]);
+    let message = env.assert_usage_error(
+        &["init"],
+        &["column order_id of table public.outbox_event allows NULL"],
+    );
     env.sql(message.line().split('`').nth(1).expect("a statement"));
-    env.sql(&format!("DROP PUBLICATION {publication}; {}", make("WHERE (hashint8(order_id) & 1 = 0)")));
+    env.sql(&format!(
+        "DROP PUBLICATION {publication}; {}",
+        make("WHERE (hashint8(order_id) & 1 = 0)")
+    ));
     let created = env.run(&["init"]);
     assert_eq!(created.code, Some(0), "{}", created.stderr);
 }

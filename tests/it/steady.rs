@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::test_env::{TestEnv, Load};
 use crate::support::servers::{self, Kafka, Postgres, ROOT};
+use crate::support::test_env::{Load, TestEnv};
 use crate::support::{eventually, within};
 
 #[apply(test)]
@@ -44,16 +44,23 @@ fn the_primary_is_found_among_dead_hosts_and_standbys() {
     env.wait_delivered();
     worker.stop();
     // With only the standby server in the URL, the worker cannot stream and logs why.
-    env.settings.url = format!("postgres://postgres@127.0.0.1:{}/{}", standby.port, env.database);
+    env.settings.url = format!(
+        "postgres://postgres@127.0.0.1:{}/{}",
+        standby.port, env.database
+    );
     env.write_config();
     env.start().wait_for_log("is a standby server");
 }
 
 /// Configures the worker to use the server's Unix socket.
 fn by_unix_socket(env: &mut TestEnv) {
-    let directory = env.value::<String>("SELECT trim(current_setting('unix_socket_directories'), '\"')");
+    let directory =
+        env.value::<String>("SELECT trim(current_setting('unix_socket_directories'), '\"')");
     let port = env.postgres.port;
-    env.settings.url = format!("host={directory} port={port} user=postgres dbname={}", env.database);
+    env.settings.url = format!(
+        "host={directory} port={port} user=postgres dbname={}",
+        env.database
+    );
     env.write_config();
 }
 
@@ -63,7 +70,10 @@ fn by_unix_socket(env: &mut TestEnv) {
 fn a_backlog_from_a_unix_socket_comes_in_one_session() {
     // The timeout is far shorter than the backlog takes, yet longer than a busy machine may stall
     // the worker.
-    let mut env = TestEnv::on(Arc::new(Postgres::start(&["wal_sender_timeout=5s"])), servers::shared_kafka());
+    let mut env = TestEnv::on(
+        Arc::new(Postgres::start(&["wal_sender_timeout=5s"])),
+        servers::shared_kafka(),
+    );
     env.settings.postgres = "silence_timeout_ms = 5000".to_owned();
     env.settings.worker = "window_events = 400000\nwindow_bytes = 1000000000".to_owned(); // never wait for Kafka either
     by_unix_socket(&mut env);
@@ -72,7 +82,11 @@ fn a_backlog_from_a_unix_socket_comes_in_one_session() {
     let mut worker = env.start_streaming();
     let (_, verdict) = env.wait_delivered();
     assert_eq!(verdict.duplicates, 0);
-    assert!(worker.logged("session ended").is_empty(), "{:#?}", worker.logged("session ended"));
+    assert!(
+        worker.logged("session ended").is_empty(),
+        "{:#?}",
+        worker.logged("session ended")
+    );
     worker.stop();
 }
 
@@ -101,16 +115,28 @@ fn kafka_is_reached_over_tls_with_a_password() {
         printf 'subjectAltName=DNS:localhost,IP:127.0.0.1' > san &&
         openssl x509 -req -in broker.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 30 -extfile san -out broker.pem &&
         openssl pkcs12 -export -in broker.pem -inkey broker.key -certfile ca.pem -passout pass:changeit -out broker.p12";
-    let created = Command::new("sh").args(["-c", script]).current_dir(&folder).output().unwrap();
-    assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
+    let created = Command::new("sh")
+        .args(["-c", script])
+        .current_dir(&folder)
+        .output()
+        .unwrap();
+    assert!(
+        created.status.success(),
+        "{}",
+        String::from_utf8_lossy(&created.stderr)
+    );
     let port = servers::free_port();
-    let jaas = "org.apache.kafka.common.security.plain.PlainLoginModule required user_tailer=\"S3cr3t\";";
+    let jaas =
+        "org.apache.kafka.common.security.plain.PlainLoginModule required user_tailer=\"S3cr3t\";";
     let kafka = Kafka::start(&[
         &format!("listeners=PLAINTEXT://127.0.0.1:{{port}},SASL_SSL://127.0.0.1:{port}"),
         "sasl.enabled.mechanisms=PLAIN",
         &format!("listener.name.sasl_ssl.plain.sasl.jaas.config={jaas}"),
         "ssl.keystore.type=PKCS12",
-        &format!("ssl.keystore.location={}", folder.join("broker.p12").display()),
+        &format!(
+            "ssl.keystore.location={}",
+            folder.join("broker.p12").display()
+        ),
         "ssl.keystore.password=changeit",
     ]);
     let mut env = TestEnv::on(servers::shared_postgres(), Arc::new(kafka));
@@ -133,11 +159,17 @@ fn kafka_is_reached_over_tls_with_a_password() {
     std::fs::write(folder.join("password"), "wr0ng\n").unwrap();
     let mut worker = env.start();
     let line = worker.wait_for_log("uthentication");
-    assert!(line["message"].as_str().unwrap().starts_with("waiting: "), "{line}");
+    assert!(
+        line["message"].as_str().unwrap().starts_with("waiting: "),
+        "{line}"
+    );
     std::fs::write(folder.join("password"), "S3cr3t\n").unwrap();
     worker.wait_until_streaming();
     let printed = format!("{:?}", worker.log());
-    assert!(!printed.contains("wr0ng") && !printed.contains("S3cr3t"), "a secret was printed");
+    assert!(
+        !printed.contains("wr0ng") && !printed.contains("S3cr3t"),
+        "a secret was printed"
+    );
 }
 
 #[apply(test)]
@@ -162,7 +194,10 @@ fn a_suspended_walsender_times_out_and_streaming_resumes_when_it_continues() {
     worker.wait_for_log(&format!(
         "previous connection, which the server has not closed yet (active for PID {walsender})"
     ));
-    assert!(worker.get("/readyz").1.starts_with("disconnected: "), "the worker must not report standby");
+    assert!(
+        worker.get("/readyz").1.starts_with("disconnected: "),
+        "the worker must not report standby"
+    );
     signal(walsender, "CONT");
     worker.wait_for_session(2);
     env.wait_delivered();
@@ -170,16 +205,32 @@ fn a_suspended_walsender_times_out_and_streaming_resumes_when_it_continues() {
 }
 
 fn signal(pid: i32, name: &str) {
-    assert!(Command::new("kill").args(["-s", name, &pid.to_string()]).status().unwrap().success());
+    assert!(
+        Command::new("kill")
+            .args(["-s", name, &pid.to_string()])
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// Returns the README's `make demo` command, using the binary under test.
 fn demo(variables: &[(&str, &str)]) -> Command {
     let mut command = Command::new("make");
-    command.args(["-s", "demo"]).current_dir(ROOT).stdin(Stdio::null());
+    command
+        .args(["-s", "demo"])
+        .current_dir(ROOT)
+        .stdin(Stdio::null());
     command.env("DEMO_PROGRAM", env!("CARGO_BIN_EXE_outbox-tailer"));
-    command.env_remove("MAKEFLAGS").env_remove("DATABASE_URL").env_remove("KAFKA_BROKERS");
-    command.args(variables.iter().map(|(name, value)| format!("{name}={value}")));
+    command
+        .env_remove("MAKEFLAGS")
+        .env_remove("DATABASE_URL")
+        .env_remove("KAFKA_BROKERS");
+    command.args(
+        variables
+            .iter()
+            .map(|(name, value)| format!("{name}={value}")),
+    );
     command
 }
 
@@ -189,8 +240,10 @@ fn summary(output: &str) -> Vec<(&str, u64)> {
         .lines()
         .rfind(|l| l.starts_with("events="))
         .unwrap_or_else(|| panic!("no summary in: {output}"));
-    let pair =
-        |pair: &'_ str| pair.split_once('=').map(|(name, value)| (name.to_owned(), value.parse().unwrap()));
+    let pair = |pair: &'_ str| {
+        pair.split_once('=')
+            .map(|(name, value)| (name.to_owned(), value.parse().unwrap()))
+    };
     line.split(' ')
         .map(|text| {
             let (name, value) = pair(text).unwrap();
@@ -210,26 +263,67 @@ fn summary(output: &str) -> Vec<(&str, u64)> {
 fn the_demo_ends_by_itself_and_counts() {
     let output = demo(&[("EVENTS", "2000"), ("RATE", "0")]).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{text}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let summary = summary(&text);
-    assert_eq!(summary[..4], [("events", 2000), ("published", 2000), ("lost", 0), ("inverted", 0)]);
-    assert!(text.contains("broker: Kafka at") && text.contains("slot lag"), "{text}");
+    assert_eq!(
+        summary[..4],
+        [
+            ("events", 2000),
+            ("published", 2000),
+            ("lost", 0),
+            ("inverted", 0)
+        ]
+    );
+    assert!(
+        text.contains("broker: Kafka at") && text.contains("slot lag"),
+        "{text}"
+    );
 }
 
 #[apply(test)]
 fn the_demo_without_kafka_uses_the_mock_broker_and_says_so() {
     let env = servers::short_transaction_postgres();
     let output = Command::new(env!("CARGO_BIN_EXE_outbox-tailer"))
-        .args(["--database-url", &env.url("postgres"), "demo", "--events", "300", "--rate", "0"])
+        .args([
+            "--database-url",
+            &env.url("postgres"),
+            "demo",
+            "--events",
+            "300",
+            "--rate",
+            "0",
+        ])
         .env_clear()
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{text}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     assert!(text.contains("mock broker"), "{text}");
-    assert_eq!(summary(&text)[..4], [("events", 300), ("published", 300), ("lost", 0), ("inverted", 0)]);
+    assert_eq!(
+        summary(&text)[..4],
+        [
+            ("events", 300),
+            ("published", 300),
+            ("lost", 0),
+            ("inverted", 0)
+        ]
+    );
     let left = "SELECT count(*) FROM pg_replication_slots WHERE slot_name LIKE '%demo%'";
-    assert_eq!(env.connect("postgres").query_one(left, &[]).unwrap().get::<_, i64>(0), 0);
+    assert_eq!(
+        env.connect("postgres")
+            .query_one(left, &[])
+            .unwrap()
+            .get::<_, i64>(0),
+        0
+    );
 }
 
 #[apply(test)]
@@ -240,33 +334,72 @@ fn the_demo_stops_at_ctrl_c_and_leaves_nothing_running() {
     let mut demo = demo(&[("RATE", "100")]);
     let work = servers::folder("demo").join("work");
     demo.env("DEMO_WORK", &work);
-    setsid.arg(demo.get_program()).args(demo.get_args()).current_dir(ROOT).stdin(Stdio::null());
+    setsid
+        .arg(demo.get_program())
+        .args(demo.get_args())
+        .current_dir(ROOT)
+        .stdin(Stdio::null());
     for (name, value) in demo.get_envs() {
         match value {
             Some(value) => setsid.env(name, value),
             None => setsid.env_remove(name),
         };
     }
-    let mut child = setsid.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut child = setsid
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     let group = child.id();
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
-    let seen: Vec<String> = lines.by_ref().take_while(|line| !line.contains("OrderPaid")).collect();
-    assert!(Command::new("kill").args(["-s", "INT", "--", &format!("-{group}")]).status().unwrap().success());
+    let mut lines = BufReader::new(child.stdout.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
+    let seen: Vec<String> = lines
+        .by_ref()
+        .take_while(|line| !line.contains("OrderPaid"))
+        .collect();
+    assert!(
+        Command::new("kill")
+            .args(["-s", "INT", "--", &format!("-{group}")])
+            .status()
+            .unwrap()
+            .success()
+    );
     let rest: Vec<String> = lines.collect();
-    within(Duration::from_secs(60), "the demo ends", &mut || child.try_wait().unwrap());
+    within(Duration::from_secs(60), "the demo ends", &mut || {
+        child.try_wait().unwrap()
+    });
     let mut errors = String::new();
-    child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
-    assert!(rest.iter().any(|l| l.contains("lost=0 inverted=0")), "{seen:?}{rest:?}{errors}");
+    child
+        .stderr
+        .take()
+        .unwrap()
+        .read_to_string(&mut errors)
+        .unwrap();
+    assert!(
+        rest.iter().any(|l| l.contains("lost=0 inverted=0")),
+        "{seen:?}{rest:?}{errors}"
+    );
     // make may exit shortly before its children.
-    let left = || Command::new("pgrep").args(["-f", work.to_str().unwrap()]).output().unwrap().stdout;
-    eventually("nothing of the demo runs any more", || left().is_empty().then_some(()));
+    let left = || {
+        Command::new("pgrep")
+            .args(["-f", work.to_str().unwrap()])
+            .output()
+            .unwrap()
+            .stdout
+    };
+    eventually("nothing of the demo runs any more", || {
+        left().is_empty().then_some(())
+    });
 }
 
 #[apply(test)]
 fn a_demo_that_waits_for_an_open_transaction_stops_at_ctrl_c_and_leaves_no_database() {
     let server = Postgres::start(&[]);
     let mut other = server.connect("postgres");
-    other.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
+    other
+        .batch_execute("BEGIN; SELECT pg_current_xact_id()")
+        .unwrap();
     let mut child = Command::new(env!("CARGO_BIN_EXE_outbox-tailer"))
         .env_clear()
         .args(["--database-url", &server.url("postgres"), "demo"])
@@ -274,11 +407,24 @@ fn a_demo_that_waits_for_an_open_transaction_stops_at_ctrl_c_and_leaves_no_datab
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut reported = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let mut reported = BufReader::new(child.stderr.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
     assert!(reported.any(|line| line.starts_with("waiting for older transactions")));
-    assert!(Command::new("kill").args(["-s", "INT", &child.id().to_string()]).status().unwrap().success());
+    assert!(
+        Command::new("kill")
+            .args(["-s", "INT", &child.id().to_string()])
+            .status()
+            .unwrap()
+            .success()
+    );
     let last = reported.last().unwrap();
     child.wait().unwrap();
     assert!(last.contains("interrupted"), "{last}");
-    assert!(other.query("SELECT FROM pg_database WHERE datname LIKE '%demo'", &[]).unwrap().is_empty());
+    assert!(
+        other
+            .query("SELECT FROM pg_database WHERE datname LIKE '%demo'", &[])
+            .unwrap()
+            .is_empty()
+    );
 }

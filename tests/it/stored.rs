@@ -7,11 +7,11 @@ use std::time::Duration;
 use outbox_tailer::internal::default_partition;
 
 use crate::prune::{calm, partitioned, prune, stored, watermark_passed};
-use crate::support::test_env::{TestEnv, Invariant};
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::poller::{self, Poller};
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{Invariant, TestEnv};
 use crate::support::worker::Worker;
 
 /// Runs `write`, and returns a worker that has delivered those events and passed a watermark after
@@ -70,13 +70,22 @@ fn events_that_other_tables_reference_are_kept_and_the_others_are_pruned() {
     env.write_config();
     let dry = prune(&env, &["--dry-run"]);
     assert!(
-        dry.stdout.contains("referenced by table sagas.saga; this role cannot read that table"),
+        dry.stdout
+            .contains("referenced by table sagas.saga; this role cannot read that table"),
         "{}",
         dry.stdout
     );
     let output = prune(&env, &["--max-rows", "2500"]);
-    assert!(output.stdout.starts_with("deleted 2500 delivered events"), "{}", output.stdout);
-    assert_eq!(env.value::<i64>(REFERRING_ROWS), 10, "a row of another table was changed");
+    assert!(
+        output.stdout.starts_with("deleted 2500 delivered events"),
+        "{}",
+        output.stdout
+    );
+    assert_eq!(
+        env.value::<i64>(REFERRING_ROWS),
+        10,
+        "a row of another table was changed"
+    );
     let output = prune(&env, &[]);
     let stay = "1 2 3 4 5 2001 2002 2003 2004 2005 2006 2007";
     assert_eq!(env.value::<String>(REFERRED), stay, "{}", output.stdout);
@@ -91,9 +100,17 @@ fn events_that_other_tables_reference_are_kept_and_the_others_are_pruned() {
     ];
     for reason in reasons {
         let line = format!("not pruned in public.outbox_event: {reason}");
-        assert!(output.stdout.contains(&line), "{line} is not in {}", output.stdout);
+        assert!(
+            output.stdout.contains(&line),
+            "{line} is not in {}",
+            output.stdout
+        );
     }
-    assert_eq!(env.value::<i64>(REFERRING_ROWS), 10, "a row of another table was changed");
+    assert_eq!(
+        env.value::<i64>(REFERRING_ROWS),
+        10,
+        "a row of another table was changed"
+    );
 
     // A role that can read the referencing tables queries them instead of attempting the DELETE. A
     // pruning worker logs the reason.
@@ -101,9 +118,17 @@ fn events_that_other_tables_reference_are_kept_and_the_others_are_pruned() {
     env.settings.worker.push_str("\n[prune]\nretention = '0s'");
     env.write_config();
     let dry = prune(&env, &["--dry-run"]);
-    assert!(dry.stdout.starts_with("would delete 2 delivered events"), "{}", dry.stdout);
+    assert!(
+        dry.stdout.starts_with("would delete 2 delivered events"),
+        "{}",
+        dry.stdout
+    );
     for reason in &reasons[..5] {
-        assert!(dry.stdout.contains(reason), "{reason} is not in {}", dry.stdout);
+        assert!(
+            dry.stdout.contains(reason),
+            "{reason} is not in {}",
+            dry.stdout
+        );
     }
     let mut worker = env.start_streaming();
     worker.wait_for_log("public.outbox_event: referenced by table sagas.saga");
@@ -132,8 +157,16 @@ fn events_that_refer_to_each_other_are_pruned() {
         "INSERT INTO outbox_event SELECT gen_random_uuid(), 1, 3001, 'x', '{}', lpad('3000', 32, '0')::uuid",
     );
     let output = prune(&env, &["--batch-rows", "700"]);
-    assert!(output.stdout.starts_with("deleted 2990 delivered events"), "{}", output.stdout);
-    assert_eq!(stored(&mut env).len(), 11, "one event is undelivered, and keeps the chain of events that it references");
+    assert!(
+        output.stdout.starts_with("deleted 2990 delivered events"),
+        "{}",
+        output.stdout
+    );
+    assert_eq!(
+        stored(&mut env).len(),
+        11,
+        "one event is undelivered, and keeps the chain of events that it references"
+    );
 }
 
 #[apply(test)]
@@ -149,15 +182,25 @@ fn a_partition_that_other_tables_refer_to_is_pruned() {
     env.sql("CREATE TABLE saga (started_by uuid, at timestamptz, FOREIGN KEY (started_by, at) REFERENCES outbox_event (event_id, at))");
     env.sql("INSERT INTO saga SELECT event_id, at FROM outbox_event WHERE revision = 3");
     let output = prune(&env, &[]);
-    assert!(output.stdout.starts_with("deleted 9 delivered events"), "{}", output.stdout);
     assert!(
-        output.stdout.contains("public.past: 1 delivered event: referenced by table public.saga"),
+        output.stdout.starts_with("deleted 9 delivered events"),
+        "{}",
+        output.stdout
+    );
+    assert!(
+        output
+            .stdout
+            .contains("public.past: 1 delivered event: referenced by table public.saga"),
         "{}",
         output.stdout
     );
     env.sql("TRUNCATE saga");
     let output = prune(&env, &[]);
-    assert!(output.stdout.contains("dropped 1 partition: public.past\n"), "{}", output.stdout);
+    assert!(
+        output.stdout.contains("dropped 1 partition: public.past\n"),
+        "{}",
+        output.stdout
+    );
 }
 
 /// Creates Debezium's outbox table with an extra column. Its random id gives no order.
@@ -167,9 +210,14 @@ fn with_uuids(server: Arc<Postgres>, column: &str) -> TestEnv {
          aggregateid text NOT NULL, type text NOT NULL, payload jsonb{column})"
     );
     let mut env = TestEnv::with(server, servers::shared_kafka(), &table, &[]);
-    env.exempt(&[Invariant::SlotBehindPosition], "the new slot exists before the new position does");
-    env.settings.outbox =
-        format!("[[outbox]]\ntable = 'outbox_event'\npreset = 'debezium'\ntopic = '{}'\n", env.topic.name);
+    env.exempt(
+        &[Invariant::SlotBehindPosition],
+        "the new slot exists before the new position does",
+    );
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'outbox_event'\npreset = 'debezium'\ntopic = '{}'\n",
+        env.topic.name
+    );
     env.write_config();
     env.run_ok(&["init", "--wait", "100"]);
     env
@@ -177,10 +225,14 @@ fn with_uuids(server: Arc<Postgres>, column: &str) -> TestEnv {
 
 #[apply(test)]
 fn an_unreliable_order_column_causes_a_warning() {
-    for (column, why) in [("at", "the transaction's start time"), ("id", "its default is random")]
-    {
+    for (column, why) in [
+        ("at", "the transaction's start time"),
+        ("id", "its default is random"),
+    ] {
         let mut env = with_uuids(servers::shared_postgres(), ", at timestamptz DEFAULT now()");
-        env.settings.outbox.push_str(&format!("order = '{column}'\n"));
+        env.settings
+            .outbox
+            .push_str(&format!("order = '{column}'\n"));
         env.write_config();
         write(&mut env, 0..1, 1..3);
         let checked = env.run(&["check", "--for", "recover"]);
@@ -210,9 +262,12 @@ fn lose_slot(env: &mut TestEnv) {
 /// Asserts that each key has the events 1 to `last`, in order.
 fn assert_in_order(messages: &[Message], keys: std::ops::Range<i64>, last: i64) {
     for key in keys {
-        let of_key = messages.iter().filter(|message| message.key() == key.to_string());
-        let numbers: Vec<String> =
-            of_key.map(|message| String::from_utf8(message.value.clone().unwrap()).unwrap()).collect();
+        let of_key = messages
+            .iter()
+            .filter(|message| message.key() == key.to_string());
+        let numbers: Vec<String> = of_key
+            .map(|message| String::from_utf8(message.value.clone().unwrap()).unwrap())
+            .collect();
         let expected: Vec<String> = (1..=last).map(|n| n.to_string()).collect();
         assert_eq!(numbers, expected, "key {key}");
     }
@@ -224,7 +279,11 @@ fn one_missing_event_of_each_key_is_recovered_without_an_order() {
     write(&mut env, 0..30, 1..2);
     lose_slot(&mut env);
     let output = env.run_ok(&["recover", "--wait", "100"]);
-    assert!(output.stdout.contains("published 30 events"), "{}", output.stdout);
+    assert!(
+        output.stdout.contains("published 30 events"),
+        "{}",
+        output.stdout
+    );
     write(&mut env, 0..30, 2..3);
     write(&mut env, 7..9, 3..4);
     lose_slot(&mut env);
@@ -273,10 +332,13 @@ fn commit_timestamps_order_recovered_events_until_an_event_is_updated() {
     let mut env = with_uuids(server, "");
     // The transaction that begins first commits last.
     let mut late = env.connect();
-    late.batch_execute("BEGIN; SELECT pg_current_xact_id()").unwrap();
-    write(&mut env, 0..10, 1..9);
-    late.batch_execute("INSERT INTO outbox_event (aggregateid, type, payload) VALUES (3, 'x', '9'); COMMIT")
+    late.batch_execute("BEGIN; SELECT pg_current_xact_id()")
         .unwrap();
+    write(&mut env, 0..10, 1..9);
+    late.batch_execute(
+        "INSERT INTO outbox_event (aggregateid, type, payload) VALUES (3, 'x', '9'); COMMIT",
+    )
+    .unwrap();
     write(&mut env, 0..3, 9..10);
     write(&mut env, 4..10, 9..10);
     lose_slot(&mut env);
@@ -295,9 +357,16 @@ fn commit_timestamps_order_recovered_events_until_an_event_is_updated() {
 #[apply(test)]
 fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
     const TABLES: usize = 8;
-    let mut env =
-        TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), "CREATE SCHEMA \"Sales App\"", &[]);
-    env.exempt(&[Invariant::Topic, Invariant::PositionBehindTopic], "the test's own slot covers only one table");
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        "CREATE SCHEMA \"Sales App\"",
+        &[],
+    );
+    env.exempt(
+        &[Invariant::Topic, Invariant::PositionBehindTopic],
+        "the test's own slot covers only one table",
+    );
     // The idle interval is longer than everything else that a backfill does.
     env.settings.worker = "idle_interval_ms = 3000".to_owned();
     for n in 0..TABLES {
@@ -305,8 +374,10 @@ fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
             "CREATE TABLE \"Sales App\".\"Outbox.{n}\" (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id bigint, revision bigint,
              event_type text, payload jsonb)"
         ));
-        let entry =
-            format!("[[outbox]]\ntable = '\"Sales App\".\"Outbox.{n}\"'\ntopic = '{}'\n", env.topic.name);
+        let entry = format!(
+            "[[outbox]]\ntable = '\"Sales App\".\"Outbox.{n}\"'\ntopic = '{}'\n",
+            env.topic.name
+        );
         env.settings.outbox.push_str(&entry);
     }
     env.write_config();
@@ -317,23 +388,47 @@ fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
     }
     env.topic.wait_for_count(TABLES);
     // A busy machine slows down some runs, but one wait per table would slow down all of them.
-    eventually("a backfill takes less than half of the tables' intervals", || {
-        let began = std::time::Instant::now();
-        let output = env.run_ok(&["backfill"]);
-        assert!(output.stdout.contains(&format!("published {TABLES} events")), "{}", output.stdout);
-        (began.elapsed() < Duration::from_secs(3 * TABLES as u64 / 2)).then_some(())
-    });
+    eventually(
+        "a backfill takes less than half of the tables' intervals",
+        || {
+            let began = std::time::Instant::now();
+            let output = env.run_ok(&["backfill"]);
+            assert!(
+                output
+                    .stdout
+                    .contains(&format!("published {TABLES} events")),
+                "{}",
+                output.stdout
+            );
+            (began.elapsed() < Duration::from_secs(3 * TABLES as u64 / 2)).then_some(())
+        },
+    );
     for name in ["\"Sales App\".\"Outbox.3\"", "Sales App.\"Outbox.3\""] {
-        assert_eq!(env.run_ok(&["backfill", "--dry-run", "--table", name]).stdout, "would publish 1 event\n");
+        assert_eq!(
+            env.run_ok(&["backfill", "--dry-run", "--table", name])
+                .stdout,
+            "would publish 1 event\n"
+        );
     }
     worker.stop(); // the worker's position updates would look like changes to the next check
-    env.assert_usage_error(&["backfill", "--table", "\"sales app\".\"Outbox.3\""], &["not a configured outbox table"]);
+    env.assert_usage_error(
+        &["backfill", "--table", "\"sales app\".\"Outbox.3\""],
+        &["not a configured outbox table"],
+    );
 }
 
 #[apply(test)]
 fn a_drain_stops_if_a_poller_is_running_and_loses_nothing() {
-    let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), poller::TABLES, &[]);
-    env.exempt(&[Invariant::PositionBehindTopic], "the position begins before the last events of the pollers");
+    let mut env = TestEnv::with(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+        poller::TABLES,
+        &[],
+    );
+    env.exempt(
+        &[Invariant::PositionBehindTopic],
+        "the position begins before the last events of the pollers",
+    );
     env.create_observer_now();
     env.sql(
         "INSERT INTO sales_order SELECT generate_series(1, 100);
@@ -341,10 +436,16 @@ fn a_drain_stops_if_a_poller_is_running_and_loses_nothing() {
          SELECT order_id, n, 'x', '{}' FROM sales_order, generate_series(1, 60) n",
     );
     let poller = Poller::start(&env.settings.url, &env.brokers, &env.topic.name, 1);
-    eventually("the poller works", || (env.topic.count() > 10).then_some(()));
+    eventually("the poller works", || {
+        (env.topic.count() > 10).then_some(())
+    });
     let output = env.run(&["cutover", "--drain", "--wait", "100"]);
     assert_eq!(output.code, Some(2), "{output:?}");
-    assert!(output.line().contains("a poller is still running"), "{}", output.line());
+    assert!(
+        output.line().contains("a poller is still running"),
+        "{}",
+        output.line()
+    );
     poller.stop();
     env.run_ok(&["cutover", "--drain", "--wait", "100"]);
     let (messages, verdict) = env.wait_delivered();
@@ -357,12 +458,20 @@ fn events_can_leave_the_default_partition_without_being_published_again() {
     env.sql("CREATE TABLE rest PARTITION OF outbox_event DEFAULT");
     let finds = |env: &TestEnv| {
         let url = env.settings.url.clone();
-        tokio::runtime::Runtime::new().unwrap().block_on(async move {
-            let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
-            tokio::spawn(connection);
-            let table = client.query_one("SELECT 'outbox_event'::regclass::oid", &[]).await.unwrap().get(0);
-            default_partition(&client, table).await.unwrap()
-        })
+        tokio::runtime::Runtime::new()
+            .unwrap()
+            .block_on(async move {
+                let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls)
+                    .await
+                    .unwrap();
+                tokio::spawn(connection);
+                let table = client
+                    .query_one("SELECT 'outbox_event'::regclass::oid", &[])
+                    .await
+                    .unwrap()
+                    .get(0);
+                default_partition(&client, table).await.unwrap()
+            })
     };
     assert_eq!(finds(&env), None);
     env.init();
@@ -372,8 +481,16 @@ fn events_can_leave_the_default_partition_without_being_published_again() {
     env.sql(insert);
     env.wait_delivered();
     let found = finds(&env).expect("the DEFAULT partition holds rows");
-    assert!(found.found.starts_with("rest, the DEFAULT partition of outbox_event, contains events"), "{found}");
-    let moved = found.fix.replace("new", "y2019").replace("WHERE ...", "WHERE at < '2020-01-01'");
+    assert!(
+        found
+            .found
+            .starts_with("rest, the DEFAULT partition of outbox_event, contains events"),
+        "{found}"
+    );
+    let moved = found
+        .fix
+        .replace("new", "y2019")
+        .replace("WHERE ...", "WHERE at < '2020-01-01'");
     env.sql(&moved.replace("VALUES ...", "VALUES FROM ('2019-01-01') TO ('2020-01-01')"));
     assert_eq!(env.value::<i64>("SELECT count(*) FROM y2019"), 20);
     assert_eq!(finds(&env), None);
@@ -383,7 +500,11 @@ fn events_can_leave_the_default_partition_without_being_published_again() {
 
     // Moving the rows as partition managers do publishes each event again.
     env.exempt(&[Invariant::Topic], "some events are written twice");
-    env.sql(&insert.replace("2019", "2018").replace("SELECT 1", "SELECT 3"));
+    env.sql(
+        &insert
+            .replace("2019", "2018")
+            .replace("SELECT 1", "SELECT 3"),
+    );
     env.topic.wait_for_count(45);
     env.sql(
         "BEGIN; CREATE TEMPORARY TABLE moved AS SELECT * FROM rest; DELETE FROM rest;

@@ -17,11 +17,17 @@ fn errors_findings_and_logs_suggest_commands_with_the_configuration_file() {
     assert!(findings.stdout.contains(&suggestion), "{findings:#?}");
 
     let inherited = run_in(&[("OUTBOX_TAILER_CONFIG", file)], &["parked"]);
-    assert!(inherited.stderr.contains("`outbox-tailer init`"), "{inherited:#?}");
+    assert!(
+        inherited.stderr.contains("`outbox-tailer init`"),
+        "{inherited:#?}"
+    );
 
     env.init();
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
     let mut worker = Worker::start_in(&[("OUTBOX_TAILER_CONFIG", "other.toml")], &path, &[]);
     let refusal = worker.wait_for_refusal("gap");
-    assert!(refusal.contains(&format!("`outbox-tailer -c '{file}' recover`")), "{refusal}");
+    assert!(
+        refusal.contains(&format!("`outbox-tailer -c '{file}' recover`")),
+        "{refusal}"
+    );
 }

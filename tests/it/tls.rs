@@ -14,10 +14,10 @@ use openssl::rsa::Rsa;
 use openssl::x509::extension::BasicConstraints;
 use openssl::x509::{X509, X509Name};
 
-use crate::usage_errors::server_with_passwords;
-use crate::support::test_env::{TestEnv, Invariant};
 use crate::support::servers::{self, shared_kafka};
+use crate::support::test_env::{Invariant, TestEnv};
 use crate::support::{eventually, worker};
+use crate::usage_errors::server_with_passwords;
 
 struct Certified {
     certificate: X509,
@@ -33,16 +33,29 @@ fn certify(name: &str, authority: Option<&Certified>) -> Certified {
     let subject = subject.build();
     let mut created = X509::builder().unwrap();
     created.set_subject_name(&subject).unwrap();
-    created.set_issuer_name(authority.map_or(&*subject, |a| a.certificate.subject_name())).unwrap();
-    created.set_not_before(&Asn1Time::days_from_now(0).unwrap()).unwrap();
-    created.set_not_after(&Asn1Time::days_from_now(2).unwrap()).unwrap();
+    created
+        .set_issuer_name(authority.map_or(&*subject, |a| a.certificate.subject_name()))
+        .unwrap();
+    created
+        .set_not_before(&Asn1Time::days_from_now(0).unwrap())
+        .unwrap();
+    created
+        .set_not_after(&Asn1Time::days_from_now(2).unwrap())
+        .unwrap();
     created.set_pubkey(&key).unwrap();
     if authority.is_none() {
         created.set_version(2).unwrap(); // 3, counted from 0
-        created.append_extension(BasicConstraints::new().critical().ca().build().unwrap()).unwrap();
+        created
+            .append_extension(BasicConstraints::new().critical().ca().build().unwrap())
+            .unwrap();
     }
-    created.sign(authority.map_or(&key, |a| &a.key), MessageDigest::sha256()).unwrap();
-    Certified { certificate: created.build(), key }
+    created
+        .sign(authority.map_or(&key, |a| &a.key), MessageDigest::sha256())
+        .unwrap();
+    Certified {
+        certificate: created.build(),
+        key,
+    }
 }
 
 impl Certified {
@@ -63,7 +76,10 @@ fn reload(env: &mut TestEnv) {
     let before: std::time::SystemTime = env.value("SELECT pg_conf_load_time()");
     env.sql("SELECT pg_reload_conf()");
     eventually("the server has read its files", || {
-        let row = env.connect().query_one("SELECT pg_conf_load_time()", &[]).unwrap();
+        let row = env
+            .connect()
+            .query_one("SELECT pg_conf_load_time()", &[])
+            .unwrap();
         (row.get::<_, std::time::SystemTime>(0) > before).then_some(())
     });
 }
@@ -72,7 +88,11 @@ fn reload(env: &mut TestEnv) {
 /// role with a password.
 fn env(authority: &Certified) -> TestEnv {
     let server = server_with_passwords("17", &["ssl=on", "ssl_ca_file=root.crt"]);
-    std::fs::write(server.data.join("root.crt"), authority.certificate.to_pem().unwrap()).unwrap();
+    std::fs::write(
+        server.data.join("root.crt"),
+        authority.certificate.to_pem().unwrap(),
+    )
+    .unwrap();
     certify("localhost", Some(authority)).write(&server.data, "server");
     server.start_again();
     let mut env = TestEnv::on(Arc::new(server), shared_kafka());
@@ -93,7 +113,10 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
         env.settings.url = format!("postgres://{user}@{host}:{port}/{database}?{parameters}");
         env.write_config();
         let output = env.run(&["init", "--dry-run"]);
-        assert!(output.code == Some(0) || output.stderr.lines().count() == 1, "{output:#?}");
+        assert!(
+            output.code == Some(0) || output.stderr.lines().count() == 1,
+            "{output:#?}"
+        );
         output
             .code
             .ok_or(())
@@ -103,19 +126,41 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     let root = format!("sslrootcert={}/root.crt", folder.display());
     // The certificate is version 1 and has the name only in its CN. With a password, its digest is
     // part of the login.
-    for parameters in ["sslmode=verify-ca", "sslmode=verify-full", "channel_binding=require"] {
-        connects(&mut env, "localhost", "app:right", &format!("{parameters}&{root}")).unwrap();
+    for parameters in [
+        "sslmode=verify-ca",
+        "sslmode=verify-full",
+        "channel_binding=require",
+    ] {
+        connects(
+            &mut env,
+            "localhost",
+            "app:right",
+            &format!("{parameters}&{root}"),
+        )
+        .unwrap();
     }
     let wrong_name = connects(&mut env, "127.0.0.1", "app:right", &root).unwrap_err();
-    assert!(wrong_name.contains("is for localhost, not for 127.0.0.1"), "{wrong_name}");
-    connects(&mut env, "127.0.0.1", "app:right", &format!("sslmode=verify-ca&{root}")).unwrap();
+    assert!(
+        wrong_name.contains("is for localhost, not for 127.0.0.1"),
+        "{wrong_name}"
+    );
+    connects(
+        &mut env,
+        "127.0.0.1",
+        "app:right",
+        &format!("sslmode=verify-ca&{root}"),
+    )
+    .unwrap();
 
     // A client certificate from the same CA replaces the password.
     certify("app", Some(&authority)).write(&folder, "client");
     let rules = "local all all trust\nhostnossl all postgres all trust\nhostssl all app all cert\n";
     std::fs::write(env.postgres.data.join("pg_hba.conf"), rules).unwrap();
     reload(&mut env);
-    let own = format!("sslcert={0}/client.crt&sslkey={0}/client.key", folder.display());
+    let own = format!(
+        "sslcert={0}/client.crt&sslkey={0}/client.key",
+        folder.display()
+    );
     connects(&mut env, "localhost", "app", &format!("{root}&{own}")).unwrap();
     connects(&mut env, "localhost", "app", &root).unwrap_err();
     // The server accepts this role only without TLS.
@@ -130,14 +175,31 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     let rules = "local all all trust\nhost all all all trust\n";
     std::fs::write(env.postgres.data.join("pg_hba.conf"), rules).unwrap();
     for newest in ["TLSv1.3", "TLSv1.2"] {
-        env.sql(&format!("ALTER SYSTEM SET ssl_max_protocol_version = '{newest}'"));
+        env.sql(&format!(
+            "ALTER SYSTEM SET ssl_max_protocol_version = '{newest}'"
+        ));
         reload(&mut env);
-        connects(&mut env, "localhost", "app", &format!("sslrootcert={}/own.crt", folder.display())).unwrap();
+        connects(
+            &mut env,
+            "localhost",
+            "app",
+            &format!("sslrootcert={}/own.crt", folder.display()),
+        )
+        .unwrap();
         let unknown = connects(&mut env, "localhost", "app", &root).unwrap_err();
-        assert!(unknown.contains("certificate is not trusted: self"), "{unknown}"); // "self-signed" or "self signed"
+        assert!(
+            unknown.contains("certificate is not trusted: self"),
+            "{unknown}"
+        ); // "self-signed" or "self signed"
     }
     connects(&mut env, "localhost", "app", "sslrootcert=system").unwrap_err();
-    let weak = connects(&mut env, "localhost", "app", "sslrootcert=system&sslmode=require").unwrap_err();
+    let weak = connects(
+        &mut env,
+        "localhost",
+        "app",
+        "sslrootcert=system&sslmode=require",
+    )
+    .unwrap_err();
     assert!(weak.contains("verify-full"), "{weak}");
     let _ = std::fs::remove_dir_all(folder);
 }
@@ -156,7 +218,10 @@ fn a_server_without_tls_is_fatal_at_startup_and_transient_later() {
     for arguments in [&["run"][..], &["init"], &["status"]] {
         let output = env.run(arguments);
         assert_eq!(output.code, Some(2), "{arguments:?}: {output:#?}");
-        assert!((output.stdout + &output.stderr).contains("has no TLS"), "does not support TLS");
+        assert!(
+            (output.stdout + &output.stderr).contains("has no TLS"),
+            "does not support TLS"
+        );
     }
     env.terminate("walsender");
     assert_eq!(worker.wait_for_log("does not support TLS")["ready"], false);
@@ -175,7 +240,10 @@ fn a_backlog_arrives_over_tls_and_the_worker_survives_a_server_crash() {
     env.settings.url = env.settings.url.replace("postgres@", "app:right@");
     env.write_config();
     env.init();
-    env.exempt(&[Invariant::SlotForward], "a crash resets the slot to its last saved state");
+    env.exempt(
+        &[Invariant::SlotForward],
+        "a crash resets the slot to its last saved state",
+    );
     // Cause many TLS records in one read, and messages that span several records.
     env.insert_many(1, 10_000);
     env.note_bytes = 100_000;
@@ -211,46 +279,98 @@ fn listener(response: Vec<u8>) -> u16 {
 
 fn error_response(code: &str, message: &str) -> Vec<u8> {
     let fields = format!("SFATAL\0C{code}\0M{message}\0\0");
-    [&b"E"[..], &u32::try_from(4 + fields.len()).unwrap().to_be_bytes(), fields.as_bytes()].concat()
+    [
+        &b"E"[..],
+        &u32::try_from(4 + fields.len()).unwrap().to_be_bytes(),
+        fields.as_bytes(),
+    ]
+    .concat()
 }
 
 #[apply(test)]
 fn permanent_connection_failures_are_distinguished_from_transient_ones() {
     let mut env = TestEnv::new();
     let mut answered = |expected: Vec<u8>, mode: &str| {
-        env.settings.url = format!("postgres://app@127.0.0.1:{}/shop?sslmode={mode}", listener(expected));
+        env.settings.url = format!(
+            "postgres://app@127.0.0.1:{}/shop?sslmode={mode}",
+            listener(expected)
+        );
         env.write_config();
         worker::run(&env.config, &["init"])
     };
     let http = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n".to_vec();
     let ssh = b"SSH-2.0-OpenSSH_9.2p1\r\n".to_vec();
     let cases = [
-        (http.clone(), "disable", 2, "is not a PostgreSQL server: it responded with \"HTTP/1.1 400 Bad Request\""),
+        (
+            http.clone(),
+            "disable",
+            2,
+            "is not a PostgreSQL server: it responded with \"HTTP/1.1 400 Bad Request\"",
+        ),
         (http, "require", 2, "is not a PostgreSQL server"),
-        (ssh, "prefer", 2, "is not a PostgreSQL server: it responded with \"SSH-2.0"),
+        (
+            ssh,
+            "prefer",
+            2,
+            "is not a PostgreSQL server: it responded with \"SSH-2.0",
+        ),
         // PgBouncer uses SQLSTATE 08P01 for every error.
         (
-            error_response("08P01", "unsupported startup parameter in options: search_path"),
+            error_response(
+                "08P01",
+                "unsupported startup parameter in options: search_path",
+            ),
             "disable",
             2,
             "search_path",
         ),
-        (error_response("08P01", "no such database: shop"), "disable", 2, "no such database"),
         (
-            error_response("08P01", "server login has been failing, cached error: connect failed"),
+            error_response("08P01", "no such database: shop"),
+            "disable",
+            2,
+            "no such database",
+        ),
+        (
+            error_response(
+                "08P01",
+                "server login has been failing, cached error: connect failed",
+            ),
             "disable",
             4,
             "cached",
         ),
-        (error_response("08P01", "query_wait_timeout"), "disable", 4, "query_wait_timeout"),
-        (error_response("0A000", "unsupported frontend protocol"), "disable", 2, "protocol"),
-        (error_response("28000", "no pg_hba.conf entry for host"), "disable", 2, "pg_hba.conf"),
-        (error_response("57P03", "the database system is starting up"), "disable", 4, "starting up"),
+        (
+            error_response("08P01", "query_wait_timeout"),
+            "disable",
+            4,
+            "query_wait_timeout",
+        ),
+        (
+            error_response("0A000", "unsupported frontend protocol"),
+            "disable",
+            2,
+            "protocol",
+        ),
+        (
+            error_response("28000", "no pg_hba.conf entry for host"),
+            "disable",
+            2,
+            "pg_hba.conf",
+        ),
+        (
+            error_response("57P03", "the database system is starting up"),
+            "disable",
+            4,
+            "starting up",
+        ),
     ];
     for (expected, mode, code, text) in cases {
         let output = answered(expected, mode);
         assert_eq!(output.code, Some(code), "{text}: {output:#?}");
-        assert!(output.line().contains(text) && output.stderr.lines().count() == 1, "{text}: {output:#?}");
+        assert!(
+            output.line().contains(text) && output.stderr.lines().count() == 1,
+            "{text}: {output:#?}"
+        );
     }
 }
 
@@ -279,7 +399,9 @@ fn route_replication(server: u16, route: Route) -> (u16, std::sync::mpsc::Receiv
                 let socket = tokio::net::TcpSocket::new_v4()?;
                 socket.bind((address.parse::<std::net::IpAddr>().unwrap(), 0).into())?;
                 let mut upstream = socket.connect(([127, 0, 0, 1], server).into()).await?;
-                tokio::io::copy_bidirectional(&mut client, &mut upstream).await.map(|_| Vec::new())
+                tokio::io::copy_bidirectional(&mut client, &mut upstream)
+                    .await
+                    .map(|_| Vec::new())
             }
             Route::Mock(answer) => {
                 for reply in [&b"N"[..], &answer] {
@@ -312,7 +434,10 @@ fn route_replication(server: u16, route: Route) -> (u16, std::sync::mpsc::Receiv
         }
         let _ = sender.send(last);
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     std::thread::spawn(move || runtime.block_on(accept));
     (port, received)
 }
@@ -325,17 +450,42 @@ fn the_replication_connection_enforces_channel_binding() {
     std::fs::write(env.postgres.data.join("pg_hba.conf"), rules).unwrap();
     reload(&mut env);
     // Authentication requests, as in the PostgreSQL manual's "Message Formats".
-    let request =
-        |kind: u8, data: &[u8]| [&[b'R', 0, 0, 0, 8 + data.len() as u8, 0, 0, 0, kind], data].concat();
+    let request = |kind: u8, data: &[u8]| {
+        [&[b'R', 0, 0, 0, 8 + data.len() as u8, 0, 0, 0, kind], data].concat()
+    };
     let cases = [
-        (Route::From("127.0.0.2"), "requested a cleartext password for the replication connection"),
-        (Route::From("127.0.0.3"), "accepted the replication connection without SCRAM"),
-        (Route::Mock(request(3, b"")), "requested a cleartext password for the replication connection"),
-        (Route::Mock(request(5, b"salt")), "requested an MD5 password for the replication connection"),
-        (Route::Mock(request(0, b"")), "accepted the replication connection without SCRAM"),
-        (Route::Mock(request(10, b"SCRAM-SHA-256\0\0")), "does not offer channel binding"),
-        (Route::Mock(request(10, b"SCRAM-SHA-256-PLUS\0\0")), "does not offer channel binding"),
-        (Route::Mock(b"Z\0\0\0\x05I".to_vec()), "before authentication had finished"),
+        (
+            Route::From("127.0.0.2"),
+            "requested a cleartext password for the replication connection",
+        ),
+        (
+            Route::From("127.0.0.3"),
+            "accepted the replication connection without SCRAM",
+        ),
+        (
+            Route::Mock(request(3, b"")),
+            "requested a cleartext password for the replication connection",
+        ),
+        (
+            Route::Mock(request(5, b"salt")),
+            "requested an MD5 password for the replication connection",
+        ),
+        (
+            Route::Mock(request(0, b"")),
+            "accepted the replication connection without SCRAM",
+        ),
+        (
+            Route::Mock(request(10, b"SCRAM-SHA-256\0\0")),
+            "does not offer channel binding",
+        ),
+        (
+            Route::Mock(request(10, b"SCRAM-SHA-256-PLUS\0\0")),
+            "does not offer channel binding",
+        ),
+        (
+            Route::Mock(b"Z\0\0\0\x05I".to_vec()),
+            "before authentication had finished",
+        ),
     ];
     for (route, expected) in cases {
         let (port, received) = route_replication(env.postgres.port, route);
@@ -345,13 +495,18 @@ fn the_replication_connection_enforces_channel_binding() {
         );
         env.write_config();
         let output = env.run(&["accept-gap"]);
-        assert!(output.code != Some(0) && output.stderr.contains(expected), "{expected}: {output:#?}");
+        assert!(
+            output.code != Some(0) && output.stderr.contains(expected),
+            "{expected}: {output:#?}"
+        );
         assert_eq!(received.recv().unwrap(), b"", "{expected}");
     }
 
     let port = env.postgres.port;
-    env.settings.url =
-        format!("postgres://app:right@127.0.0.1:{port}/{}?channel_binding=require", env.database);
+    env.settings.url = format!(
+        "postgres://app:right@127.0.0.1:{port}/{}?channel_binding=require",
+        env.database
+    );
     env.write_config();
     env.init();
     env.start_and_deliver(1).stop();
@@ -363,12 +518,19 @@ fn verify_ca_without_a_ca_file_is_reported() {
     env.settings.postgres = "tls_mode = 'verify-ca'".to_owned();
     env.write_config();
     let checked = env.run(&["check"]);
-    assert!(checked.stdout.contains("note  tls_verify_ca"), "{checked:#?}");
+    assert!(
+        checked.stdout.contains("note  tls_verify_ca"),
+        "{checked:#?}"
+    );
     let mut worker = worker::Worker::start(&env.config, &[]);
     worker.wait_for_log("outbox-tailer is starting");
     eventually("the worker has tried to connect", || {
         (worker.try_wait().is_some() || !worker.logged("waiting: ").is_empty()).then_some(())
     });
     let warnings = worker.logged("verify-ca without a CA file");
-    assert!(warnings.len() == 1 && warnings[0]["level"] == "WARN", "{:#?}", worker.log());
+    assert!(
+        warnings.len() == 1 && warnings[0]["level"] == "WARN",
+        "{:#?}",
+        worker.log()
+    );
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::check::{findings, names};
-use crate::support::test_env::{TestEnv, EVENTS, unique};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Kafka};
+use crate::support::test_env::{EVENTS, TestEnv, unique};
 
 const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text, aggregateid text, payload text)";
 
@@ -52,9 +52,16 @@ fn events_are_routed_by_a_column_and_wait_for_a_missing_topic() {
     insert(&mut env, "customer", 0..5);
     insert(&mut env, "Order", 20..40);
     let said = worker.wait_for_log("an event has been waiting").to_string();
-    assert!(said.contains(&format!("topic {prefix}.customer does not exist")), "{said}");
+    assert!(
+        said.contains(&format!("topic {prefix}.customer does not exist")),
+        "{said}"
+    );
     assert!(said.contains("of unconfirmed WAL"), "{said}");
-    assert_eq!(orders.wait_for_count(20).len(), 20, "no event may overtake the one that waits");
+    assert_eq!(
+        orders.wait_for_count(20).len(),
+        20,
+        "no event may overtake the one that waits"
+    );
     eventually("the readiness probe reports the wait", || {
         let (code, body) = worker.get("/readyz");
         (code == 503 && body.contains("an event has been waiting")).then_some(())
@@ -68,11 +75,20 @@ fn events_are_routed_by_a_column_and_wait_for_a_missing_topic() {
     worker.stop();
     let mut worker = env.start();
     worker.wait_until_streaming();
-    eventually("the worker knows the topic", || worker.get("/metrics").1.contains(&name("customer")).then_some(()));
+    eventually("the worker knows the topic", || {
+        worker
+            .get("/metrics")
+            .1
+            .contains(&name("customer"))
+            .then_some(())
+    });
     insert(&mut env, "Order", 0..20);
     let messages = orders.wait_for_count(60);
     assert_eq!(messages.len(), 60, "there must be no duplicates");
-    assert!(messages.iter().all(|message| message.partition < 3), "{messages:?}");
+    assert!(
+        messages.iter().all(|message| message.partition < 3),
+        "{messages:?}"
+    );
     worker.stop();
     for topic in [orders, customers] {
         topic.delete();
@@ -85,8 +101,16 @@ fn check_suggests_a_grant_if_its_role_cannot_read_the_topic_column() {
     insert(&mut env, "refund", 0..1);
     env.log_in_as_tailer();
     let blind: Value = serde_json::from_str(&env.run(&["check", "--json"]).stdout).unwrap();
-    let note = blind["notes"].as_array().unwrap().iter().find(|note| note["name"] == "topics_unchecked");
-    env.sql(note.unwrap_or_else(|| panic!("{blind:#}"))["fix"].as_str().unwrap());
+    let note = blind["notes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|note| note["name"] == "topics_unchecked");
+    env.sql(
+        note.unwrap_or_else(|| panic!("{blind:#}"))["fix"]
+            .as_str()
+            .unwrap(),
+    );
     eventually("check reports the missing topic", || {
         let found = env.run(&["check"]).stdout;
         assert!(!found.contains("topics_unchecked"), "{found}");
@@ -96,21 +120,25 @@ fn check_suggests_a_grant_if_its_role_cannot_read_the_topic_column() {
 
 #[apply(test)]
 fn missing_topics_are_created_up_to_topics_max() {
-    let (mut env, prefix) =
-        routed_env("topics_max = 2\nnew_topics = { partitions = 4, settings = { 'retention.ms' = '3600000' } }");
+    let (mut env, prefix) = routed_env(
+        "topics_max = 2\nnew_topics = { partitions = 4, settings = { 'retention.ms' = '3600000' } }",
+    );
     let mut worker = env.start();
     worker.wait_until_streaming();
     insert(&mut env, "a", 0..10);
     insert(&mut env, "b", 0..10);
-    let created: Vec<Topic> =
-        ["a", "b"].map(|kind| Topic::at(&env.topic.brokers, &format!("{prefix}.{kind}"), 4)).into();
+    let created: Vec<Topic> = ["a", "b"]
+        .map(|kind| Topic::at(&env.topic.brokers, &format!("{prefix}.{kind}"), 4))
+        .into();
     for topic in &created {
         assert_eq!(topic.wait_for_count(10).len(), 10);
     }
     insert(&mut env, "c", 0..1);
     let why = worker.wait_for_refusal("kafka");
     assert!(
-        why.contains(&format!("topic {prefix}.c would exceed kafka.topics_max (2)")),
+        why.contains(&format!(
+            "topic {prefix}.c would exceed kafka.topics_max (2)"
+        )),
         "{why}"
     );
     assert!(!Topic::at(&env.topic.brokers, &format!("{prefix}.c"), 1).exists());
@@ -131,7 +159,9 @@ fn a_topic_that_is_deleted_under_the_worker_is_created_again() {
     topic.delete();
     eventually("the topic is gone", || (!topic.exists()).then_some(()));
     insert(&mut env, "a", 100..110);
-    eventually("the topic is created again", || topic.exists().then_some(()));
+    eventually("the topic is created again", || {
+        topic.exists().then_some(())
+    });
     assert_eq!(topic.wait_for_count(10).len(), 10);
     worker.stop();
     topic.delete();
@@ -147,10 +177,17 @@ fn init_creates_the_configured_topics_if_new_topics_is_set() {
     env.write_config();
     let created = Topic::at(&env.topic.brokers, &name, 4);
     let dry = env.run_ok(&["init", "--dry-run"]);
-    assert!(dry.stdout.contains(&format!("-- create topic {name} in Kafka")), "{dry:#?}");
+    assert!(
+        dry.stdout
+            .contains(&format!("-- create topic {name} in Kafka")),
+        "{dry:#?}"
+    );
     assert!(!created.exists());
     let init = env.run_ok(&["init"]);
-    assert!(init.stdout.contains(&format!("created topic {name}")), "{init:#?}");
+    assert!(
+        init.stdout.contains(&format!("created topic {name}")),
+        "{init:#?}"
+    );
     let mut worker = env.start();
     env.insert(1, 10);
     assert_eq!(created.wait_for_count(10).len(), 10);
@@ -162,32 +199,57 @@ fn init_creates_the_configured_topics_if_new_topics_is_set() {
 fn init_creates_no_topic_if_kafka_would_reject_one() {
     let mut env = TestEnv::new();
     let name = unique();
-    let [witness, letters, events] = ["witness", "dead", "events"].map(|what| format!("{name}.{what}"));
+    let [witness, letters, events] =
+        ["witness", "dead", "events"].map(|what| format!("{name}.{what}"));
     env.settings.witness = format!("topic = '{witness}'");
     env.settings.outbox = format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{events}'\non_poison = 'dead_letter'\ndead_letter_topic = '{letters}'\n"
     );
     env.exempt(EVENTS, "they are in a topic of their own");
     let topics = [witness, letters, events].map(|name| Topic::at(&env.topic.brokers, &name, 1));
-    let wrong = ["replication_factor = 9", "settings = { 'retention.ms' = 'a week' }"];
+    let wrong = [
+        "replication_factor = 9",
+        "settings = { 'retention.ms' = 'a week' }",
+    ];
     for new_topics in wrong {
         env.settings.kafka = format!("new_topics = {{ {new_topics} }}");
         env.write_config();
-        let expected = [&format!("rejects the creation of topic {name}.events: "), "correct kafka.new_topics"];
+        let expected = [
+            &format!("rejects the creation of topic {name}.events: "),
+            "correct kafka.new_topics",
+        ];
         env.assert_usage_error(&["init", "--dry-run"], &expected);
         env.assert_usage_error(&["init"], &expected);
         let found = findings(&env, &[]);
-        let missing: Vec<&Value> = found.iter().filter(|found| found["name"] == "topic_missing").collect();
-        assert!(missing.len() == 1 && missing[0]["found"].to_string().contains(expected[0]), "{found:#?}");
+        let missing: Vec<&Value> = found
+            .iter()
+            .filter(|found| found["name"] == "topic_missing")
+            .collect();
+        assert!(
+            missing.len() == 1 && missing[0]["found"].to_string().contains(expected[0]),
+            "{found:#?}"
+        );
         let fix = missing[0]["fix"].as_str().unwrap();
-        assert!(fix.contains("--replication-factor 1"), "there is one broker: {fix}");
-        let last = found.iter().rfind(|found| found["severity"] == "fault").unwrap();
-        assert_eq!(last["name"], "not_set_up", "the other faults must be fixed before `init`: {found:#?}");
+        assert!(
+            fix.contains("--replication-factor 1"),
+            "there is one broker: {fix}"
+        );
+        let last = found
+            .iter()
+            .rfind(|found| found["severity"] == "fault")
+            .unwrap();
+        assert_eq!(
+            last["name"], "not_set_up",
+            "the other faults must be fixed before `init`: {found:#?}"
+        );
     }
     assert!(!topics.iter().any(Topic::exists));
     env.settings.kafka = "new_topics = {}".to_owned();
     env.write_config();
-    assert!(!names(&findings(&env, &[])).contains(&"topic_missing"), "`init` will create them");
+    assert!(
+        !names(&findings(&env, &[])).contains(&"topic_missing"),
+        "`init` will create them"
+    );
     env.init();
     assert!(topics.iter().all(Topic::exists));
     for topic in &topics[1..] {
@@ -195,11 +257,27 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
         eventually("it is gone", || (!topic.exists()).then_some(()));
     }
     let found = findings(&env, &[]);
-    let fixes = found.iter().filter(|found| found["name"] == "topic_missing").map(|found| &found["fix"]);
+    let fixes = found
+        .iter()
+        .filter(|found| found["name"] == "topic_missing")
+        .map(|found| &found["fix"]);
     let fixes: Vec<_> = fixes.collect();
-    assert!(fixes.len() == 2 && fixes.iter().all(|fix| fix.to_string().contains("`outbox-tailer init`")), "{fixes:?}");
+    assert!(
+        fixes.len() == 2
+            && fixes
+                .iter()
+                .all(|fix| fix.to_string().contains("`outbox-tailer init`")),
+        "{fixes:?}"
+    );
     let stdout = env.run_ok(&["init"]).stdout;
-    assert_eq!(stdout.lines().filter(|line| line.starts_with("created ") && line.contains("topic")).count(), 2, "{stdout}");
+    assert_eq!(
+        stdout
+            .lines()
+            .filter(|line| line.starts_with("created ") && line.contains("topic"))
+            .count(),
+        2,
+        "{stdout}"
+    );
     assert!(topics.iter().all(Topic::exists));
     topics[1].delete();
     eventually("it is gone", || (!topics[1].exists()).then_some(()));
@@ -215,17 +293,27 @@ fn a_worker_that_cannot_create_a_topic_waits_for_it_and_is_not_ready() {
     env.settings.kafka = "new_topics = { replication_factor = 9 }".to_owned();
     env.write_config();
     assert!(names(&findings(&env, &[])).contains(&"new_topics"));
-    let expected = ["rejects the creation of any topic", "correct kafka.new_topics"];
+    let expected = [
+        "rejects the creation of any topic",
+        "correct kafka.new_topics",
+    ];
     env.assert_usage_error(&["init", "--start-over"], &expected);
     let mut worker = env.start();
     worker.wait_until_streaming();
     insert(&mut env, "a", 0..10);
     let message = worker.wait_for_log("an event has been waiting").to_string();
-    assert!(message.contains(&format!("rejects the creation of topic {prefix}.a")), "{message}");
+    assert!(
+        message.contains(&format!("rejects the creation of topic {prefix}.a")),
+        "{message}"
+    );
     eventually("the worker has retried", || {
         let (code, body) = worker.get("/readyz");
         let waited = body.split_once("waiting for this topic for ")?.1;
-        (code == 503 && !["0.", "1.", "2."].iter().any(|short| waited.starts_with(short))).then_some(())
+        (code == 503
+            && !["0.", "1.", "2."]
+                .iter()
+                .any(|short| waited.starts_with(short)))
+        .then_some(())
     });
     let created = topic(&env, &format!("{prefix}.a"), 2);
     assert_eq!(created.wait_for_count(10).len(), 10);
@@ -245,10 +333,19 @@ fn a_topic_that_is_deleted_while_streaming_is_reported_and_nothing_is_lost() {
     orders.delete();
     eventually("it is deleted", || (!orders.exists()).then_some(()));
     insert(&mut env, "Order", 5..10);
-    let said = worker.wait_for_log("has not acknowledged the oldest event").to_string();
-    assert!(said.contains(&format!("topic {name} no longer exists")), "{said}");
+    let said = worker
+        .wait_for_log("has not acknowledged the oldest event")
+        .to_string();
+    assert!(
+        said.contains(&format!("topic {name} no longer exists")),
+        "{said}"
+    );
     let recreated = topic(&env, &name, 1);
-    let keys: Vec<String> = recreated.wait_for_count(5).iter().map(|message| message.key()).collect();
+    let keys: Vec<String> = recreated
+        .wait_for_count(5)
+        .iter()
+        .map(|message| message.key())
+        .collect();
     assert_eq!(keys[keys.len() - 5..], ["5", "6", "7", "8", "9"]);
     worker.stop();
     recreated.delete();
@@ -263,17 +360,26 @@ fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
         insert(&mut env, kind, 0..1);
     }
     let message = env.run_ok(&["init"]).stdout;
-    assert!(message.contains(&format!("routed to topic {prefix}.c, which does not exist")), "{message}");
+    assert!(
+        message.contains(&format!("routed to topic {prefix}.c, which does not exist")),
+        "{message}"
+    );
     assert!(!message.contains(&name("a")), "{message}");
     let found = env.run(&["check"]);
     assert_eq!(found.code, Some(3), "{}", found.stdout);
-    assert!(found.stdout.contains(&format!("topic {prefix}.c does not exist, but rows in the outbox")));
+    assert!(found.stdout.contains(&format!(
+        "topic {prefix}.c does not exist, but rows in the outbox"
+    )));
     let last = topic(&env, &name("c"), 2);
     let mut worker = env.start();
     for topic in topics.iter().chain([&last]) {
         topic.wait_for_count(1);
     }
-    assert_eq!(worker.logged("the first event to this topic").len(), 1, "the other topics were resolved together with the first");
+    assert_eq!(
+        worker.logged("the first event to this topic").len(),
+        1,
+        "the other topics were resolved together with the first"
+    );
     worker.stop();
     // `--accept-kafka` also updates the partition counts of the topics that rows were routed to.
     let placed = "SELECT count(*) FROM outbox_tailer.position p, jsonb_object_keys(p.partitions)";
@@ -295,7 +401,9 @@ fn rows_deleted_in_the_same_transaction_are_published_and_check_reports_the_risk
     assert_eq!(orders.wait_for_count(3).len(), 3);
     eventually("check sees the statistics", || {
         let found = env.run(&["check"]).stdout;
-        found.contains("every inserted row was deleted (3 rows)").then_some(())
+        found
+            .contains("every inserted row was deleted (3 rows)")
+            .then_some(())
     });
     worker.stop();
     orders.delete();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::test_env::{TestEnv, EVENTS, Load};
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, Load, TestEnv};
 use crate::support::worker::Worker;
 use crate::support::{Defer, eventually, within};
 use postgres::types::PgLsn;
@@ -16,7 +16,11 @@ const RSS_LIMIT: u64 = 64 << 20;
 
 /// Sums the log field `name` over all streaming sessions of a worker that has exited.
 fn counted(worker: &Worker, name: &str) -> u64 {
-    worker.logged("session ended").iter().map(|line| line[name].as_u64().unwrap_or(0)).sum()
+    worker
+        .logged("session ended")
+        .iter()
+        .map(|line| line[name].as_u64().unwrap_or(0))
+        .sum()
 }
 
 fn assert_rss(worker: &Worker) {
@@ -31,7 +35,10 @@ fn one_large_transaction_takes_less_than_64_mb() {
     let rows = env.rows_exceeding_memory();
     let counted = rows > 1_000_000;
     if counted {
-        env.exempt(EVENTS, "the events do not fit in memory, so they are only counted");
+        env.exempt(
+            EVENTS,
+            "the events do not fit in memory, so they are only counted",
+        );
     }
     env.init();
     let mut worker = env.start_streaming();
@@ -39,13 +46,17 @@ fn one_large_transaction_takes_less_than_64_mb() {
     let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
     if counted {
         let limit = Duration::from_secs(3600);
-        within(limit, "all rows arrive", &mut || (env.topic.count() >= rows).then_some(()));
+        within(limit, "all rows arrive", &mut || {
+            (env.topic.count() >= rows).then_some(())
+        });
         assert_eq!(env.topic.count(), rows);
     } else {
         assert_eq!(env.wait_delivered().1.duplicates, 0);
     }
     env.insert(1, 1); // the slot must also follow later commits
-    eventually("the slot is confirmed past it", || (env.positions().0 >= end.into()).then_some(()));
+    eventually("the slot is confirmed past it", || {
+        (env.positions().0 >= end.into()).then_some(())
+    });
     eprintln!("rows={rows} peak_kb={}", worker.peak_rss_bytes() >> 10);
     assert_rss(&worker);
     worker.stop();
@@ -106,12 +117,19 @@ fn long_and_short_transactions_interleave_across_restarts() {
     let (messages, _) = env.wait_delivered();
     env.wait_confirmed();
     let mut seen = Vec::new();
-    for revision in messages.iter().filter(|m| m.key() == "1").map(|m| m.header("revision").unwrap()) {
+    for revision in messages
+        .iter()
+        .filter(|m| m.key() == "1")
+        .map(|m| m.header("revision").unwrap())
+    {
         if !seen.contains(&revision) {
             seen.push(revision);
         }
     }
-    assert_eq!(seen, ["1", "2", "1000", "1001", "3", "4", "2000", "2001", "5"]);
+    assert_eq!(
+        seen,
+        ["1", "2", "1000", "1001", "3", "4", "2000", "2001", "5"]
+    );
     worker.stop();
 }
 
@@ -133,7 +151,10 @@ fn a_row_that_a_savepoint_rolls_back_is_never_published() {
         "BEGIN; {one} SAVEPOINT a; {two} SAVEPOINT b; {three} ROLLBACK TO b; RELEASE a; {four} COMMIT"
     ));
     let (messages, _) = env.wait_delivered();
-    let revisions: Vec<_> = messages.iter().map(|m| m.header("revision").unwrap()).collect();
+    let revisions: Vec<_> = messages
+        .iter()
+        .map(|m| m.header("revision").unwrap())
+        .collect();
     assert_eq!(revisions, ["1", "2", "4"]);
     worker.stop();
 }
@@ -145,7 +166,12 @@ const PARTITIONED: &str = "CREATE TABLE outbox_event (
     CREATE TABLE outbox_2 PARTITION OF outbox_event FOR VALUES FROM (2) TO (3)";
 
 fn partitioned() -> TestEnv {
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), PARTITIONED, &[]);
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        PARTITIONED,
+        &[],
+    );
     env.init();
     env
 }
@@ -225,13 +251,19 @@ fn a_concurrent_detach_does_not_halt_the_worker() {
     insert_day(&mut env, "outbox_event", 2, 10);
     let mut reader = env.connect();
     let mut transaction = reader.transaction().unwrap();
-    transaction.query("SELECT count(*) FROM outbox_event", &[]).unwrap();
+    transaction
+        .query("SELECT count(*) FROM outbox_event", &[])
+        .unwrap();
     let mut other = env.connect();
     let detaching = std::thread::spawn(move || {
-        other.batch_execute("ALTER TABLE outbox_event DETACH PARTITION outbox_2 CONCURRENTLY").unwrap();
+        other
+            .batch_execute("ALTER TABLE outbox_event DETACH PARTITION outbox_2 CONCURRENTLY")
+            .unwrap();
     });
     let pending = "SELECT count(*) FROM pg_inherits WHERE inhdetachpending";
-    eventually("the detach waits for the reader", || (env.value::<i64>(pending) == 1).then_some(()));
+    eventually("the detach waits for the reader", || {
+        (env.value::<i64>(pending) == 1).then_some(())
+    });
     insert_day(&mut env, "outbox_event", 1, 5);
     env.wait_confirmed();
     transaction.commit().unwrap();
@@ -270,14 +302,24 @@ fn a_foreign_table_partition_halts_the_worker() {
     let tables = PARTITIONED.replace(", PRIMARY KEY (event_id, day)", "");
     let foreign = "CREATE FOREIGN DATA WRAPPER none; CREATE SERVER nowhere FOREIGN DATA WRAPPER none;
         CREATE FOREIGN TABLE outbox_3 PARTITION OF outbox_event FOR VALUES FROM (3) TO (4) SERVER nowhere";
-    let env = || TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), &tables, &[]);
+    let env = || {
+        TestEnv::with(
+            servers::shared_postgres(),
+            servers::shared_kafka(),
+            &tables,
+            &[],
+        )
+    };
     let mut late = env();
     late.sql(foreign);
     let publication = late.publication.clone();
     late.sql(&format!(
         "CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish_via_partition_root = true)"
     ));
-    late.assert_usage_error(&["init"], &["partition public.outbox_event/", "is not WAL-logged"]);
+    late.assert_usage_error(
+        &["init"],
+        &["partition public.outbox_event/", "is not WAL-logged"],
+    );
 
     let mut env = env();
     env.init();
@@ -310,7 +352,10 @@ fn an_outbox_attached_to_a_published_table_halts_the_worker() {
     let mut late = TestEnv::new();
     publication(&mut late);
     late.sql(&format!("{root}; {attach}"));
-    late.assert_usage_error(&["init"], &["public.outbox_event is a partition or child of another table"]);
+    late.assert_usage_error(
+        &["init"],
+        &["public.outbox_event is a partition or child of another table"],
+    );
 
     let mut env = TestEnv::new();
     // No more outbox rows are streamed, so only idle position writes, triggered by other WAL,
@@ -325,7 +370,10 @@ fn an_outbox_attached_to_a_published_table_halts_the_worker() {
     env.insert(1, 1);
     env.sql("CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 2000)");
     let message = worker.wait_for_refusal("publication");
-    assert!(message.contains("public.outbox_event is a partition or child of another table"), "{message}");
+    assert!(
+        message.contains("public.outbox_event is a partition or child of another table"),
+        "{message}"
+    );
     worker.stop();
     let mut worker = env.start();
     worker.wait_for_refusal("publication");
@@ -371,9 +419,12 @@ fn columns_are_added_dropped_moved_and_renamed_under_load() {
         .filter(|m| m.key() == "9999")
         .map(|m| (m.header("eventType").unwrap(), m.value()))
         .collect();
-    let expected = ["added", "dropped", "moved", "last", "renamed"].iter().zip(1..);
-    let expected: Vec<_> =
-        expected.map(|(kind, n)| ((*kind).to_owned(), format!("{{\"n\": {n}}}"))).collect();
+    let expected = ["added", "dropped", "moved", "last", "renamed"]
+        .iter()
+        .zip(1..);
+    let expected: Vec<_> = expected
+        .map(|(kind, n)| ((*kind).to_owned(), format!("{{\"n\": {n}}}")))
+        .collect();
     assert_eq!(of_ours, expected);
     worker.stop();
 }
@@ -401,7 +452,10 @@ fn a_row_deleted_in_its_own_transaction_is_published() {
              DELETE FROM outbox_event; COMMIT",
         );
         let (messages, _) = env.wait_delivered();
-        assert_eq!(messages.iter().map(|m| m.value()).collect::<Vec<_>>(), [r#"{"a": 1}"#]);
+        assert_eq!(
+            messages.iter().map(|m| m.value()).collect::<Vec<_>>(),
+            [r#"{"a": 1}"#]
+        );
         env.wait_confirmed();
         worker.stop();
         assert_eq!(counted(&worker, "ignored_deletes"), u64::from(everything));
@@ -424,7 +478,13 @@ fn updates_and_deletes_are_ignored_and_counted() {
     assert_eq!((messages.len(), verdict.duplicates), (301, 0));
     env.wait_confirmed();
     worker.stop();
-    assert_eq!((counted(&worker, "ignored_updates"), counted(&worker, "ignored_deletes")), (300, 300));
+    assert_eq!(
+        (
+            counted(&worker, "ignored_updates"),
+            counted(&worker, "ignored_deletes")
+        ),
+        (300, 300)
+    );
     worker.wait_for_log("only inserts are needed");
     assert!(worker.log().len() < 20, "{:#?}", worker.log());
 }
@@ -435,8 +495,7 @@ fn rollbacks_and_empty_transactions_produce_no_record() {
     env.sql("CREATE TABLE other (n int)");
     env.init();
     let mut worker = env.start_streaming();
-    let row =
-        "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'OrderPaid', '{}')";
+    let row = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'OrderPaid', '{}')";
     for n in 0..300 {
         env.sql(&format!("BEGIN; {row}; ROLLBACK"));
         env.sql(&format!("INSERT INTO other VALUES ({n})"));
@@ -555,28 +614,47 @@ fn a_copy_killed_half_way_replays_from_its_start() {
     env.init();
     let mut worker = env.start_and_deliver(10);
     let before: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
-    let mut copy =
-        env.client.copy_in("COPY outbox_event (order_id, revision, event_type, payload) FROM STDIN").unwrap();
+    let mut copy = env
+        .client
+        .copy_in("COPY outbox_event (order_id, revision, event_type, payload) FROM STDIN")
+        .unwrap();
     for n in 0..ROWS {
-        writeln!(copy, "{}\t{}\tOrderPaid\t{{\"n\": {n}}}", 100 + n % 50, 1 + n / 50).unwrap();
+        writeln!(
+            copy,
+            "{}\t{}\tOrderPaid\t{{\"n\": {n}}}",
+            100 + n % 50,
+            1 + n / 50
+        )
+        .unwrap();
     }
     copy.finish().unwrap();
-    eventually("1,000 rows are in Kafka", || (env.topic.count() >= 1_000).then_some(()));
+    eventually("1,000 rows are in Kafka", || {
+        (env.topic.count() >= 1_000).then_some(())
+    });
     worker.kill();
     let at_the_kill = env.topic.count();
-    assert!(at_the_kill < ROWS, "killed too late: {at_the_kill} rows were in Kafka");
+    assert!(
+        at_the_kill < ROWS,
+        "killed too late: {at_the_kill} rows were in Kafka"
+    );
     env.settings.properties.clear();
     env.settings.worker = "idle_interval_ms = 600000".to_owned();
     env.write_config();
     worker = env.start_streaming();
     let (_, verdict) = env.wait_delivered();
-    assert!(verdict.duplicates as i64 >= at_the_kill - 10, "the transaction is replayed from its start");
+    assert!(
+        verdict.duplicates as i64 >= at_the_kill - 10,
+        "the transaction is replayed from its start"
+    );
     env.wait_confirmed();
     let committed = env.committed();
     let end = committed.events.last().unwrap().end_lsn;
     for confirmed in env.sampled() {
         let inside = confirmed > u64::from(before) && confirmed < end;
-        assert!(!inside, "{confirmed:X} is inside the transaction ({before}, {end:X})");
+        assert!(
+            !inside,
+            "{confirmed:X} is inside the transaction ({before}, {end:X})"
+        );
     }
     worker.stop();
 }
@@ -598,7 +676,10 @@ fn the_order_of_a_key_is_the_order_of_commits() {
     }
     env.sql("COMMIT");
     let (messages, _) = env.wait_delivered();
-    let revisions: Vec<_> = messages.iter().map(|m| m.header("revision").unwrap()).collect();
+    let revisions: Vec<_> = messages
+        .iter()
+        .map(|m| m.header("revision").unwrap())
+        .collect();
     assert_eq!(revisions, ["2", "1", "3", "4", "5"]);
     worker.stop();
 }
@@ -607,20 +688,30 @@ fn the_order_of_a_key_is_the_order_of_commits() {
 fn other_tables_in_the_publication_are_ignored() {
     let mut env = TestEnv::new();
     env.sql("CREATE TABLE orders (order_id bigint, payload text)");
-    let make = format!("CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert')", env.publication);
+    let make = format!(
+        "CREATE PUBLICATION {} FOR ALL TABLES WITH (publish = 'insert')",
+        env.publication
+    );
     env.sql(&make);
     env.init();
     let mut worker = env.start_streaming();
     worker.wait_for_log("every table of the database");
     for key in 0..10 {
-        env.sql("BEGIN; INSERT INTO orders SELECT n, repeat('x', 100) FROM generate_series(1, 2000) n");
+        env.sql(
+            "BEGIN; INSERT INTO orders SELECT n, repeat('x', 100) FROM generate_series(1, 2000) n",
+        );
         env.insert(key, 1);
-        env.sql("COMMIT; INSERT INTO orders SELECT n, repeat('x', 100) FROM generate_series(1, 2000) n");
+        env.sql(
+            "COMMIT; INSERT INTO orders SELECT n, repeat('x', 100) FROM generate_series(1, 2000) n",
+        );
     }
     env.insert(10, 1); // once this event arrives, all earlier rows have been counted
     let ids: Vec<String> = env
         .client
-        .query("SELECT event_id::text FROM outbox_event ORDER BY order_id", &[])
+        .query(
+            "SELECT event_id::text FROM outbox_event ORDER BY order_id",
+            &[],
+        )
         .unwrap()
         .iter()
         .map(|row| row.get(0))
@@ -648,18 +739,24 @@ fn the_slot_of_an_idle_outbox_advances_while_other_tables_are_busy() {
     for neighbour in [&mut here, &mut other] {
         let restart_before: PgLsn = env.client.query_one(place, &[&slot]).unwrap().get(0);
         let noise = format!("noise_{slot}");
-        neighbour.batch_execute(&format!("CREATE TABLE {noise} (t text)")).unwrap();
+        neighbour
+            .batch_execute(&format!("CREATE TABLE {noise} (t text)"))
+            .unwrap();
         for _ in 0..6 {
             let insert = format!(
                 "INSERT INTO {noise} SELECT repeat(md5(n::text), 30) FROM generate_series(1, 8000) n"
             );
             neighbour.batch_execute(&insert).unwrap();
         }
-        neighbour.batch_execute(&format!("DROP TABLE {noise}")).unwrap();
+        neighbour
+            .batch_execute(&format!("DROP TABLE {noise}"))
+            .unwrap();
         let written: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
         let written = u64::from(written) - (16 << 20);
         env.sql("CHECKPOINT");
-        eventually("the slot follows to within 16 MB", || (env.positions().0 > written).then_some(()));
+        eventually("the slot follows to within 16 MB", || {
+            (env.positions().0 > written).then_some(())
+        });
         eventually("the server may remove WAL", || {
             env.sql("CHECKPOINT");
             let restart: PgLsn = env.client.query_one(place, &[&slot]).unwrap().get(0);
@@ -714,7 +811,10 @@ fn the_flush_position_never_goes_back() {
                 for row in client.query(sql, &[&slot]).unwrap() {
                     let (pid, flushed): (i32, PgLsn) = (row.get(0), row.get(1));
                     let before = last.insert(pid, flushed).unwrap_or(PgLsn::from(1));
-                    assert!(before <= flushed, "flush_lsn of PID {pid} went from {before} to {flushed}");
+                    assert!(
+                        before <= flushed,
+                        "flush_lsn of PID {pid} went from {before} to {flushed}"
+                    );
                 }
                 std::thread::sleep(Duration::from_millis(5)); // the rate of sampling
             }
@@ -725,7 +825,9 @@ fn the_flush_position_never_goes_back() {
     for reconnect in 2..=4 {
         let before = env.topic.count();
         env.sql("INSERT INTO noise SELECT repeat('x', 500) FROM generate_series(1, 2000)");
-        eventually("events flow", || (env.topic.count() > before + 200).then_some(()));
+        eventually("events flow", || {
+            (env.topic.count() > before + 200).then_some(())
+        });
         env.terminate("walsender");
         worker.wait_for_session(reconnect);
     }
@@ -746,7 +848,9 @@ fn ten_restarts_cause_no_duplicates() {
     for round in 1..=10 {
         let mut worker = env.start_streaming();
         env.insert(round, 50);
-        eventually("all are in the topic", || (env.topic.count() >= round * 50).then_some(()));
+        eventually("all are in the topic", || {
+            (env.topic.count() >= round * 50).then_some(())
+        });
         worker.stop();
         env.wait_confirmed(); // the stopped worker must have confirmed everything
     }

@@ -6,17 +6,21 @@ use std::sync::Arc;
 
 use postgres::NoTls;
 
-use crate::support::test_env::{TestEnv, EVENTS, OUTBOX};
 use crate::support::eventually;
 use crate::support::interceptor::Interceptor;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres, shared_kafka};
+use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::worker::{CommandOutput, run_in};
 
 #[apply(test)]
 #[before_release]
 fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wrong() {
-    let server = Postgres::start(&["wal_level=replica", "max_wal_senders=0", "max_replication_slots=0"]);
+    let server = Postgres::start(&[
+        "wal_level=replica",
+        "max_wal_senders=0",
+        "max_replication_slots=0",
+    ]);
     let mut env = TestEnv::on(Arc::new(server), shared_kafka());
     env.assert_usage_error(
         &["init"],
@@ -35,8 +39,13 @@ fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wron
         env.client = env.connect();
     };
     fix(&mut env, "max_replication_slots = 5");
-    let output = env.assert_usage_error(&["init"], &["wal_level is replica", "max_wal_senders is 0"]);
-    assert!(!output.line().contains("max_replication_slots"), "{}", output.line());
+    let output =
+        env.assert_usage_error(&["init"], &["wal_level is replica", "max_wal_senders is 0"]);
+    assert!(
+        !output.line().contains("max_replication_slots"),
+        "{}",
+        output.line()
+    );
     fix(&mut env, "max_wal_senders = 5");
     let output = env.assert_usage_error(&["init"], &["wal_level is replica"]);
     assert!(!output.line().contains("max_"), "{}", output.line());
@@ -67,10 +76,16 @@ fn a_privilege_error_suggests_the_check_command() {
     let mut env = TestEnv::new();
     env.init();
     role(&mut env, "REPLICATION");
-    env.assert_usage_error(&["run"], &["permission denied for schema outbox_tailer", "check --for"]);
+    env.assert_usage_error(
+        &["run"],
+        &["permission denied for schema outbox_tailer", "check --for"],
+    );
     let name = format!("r_{}", env.database);
     env.sql(&format!("GRANT USAGE ON SCHEMA outbox_tailer TO {name}; GRANT SELECT ON outbox_tailer.schema_version TO {name}"));
-    env.assert_usage_error(&["run"], &["permission denied for table position", "check --for"]);
+    env.assert_usage_error(
+        &["run"],
+        &["permission denied for table position", "check --for"],
+    );
 }
 
 #[apply(test)]
@@ -105,7 +120,9 @@ fn a_dropped_publication_is_a_refusal_even_at_the_first_start() {
     let output = env.run(&["run", "--exit-on-refusal"]);
     assert_eq!(output.code, Some(3), "{output:#?}");
     assert!(
-        output.stderr.contains(&format!("publication {publication} no longer exists")),
+        output
+            .stderr
+            .contains(&format!("publication {publication} no longer exists")),
         "{}",
         output.stderr
     );
@@ -113,7 +130,10 @@ fn a_dropped_publication_is_a_refusal_even_at_the_first_start() {
 
 /// Configures one `[[outbox]]` section for `table`, with extra lines of TOML.
 fn outbox(env: &mut TestEnv, table: &str, lines: &str) {
-    env.settings.outbox = format!("[[outbox]]\ntable = '{table}'\ntopic = '{}'\n{lines}\n", env.topic.name);
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n{lines}\n",
+        env.topic.name
+    );
     env.write_config();
 }
 
@@ -122,7 +142,10 @@ fn after_init_a_mistyped_table_is_not_reported_as_a_publication_change() {
     let mut env = TestEnv::new();
     env.init();
     outbox(&mut env, "public.outbox_events", "");
-    env.assert_usage_error(&["run"], &["table public.outbox_events is configured in [[outbox]] but does not exist"]);
+    env.assert_usage_error(
+        &["run"],
+        &["table public.outbox_events is configured in [[outbox]] but does not exist"],
+    );
 }
 
 #[apply(test)]
@@ -131,22 +154,47 @@ fn bad_outbox_tables_are_named() {
     outbox(&mut env, "public.outbox_events", "");
     env.assert_usage_error(&["init"], &["table public.outbox_events does not exist"]);
     outbox(&mut env, "public.outbox_event", "key = 'orderid'");
-    env.assert_usage_error(&["init"], &["table public.outbox_event has no column \"orderid\"", "order_id"]);
-    outbox(&mut env, "public.outbox_event", "headers = [{ name = 'x', column = ['a', 'b'] }]");
+    env.assert_usage_error(
+        &["init"],
+        &[
+            "table public.outbox_event has no column \"orderid\"",
+            "order_id",
+        ],
+    );
+    outbox(
+        &mut env,
+        "public.outbox_event",
+        "headers = [{ name = 'x', column = ['a', 'b'] }]",
+    );
     env.assert_usage_error(&["init"], &["no column \"a\" or \"b\""]);
-    outbox(&mut env, "public.outbox_event", "timestamp_column = 'event_type'");
-    let why = "column event_type of table public.outbox_event cannot be used as the record timestamp";
+    outbox(
+        &mut env,
+        "public.outbox_event",
+        "timestamp_column = 'event_type'",
+    );
+    let why =
+        "column event_type of table public.outbox_event cannot be used as the record timestamp";
     env.assert_usage_error(&["init"], &[why]);
     let found = env.run(&["check"]);
-    assert!(found.code == Some(3) && found.stdout.contains(why), "{found:#?}");
+    assert!(
+        found.code == Some(3) && found.stdout.contains(why),
+        "{found:#?}"
+    );
     env.sql("CREATE VIEW outbox_view AS SELECT * FROM outbox_event");
     outbox(&mut env, "public.outbox_view", "");
     env.assert_usage_error(&["init"], &["public.outbox_view"]);
     outbox(&mut env, "public.outbox_event", "");
     env.sql("CREATE TABLE outbox_child () INHERITS (outbox_event)");
-    env.assert_usage_error(&["init"], &["public.outbox_event", "child tables (INHERITS)"]);
+    env.assert_usage_error(
+        &["init"],
+        &["public.outbox_event", "child tables (INHERITS)"],
+    );
     env.sql("DROP TABLE outbox_child; ALTER TABLE outbox_event ADD g text GENERATED ALWAYS AS ('x') STORED");
-    outbox(&mut env, "public.outbox_event", "headers = [{ name = 'g', column = 'g' }]");
+    outbox(
+        &mut env,
+        "public.outbox_event",
+        "headers = [{ name = 'g', column = 'g' }]",
+    );
     env.assert_usage_error(&["init"], &["no column \"g\""]);
     env.sql("ALTER TABLE outbox_event SET UNLOGGED");
     outbox(&mut env, "public.outbox_event", "");
@@ -161,23 +209,50 @@ fn an_error_about_a_preset_column_names_the_preset_and_the_overriding_key() {
             env.assert_usage_error(&[command], expected);
         }
         let check = env.run(&["check"]);
-        assert!(check.code == Some(3) && expected.iter().all(|text| check.stdout.contains(text)), "{check:#?}");
+        assert!(
+            check.code == Some(3) && expected.iter().all(|text| check.stdout.contains(text)),
+            "{check:#?}"
+        );
     };
     env.sql("ALTER TABLE outbox_event RENAME order_id TO customer_id");
-    assert_reported(&mut env, &["init"], &["\"order_id\"", "default preset \"order\"", "key = "]);
+    assert_reported(
+        &mut env,
+        &["init"],
+        &["\"order_id\"", "default preset \"order\"", "key = "],
+    );
 
-// The user wrote this name, so the preset is not to blame, although it has the same one.
+    // The user wrote this name, so the preset is not to blame, although it has the same one.
     outbox(&mut env, "public.outbox_event", "key = 'order_id'");
-    assert!(!env.assert_usage_error(&["init"], &["\"order_id\""]).line().contains("preset"));
+    assert!(
+        !env.assert_usage_error(&["init"], &["\"order_id\""])
+            .line()
+            .contains("preset")
+    );
 
     env.sql("ALTER TABLE outbox_event RENAME customer_id TO order_id; ALTER TABLE outbox_event ADD timestamp text");
     env.init();
-    outbox(&mut env, "public.outbox_event", "preset = 'debezium'\nid = 'event_id'\nkey = 'order_id'");
-    assert_reported(&mut env, &["init", "run"], &["\"type\"", "preset \"debezium\"", "headers = "]);
+    outbox(
+        &mut env,
+        "public.outbox_event",
+        "preset = 'debezium'\nid = 'event_id'\nkey = 'order_id'",
+    );
+    assert_reported(
+        &mut env,
+        &["init", "run"],
+        &["\"type\"", "preset \"debezium\"", "headers = "],
+    );
 
-// This column exists, but has an unsuitable type.
-    outbox(&mut env, "public.outbox_event", "preset = 'quarkus'\nid = 'event_id'\nkey = 'order_id'");
-    assert_reported(&mut env, &["init", "run"], &["preset \"quarkus\"", "timestamp_column = "]);
+    // This column exists, but has an unsuitable type.
+    outbox(
+        &mut env,
+        "public.outbox_event",
+        "preset = 'quarkus'\nid = 'event_id'\nkey = 'order_id'",
+    );
+    assert_reported(
+        &mut env,
+        &["init", "run"],
+        &["preset \"quarkus\"", "timestamp_column = "],
+    );
 }
 
 #[apply(test)]
@@ -192,32 +267,83 @@ fn a_preset_column_that_is_missing_only_in_the_wal_names_the_preset() {
          ALTER TABLE outbox_event RENAME customer_id TO order_id; COMMIT",
     );
     let refusal = worker.wait_for_refusal("columns");
-    assert!(refusal.contains("default preset \"order\"") && refusal.contains("key = "), "{refusal}");
+    assert!(
+        refusal.contains("default preset \"order\"") && refusal.contains("key = "),
+        "{refusal}"
+    );
 }
 #[apply(test)]
 fn bad_configuration_is_rejected_before_any_connection() {
     let mut env = TestEnv::new();
     let good = env.settings.clone();
     let mut cases: Vec<(&str, &str, &[&str])> = vec![
-        ("postgres", "publicaton = 'x'", &["publicaton", "did you mean `publication`"]),
-        ("postgres", "tls_mode = 'verify_full'", &["verify_full", "verify-full"]),
-        ("postgres", "connect_timeout_ms = 'soon'", &["postgres.connect_timeout_ms", "write a number"]),
+        (
+            "postgres",
+            "publicaton = 'x'",
+            &["publicaton", "did you mean `publication`"],
+        ),
+        (
+            "postgres",
+            "tls_mode = 'verify_full'",
+            &["verify_full", "verify-full"],
+        ),
+        (
+            "postgres",
+            "connect_timeout_ms = 'soon'",
+            &["postgres.connect_timeout_ms", "write a number"],
+        ),
         ("worker", "window_bytes = -1", &["worker.window_bytes"]),
-        ("postgres", "password = 1", &["postgres.password", "quoted string"]),
-        ("postgres", "tls_certificate_file = '/x'", &["tls_certificate_file", "tls_key_file"]),
-        ("kafka", "broker = 'x'", &["broker", "did you mean `brokers`"]),
+        (
+            "postgres",
+            "password = 1",
+            &["postgres.password", "quoted string"],
+        ),
+        (
+            "postgres",
+            "tls_certificate_file = '/x'",
+            &["tls_certificate_file", "tls_key_file"],
+        ),
+        (
+            "kafka",
+            "broker = 'x'",
+            &["broker", "did you mean `brokers`"],
+        ),
         ("properties", "acks = 1", &["acks cannot be set"]),
-        ("properties", "'enable.idempotence' = false", &["enable.idempotence cannot be set"]),
-        ("properties", "'max.in.flight' = 6", &["max.in.flight.requests.per.connection = 6", "1 to 5"]),
-        ("worker", "window_events = 0", &["worker.window_events = 0", "at least 1"]),
-        ("worker", "windowevents = 1", &["windowevents", "did you mean `window_events`"]),
-        ("outbox", "[[outbox]]\ntable = 'a.b.c'", &["a.b.c", "schema.table"]),
+        (
+            "properties",
+            "'enable.idempotence' = false",
+            &["enable.idempotence cannot be set"],
+        ),
+        (
+            "properties",
+            "'max.in.flight' = 6",
+            &["max.in.flight.requests.per.connection = 6", "1 to 5"],
+        ),
+        (
+            "worker",
+            "window_events = 0",
+            &["worker.window_events = 0", "at least 1"],
+        ),
+        (
+            "worker",
+            "windowevents = 1",
+            &["windowevents", "did you mean `window_events`"],
+        ),
+        (
+            "outbox",
+            "[[outbox]]\ntable = 'a.b.c'",
+            &["a.b.c", "schema.table"],
+        ),
         (
             "outbox",
             "[[outbox]]\ntable = 't'\n[[outbox]]\ntable = 'public.t'",
             &["public.t appears in more than one"],
         ),
-        ("outbox", "[[outbox]]\ntable = 't'\npreset = 'debezium'", &["table t", "topic is missing"]),
+        (
+            "outbox",
+            "[[outbox]]\ntable = 't'\npreset = 'debezium'",
+            &["table t", "topic is missing"],
+        ),
         (
             "outbox",
             "[[outbox]]\ntable = 't'\nheaders = [{ name = 'id', column = 'x' }]",
@@ -273,7 +399,10 @@ fn an_invalid_topic_is_rejected_by_name() {
     for topic in ["bad topic", "a/b", "créé", "..", "", &long] {
         env.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n");
         env.write_config();
-        env.assert_usage_error(&["init"], &[&format!("topic {topic:?} is not a valid Kafka topic name")]);
+        env.assert_usage_error(
+            &["init"],
+            &[&format!("topic {topic:?} is not a valid Kafka topic name")],
+        );
         env.assert_usage_error(&["run"], &["is not a valid Kafka topic name"]);
     }
 }
@@ -292,7 +421,10 @@ fn slot_names_follow_the_servers_rule() {
     // The flag is validated too.
     env.slot = good;
     env.write_config();
-    env.assert_usage_error(&["--slot", "MySlot", "init"], &["MySlot", "1 to 63 characters"]);
+    env.assert_usage_error(
+        &["--slot", "MySlot", "init"],
+        &["MySlot", "1 to 63 characters"],
+    );
     env.slot = env.database.replace(|c: char| !c.is_ascii_digit(), "");
     env.write_config();
     env.init();
@@ -354,7 +486,10 @@ fn flags_override_the_environment_which_overrides_the_file() {
     let slot = env.slot.clone();
     let publication = env.publication.clone();
     let config = env.config.to_str().unwrap().to_owned();
-    let outbox = format!("[{{ table = 'outbox_event', topic = '{}' }}]", env.topic.name);
+    let outbox = format!(
+        "[{{ table = 'outbox_event', topic = '{}' }}]",
+        env.topic.name
+    );
     let brokers = env.kafka.brokers();
     let all = [
         ("OUTBOX_TAILER_POSTGRES_URL", url.as_str()),
@@ -370,11 +505,17 @@ fn flags_override_the_environment_which_overrides_the_file() {
     // (b) The environment overrides the file, and a flag overrides both.
     env.settings.url = "postgres://nobody@127.0.0.1:1/nowhere".to_owned();
     env.write_config();
-    works(run_in(&[("OUTBOX_TAILER_CONFIG", &config), all[0]], &["init"]));
+    works(run_in(
+        &[("OUTBOX_TAILER_CONFIG", &config), all[0]],
+        &["init"],
+    ));
     works(run_in(
         &[
             ("OUTBOX_TAILER_CONFIG", &config),
-            ("OUTBOX_TAILER_POSTGRES_URL", "postgres://nobody@127.0.0.1:1/nowhere"),
+            (
+                "OUTBOX_TAILER_POSTGRES_URL",
+                "postgres://nobody@127.0.0.1:1/nowhere",
+            ),
         ],
         &["--database-url", &url, "init"],
     ));
@@ -388,9 +529,18 @@ fn flags_override_the_environment_which_overrides_the_file() {
     ];
     works(run_in(&[&all[..], &foreign].concat(), &["init"]));
     // (d) An unknown variable is a configuration error.
-    let output = run_in(&[&all[..], &[("OUTBOX_TAILER_POSTGRES_PUBLICATON", "x")]].concat(), &["init"]);
+    let output = run_in(
+        &[&all[..], &[("OUTBOX_TAILER_POSTGRES_PUBLICATON", "x")]].concat(),
+        &["init"],
+    );
     assert_eq!(output.code, Some(2), "{output:?}");
-    assert!(output.line().contains("did you mean `OUTBOX_TAILER_POSTGRES_PUBLICATION`"), "{}", output.line());
+    assert!(
+        output
+            .line()
+            .contains("did you mean `OUTBOX_TAILER_POSTGRES_PUBLICATION`"),
+        "{}",
+        output.line()
+    );
 }
 
 /// Returns a stopped server on which every role except `postgres` needs a SCRAM password.
@@ -410,9 +560,12 @@ fn percent_encoded(text: &str) -> String {
 
 fn owner_with_password(env: &mut TestEnv, password: &str) -> String {
     let name = format!("app_{}", env.database);
-    let create =
-        "SELECT format('CREATE ROLE %I LOGIN SUPERUSER REPLICATION PASSWORD %L', $1::text, $2::text)";
-    let create: String = env.client.query_one(create, &[&name, &password]).unwrap().get(0);
+    let create = "SELECT format('CREATE ROLE %I LOGIN SUPERUSER REPLICATION PASSWORD %L', $1::text, $2::text)";
+    let create: String = env
+        .client
+        .query_one(create, &[&name, &password])
+        .unwrap()
+        .get(0);
     env.sql(&create);
     name
 }
@@ -431,13 +584,21 @@ fn passwords_of_any_characters_log_in() {
     let escaped = PASSWORD.replace('\\', "\\\\").replace('\'', "\\'");
     let ways = [
         (
-            format!("postgres://{user}:{}@127.0.0.1:{port}/{database}", percent_encoded(PASSWORD)),
+            format!(
+                "postgres://{user}:{}@127.0.0.1:{port}/{database}",
+                percent_encoded(PASSWORD)
+            ),
             String::new(),
         ),
-        (plain.clone(), format!("password_file = '{}'", file.display())),
+        (
+            plain.clone(),
+            format!("password_file = '{}'", file.display()),
+        ),
         (plain.clone(), format!("password = {PASSWORD:?}")),
         (
-            format!("host=127.0.0.1 port={port} user={user} dbname='{database}' password = '{escaped}'"),
+            format!(
+                "host=127.0.0.1 port={port} user={user} dbname='{database}' password = '{escaped}'"
+            ),
             String::new(),
         ),
     ];
@@ -461,16 +622,21 @@ fn passwords_of_any_characters_log_in() {
     env.write_config();
     let config = env.config.to_str().unwrap().to_owned();
     let output = run_in(
-        &[("HOME", "/root"), ("OUTBOX_TAILER_CONFIG", &config), ("OUTBOX_TAILER_POSTGRES_PASSWORD", literal)],
+        &[
+            ("HOME", "/root"),
+            ("OUTBOX_TAILER_CONFIG", &config),
+            ("OUTBOX_TAILER_POSTGRES_PASSWORD", literal),
+        ],
         &["init"],
     );
     assert_eq!(output.code, Some(0), "{}", output.stderr);
 
     // A missing or wrong password is rejected.
     env.assert_usage_error(&["init"], &["password", "127.0.0.1"]);
-    for (settings, expected) in
-        [("password = 'wrong'", "password authentication failed"), ("password_file = '/no/file'", "/no/file")]
-    {
+    for (settings, expected) in [
+        ("password = 'wrong'", "password authentication failed"),
+        ("password_file = '/no/file'", "/no/file"),
+    ] {
         env.settings.postgres = settings.to_owned();
         env.write_config();
         env.assert_usage_error(&["init"], &[expected]);
@@ -485,11 +651,18 @@ fn no_secret_is_printed() {
     server.start_again();
     let mut env = TestEnv::on(Arc::new(server), shared_kafka());
     let user = owner_with_password(&mut env, SECRETS[1]);
-    let url =
-        |port: u16, database: &str| format!("postgres://{user}:{}@127.0.0.1:{port}/{database}", SECRETS[0]);
+    let url = |port: u16, database: &str| {
+        format!(
+            "postgres://{user}:{}@127.0.0.1:{port}/{database}",
+            SECRETS[0]
+        )
+    };
     let good = url(env.postgres.port, &env.database);
     let hides = |what: &str, printed: &str| {
-        assert!(!SECRETS.iter().any(|secret| printed.contains(secret)), "{what}: {printed}");
+        assert!(
+            !SECRETS.iter().any(|secret| printed.contains(secret)),
+            "{what}: {printed}"
+        );
     };
     let runs = |env: &mut TestEnv, what: &str, code: i32, arguments: &[&str]| {
         env.write_config();
@@ -515,12 +688,21 @@ fn no_secret_is_printed() {
     runs(&mut env, "a password of another type", 2, &["init"]);
     env.settings.postgres = "password = 2718281828".to_owned();
     env.write_config();
-    assert!(!env.assert_usage_error(&["init"], &["password"]).line().contains("2718281828"));
+    assert!(
+        !env.assert_usage_error(&["init"], &["password"])
+            .line()
+            .contains("2718281828")
+    );
     env.settings.postgres = format!("password = '{}", SECRETS[1]);
     runs(&mut env, "a password whose quote is open", 2, &["init"]);
     env.settings.postgres.clear();
     env.settings.properties = format!("'sasl.password' = '{}'", SECRETS[1]);
-    runs(&mut env, "a SASL password among the properties", 2, &["init"]);
+    runs(
+        &mut env,
+        "a SASL password among the properties",
+        2,
+        &["init"],
+    );
     env.settings.properties.clear();
     env.sql(&format!("ALTER ROLE {user} PASSWORD 'another'"));
     runs(&mut env, "a wrong password", 2, &["run"]);
@@ -542,7 +724,10 @@ fn no_secret_is_printed() {
     let mut worker = env.start_with(&["--log", "trace"]);
     worker.wait_for_log("waiting: no answer from Kafka");
     worker.stop();
-    hides("a worker without access to Kafka", &format!("{:?}", worker.log()));
+    hides(
+        "a worker without access to Kafka",
+        &format!("{:?}", worker.log()),
+    );
 }
 
 #[apply(test)]
@@ -551,25 +736,38 @@ fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
     let slot = env.slot.clone();
     let database = env.database.clone();
     let refuses = |env: &mut TestEnv, expected: &str| {
-        for arguments in [&["init"][..], &["init", "--adopt-slot", &slot], &["init", "--start-over"]] {
+        for arguments in [
+            &["init"][..],
+            &["init", "--adopt-slot", &slot],
+            &["init", "--start-over"],
+        ] {
             env.assert_usage_error(arguments, &[&format!("slot {slot}"), expected]);
         }
         env.assert_usage_error(&["run"], &["init"]);
     };
-    let drop_slot = |env: &mut TestEnv| env.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
+    let drop_slot =
+        |env: &mut TestEnv| env.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
 
-    env.sql(&format!("SELECT pg_create_physical_replication_slot('{slot}')"));
+    env.sql(&format!(
+        "SELECT pg_create_physical_replication_slot('{slot}')"
+    ));
     refuses(&mut env, "physical");
     drop_slot(&mut env);
-    env.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')"));
+    env.sql(&format!(
+        "SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')"
+    ));
     refuses(&mut env, "test_decoding");
     drop_slot(&mut env);
-    env.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput', false, true)"));
+    env.sql(&format!(
+        "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput', false, true)"
+    ));
     refuses(&mut env, "two_phase");
     drop_slot(&mut env);
     let mut other = env.connect();
     other
-        .batch_execute(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput', true)"))
+        .batch_execute(&format!(
+            "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput', true)"
+        ))
         .unwrap();
     refuses(&mut env, "temporary");
     drop(other);
@@ -582,22 +780,35 @@ fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
     let other = TestEnv::new();
     other
         .connect()
-        .batch_execute(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"))
+        .batch_execute(&format!(
+            "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"
+        ))
         .unwrap();
     refuses(
         &mut env,
         &format!("belongs to database {}, not {database}", other.database),
     );
-    env.assert_usage_error(&["init"], &[&format!("connect to database {}", other.database)]);
+    env.assert_usage_error(
+        &["init"],
+        &[&format!("connect to database {}", other.database)],
+    );
     drop(other); // this also drops its slots
 
     // After `init`, the slot is replaced with a physical one.
     env.init();
     drop_slot(&mut env);
-    env.sql(&format!("SELECT pg_create_physical_replication_slot('{slot}')"));
+    env.sql(&format!(
+        "SELECT pg_create_physical_replication_slot('{slot}')"
+    ));
     let output = env.run(&["run", "--exit-on-refusal"]);
     assert_eq!(output.code, Some(3), "{output:#?}");
-    assert!(output.stderr.contains(&format!("slot {slot} is a physical slot")), "{}", output.stderr);
+    assert!(
+        output
+            .stderr
+            .contains(&format!("slot {slot} is a physical slot")),
+        "{}",
+        output.stderr
+    );
     drop_slot(&mut env);
 }
 
@@ -611,9 +822,12 @@ impl TestCa {
     pub fn new(folder: &Path, name: &str) -> Self {
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name);
         let issuer =
-            rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap();
+            rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap())
+                .unwrap();
         let file = folder.join(format!("{name}.crt"));
         std::fs::write(&file, issuer.pem()).unwrap();
         TestCa { file, issuer }
@@ -623,7 +837,10 @@ impl TestCa {
     pub fn certify(&self, host: &str) -> (String, String) {
         let key = rcgen::KeyPair::generate().unwrap();
         let params = rcgen::CertificateParams::new(vec![host.to_owned()]).unwrap();
-        (params.signed_by(&key, &self.issuer).unwrap().pem(), key.serialize_pem())
+        (
+            params.signed_by(&key, &self.issuer).unwrap().pem(),
+            key.serialize_pem(),
+        )
     }
 }
 
@@ -653,9 +870,13 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
     let port = env.postgres.port;
     let database = env.database.clone();
     let set = |env: &mut TestEnv, mode: &str, ca: Option<&TestCa>, host: &str| {
-        env.settings.url =
-            format!("postgres://{user}:{}@{host}:{port}/{database}", percent_encoded(PASSWORD));
-        let ca = ca.map_or(String::new(), |ca| format!("tls_ca_file = '{}'", ca.file.display()));
+        env.settings.url = format!(
+            "postgres://{user}:{}@{host}:{port}/{database}",
+            percent_encoded(PASSWORD)
+        );
+        let ca = ca.map_or(String::new(), |ca| {
+            format!("tls_ca_file = '{}'", ca.file.display())
+        });
         env.settings.postgres = format!("tls_mode = '{mode}'\n{ca}");
         env.write_config();
     };
@@ -699,18 +920,28 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
         let sql = format!(
             "SELECT a.backend_type || ' ' || s.ssl FROM pg_stat_ssl s JOIN pg_stat_activity a USING (pid) WHERE a.usename = '{user}' ORDER BY 1"
         );
-        let expected = [format!("client backend {encrypted}"), format!("walsender {encrypted}")];
+        let expected = [
+            format!("client backend {encrypted}"),
+            format!("walsender {encrypted}"),
+        ];
         // The previous worker's sessions might still be closing.
         eventually(mode, || {
             let sessions = env.client.query(&sql, &[]).unwrap();
-            sessions.iter().map(|row| row.get::<_, String>(0)).eq(expected.iter().cloned()).then_some(())
+            sessions
+                .iter()
+                .map(|row| row.get::<_, String>(0))
+                .eq(expected.iter().cloned())
+                .then_some(())
         });
         worker.stop();
     }
     // Use the TLS parameters of a URL, as copied from psql.
     set(&mut env, "verify-full", None, "localhost");
     env.settings.postgres.clear();
-    env.settings.url.push_str(&format!("?sslmode=verify-full&sslrootcert={}", right.unwrap().file.display()));
+    env.settings.url.push_str(&format!(
+        "?sslmode=verify-full&sslrootcert={}",
+        right.unwrap().file.display()
+    ));
     env.write_config();
     assert_eq!(env.run(&["init"]).code, Some(0));
     // Make the server reject connections without TLS.
@@ -750,8 +981,10 @@ fn scram_is_bound_to_the_tls_channel() {
             connection,
         };
         let port = interceptor.start();
-        env.settings.url =
-            format!("postgres://{user}:{}@localhost:{port}/{database}", percent_encoded(PASSWORD));
+        env.settings.url = format!(
+            "postgres://{user}:{}@localhost:{port}/{database}",
+            percent_encoded(PASSWORD)
+        );
         env.write_config();
         env.run(&["init"])
     };
@@ -762,7 +995,11 @@ fn scram_is_bound_to_the_tls_channel() {
     for connection in [0, 1] {
         let output = intercepted(&user, Some(connection));
         assert_eq!(output.code, Some(2), "connection {connection}: {output:#?}");
-        assert!(output.line().contains("channel binding"), "{}", output.line());
+        assert!(
+            output.line().contains("channel binding"),
+            "{}",
+            output.line()
+        );
     }
     let untouched = intercepted(&user, Some(usize::MAX));
     assert_eq!(untouched.code, Some(0), "{}", untouched.stderr);
@@ -789,7 +1026,7 @@ fn a_missing_topic_is_waited_for() {
         (env.value::<i64>(connections) > first + 8).then_some(())
     });
     let logged = worker.logged("waiting: ").len();
-        assert!(logged < 5, "logged {logged} times"); // a slow broker adds lines with a different cause
+    assert!(logged < 5, "logged {logged} times"); // a slow broker adds lines with a different cause
     assert_eq!(env.positions(), before);
     env.topic = Topic::create(&env.kafka.brokers(), &name, 6, &[]);
     worker.wait_until_streaming();
@@ -804,12 +1041,21 @@ fn an_unreachable_server_is_waited_for() {
     env.postgres.stop("fast");
     let output = env.run(&["init"]);
     assert_eq!(output.code, Some(4), "{output:#?}");
-    assert!(output.line().contains(&format!("127.0.0.1:{}", env.postgres.port)), "{}", output.line());
+    assert!(
+        output
+            .line()
+            .contains(&format!("127.0.0.1:{}", env.postgres.port)),
+        "{}",
+        output.line()
+    );
     let mut worker = env.start();
     let line = worker.wait_for_log("waiting: ");
     assert_eq!(line["ready"], false);
     assert!(
-        line["message"].as_str().unwrap().contains(&format!("127.0.0.1:{}", env.postgres.port)),
+        line["message"]
+            .as_str()
+            .unwrap()
+            .contains(&format!("127.0.0.1:{}", env.postgres.port)),
         "{line}"
     );
     env.postgres.start_again();
@@ -830,7 +1076,10 @@ fn an_unreachable_broker_is_waited_for() {
     let mut worker = env.start();
     let line = worker.wait_for_log("waiting: ");
     assert_eq!(line["ready"], false);
-    assert!(line["message"].as_str().unwrap().contains(&kafka.brokers()), "{line}");
+    assert!(
+        line["message"].as_str().unwrap().contains(&kafka.brokers()),
+        "{line}"
+    );
     kafka.start_again();
     worker.wait_until_streaming();
     assert_eq!(env.wait_delivered().1.duplicates, 0);

@@ -4,10 +4,10 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 fn new_env(server: Postgres, witness: &str) -> TestEnv {
     let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
@@ -23,7 +23,9 @@ fn deliver(env: &mut TestEnv, events: i64) {
     let mut worker = env.start_streaming();
     let before = env.topic.count();
     env.insert(1, events);
-    eventually("the events arrive", || (env.topic.count() >= before + events).then_some(()));
+    eventually("the events arrive", || {
+        (env.topic.count() >= before + events).then_some(())
+    });
     worker.stop();
 }
 
@@ -32,7 +34,13 @@ fn new_events_arrive(env: &mut TestEnv) {
     let sql = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
                SELECT 77, (SELECT coalesce(max(revision), 0) FROM outbox_event WHERE order_id = 77) + n, 'OrderPaid', '{}'
                FROM generate_series(1, 5) n RETURNING event_id::text";
-    let ids: HashSet<String> = env.client.query(sql, &[]).unwrap().iter().map(|r| r.get(0)).collect();
+    let ids: HashSet<String> = env
+        .client
+        .query(sql, &[])
+        .unwrap()
+        .iter()
+        .map(|r| r.get(0))
+        .collect();
     eventually("new events arrive", || {
         let there: HashSet<String> = env.topic.read().iter().map(|m| m.id()).collect();
         ids.is_subset(&there).then_some(())
@@ -44,7 +52,11 @@ fn promote_a_lagging_standby(witness: &str) -> TestEnv {
     let mut env = new_env(Postgres::start(&[]), witness);
     env.init();
     env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
-    let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
+    let settings = [
+        "hot_standby_feedback=on",
+        "primary_slot_name=standby",
+        "sync_replication_slots=on",
+    ];
     let standby = Postgres::standby_of(&env.postgres, &settings);
     let mut standby_client = standby.connect(&env.database);
     let mut worker = env.start_streaming();
@@ -53,13 +65,20 @@ fn promote_a_lagging_standby(witness: &str) -> TestEnv {
     let end: postgres::types::PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
     eventually("the standby has replayed everything", || {
         let replayed = "SELECT pg_last_wal_replay_lsn() >= $1";
-        standby_client.query_one(replayed, &[&end]).unwrap().get::<_, bool>(0).then_some(())
+        standby_client
+            .query_one(replayed, &[&end])
+            .unwrap()
+            .get::<_, bool>(0)
+            .then_some(())
     });
     standby.stop("fast");
     deliver(&mut env, 10);
     env.postgres.stop("immediate");
     standby.start_again();
-    standby.connect("postgres").batch_execute("SELECT pg_promote()").unwrap();
+    standby
+        .connect("postgres")
+        .batch_execute("SELECT pg_promote()")
+        .unwrap();
     env.move_to(Arc::new(standby));
     env
 }
@@ -70,7 +89,13 @@ fn a_promoted_standby_without_the_last_events_is_detected_by_the_witness() {
     let mut worker = env.start();
     let message = worker.wait_for_log("no longer in the database");
     assert_eq!(message["level"], "ERROR");
-    let lsn = |name: &str| message[name].as_str().unwrap().parse::<postgres::types::PgLsn>().unwrap();
+    let lsn = |name: &str| {
+        message[name]
+            .as_str()
+            .unwrap()
+            .parse::<postgres::types::PgLsn>()
+            .unwrap()
+    };
     assert!(lsn("phantom_from") < lsn("phantom_to"), "{message}");
     worker.wait_until_streaming();
     new_events_arrive(&mut env);
@@ -88,7 +113,9 @@ fn a_slot_recreated_on_the_new_timeline_is_refused() {
     let slot = env.slot.clone();
     env.insert(3, 5);
     env.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
-    env.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
+    env.sql(&format!(
+        "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"
+    ));
     let before = env.topic.count();
     let mut worker = env.start();
     worker.wait_for_refusal("gap");
@@ -138,7 +165,10 @@ fn assert_halts_until_start_over(env: &mut TestEnv, expected: &str) {
 
 #[apply(test)]
 fn a_restored_copy_is_refused() {
-    assert_halts_until_start_over(&mut restore_a_copy(""), "the database is a restored or older copy");
+    assert_halts_until_start_over(
+        &mut restore_a_copy(""),
+        "the database is a restored or older copy",
+    );
 }
 
 /// `pg_basebackup` omits replication slots, so only the witness record shows that this is a copy.
@@ -164,18 +194,31 @@ fn a_restored_copy_without_its_slot_is_recovered_only_with_accept_identity() {
 #[apply(test)]
 fn on_another_server_recover_warns_of_ids_that_a_sequence_issues_twice() {
     let table = "CREATE TABLE outbox (id bigserial PRIMARY KEY, aggregateid text, payload text)";
-    let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), table, &[]);
+    let mut env = TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        table,
+        &[],
+    );
     env.settings.outbox = format!(
         "[[outbox]]\ntable = 'outbox'\npreset = 'debezium'\nheaders = []\ntopic = '{}'\n",
         env.topic.name
     );
     env.write_config();
     env.init();
-    env.exempt(POSITIONS, "the position row is altered to look like another server's");
+    env.exempt(
+        POSITIONS,
+        "the position row is altered to look like another server's",
+    );
     env.sql("UPDATE outbox_tailer.position SET system_identifier = '1'");
     let recovered = env.run(&["recover", "--accept-identity"]);
     assert_eq!(recovered.code, Some(0), "{recovered:#?}");
-    assert!(recovered.stderr.contains("table public.outbox has numeric ids"), "{recovered:#?}");
+    assert!(
+        recovered
+            .stderr
+            .contains("table public.outbox has numeric ids"),
+        "{recovered:#?}"
+    );
 }
 
 #[apply(test)]
@@ -201,17 +244,28 @@ fn an_unparsable_witness_halts_the_worker_and_start_over_rewrites_it() {
     std::fs::write(&file, "").unwrap();
     let mut worker = env.start();
     let message = worker.wait_for_refusal("identity");
-    assert!(message.contains("could not parse the witness record"), "{message}");
+    assert!(
+        message.contains("could not parse the witness record"),
+        "{message}"
+    );
     eventually("the refusal is recorded", || {
-        env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position").then_some(())
+        env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
+            .then_some(())
     });
     worker.kill();
     let folder = file.parent().unwrap();
     let away = folder.with_extension("away");
     std::fs::rename(folder, &away).unwrap();
     let before = env.inventory();
-    assert_eq!(env.run(&["init", "--start-over", "--from-now"]).code, Some(4));
-    assert_eq!(env.inventory(), before, "a start-over that cannot be completed changes nothing");
+    assert_eq!(
+        env.run(&["init", "--start-over", "--from-now"]).code,
+        Some(4)
+    );
+    assert_eq!(
+        env.inventory(),
+        before,
+        "a start-over that cannot be completed changes nothing"
+    );
     std::fs::rename(&away, folder).unwrap();
     env.run_ok(&["init", "--start-over", "--from-now", "--wait", "100"]);
     let mut worker = env.start_streaming();
@@ -229,7 +283,8 @@ fn a_restored_copy_whose_wal_has_grown_past_the_witness_is_refused() {
 }
 
 fn flush_lsn(env: &mut TestEnv) -> u64 {
-    env.value::<postgres::types::PgLsn>("SELECT pg_current_wal_flush_lsn()").into()
+    env.value::<postgres::types::PgLsn>("SELECT pg_current_wal_flush_lsn()")
+        .into()
 }
 
 /// Slot synchronization uses SQL rather than the WAL, so the standby can have the confirmed slot
@@ -241,14 +296,20 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
     env.write_config();
     env.init();
     env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
-    let settings = ["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
+    let settings = [
+        "hot_standby_feedback=on",
+        "primary_slot_name=standby",
+        "sync_replication_slots=on",
+    ];
     let standby = Postgres::standby_of(&env.postgres, &settings);
     let mut standby_client = standby.connect(&env.database);
     let slot = env.slot.clone();
     let mut synchronised = || {
-        let confirmed =
-            "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1 AND NOT temporary";
-        standby_client.query_opt(confirmed, &[&slot]).unwrap().map(|row| row.get::<_, postgres::types::PgLsn>(0))
+        let confirmed = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1 AND NOT temporary";
+        standby_client
+            .query_opt(confirmed, &[&slot])
+            .unwrap()
+            .map(|row| row.get::<_, postgres::types::PgLsn>(0))
     };
     let mut worker = env.start_streaming();
     // The standby's slot starts out ahead, and does not move until the primary's slot has caught
@@ -263,20 +324,29 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
         (confirmed > *first.get_or_insert(confirmed)).then_some(())
     });
 
-    eventually("all is confirmed", || (env.positions().0 > end).then_some(()));
+    eventually("all is confirmed", || {
+        (env.positions().0 > end).then_some(())
+    });
 
     let mut other = env.connect();
     let mut lock = other.transaction().unwrap();
-    lock.execute("SELECT FROM outbox_tailer.position FOR UPDATE", &[]).unwrap();
+    lock.execute("SELECT FROM outbox_tailer.position FOR UPDATE", &[])
+        .unwrap();
     let published = env.topic.count();
     let begin = flush_lsn(&mut env);
     env.insert(1, 1);
-    eventually("the event arrives", || (env.topic.count() > published).then_some(()));
+    eventually("the event arrives", || {
+        (env.topic.count() > published).then_some(())
+    });
     let end = postgres::types::PgLsn::from(flush_lsn(&mut env));
     let mut replayed = standby.connect("postgres");
     eventually("the standby has the event", || {
         let sql = "SELECT pg_last_wal_replay_lsn() >= $1";
-        replayed.query_one(sql, &[&end]).unwrap().get::<_, bool>(0).then_some(())
+        replayed
+            .query_one(sql, &[&end])
+            .unwrap()
+            .get::<_, bool>(0)
+            .then_some(())
     });
     let rules: String = env.value("SHOW hba_file");
     let open = std::fs::read_to_string(&rules).unwrap();
@@ -284,7 +354,10 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
     env.sql("SELECT pg_reload_conf()");
     eventually("the standby receives no more WAL", || {
         env.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_replication WHERE application_name = 'walreceiver'");
-        standby.log().contains("pg_hba.conf rejects replication connection").then_some(())
+        standby
+            .log()
+            .contains("pg_hba.conf rejects replication connection")
+            .then_some(())
     });
     lock.rollback().unwrap();
     let confirmed = eventually("the event is confirmed", || {
@@ -292,7 +365,9 @@ fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
         (confirmed > begin).then_some(confirmed)
     });
     worker.kill();
-    eventually("the standby's slot has the confirmed LSN", || (u64::from(synchronised()?) == confirmed).then_some(()));
+    eventually("the standby's slot has the confirmed LSN", || {
+        (u64::from(synchronised()?) == confirmed).then_some(())
+    });
 
     env.postgres.stop("immediate");
     replayed.batch_execute("SELECT pg_promote()").unwrap();
@@ -360,12 +435,18 @@ fn the_position_row_precedes_the_witness_and_the_witness_precedes_the_slot() {
         env.insert(1, 20);
         let slot = env.slot.clone();
         let confirmed = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1";
-        let confirmed: postgres::types::PgLsn = env.client.query_one(confirmed, &[&slot]).unwrap().get(0);
+        let confirmed: postgres::types::PgLsn =
+            env.client.query_one(confirmed, &[&slot]).unwrap().get(0);
         let last = witness.read().pop().unwrap().value();
         let record: serde_json::Value = serde_json::from_str(&last).unwrap();
-        let witnessed: postgres::types::PgLsn = record["position"].as_str().unwrap().parse().unwrap();
-        let persisted: postgres::types::PgLsn = env.value("SELECT confirmed_lsn FROM outbox_tailer.position");
-        assert!(confirmed <= witnessed && witnessed <= persisted, "{confirmed} {witnessed} {persisted}");
+        let witnessed: postgres::types::PgLsn =
+            record["position"].as_str().unwrap().parse().unwrap();
+        let persisted: postgres::types::PgLsn =
+            env.value("SELECT confirmed_lsn FROM outbox_tailer.position");
+        assert!(
+            confirmed <= witnessed && witnessed <= persisted,
+            "{confirmed} {witnessed} {persisted}"
+        );
         moved.insert(u64::from(witnessed));
         (moved.len() > 10).then_some(())
     });
@@ -380,10 +461,23 @@ fn the_worker_waits_for_a_missing_witness_topic_and_init_creates_it() {
     env.settings.witness = format!("topic = '{}.late'", env.database);
     env.write_config();
     let mut worker = env.start();
-    let message = worker.wait_for_log(&format!("witness topic {}.late does not exist", env.database));
-    assert!(message["message"].as_str().unwrap().contains("run `outbox-tailer init`"), "{message}");
+    let message = worker.wait_for_log(&format!(
+        "witness topic {}.late does not exist",
+        env.database
+    ));
+    assert!(
+        message["message"]
+            .as_str()
+            .unwrap()
+            .contains("run `outbox-tailer init`"),
+        "{message}"
+    );
     let output = env.run_ok(&["init"]);
-    assert!(output.stdout.contains("created witness topic"), "{}", output.stdout);
+    assert!(
+        output.stdout.contains("created witness topic"),
+        "{}",
+        output.stdout
+    );
     worker.wait_until_streaming();
     env.insert(1, 5);
     env.wait_delivered();

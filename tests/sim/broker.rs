@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use outbox_tailer::core::batches::{BatchLimits, Batches, Queued, is_acknowledgement};
-use outbox_tailer::core::session_state::{DeliveryError, Report};
 use outbox_tailer::core::progress::Seq;
+use outbox_tailer::core::session_state::{DeliveryError, Report};
 
 use crate::server::Event;
 use crate::transactions::{State as TransactionState, Transactions};
@@ -137,16 +137,31 @@ impl Broker {
     }
 
     /// Queues a record. Fails if the producer has failed or was purged.
-    pub fn send(&mut self, producer: usize, partition: usize, seq: Seq, event: Event) -> Result<(), ()> {
+    pub fn send(
+        &mut self,
+        producer: usize,
+        partition: usize,
+        seq: Seq,
+        event: Event,
+    ) -> Result<(), ()> {
         let producer = &mut self.producers[producer];
         if producer.fatal || producer.gone || producer.failed_locally {
             return Err(());
         }
         // A record that fills a batch is sent in a batch of its own.
         let fills = event.bytes > 0 && !self.mixes;
-        let record =
-            Queued { seq, bytes: if fills { BATCH_BYTES } else { 1 }, since: Duration::ZERO, record: event };
-        producer.batches.push("t", partition as i32, record, fills && !event.is_dead_letter());
+        let record = Queued {
+            seq,
+            bytes: if fills { BATCH_BYTES } else { 1 },
+            since: Duration::ZERO,
+            record: event,
+        };
+        producer.batches.push(
+            "t",
+            partition as i32,
+            record,
+            fills && !event.is_dead_letter(),
+        );
         producer.waiting += 1;
         producer.dispatch();
         Ok(())
@@ -177,7 +192,9 @@ impl Broker {
         producer.close();
         for partition_queue in &mut producer.queues {
             partition_queue.queue.clear();
-            partition_queue.batches.retain(|batch| batch.state == State::Sent);
+            partition_queue
+                .batches
+                .retain(|batch| batch.state == State::Sent);
         }
     }
 
@@ -199,7 +216,9 @@ impl Broker {
 
     /// Performs one randomly chosen action that is not a fault.
     pub fn step(&mut self, rng: &mut Rng, now: Duration) {
-        let Some((producer, partition)) = self.busy(rng) else { return };
+        let Some((producer, partition)) = self.busy(rng) else {
+            return;
+        };
         let first = rng.u8(..5);
         for what in first..first + 5 {
             let done = match what % 5 {
@@ -220,13 +239,20 @@ impl Broker {
     fn build_batch(&mut self, producer: usize, partition: usize) -> bool {
         let producer = &mut self.producers[producer];
         let partition_queue = &mut producer.queues[partition];
-        if producer.fatal || partition_queue.queue.is_empty() || partition_queue.batches.len() >= IN_FLIGHT {
+        if producer.fatal
+            || partition_queue.queue.is_empty()
+            || partition_queue.batches.len() >= IN_FLIGHT
+        {
             return false;
         }
         let records = partition_queue.queue.pop_front().expect("it is not empty");
         let base = partition_queue.next_base;
         partition_queue.next_base += records.len() as u32;
-        partition_queue.batches.push_back(Batch { base, records, state: State::Waiting });
+        partition_queue.batches.push_back(Batch {
+            base,
+            records,
+            state: State::Waiting,
+        });
         true
     }
 
@@ -235,9 +261,17 @@ impl Broker {
     fn transmit(&mut self, producer: usize, partition: usize) -> bool {
         let producer = &mut self.producers[producer];
         let batches = &mut producer.queues[partition].batches;
-        let Some(first) = batches.iter().position(|b| b.state == State::Waiting) else { return false };
-        let is_free = batches.iter().skip(first).all(|b| b.state == State::Waiting)
-            && batches.iter().take(first).all(|b| !matches!(b.state, State::Rejected(_)));
+        let Some(first) = batches.iter().position(|b| b.state == State::Waiting) else {
+            return false;
+        };
+        let is_free = batches
+            .iter()
+            .skip(first)
+            .all(|b| b.state == State::Waiting)
+            && batches
+                .iter()
+                .take(first)
+                .all(|b| !matches!(b.state, State::Rejected(_)));
         if is_free && !producer.fatal {
             batches[first].state = State::Sent;
         }
@@ -245,14 +279,23 @@ impl Broker {
     }
 
     /// Lets the leader append or reject the oldest batch on the wire.
-    fn receive(&mut self, producer: usize, partition: usize, fault: Option<State>, now: Duration) -> bool {
+    fn receive(
+        &mut self,
+        producer: usize,
+        partition: usize,
+        fault: Option<State>,
+        now: Duration,
+    ) -> bool {
         let id = producer;
         let producer = &mut self.producers[producer];
         let batches = &mut producer.queues[partition].batches;
-        let Some(at) = batches.iter().position(|b| b.state == State::Sent) else { return false };
+        let Some(at) = batches.iter().position(|b| b.state == State::Sent) else {
+            return false;
+        };
         let batch = &mut batches[at];
         let transaction = producer.transaction;
-        let is_fenced = transaction.is_some() && self.transactions.state(transaction) != TransactionState::Open;
+        let is_fenced =
+            transaction.is_some() && self.transactions.state(transaction) != TransactionState::Open;
         let is_large = |(_, event): &(Seq, Event)| event.bytes > 0 && !event.is_dead_letter();
         batch.state = match fault {
             Some(fault) => fault,
@@ -273,9 +316,16 @@ impl Broker {
         let before = partition.high;
         // Followers copy whole batches. Without transactions the model also allows a partial batch,
         // which causes more duplicates.
-        let wanted = partition.high.saturating_add(records).min(partition.log.len());
+        let wanted = partition
+            .high
+            .saturating_add(records)
+            .min(partition.log.len());
         let is_whole = partition.written_in.last().copied().flatten().is_some();
-        let end = partition.ends.iter().copied().find(|end| is_whole && *end >= wanted);
+        let end = partition
+            .ends
+            .iter()
+            .copied()
+            .find(|end| is_whole && *end >= wanted);
         partition.high = end.unwrap_or(wanted);
         partition.high > before
     }
@@ -287,12 +337,16 @@ impl Broker {
         let batches = &mut producer.queues[partition].batches;
         // Responses arrive in request order. Any earlier batches have already been answered with an
         // error.
-        let Some(at) = batches.iter().position(|b| b.state != State::Waiting) else { return false };
+        let Some(at) = batches.iter().position(|b| b.state != State::Waiting) else {
+            return false;
+        };
         match batches[at].state {
             State::Appended(end) if end <= high => {
                 let batch = batches.remove(at).expect("it is there");
                 let overtaken = batches.drain(..at).flat_map(|batch| batch.records);
-                producer.reports.extend(overtaken.map(|(seq, _)| delivered(seq, NO_OFFSET)));
+                producer
+                    .reports
+                    .extend(overtaken.map(|(seq, _)| delivered(seq, NO_OFFSET)));
                 for (offset, (seq, event)) in (end - batch.records.len()..).zip(batch.records) {
                     match producer.transaction {
                         Some(transaction) => self.transactions.stored(transaction, event.id),
@@ -303,14 +357,27 @@ impl Broker {
             }
             State::Duplicate => {
                 let batch = batches.remove(at).expect("it is there");
-                producer.reports.extend(batch.records.iter().map(|(seq, _)| delivered(*seq, NO_OFFSET)));
+                producer.reports.extend(
+                    batch
+                        .records
+                        .iter()
+                        .map(|(seq, _)| delivered(*seq, NO_OFFSET)),
+                );
             }
             State::Rejected(Rejected::Retriable) => batches[at].state = State::Waiting,
             State::Rejected(Rejected::OutOfOrder) if at > 0 => batches[at].state = State::Waiting,
             State::Rejected(Rejected::TooLarge) => {
                 let batch = batches.remove(at).expect("it is there");
-                assert!(batch.records.len() == 1 || self.mixes, "a large event is alone");
-                producer.reports.extend(batch.records.iter().map(|(seq, event)| too_large(*seq, event)));
+                assert!(
+                    batch.records.len() == 1 || self.mixes,
+                    "a large event is alone"
+                );
+                producer.reports.extend(
+                    batch
+                        .records
+                        .iter()
+                        .map(|(seq, event)| too_large(*seq, event)),
+                );
                 producer.give_up(partition);
             }
             State::Rejected(_) => producer.give_up(partition),
@@ -321,24 +388,46 @@ impl Broker {
 
     /// Picks a random producer and partition that have work to do.
     fn busy(&self, rng: &mut Rng) -> Option<(usize, usize)> {
-        let queues = self.producers.iter().enumerate().flat_map(|(producer, of)| {
-            of.queues.iter().enumerate().map(move |(partition, partition_queue)| (producer, partition, partition_queue))
-        });
-        let busy: Vec<_> = queues.filter(|(_, _, partition_queue)| !partition_queue.is_idle()).map(|(p, n, _)| (p, n)).collect();
+        let queues = self
+            .producers
+            .iter()
+            .enumerate()
+            .flat_map(|(producer, of)| {
+                of.queues
+                    .iter()
+                    .enumerate()
+                    .map(move |(partition, partition_queue)| (producer, partition, partition_queue))
+            });
+        let busy: Vec<_> = queues
+            .filter(|(_, _, partition_queue)| !partition_queue.is_idle())
+            .map(|(p, n, _)| (p, n))
+            .collect();
         rng.choice(busy)
     }
 
     /// Injects a random fault at a random producer or partition.
     pub fn fault(&mut self, rng: &mut Rng, now: Duration) {
-        let Some((producer, partition)) = self.busy(rng) else { return };
+        let Some((producer, partition)) = self.busy(rng) else {
+            return;
+        };
         match rng.u8(..16) {
             0..5 => {
-                let _ = self.receive(producer, partition, Some(State::Rejected(Rejected::Retriable)), now);
+                let _ = self.receive(
+                    producer,
+                    partition,
+                    Some(State::Rejected(Rejected::Retriable)),
+                    now,
+                );
             }
             5..8 => self.lose_connections(Some(producer), partition, rng, now),
             8 | 9 => self.lose_leader(partition, rng, now),
             10 if rng.u8(..) < 100 => {
-                let _ = self.receive(producer, partition, Some(State::Rejected(Rejected::Fatal)), now);
+                let _ = self.receive(
+                    producer,
+                    partition,
+                    Some(State::Rejected(Rejected::Fatal)),
+                    now,
+                );
             }
             10 => self.time_out(producer, partition),
             11 => self.fail_locally(producer, partition),
@@ -358,15 +447,25 @@ impl Broker {
     /// Expires the partition's producer state. `producer.id.expiration.ms` can have any value, but
     /// it spares producers with an open transaction (`ProducerStateManager.isProducerExpired`).
     fn forget_producers(&mut self, partition: usize) {
-        let Partition { known, written_in, .. } = &mut self.partitions[partition];
-        let is_open = |transaction: &Option<usize>| self.transactions.state(*transaction) == TransactionState::Open;
+        let Partition {
+            known, written_in, ..
+        } = &mut self.partitions[partition];
+        let is_open = |transaction: &Option<usize>| {
+            self.transactions.state(*transaction) == TransactionState::Open
+        };
         if !written_in.iter().rev().any(is_open) {
             known.clear();
         }
     }
 
     /// Drops connections: requests on the wire may or may not arrive, and all responses are lost.
-    fn lose_connections(&mut self, only: Option<usize>, partition: usize, rng: &mut Rng, now: Duration) {
+    fn lose_connections(
+        &mut self,
+        only: Option<usize>,
+        partition: usize,
+        rng: &mut Rng,
+        now: Duration,
+    ) {
         for producer in 0..self.producers.len() {
             if only.is_some_and(|only| only != producer) {
                 continue;
@@ -379,7 +478,10 @@ impl Broker {
             if producer.gone {
                 partition_queue.batches.clear();
             }
-            partition_queue.batches.iter_mut().for_each(|batch| batch.state = State::Waiting);
+            partition_queue
+                .batches
+                .iter_mut()
+                .for_each(|batch| batch.state = State::Waiting);
         }
     }
 
@@ -411,34 +513,61 @@ impl Broker {
         let partition_queue = &mut producer.queues[partition];
         if partition_queue.batches.is_empty() && !partition_queue.queue.is_empty() {
             producer.failed_locally = true;
-            producer.reports.extend(partition_queue.queue.drain(..).flatten().map(|(seq, _)| failed(seq)));
+            producer.reports.extend(
+                partition_queue
+                    .queue
+                    .drain(..)
+                    .flatten()
+                    .map(|(seq, _)| failed(seq)),
+            );
         }
     }
 
     /// Expires producers that were idle for a day. No request stays on the wire for that long.
     pub fn forget(&mut self, now: Duration) {
         for producer in self.producers.iter_mut().filter(|producer| producer.gone) {
-            producer.queues.iter_mut().for_each(|partition_queue| partition_queue.batches.clear());
+            producer
+                .queues
+                .iter_mut()
+                .for_each(|partition_queue| partition_queue.batches.clear());
         }
         for partition in &mut self.partitions {
-            partition.known.retain(|_, known| now < known.last + PRODUCER_EXPIRATION);
+            partition
+                .known
+                .retain(|_, known| now < known.last + PRODUCER_EXPIRATION);
         }
     }
 }
 
 impl Partition {
-    fn append(&mut self, producer: usize, transaction: Option<usize>, batch: &Batch, now: Duration) -> State {
+    fn append(
+        &mut self,
+        producer: usize,
+        transaction: Option<usize>,
+        batch: &Batch,
+        now: Duration,
+    ) -> State {
         let count = batch.records.len() as u32;
         if let Some(known) = self.known.get(&producer) {
-            let same = known.batches.iter().rev().take(IN_FLIGHT).find(|b| (b.0, b.1) == (batch.base, count));
+            let same = known
+                .batches
+                .iter()
+                .rev()
+                .take(IN_FLIGHT)
+                .find(|b| (b.0, b.1) == (batch.base, count));
             if let Some((_, _, end)) = same {
                 return State::Appended(*end);
             }
-            if known.batches.back().is_some_and(|(base, count, _)| base + count != batch.base) {
+            if known
+                .batches
+                .back()
+                .is_some_and(|(base, count, _)| base + count != batch.base)
+            {
                 return State::Rejected(Rejected::OutOfOrder);
             }
         }
-        self.log.extend(batch.records.iter().map(|(_, event)| *event));
+        self.log
+            .extend(batch.records.iter().map(|(_, event)| *event));
         self.written_in.resize(self.log.len(), transaction);
         self.ends.push(self.log.len());
         let known = self.known.entry(producer).or_default();
@@ -456,8 +585,13 @@ impl Producer {
     fn dispatch(&mut self) {
         while let Some(batch) = self.batches.next_batch(Duration::ZERO) {
             self.waiting -= batch.records.len();
-            let records = batch.records.into_iter().map(|queued| (queued.seq, queued.record));
-            self.queues[batch.partition as usize].queue.push_back(records.collect());
+            let records = batch
+                .records
+                .into_iter()
+                .map(|queued| (queued.seq, queued.record));
+            self.queues[batch.partition as usize]
+                .queue
+                .push_back(records.collect());
         }
     }
 
@@ -476,11 +610,20 @@ impl Producer {
         for at in 0..PARTITIONS {
             let partition_queue = &mut self.queues[(partition + at) % PARTITIONS];
             for batch in &mut partition_queue.batches {
-                self.reports.extend(batch.records.iter().map(|(seq, _)| failed(*seq)));
+                self.reports
+                    .extend(batch.records.iter().map(|(seq, _)| failed(*seq)));
             }
-            self.reports.extend(partition_queue.queue.drain(..).flatten().map(|(seq, _)| failed(seq)));
+            self.reports.extend(
+                partition_queue
+                    .queue
+                    .drain(..)
+                    .flatten()
+                    .map(|(seq, _)| failed(seq)),
+            );
             // A batch on the wire may still arrive, but produces no second report.
-            partition_queue.batches.retain(|batch| batch.state == State::Sent);
+            partition_queue
+                .batches
+                .retain(|batch| batch.state == State::Sent);
         }
         self.gone = true;
     }
@@ -493,11 +636,18 @@ impl PartitionQueue {
 }
 
 fn delivered(seq: Seq, offset: i64) -> Report {
-    if is_acknowledgement(offset) { Report::Acked(seq) } else { failed(seq) }
+    if is_acknowledgement(offset) {
+        Report::Acked(seq)
+    } else {
+        failed(seq)
+    }
 }
 
 fn failed(seq: Seq) -> Report {
-    Report::Failed { seq, why: Box::new(DeliveryError::Other("delivery failed".to_owned())) }
+    Report::Failed {
+        seq,
+        why: Box::new(DeliveryError::Other("delivery failed".to_owned())),
+    }
 }
 
 fn too_large(seq: Seq, event: &Event) -> Report {
@@ -508,5 +658,8 @@ fn too_large(seq: Seq, event: &Event) -> Report {
         bytes: event.bytes.into(),
         reason: "too large".to_owned(),
     };
-    Report::Failed { seq, why: Box::new(why) }
+    Report::Failed {
+        seq,
+        why: Box::new(why),
+    }
 }

@@ -14,8 +14,8 @@
 //! make sim SEEDS=1 SEED=4711 TRACE=1 trace one history step by step
 //! ```
 
-mod quarantine;
 mod broker;
+mod quarantine;
 mod recovery;
 mod server;
 mod transactions;
@@ -31,7 +31,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use world::{HistoryStats, ExternalChange, World};
+use world::{ExternalChange, HistoryStats, World};
 
 thread_local! {
     static LAST_PANIC: RefCell<String> = const { RefCell::new(String::new()) };
@@ -49,12 +49,16 @@ struct Totals {
 }
 
 fn variable(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(default)
+    std::env::var(name)
+        .ok()
+        .and_then(|value| value.parse().ok())
+        .unwrap_or(default)
 }
 
 fn history(seed: u64, exactly_once: bool, trace: bool) -> Result<HistoryStats, String> {
     let world = World::new(seed, exactly_once, trace);
-    catch_unwind(AssertUnwindSafe(|| world.run())).map_err(|_| LAST_PANIC.with_borrow(String::clone))
+    catch_unwind(AssertUnwindSafe(|| world.run()))
+        .map_err(|_| LAST_PANIC.with_borrow(String::clone))
 }
 
 /// The bugs that the simulator has found, each named by the mutant patch that reintroduces it. A
@@ -89,9 +93,15 @@ const FIXED_BUGS: [&str; 9] = [
 #[test]
 fn the_seeds_of_fixed_bugs_pass() {
     for mutant in FIXED_BUGS {
-        let patch = format!("{}/tests/sim/mutants/{mutant}.patch", env!("CARGO_MANIFEST_DIR"));
+        let patch = format!(
+            "{}/tests/sim/mutants/{mutant}.patch",
+            env!("CARGO_MANIFEST_DIR")
+        );
         let patch = std::fs::read_to_string(patch).unwrap();
-        let seed = patch.lines().find_map(|line| line.strip_prefix("SEED=")).expect("a seed in the patch");
+        let seed = patch
+            .lines()
+            .find_map(|line| line.strip_prefix("SEED="))
+            .expect("a seed in the patch");
         World::new(seed.parse().unwrap(), false, false).run();
     }
 }
@@ -119,7 +129,11 @@ fn run_histories(seeds: u64, exactly_once: bool) {
     let next = AtomicU64::new(first);
     let totals = Mutex::new(Totals::default());
     let began = Instant::now();
-    let threads = if trace { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) };
+    let threads = if trace {
+        1
+    } else {
+        std::thread::available_parallelism().map_or(1, usize::from)
+    };
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -173,5 +187,9 @@ fn run_histories(seeds: u64, exactly_once: bool) {
         println!("sim: seed {seed}: {}", why.replace('\n', " "));
         println!("sim:   again: make sim SEEDS=1 SEED={seed} TRACE=1");
     }
-    assert!(totals.violations.is_empty(), "{} histories violate an invariant", totals.violations.len());
+    assert!(
+        totals.violations.is_empty(),
+        "{} histories violate an invariant",
+        totals.violations.len()
+    );
 }

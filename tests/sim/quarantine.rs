@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use outbox_tailer::core::quarantine::{QuarantinedEvent, Quarantine, Limit, Disposition};
 use outbox_tailer::core::driver::{Driver, Goal, NextStep, Outcome};
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::pgoutput::{self, Message};
-use outbox_tailer::core::routing::{RouterOptions, Router};
+use outbox_tailer::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
+use outbox_tailer::core::routing::{Router, RouterOptions};
 use outbox_tailer::core::row::{self, EventOrigin, RawRow};
 use outbox_tailer::core::window::WindowLimits;
-use outbox_tailer::core::{Lsn, EventPosition, UnpublishableEvent, Sources};
+use outbox_tailer::core::{EventPosition, Lsn, Sources, UnpublishableEvent};
 
 use crate::broker::Broker;
 use crate::server::{Event, Server};
@@ -36,7 +36,10 @@ impl Event {
 
     /// Returns this event as it appears in the dead-letter topic.
     pub fn dead_letter(self) -> Self {
-        Event { key: DEAD_LETTER_KEY, ..self }
+        Event {
+            key: DEAD_LETTER_KEY,
+            ..self
+        }
     }
 }
 
@@ -61,7 +64,11 @@ impl UnpublishableEvents {
             _ => return None,
         };
         let limit_unknown = Rng::with_seed(seed.rotate_left(31) ^ 0xba7c).u8(..3) == 0;
-        Some(UnpublishableEvents { on_poison, limit_unknown, rng })
+        Some(UnpublishableEvents {
+            on_poison,
+            limit_unknown,
+            rng,
+        })
     }
 
     /// Returns the payload size of the next event.
@@ -78,7 +85,11 @@ impl UnpublishableEvents {
         match self.rng.u16(..1000) {
             0 => *is_mended = true,
             1..12 => {
-                if let Some(key) = self.rng.choice(&server.parked).map(|parked| parked.event.key) {
+                if let Some(key) = self
+                    .rng
+                    .choice(&server.parked)
+                    .map(|parked| parked.event.key)
+                {
                     server.request_retry(key);
                 }
             }
@@ -105,7 +116,11 @@ pub struct RejectedEvent {
 
 impl From<UnpublishableEvent> for RejectedEvent {
     fn from(poison: UnpublishableEvent) -> Self {
-        RejectedEvent { place: poison.place, event_id: poison.event_id, why: poison.why.to_string() }
+        RejectedEvent {
+            place: poison.place,
+            event_id: poison.event_id,
+            why: poison.why.to_string(),
+        }
     }
 }
 
@@ -118,7 +133,9 @@ impl Server {
     }
 
     pub fn request_retry_of_all(&mut self) {
-        self.parked.iter_mut().for_each(|parked| parked.is_retry_requested = true);
+        self.parked
+            .iter_mut()
+            .for_each(|parked| parked.is_retry_requested = true);
     }
 
     pub fn has_retry_request(&self) -> bool {
@@ -131,29 +148,53 @@ impl Server {
     /// # Panics
     /// Panics if a publishable event is parked although no earlier event of its key is.
     pub fn store_parked(&mut self, asides: &[Arc<QuarantinedEvent>], to: u64) {
-        self.refused.retain(|refused| u64::from(refused.place.commit_lsn) >= to);
-        for aside in asides.iter().filter(|aside| aside.way == Disposition::Parked) {
+        self.refused
+            .retain(|refused| u64::from(refused.place.commit_lsn) >= to);
+        for aside in asides
+            .iter()
+            .filter(|aside| aside.way == Disposition::Parked)
+        {
             let number = |text: &[u8]| std::str::from_utf8(text).unwrap().parse::<u32>().unwrap();
             let id = number(aside.event_id.as_bytes());
             let key = number(aside.key.as_ref().unwrap()) as u8;
             let waits = self.parked.iter().any(|parked| parked.event.key == key);
-            assert!(aside.why.is_some() || waits, "event {id} is parked, but no earlier event of key {key} is");
+            assert!(
+                aside.why.is_some() || waits,
+                "event {id} is parked, but no earlier event of key {key} is"
+            );
             let event = Event { id, key, bytes: 0 };
-            self.parked.push(Parked { event, copy: Arc::clone(aside), is_retry_requested: false });
+            self.parked.push(Parked {
+                event,
+                copy: Arc::clone(aside),
+                is_retry_requested: false,
+            });
         }
     }
 
     pub fn last_parked_lsn(&self, position: Lsn) -> Option<Lsn> {
-        self.parked.iter().map(|parked| parked.copy.place.commit_lsn).filter(|lsn| *lsn < position).max()
+        self.parked
+            .iter()
+            .map(|parked| parked.copy.place.commit_lsn)
+            .filter(|lsn| *lsn < position)
+            .max()
     }
 
     /// Returns the quarantine that a session loads before its first event.
     pub fn load_quarantine(&self) -> Quarantine {
         let mut asides = Quarantine::new(Limit::new(1_000_000, u64::MAX));
         for parked in &self.parked {
-            asides.record_parked(OUTBOX_OID, Some(parked.event.key.to_string().into_bytes()), 1);
+            asides.record_parked(
+                OUTBOX_OID,
+                Some(parked.event.key.to_string().into_bytes()),
+                1,
+            );
         }
-        for RejectedEvent { place, event_id, why } in &self.refused {
+        for RejectedEvent {
+            place,
+            event_id,
+            why,
+        } in &self.refused
+        {
             asides.record_rejection(*place, event_id.clone(), why.clone());
         }
         asides
@@ -196,17 +237,41 @@ impl ParkedRetry {
         for report in broker.take_reports(self.producer) {
             let _ = self.driver.report(report); // `next_step` reports the failure
         }
-        let oldest = self.driver.progress().front().map_or(u64::MAX, |event| event.place.commit_lsn.into());
-        while let Some((_, id)) = self.sent.front().copied().filter(|(number, _)| *number < oldest) {
+        let oldest = self
+            .driver
+            .progress()
+            .front()
+            .map_or(u64::MAX, |event| event.place.commit_lsn.into());
+        while let Some((_, id)) = self
+            .sent
+            .front()
+            .copied()
+            .filter(|(number, _)| *number < oldest)
+        {
             server.parked.retain(|parked| parked.event.id != id);
             self.sent.pop_front();
         }
         let is_unsent = |parked: &&Parked| self.sent.iter().all(|(_, id)| *id != parked.event.id);
-        let wanted = server.parked.iter().filter(is_unsent).find(|parked| parked.is_retry_requested);
+        let wanted = server
+            .parked
+            .iter()
+            .filter(is_unsent)
+            .find(|parked| parked.is_retry_requested);
         let key = wanted.map(|parked| parked.event.key);
-        let next =
-            server.parked.iter().filter(is_unsent).find(|parked| Some(parked.event.key) == key).cloned();
-        match self.driver.next_step(if next.is_some() { Goal::Room } else { Goal::Drained }, Duration::ZERO) {
+        let next = server
+            .parked
+            .iter()
+            .filter(is_unsent)
+            .find(|parked| Some(parked.event.key) == key)
+            .cloned();
+        match self.driver.next_step(
+            if next.is_some() {
+                Goal::Room
+            } else {
+                Goal::Drained
+            },
+            Duration::ZERO,
+        ) {
             NextStep::Done => {}
             NextStep::AwaitReport => return Ok(false),
             NextStep::Failed => return Err("Kafka did not accept a parked event"),
@@ -217,23 +282,40 @@ impl ParkedRetry {
             return Err("the limits were raised meanwhile");
         }
         if !self.has_raised_limits {
-            let of_key = server.parked.iter_mut().filter(|parked| parked.event.key == next.event.key);
+            let of_key = server
+                .parked
+                .iter_mut()
+                .filter(|parked| parked.event.key == next.event.key);
             of_key.for_each(|parked| parked.is_retry_requested = false); // the key stays parked
             return Ok(false);
         }
-        let (relation, insert) = next.copy.messages.as_ref().expect("a parked event has a copy");
+        let (relation, insert) = next
+            .copy
+            .messages
+            .as_ref()
+            .expect("a parked event has a copy");
         let (Ok(Message::Relation(relation)), Ok(Message::Insert { new, .. })) =
             (pgoutput::decode(relation), pgoutput::decode(insert))
         else {
             panic!("the copy of event {} is damaged", next.event.id);
         };
         let format = self.driver.router.bind(relation).unwrap().unwrap();
-        let event = row::Event::new(&format, RawRow::Tuple(new), EventOrigin::stored(self.rows + 1, 0)).unwrap();
+        let event = row::Event::new(
+            &format,
+            RawRow::Tuple(new),
+            EventOrigin::stored(self.rows + 1, 0),
+        )
+        .unwrap();
         match self.driver.submit(&event, Duration::ZERO) {
             Outcome::Publish { seq, record } => {
                 self.rows += 1;
                 self.sent.push_back((self.rows, next.event.id));
-                let sent = broker.send(self.producer, record.partition as usize, seq, worker::event(&record));
+                let sent = broker.send(
+                    self.producer,
+                    record.partition as usize,
+                    seq,
+                    worker::event(&record),
+                );
                 sent.map_err(|()| "the producer has failed")?;
             }
             Outcome::Blocked { .. } => {}

@@ -6,7 +6,9 @@
 
 use std::collections::{HashMap, HashSet};
 
-use outbox_tailer::core::fork::{LossEvidence, Fork, HistoryLoss, PositionUpdate, RecordOrigin, RowOrigin, proves};
+use outbox_tailer::core::fork::{
+    Fork, HistoryLoss, LossEvidence, PositionUpdate, RecordOrigin, RowOrigin, proves,
+};
 use outbox_tailer::core::start_check;
 
 use crate::server::{Event, Server};
@@ -38,10 +40,19 @@ impl Server {
 /// Derives the forks as `state::forks` does, with a watermark just before each promotion that a worker has followed.
 fn forks(env: &Env, is_torn: bool) -> Vec<Fork> {
     let server = &env.servers[0];
-    let unbounded = Fork { settled_ms: i64::MAX, ..Fork::default() };
-    let followed = server.history.iter().filter(|(left, _)| *left < server.row.timeline);
+    let unbounded = Fork {
+        settled_ms: i64::MAX,
+        ..Fork::default()
+    };
+    let followed = server
+        .history
+        .iter()
+        .filter(|(left, _)| *left < server.row.timeline);
     let mut forks: Vec<Fork> = followed
-        .map(|(_, switch)| Fork { shared_below_xid: u64::from(*switch).cast_signed(), ..unbounded.clone() })
+        .map(|(_, switch)| Fork {
+            shared_below_xid: u64::from(*switch).cast_signed(),
+            ..unbounded.clone()
+        })
         .collect();
     let (xid, incarnation) = server.counters.position_update;
     let evidence = LossEvidence {
@@ -53,15 +64,24 @@ fn forks(env: &Env, is_torn: bool) -> Vec<Fork> {
         is_logical_copy: false,
     };
     let held: Vec<_> = env.witness.iter().cloned().collect();
-    let judged = evidence.server.check_start("slot", None, evidence.row, &held);
+    let judged = evidence
+        .server
+        .check_start("slot", None, evidence.row, &held);
     let loss = if matches!(judged, Err(start_check::StartError::Identity(_))) {
         HistoryLoss::Certain
     } else {
         evidence.loss()
     };
     if loss != HistoryLoss::RuledOut {
-        let last_update = Some(PositionUpdate { xid: xid.cast_signed(), at_ms: 0 });
-        forks.push(Fork { is_certain: loss == HistoryLoss::Certain, last_update, ..unbounded });
+        let last_update = Some(PositionUpdate {
+            xid: xid.cast_signed(),
+            at_ms: 0,
+        });
+        forks.push(Fork {
+            is_certain: loss == HistoryLoss::Certain,
+            last_update,
+            ..unbounded
+        });
     }
     forks
 }
@@ -75,17 +95,30 @@ fn unproven(env: &Env, forks: &[Fork], topic: &[Event]) -> Vec<Event> {
     }
     let mut missing = Vec::new();
     for transaction in &env.servers[0].committed {
-        let Some((first_lsn, _)) = transaction.rows.first() else { continue };
-        let row = RowOrigin { xid: first_lsn.cast_signed(), has_random_id: false };
+        let Some((first_lsn, _)) = transaction.rows.first() else {
+            continue;
+        };
+        let row = RowOrigin {
+            xid: first_lsn.cast_signed(),
+            has_random_id: false,
+        };
         let is_proof = |offset: &i64| {
             proves(
                 forks,
                 row,
-                RecordOrigin { topic: TOPIC, partition: 0, offset: *offset, timestamp_ms: None },
+                RecordOrigin {
+                    topic: TOPIC,
+                    partition: 0,
+                    offset: *offset,
+                    timestamp_ms: None,
+                },
             )
         };
-        let is_proven =
-            |event: &Event| offsets.get(&label(event)).is_some_and(|found| found.iter().any(is_proof));
+        let is_proven = |event: &Event| {
+            offsets
+                .get(&label(event))
+                .is_some_and(|found| found.iter().any(is_proof))
+        };
         missing.extend(transaction.events().filter(|event| !is_proven(event)));
     }
     missing
@@ -102,19 +135,36 @@ fn unproven(env: &Env, forks: &[Fork], topic: &[Event]) -> Vec<Event> {
 pub fn recover(env: &Env, is_torn: bool) {
     let mut topic: Vec<Event> = Vec::new();
     for partition in &env.broker.partitions {
-        let is_committed =
-            |at: &usize| matches!(env.broker.transactions.state(partition.written_in[*at]), State::Committed);
-        topic.extend((0..partition.high).filter(is_committed).map(|at| partition.log[at]));
+        let is_committed = |at: &usize| {
+            matches!(
+                env.broker.transactions.state(partition.written_in[*at]),
+                State::Committed
+            )
+        };
+        topic.extend(
+            (0..partition.high)
+                .filter(is_committed)
+                .map(|at| partition.log[at]),
+        );
     }
     let before: HashSet<u32> = topic.iter().map(|event| event.id).collect();
     let mut forks = forks(env, is_torn);
     for fork in &mut forks {
-        fork.end_offsets.insert(TOPIC.to_owned(), vec![topic.len().try_into().unwrap()]);
+        fork.end_offsets
+            .insert(TOPIC.to_owned(), vec![topic.len().try_into().unwrap()]);
     }
     let published = unproven(env, &forks, &topic);
-    note!(env, "recover publishes {} events, with {forks:?}", published.len());
+    note!(
+        env,
+        "recover publishes {} events, with {forks:?}",
+        published.len()
+    );
     let after: HashSet<u32> = published.iter().map(|event| event.id).collect();
-    for Event { id, .. } in env.servers[0].committed.iter().flat_map(|transaction| transaction.events()) {
+    for Event { id, .. } in env.servers[0]
+        .committed
+        .iter()
+        .flat_map(|transaction| transaction.events())
+    {
         let was_published = before.contains(&id);
         let is_published = after.contains(&id);
         assert!(
@@ -122,8 +172,15 @@ pub fn recover(env: &Env, is_torn: bool) {
             "recover skips event {id}: a lost event had its id, {}",
             env.issued[&id].1
         );
-        assert!(!(was_published && is_published && forks.is_empty()), "recover duplicates event {id}");
+        assert!(
+            !(was_published && is_published && forks.is_empty()),
+            "recover duplicates event {id}"
+        );
     }
     topic.extend(published);
-    assert_eq!(unproven(env, &forks, &topic), [], "a second recover publishes events again");
+    assert_eq!(
+        unproven(env, &forks, &topic),
+        [],
+        "a second recover publishes events again"
+    );
 }

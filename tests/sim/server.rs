@@ -99,8 +99,19 @@ impl Server {
             open: vec![],
             committed: vec![],
             awaited: start,
-            slot: Some(Slot { confirmed: start, saved: start, active: None, consistent_point: None }),
-            row: Row { timeline: 1, position: start, epoch: 0, instance: String::new(), sealed: false },
+            slot: Some(Slot {
+                confirmed: start,
+                saved: start,
+                active: None,
+                consistent_point: None,
+            }),
+            row: Row {
+                timeline: 1,
+                position: start,
+                epoch: 0,
+                instance: String::new(),
+                sealed: false,
+            },
             parked: vec![],
             refused: vec![],
             incarnation: 0,
@@ -124,7 +135,11 @@ impl Server {
     fn commit_rows(&mut self, rows: Vec<(u64, Option<Event>)>) {
         let commit_lsn = self.end;
         self.end += COMMIT_BYTES;
-        self.committed.push(Rc::new(Transaction { commit_lsn, end_lsn: self.end, rows }));
+        self.committed.push(Rc::new(Transaction {
+            commit_lsn,
+            end_lsn: self.end,
+            rows,
+        }));
     }
 
     /// Advances the position with a compare-and-swap on the epoch and the old LSN, and returns
@@ -163,9 +178,15 @@ impl Server {
         if let Some(slot) = self.slot.as_mut().filter(|_| self.copies_slots) {
             // The consistent point can be any record between two commits, from shortly before the
             // confirmed LSN to the end of the WAL.
-            let ends = self.committed.iter().map(|t| t.end_lsn).chain([slot.confirmed, self.end]);
+            let ends = self
+                .committed
+                .iter()
+                .map(|t| t.end_lsn)
+                .chain([slot.confirmed, self.end]);
             let candidates: Vec<u64> = ends.filter(|lsn| lsn + 500 >= slot.confirmed).collect();
-            slot.consistent_point = slot.consistent_point.max(Rng::with_seed(self.end).choice(candidates));
+            slot.consistent_point = slot
+                .consistent_point
+                .max(Rng::with_seed(self.end).choice(candidates));
         }
     }
 
@@ -181,17 +202,40 @@ impl Server {
         let slot = self.slot.as_ref().expect("a walsender has a slot");
         let confirmed = Lsn::from(slot.confirmed);
         let Some(point) = slot.consistent_point else {
-            return vec![Signal::ReadUpTo(confirmed), Signal::Restored { at: confirmed, restart: confirmed }];
+            return vec![
+                Signal::ReadUpTo(confirmed),
+                Signal::Restored {
+                    at: confirmed,
+                    restart: confirmed,
+                },
+            ];
         };
         let mut rng = Rng::with_seed(self.end);
-        let mut steps: Vec<u64> = (0..rng.usize(..4)).map(|_| point - rng.u64(1..500)).collect();
+        let mut steps: Vec<u64> = (0..rng.usize(..4))
+            .map(|_| point - rng.u64(1..500))
+            .collect();
         steps.sort_unstable();
-        let step = |lsn| if rng.bool() { Signal::Searching(lsn) } else { Signal::ReadUpTo(lsn) };
-        steps.into_iter().map(Lsn::from).map(step).chain([Signal::Built(Lsn::from(point))]).collect()
+        let step = |lsn| {
+            if rng.bool() {
+                Signal::Searching(lsn)
+            } else {
+                Signal::ReadUpTo(lsn)
+            }
+        };
+        steps
+            .into_iter()
+            .map(Lsn::from)
+            .map(step)
+            .chain([Signal::Built(Lsn::from(point))])
+            .collect()
     }
 
     pub fn system(&self) -> System {
-        System { identifier: "7".to_owned(), timeline: self.timeline, wal_end: Lsn::from(self.end) }
+        System {
+            identifier: "7".to_owned(),
+            timeline: self.timeline,
+            wal_end: Lsn::from(self.end),
+        }
     }
 
     pub fn slot_facts(&self) -> Option<start_check::Slot> {
@@ -212,7 +256,11 @@ impl Server {
 
     /// Returns the end LSN of the last transaction with an outbox row.
     pub fn last_event_end(&self) -> u64 {
-        let with_event = self.committed.iter().rev().find(|t| t.events().next().is_some());
+        let with_event = self
+            .committed
+            .iter()
+            .rev()
+            .find(|t| t.events().next().is_some());
         with_event.map_or(0, |t| t.end_lsn)
     }
 }
@@ -272,10 +320,11 @@ impl Connection {
     /// Runs `START_REPLICATION` from the requested LSN, the confirmed LSN or the consistent point,
     /// whichever is greatest.
     pub fn start(server: &Server, index: usize, requested: u64) -> Self {
-        let start = server
-            .slot
-            .as_ref()
-            .map_or(requested, |slot| slot.confirmed.max(requested).max(slot.consistent_point.unwrap_or(0)));
+        let start = server.slot.as_ref().map_or(requested, |slot| {
+            slot.confirmed
+                .max(requested)
+                .max(slot.consistent_point.unwrap_or(0))
+        });
         Connection {
             server: index,
             socket: VecDeque::new(),
@@ -304,7 +353,10 @@ impl Connection {
             // The protocol only defines its LSN as the current end of WAL on the server.
             if rng.u8(..) < 25 {
                 let wal_end = rng.u64(self.sent..=server.end);
-                self.socket.push_back(Message::Keepalive { wal_end, reply_requested });
+                self.socket.push_back(Message::Keepalive {
+                    wal_end,
+                    reply_requested,
+                });
             }
             self.socket.extend(self.rest.pop_front());
             return;
@@ -325,7 +377,10 @@ impl Connection {
                 self.sent = read_to;
             }
             self.confirmable.insert(self.sent);
-            self.socket.push_back(Message::Keepalive { wal_end: self.sent, reply_requested });
+            self.socket.push_back(Message::Keepalive {
+                wal_end: self.sent,
+                reply_requested,
+            });
         } else if let Some(transaction) = transaction {
             self.rest = messages(transaction, !self.described);
             self.described = true;
@@ -356,7 +411,10 @@ fn messages(transaction: &Transaction, describe: bool) -> VecDeque<Message> {
     let commit_lsn = transaction.commit_lsn;
     let end_lsn = transaction.end_lsn;
     let first = transaction.rows.first().map_or(commit_lsn, |(lsn, _)| *lsn);
-    let mut messages = VecDeque::from([Message::Wal { lsn: first, bytes: wire::begin(commit_lsn) }]);
+    let mut messages = VecDeque::from([Message::Wal {
+        lsn: first,
+        bytes: wire::begin(commit_lsn),
+    }]);
     if describe {
         let outbox = wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]);
         let other = wire::relation(OTHER_OID, "other", &["id", "key"]);
@@ -366,12 +424,22 @@ fn messages(transaction: &Transaction, describe: bool) -> VecDeque<Message> {
         let bytes = match event {
             Some(Event { id, key, bytes }) => {
                 let payload = (*bytes > 0).then(|| "x".repeat((*bytes).into()));
-                wire::insert(OUTBOX_OID, &[Some(&id.to_string()), Some(&key.to_string()), payload.as_deref()])
+                wire::insert(
+                    OUTBOX_OID,
+                    &[
+                        Some(&id.to_string()),
+                        Some(&key.to_string()),
+                        payload.as_deref(),
+                    ],
+                )
             }
             None => wire::insert(OTHER_OID, &[Some("x"), Some("y")]),
         };
         messages.push_back(Message::Wal { lsn: *lsn, bytes });
     }
-    messages.push_back(Message::Wal { lsn: end_lsn, bytes: wire::commit(commit_lsn, end_lsn) });
+    messages.push_back(Message::Wal {
+        lsn: end_lsn,
+        bytes: wire::commit(commit_lsn, end_lsn),
+    });
     messages
 }

@@ -41,7 +41,10 @@ impl Transactions {
     }
 
     fn begin(&mut self) -> usize {
-        self.all.push(Transaction { state: State::Open, stored: Vec::new() });
+        self.all.push(Transaction {
+            state: State::Open,
+            stored: Vec::new(),
+        });
         self.all.len() - 1
     }
 
@@ -97,7 +100,8 @@ impl Broker {
     fn mark_committed(&mut self, transaction: usize) -> bool {
         let is_committed = self.transactions.end(transaction, State::Committed);
         if is_committed {
-            self.acked.append(&mut self.transactions.all[transaction].stored);
+            self.acked
+                .append(&mut self.transactions.all[transaction].stored);
         }
         is_committed
     }
@@ -106,7 +110,10 @@ impl Broker {
     pub fn late_commit(&self, producer: usize, record: Checkpoint) -> Option<LateCommit> {
         let is_sent = self.producers[producer].is_idle() && !self.producers[producer].has_failed();
         let transaction = self.producers[producer].transaction.filter(|_| is_sent)?;
-        Some(LateCommit { transaction, record })
+        Some(LateCommit {
+            transaction,
+            record,
+        })
     }
 
     /// Notes that the commit that has just succeeded was a retry. The worker would now replace its producer; the model
@@ -119,7 +126,8 @@ impl Broker {
     /// transaction holds. Returns the producer if that happened.
     pub fn deliver_repeated_end_txn(&mut self) -> Option<usize> {
         let producer = self.transactions.repeated.take()?;
-        self.mark_committed(self.producers[producer].transaction?).then_some(producer)
+        self.mark_committed(self.producers[producer].transaction?)
+            .then_some(producer)
     }
 
     /// Delivers a late commit request, and returns whether its transaction was still open.

@@ -7,20 +7,23 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::driver;
-use outbox_tailer::core::session_state::{SessionAction, Advance, SessionLimits, DeliveryError, DeliveryFault, SessionState, Report, StatusUpdate};
-use outbox_tailer::core::startup::{Startup, Step, Claim};
 use outbox_tailer::core::outbox::ColumnName;
+use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::router::{Limits, Record, TopicMetadata};
 use outbox_tailer::core::routing::RouterOptions;
+use outbox_tailer::core::session_state::{
+    Advance, DeliveryError, DeliveryFault, Report, SessionAction, SessionLimits, SessionState,
+    StatusUpdate,
+};
 use outbox_tailer::core::start_check::consistent_point::{ConsistencyCheck, Verdict};
-use outbox_tailer::core::start_check::{Checkpoint, StartError, Server};
+use outbox_tailer::core::start_check::{Checkpoint, Server, StartError};
+use outbox_tailer::core::startup::{Claim, Startup, Step};
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{Lsn, Outbox, UnpublishableEvent, Relay, RelayError, Source, Sources};
+use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources, UnpublishableEvent};
 
-use crate::quarantine::{ParkedRetry, DEAD_LETTER_TOPIC};
 use crate::broker::PARTITIONS;
+use crate::quarantine::{DEAD_LETTER_TOPIC, ParkedRetry};
 use crate::server::{Event, Message, Row, walsender};
 use crate::wire::OUTBOX_OID;
 use crate::world::{Env, Settings, Statement, note};
@@ -121,25 +124,33 @@ impl Worker {
                 self.startup.begin();
                 self.phase = Phase::Starting(Box::new(Start::new(env, self.server)));
             }
-            Phase::Starting(start) => match start.step(env, self.server, &mut self.startup, self.published) {
-                Ok(None) => {}
-                Ok(Some(session)) => {
-                    note!(env, "{} streams from {}, epoch {}", self.name, session.position, session.epoch);
-                    self.published = self.published.max(Lsn::from(session.position));
-                    self.phase = Phase::Streaming(Box::new(session));
-                }
-                Err(why) => {
-                    note!(env, "{} does not start: {why}", self.name);
-                    start.abandon(env);
-                    match why {
-                        StartError::NotYet(_) | StartError::InUse(_) => self.wait(env),
-                        why => {
-                            env.refused(self.server, &why);
-                            self.phase = Phase::Refused;
+            Phase::Starting(start) => {
+                match start.step(env, self.server, &mut self.startup, self.published) {
+                    Ok(None) => {}
+                    Ok(Some(session)) => {
+                        note!(
+                            env,
+                            "{} streams from {}, epoch {}",
+                            self.name,
+                            session.position,
+                            session.epoch
+                        );
+                        self.published = self.published.max(Lsn::from(session.position));
+                        self.phase = Phase::Streaming(Box::new(session));
+                    }
+                    Err(why) => {
+                        note!(env, "{} does not start: {why}", self.name);
+                        start.abandon(env);
+                        match why {
+                            StartError::NotYet(_) | StartError::InUse(_) => self.wait(env),
+                            why => {
+                                env.refused(self.server, &why);
+                                self.phase = Phase::Refused;
+                            }
                         }
                     }
                 }
-            },
+            }
             Phase::Streaming(session) => {
                 if let Some(end) = session.turn(env) {
                     self.end(env, end);
@@ -149,7 +160,9 @@ impl Worker {
     }
 
     fn end(&mut self, env: &mut Env, end: End) {
-        let Phase::Streaming(session) = &mut self.phase else { return };
+        let Phase::Streaming(session) = &mut self.phase else {
+            return;
+        };
         note!(env, "{} ends its session: {end}", self.name);
         self.startup.ended(session.state.ended());
         self.published = session.state.flush.position();
@@ -303,16 +316,25 @@ impl Start {
                 return Err(StartError::Gap("the stream is sealed".into()));
             }
             Step::Allowed => {}
-            Step::Server => {
-                opening.server(Server::new("db".to_owned(), server.system(), server.history.clone()))
-            }
+            Step::Server => opening.server(Server::new(
+                "db".to_owned(),
+                server.system(),
+                server.history.clone(),
+            )),
             Step::Witness => {
-                self.witnessed = env.witness.as_ref().map_or(self.witnessed, |witness| witness.lsn);
+                self.witnessed = env
+                    .witness
+                    .as_ref()
+                    .map_or(self.witnessed, |witness| witness.lsn);
                 opening.witness(env.witness.clone());
             }
             Step::System => opening.system(server.system()),
             Step::Stream => {
-                if server.slot.as_ref().is_none_or(|slot| slot.active.is_some()) {
+                if server
+                    .slot
+                    .as_ref()
+                    .is_none_or(|slot| slot.active.is_some())
+                {
                     return not_yet("the slot is gone or in use");
                 }
                 let connection = env.start_replication(at, opening.start().from.into());
@@ -320,11 +342,18 @@ impl Start {
                 opening.stream_started(walsender(connection));
             }
             Step::Fence => {
-                assert!(self.connection.is_some(), "a worker fences the producer without holding the slot");
+                assert!(
+                    self.connection.is_some(),
+                    "a worker fences the producer without holding the slot"
+                );
                 self.producer = Some(env.broker.fence());
             }
             Step::Take => self.take(env, at, opening, published)?,
-            Step::Parked => self.delivery = server.has_retry_request().then(|| ParkedRetry::new(sources(env), env)),
+            Step::Parked => {
+                self.delivery = server
+                    .has_retry_request()
+                    .then(|| ParkedRetry::new(sources(env), env))
+            }
             Step::SetAside => self.quarantine = Some(server.load_quarantine()),
             Step::Begin => return Ok(Some(self.session(env, at, opening))),
             other => panic!("the simulator does not model {other:?}"),
@@ -342,12 +371,21 @@ impl Start {
     ) -> Result<(), StartError> {
         let not_yet = |why: &str| Err(StartError::NotYet(why.to_owned()));
         let (Some(seen), Some(connection)) = (&self.row, self.connection) else {
-            panic!("the position row is claimed before it was read, or before the slot was acquired");
+            panic!(
+                "the position row is claimed before it was read, or before the slot was acquired"
+            );
         };
         let position = opening.start().from;
         let phantom = opening.start().phantom;
-        let check = ConsistencyCheck::new(position, seen.timeline, opening.observed_server().system.timeline);
-        let verdict = env.connections[connection].signals.iter().find_map(|signal| check.evaluate(*signal));
+        let check = ConsistencyCheck::new(
+            position,
+            seen.timeline,
+            opening.observed_server().system.timeline,
+        );
+        let verdict = env.connections[connection]
+            .signals
+            .iter()
+            .find_map(|signal| check.evaluate(*signal));
         if let Verdict::Gap(gap) = verdict.expect("the last signal is the consistent point") {
             return Err(StartError::Gap(gap.explain("s", position)));
         }
@@ -366,7 +404,13 @@ impl Start {
             return not_yet("no reply to the statement that claims the position row");
         }
         self.claim = Some(opening.claimed(row.epoch, instance, kept));
-        env.started(at, connection, position.into(), phantom, published.max(self.witnessed));
+        env.started(
+            at,
+            connection,
+            position.into(),
+            phantom,
+            published.max(self.witnessed),
+        );
         Ok(())
     }
 
@@ -374,8 +418,14 @@ impl Start {
         let (Some(taken), Some(connection)) = (self.claim.take(), self.connection) else {
             panic!("the session begins without having claimed the position row");
         };
-        let mut relay =
-            Relay::with_options(sources(env), RouterOptions { apply_on_poison: true, ..RouterOptions::default() }, false);
+        let mut relay = Relay::with_options(
+            sources(env),
+            RouterOptions {
+                apply_on_poison: true,
+                ..RouterOptions::default()
+            },
+            false,
+        );
         relay.set_quarantine(self.quarantine.take().expect("the quarantine was loaded"));
         note!(env, "replay filter: {:?}", opening.start().passing);
         if let Some(passing) = &opening.start().passing {
@@ -441,12 +491,23 @@ impl Session {
     fn turn(&mut self, env: &mut Env) -> Option<End> {
         let now = env.now - self.began;
         self.publish_buffered(env);
-        self.state.caught_up(self.buffer.is_empty() && self.state.relay.waiting_for().is_none());
+        self.state
+            .caught_up(self.buffer.is_empty() && self.state.relay.waiting_for().is_none());
         let reading = loop {
             match self.state.next_action(now) {
                 SessionAction::Persist(advance) => self.persist(env, advance),
-                SessionAction::Witness(record) => self.witness_write = Some(Task { request: *record, result: None }),
-                SessionAction::Commit(record) => self.commit = Some(Task { request: *record, result: None }),
+                SessionAction::Witness(record) => {
+                    self.witness_write = Some(Task {
+                        request: *record,
+                        result: None,
+                    })
+                }
+                SessionAction::Commit(record) => {
+                    self.commit = Some(Task {
+                        request: *record,
+                        result: None,
+                    })
+                }
                 SessionAction::Tell(status) => self.send_status(env, status),
                 SessionAction::Wait { reads, .. } => break reads,
                 SessionAction::End => return Some(self.why.take().unwrap_or(End::Stopped)),
@@ -505,7 +566,9 @@ impl Session {
                     self.state.stop(now);
                 }
                 match self.state.tick(now) {
-                    Ok(status) => status.into_iter().for_each(|status| self.send_status(env, status)),
+                    Ok(status) => status
+                        .into_iter()
+                        .for_each(|status| self.send_status(env, status)),
                     Err(lost) => return Some(End::Failed(format!("{lost:?}"))),
                 }
             }
@@ -526,26 +589,53 @@ impl Session {
     fn persist(&mut self, env: &mut Env, advance: Advance) {
         env.check_position_write(self.connection, advance.position.lsn.into());
         if advance.if_awaited && !env.is_awaited(self.connection) {
-            self.state.persisted(Lsn::from(self.position), env.now - self.began);
+            self.state
+                .persisted(Lsn::from(self.position), env.now - self.began);
         } else {
-            self.position_write = Some(Task { request: advance, result: None });
+            self.position_write = Some(Task {
+                request: advance,
+                result: None,
+            });
         }
     }
 
     fn ready(&self, env: &Env, reading: bool) -> Vec<Ready> {
         let connection = &env.connections[self.connection];
-        let readable = !connection.black_hole && (connection.closed || !connection.socket.is_empty());
+        let readable =
+            !connection.black_hole && (connection.closed || !connection.socket.is_empty());
         let at = connection.server;
         let candidates = [
-            (Ready::PositionWrite, self.position_write.as_ref().is_some_and(|task| task.result.is_some())),
-            (Ready::WitnessWrite, self.witness_write.as_ref().is_some_and(|task| task.result.is_some())),
-            (Ready::Commit, self.commit.as_ref().is_some_and(|task| task.result.is_some())),
+            (
+                Ready::PositionWrite,
+                self.position_write
+                    .as_ref()
+                    .is_some_and(|task| task.result.is_some()),
+            ),
+            (
+                Ready::WitnessWrite,
+                self.witness_write
+                    .as_ref()
+                    .is_some_and(|task| task.result.is_some()),
+            ),
+            (
+                Ready::Commit,
+                self.commit
+                    .as_ref()
+                    .is_some_and(|task| task.result.is_some()),
+            ),
             (Ready::Reports, env.broker.has_reports(self.producer)),
             (Ready::Tick, env.now >= self.ticked + TICK),
             (Ready::Fill, reading && readable),
-            (Ready::SqlGone, env.servers[at].incarnation != self.incarnation),
+            (
+                Ready::SqlGone,
+                env.servers[at].incarnation != self.incarnation,
+            ),
         ];
-        candidates.iter().filter(|(_, is_ready)| *is_ready).map(|(ready, _)| *ready).collect()
+        candidates
+            .iter()
+            .filter(|(_, is_ready)| *is_ready)
+            .map(|(ready, _)| *ready)
+            .collect()
     }
 
     fn publish_buffered(&mut self, env: &mut Env) {
@@ -561,9 +651,13 @@ impl Session {
                         message = bytes;
                         self.state.read(Lsn::from(lsn), &message, now)
                     }
-                    Some(Message::Keepalive { wal_end, reply_requested }) => {
-                        self.state.keepalive(Lsn::from(wal_end), reply_requested).map(|()| None)
-                    }
+                    Some(Message::Keepalive {
+                        wal_end,
+                        reply_requested,
+                    }) => self
+                        .state
+                        .keepalive(Lsn::from(wal_end), reply_requested)
+                        .map(|()| None),
                 }
             };
             match outcome {
@@ -573,10 +667,25 @@ impl Session {
                 )) => {
                     let partition = record.partition as usize;
                     let event = event(&record);
-                    note!(env, "event {} of key {} is sent as number {seq}", event.id, event.key);
-                    if env.broker.send(self.producer, partition, seq, event).is_err() {
+                    note!(
+                        env,
+                        "event {} of key {} is sent as number {seq}",
+                        event.id,
+                        event.key
+                    );
+                    if env
+                        .broker
+                        .send(self.producer, partition, seq, event)
+                        .is_err()
+                    {
                         let why = DeliveryError::Other("the producer has failed".to_owned());
-                        self.report(env, Report::Failed { seq, why: Box::new(why) });
+                        self.report(
+                            env,
+                            Report::Failed {
+                                seq,
+                                why: Box::new(why),
+                            },
+                        );
                         return;
                     }
                 }
@@ -609,7 +718,10 @@ impl Session {
     }
 
     fn send_status(&self, env: &mut Env, status: StatusUpdate) {
-        assert!(status.flushed <= status.received, "{status:?} confirms more than was received");
+        assert!(
+            status.flushed <= status.received,
+            "{status:?} confirms more than was received"
+        );
         env.connections[self.connection].statuses.push_back(status);
     }
 
@@ -622,7 +734,9 @@ impl Session {
             && row.position != self.position
             && row.position != self.requested()
         {
-            return End::Refused(StartError::ByHand("the position row was modified externally".into()));
+            return End::Refused(StartError::ByHand(
+                "the position row was modified externally".into(),
+            ));
         }
         End::Failed("the position write failed, or its result is unknown".to_owned())
     }
@@ -633,23 +747,39 @@ impl Session {
 
     /// Drops the session's in-flight state. Requests that were already sent may still take effect.
     fn drop_all(&mut self, env: &mut Env) {
-        if let Some(Task { request, result: None }) = self.commit.take() {
-            env.late_commits.extend(env.broker.late_commit(self.producer, request));
+        if let Some(Task {
+            request,
+            result: None,
+        }) = self.commit.take()
+        {
+            env.late_commits
+                .extend(env.broker.late_commit(self.producer, request));
         }
         env.broker.purge(self.producer);
         env.connections[self.connection].abandoned = true;
         env.left.extend(self.statement(env));
-        if let Some(Task { request, result: None }) = self.witness_write.take() {
+        if let Some(Task {
+            request,
+            result: None,
+        }) = self.witness_write.take()
+        {
             env.late_witness.push(request);
         }
     }
 
     /// Returns the statement for the position write in progress, if the server can still run it.
     pub fn statement(&self, env: &Env) -> Option<Statement> {
-        let task = self.position_write.as_ref().filter(|task| task.result.is_none())?;
+        let task = self
+            .position_write
+            .as_ref()
+            .filter(|task| task.result.is_none())?;
         let server = env.connections[self.connection].server;
         let to = task.request.position.lsn.into();
-        let asides = self.state.relay.quarantine().events_before(task.request.position.lsn);
+        let asides = self
+            .state
+            .relay
+            .quarantine()
+            .events_before(task.request.position.lsn);
         (env.servers[server].incarnation == self.incarnation).then_some(Statement {
             server,
             epoch: self.epoch,
@@ -664,7 +794,9 @@ impl Session {
         let now = env.now - self.began;
         self.state.reset_silence(now);
         match self.state.tick(now) {
-            Ok(status) => status.into_iter().for_each(|status| self.send_status(env, status)),
+            Ok(status) => status
+                .into_iter()
+                .for_each(|status| self.send_status(env, status)),
             Err(_) => return false,
         }
         true
@@ -672,10 +804,22 @@ impl Session {
 }
 
 fn sources(env: &Env) -> Sources {
-    let limit = if env.broker.has_raised_limits { 100_000 } else { 3000 };
+    let limit = if env.broker.has_raised_limits {
+        100_000
+    } else {
+        3000
+    };
     let topic = |name: &str, limit| {
-        let limits = Limits { topic: Some(limit), client: 100_000, compressed: false };
-        TopicMetadata { name: name.into(), partitions: PARTITIONS as i32, limits }
+        let limits = Limits {
+            topic: Some(limit),
+            client: 100_000,
+            compressed: false,
+        };
+        TopicMetadata {
+            name: name.into(),
+            partitions: PARTITIONS as i32,
+            limits,
+        }
     };
     let mut outbox = Outbox::new("public", "outbox", TopicPattern::constant("t"));
     outbox.key = ColumnName::new("key");
@@ -691,8 +835,16 @@ pub fn event(record: &Record<'_>) -> Event {
     let number = |bytes: &[u8]| std::str::from_utf8(bytes).ok()?.parse::<u32>().ok();
     let id = record.headers[0].1.and_then(number).expect("an id");
     let bytes = record.value.map_or(0, |value| value.len() as u16);
-    let event = Event { id, key: number(record.key).expect("a key") as u8, bytes };
-    if record.topic == DEAD_LETTER_TOPIC { event.dead_letter() } else { event }
+    let event = Event {
+        id,
+        key: number(record.key).expect("a key") as u8,
+        bytes,
+    };
+    if record.topic == DEAD_LETTER_TOPIC {
+        event.dead_letter()
+    } else {
+        event
+    }
 }
 
 /// Picks random limits for a session.

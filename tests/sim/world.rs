@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use outbox_tailer::core::Lsn;
-use outbox_tailer::core::quarantine::QuarantinedEvent;
 use outbox_tailer::core::event::OnPoison;
+use outbox_tailer::core::quarantine::QuarantinedEvent;
 use outbox_tailer::core::session_state::SessionLimits;
 use outbox_tailer::core::start_check::{Checkpoint, StartError};
 
-use crate::quarantine::UnpublishableEvents;
 use crate::broker::{Broker, PARTITIONS};
+use crate::quarantine::UnpublishableEvents;
 use crate::recovery::recover;
 use crate::server::{Connection, Event, Server};
 use crate::transactions::{LateCommit, State};
@@ -109,14 +109,21 @@ const FAULTS: [Fault; 11] = [
 
 impl Settings {
     fn new(seed: u64, rng: &mut Rng, standby: bool, exactly_once: bool) -> Self {
-        let foreign = if rng.u8(..) < 80 { rng.choice(EXTERNAL_CHANGES) } else { None };
+        let foreign = if rng.u8(..) < 80 {
+            rng.choice(EXTERNAL_CHANGES)
+        } else {
+            None
+        };
         let mut faults = FAULTS.map(|_| if rng.bool() { rng.u32(1..8) } else { 0 });
         if foreign == Some(ExternalChange::Fork) {
             faults[Fault::Promote as usize] = 12; // there has to be a timeline 2 first
         }
         let poisoning = UnpublishableEvents::new(seed);
         let mut bounds = worker::bounds(rng);
-        if poisoning.as_ref().is_some_and(|poisoning| poisoning.limit_unknown) {
+        if poisoning
+            .as_ref()
+            .is_some_and(|poisoning| poisoning.limit_unknown)
+        {
             (bounds.knows_limits, bounds.alone_over_bytes) = (false, usize::MAX);
         }
         Settings {
@@ -135,7 +142,10 @@ impl Settings {
 
 impl Settings {
     fn uses_dead_letters(&self) -> bool {
-        let on_poison = self.unpublishable.as_ref().map(|poisoning| &poisoning.on_poison);
+        let on_poison = self
+            .unpublishable
+            .as_ref()
+            .map(|poisoning| &poisoning.on_poison);
         matches!(on_poison, Some(OnPoison::DeadLetter(_)))
     }
 }
@@ -267,8 +277,16 @@ impl Env {
             panic!("a stream starts, although {why}");
         }
         let start = self.connections[connection].start;
-        let waits: HashSet<u32> = self.servers[at].parked.iter().map(|parked| parked.event.id).collect();
-        for transaction in self.servers[at].committed.iter().take_while(|t| t.commit_lsn < start) {
+        let waits: HashSet<u32> = self.servers[at]
+            .parked
+            .iter()
+            .map(|parked| parked.event.id)
+            .collect();
+        for transaction in self.servers[at]
+            .committed
+            .iter()
+            .take_while(|t| t.commit_lsn < start)
+        {
             for event in transaction.events() {
                 let id = event.id;
                 assert!(
@@ -277,12 +295,19 @@ impl Env {
                 );
             }
         }
-        assert!(start == position, "the stream starts at {start}, the position is {position}");
+        assert!(
+            start == position,
+            "the stream starts at {start}, the position is {position}"
+        );
         if let Some((left, to)) = self.oracle.phantom
             && u64::from(remembered) >= to
         {
-            let is_reported = phantom.is_some_and(|(from, until)| u64::from(from) <= left && u64::from(until) >= to);
-            assert!(is_reported, "events in ({left}, {to}] are lost, but the start check reports {phantom:?}");
+            let is_reported = phantom
+                .is_some_and(|(from, until)| u64::from(from) <= left && u64::from(until) >= to);
+            assert!(
+                is_reported,
+                "events in ({left}, {to}] are lost, but the start check reports {phantom:?}"
+            );
             self.oracle.phantom = None;
         }
     }
@@ -291,10 +316,14 @@ impl Env {
         self.oracle.refusals += 1;
         // After a promotion, only a witness record can prove that a worker confirmed a slot that is
         // ahead of the position row.
-        let unproven = self.oracle.promoted && !self.settings.witness && matches!(why, StartError::Ahead(_));
-        let unproven = unproven || (self.oracle.lost_quarantined && matches!(why, StartError::Gap(_)));
-        let unproven = unproven || (self.servers[at].skips_commits() && matches!(why, StartError::Gap(_)));
-        let expected = self.oracle.foreign.is_some() || self.oracle.must_refuse[at].is_some() || unproven;
+        let unproven =
+            self.oracle.promoted && !self.settings.witness && matches!(why, StartError::Ahead(_));
+        let unproven =
+            unproven || (self.oracle.lost_quarantined && matches!(why, StartError::Gap(_)));
+        let unproven =
+            unproven || (self.servers[at].skips_commits() && matches!(why, StartError::Gap(_)));
+        let expected =
+            self.oracle.foreign.is_some() || self.oracle.must_refuse[at].is_some() || unproven;
         assert!(expected, "refused without a cause: {why}");
     }
 
@@ -315,24 +344,46 @@ impl Env {
     /// Runs a position update, and checks that every event before the new position is acknowledged
     /// or parked.
     fn execute(&mut self, statement: Statement) -> bool {
-        let Statement { server, epoch, from, to, quarantined: asides } = statement;
+        let Statement {
+            server,
+            epoch,
+            from,
+            to,
+            quarantined: asides,
+        } = statement;
         let server = &mut self.servers[server];
         if !server.advance(epoch, from, to) {
             return false;
         }
-        assert!(!self.oracle.must_not_advance, "position {to} is persisted on a restored copy");
+        assert!(
+            !self.oracle.must_not_advance,
+            "position {to} is persisted on a restored copy"
+        );
         server.store_parked(&asides, to);
         for aside in &asides {
-            note!(self, "event {} is quarantined at {}: {:?}", aside.event_id, aside.place, aside.why);
+            note!(
+                self,
+                "event {} is quarantined at {}: {:?}",
+                aside.event_id,
+                aside.place,
+                aside.why
+            );
         }
         self.oracle.set_aside += asides.len() as u64;
-        self.oracle.parked.extend(server.parked.iter().map(|parked| parked.event.id));
+        self.oracle
+            .parked
+            .extend(server.parked.iter().map(|parked| parked.event.id));
         let waits: HashSet<u32> = server.parked.iter().map(|parked| parked.event.id).collect();
         let passed = server.committed.iter().skip_while(|t| t.commit_lsn < from);
-        for event in passed.take_while(|t| t.commit_lsn < to).flat_map(|t| t.events()) {
+        for event in passed
+            .take_while(|t| t.commit_lsn < to)
+            .flat_map(|t| t.events())
+        {
             let id = event.id;
             assert!(
-                self.oracle.acked.contains(&id) || waits.contains(&id) || self.oracle.foreign.is_some(),
+                self.oracle.acked.contains(&id)
+                    || waits.contains(&id)
+                    || self.oracle.foreign.is_some(),
                 "position {to} is persisted, event {id} before it is not acknowledged"
             );
         }
@@ -351,17 +402,34 @@ impl Env {
                 "the witness has {position}, the row {persisted}"
             );
         }
-        note!(self, "the witness has {position} of epoch {}, published {:?}", record.epoch, record.published);
+        note!(
+            self,
+            "the witness has {position} of epoch {}, published {:?}",
+            record.epoch,
+            record.published
+        );
         self.oracle.witnessed = self.oracle.witnessed.max(reached);
         // This is the check in `promote`, for a Kafka transaction that commits only after the
         // promotion.
         let timeline = self.servers[0].timeline;
         let row = self.servers[0].row.position;
         let is_late = self.settings.exactly_once && record.timeline < timeline;
-        self.oracle.lost_quarantined |= is_late && record.set_aside.is_some_and(|at| u64::from(at) >= row);
+        self.oracle.lost_quarantined |=
+            is_late && record.set_aside.is_some_and(|at| u64::from(at) >= row);
         let rank = |record: &Checkpoint| (record.epoch, record.timeline, record.lsn);
-        self.oracle.best = self.oracle.best.take().into_iter().chain([record.clone()]).max_by_key(rank);
-        self.witness = self.witness.take().into_iter().chain([record]).max_by_key(Checkpoint::rank);
+        self.oracle.best = self
+            .oracle
+            .best
+            .take()
+            .into_iter()
+            .chain([record.clone()])
+            .max_by_key(rank);
+        self.witness = self
+            .witness
+            .take()
+            .into_iter()
+            .chain([record])
+            .max_by_key(Checkpoint::rank);
     }
 
     /// Processes one status update, and checks that the confirmed LSN is both persisted and
@@ -369,12 +437,17 @@ impl Env {
     fn receive_status(&mut self, connection: usize) {
         let at = &mut self.connections[connection];
         let server = &mut self.servers[at.server];
-        let Some(confirmed) = at.receive_status(server, &mut self.rng) else { return };
+        let Some(confirmed) = at.receive_status(server, &mut self.rng) else {
+            return;
+        };
         let persisted = server.row.position;
         let witnessed = self.oracle.witnessed;
         note!(self, "the slot is confirmed up to {confirmed}");
         if self.oracle.foreign.is_none() {
-            assert!(confirmed <= persisted, "confirmed is {confirmed}, persisted only {persisted}");
+            assert!(
+                confirmed <= persisted,
+                "confirmed is {confirmed}, persisted only {persisted}"
+            );
             let fits = !self.settings.witness || confirmed <= witnessed;
             assert!(fits, "confirmed is {confirmed}, witnessed only {witnessed}");
         }
@@ -386,7 +459,10 @@ impl Env {
         if self.connections[connection].closed {
             return;
         }
-        for _ in 0..self.rng.usize(..=self.connections[connection].statuses.len()) {
+        for _ in 0..self
+            .rng
+            .usize(..=self.connections[connection].statuses.len())
+        {
             self.receive_status(connection);
         }
         let at = &mut self.connections[connection];
@@ -416,7 +492,12 @@ impl Env {
     /// Checks that the topic has only committed events, and each key's events in commit order.
     fn check_topic(&mut self) {
         self.oracle.acked.extend(self.broker.acked.drain(..));
-        for (partition, checked_offsets) in self.broker.partitions.iter().zip(&mut self.oracle.checked_offsets) {
+        for (partition, checked_offsets) in self
+            .broker
+            .partitions
+            .iter()
+            .zip(&mut self.oracle.checked_offsets)
+        {
             for at in *checked_offsets..partition.high {
                 match self.broker.transactions.state(partition.written_in[at]) {
                     State::Open => break, // a read_committed consumer stops here
@@ -429,7 +510,10 @@ impl Env {
                 }
                 *checked_offsets = at + 1;
                 let event @ Event { id, key, .. } = &partition.log[at];
-                assert!(self.oracle.committed.contains(id), "event {id} was never committed");
+                assert!(
+                    self.oracle.committed.contains(id),
+                    "event {id} was never committed"
+                );
                 note!(self, "event {id} of key {key} is in Kafka");
                 let is_new = self.oracle.visible.insert(*id);
                 assert!(
@@ -445,11 +529,17 @@ impl Env {
                 }
                 let order = self.oracle.order.get(key).map_or(&[][..], Vec::as_slice);
                 // An event that was lost in a promotion has no place in the order.
-                let Some(at) = order.iter().position(|other| other == id) else { continue };
-                let is_missing =
-                    |other: &&u32| !self.oracle.visible.contains(other) && !self.oracle.letters.contains(other);
+                let Some(at) = order.iter().position(|other| other == id) else {
+                    continue;
+                };
+                let is_missing = |other: &&u32| {
+                    !self.oracle.visible.contains(other) && !self.oracle.letters.contains(other)
+                };
                 let earlier = order[..at].iter().find(is_missing);
-                assert!(earlier.is_none(), "event {id} comes before event {earlier:?} of the same key");
+                assert!(
+                    earlier.is_none(),
+                    "event {id} comes before event {earlier:?} of the same key"
+                );
             }
         }
     }
@@ -467,7 +557,11 @@ impl Env {
                     let key = self.rng.u8(..KEYS);
                     let poisoning = self.settings.unpublishable.as_mut();
                     let bytes = poisoning.map_or(0, UnpublishableEvents::bytes);
-                    let event = Event { id: self.events, key, bytes };
+                    let event = Event {
+                        id: self.events,
+                        key,
+                        bytes,
+                    };
                     if bytes > 0 && self.settings.uses_dead_letters() {
                         self.oracle.letters.insert(event.id);
                     }
@@ -482,7 +576,11 @@ impl Env {
                 for event in committed.events() {
                     self.oracle.committed.insert(event.id);
                     if at == 0 {
-                        self.oracle.order.entry(event.key).or_default().push(event.id);
+                        self.oracle
+                            .order
+                            .entry(event.key)
+                            .or_default()
+                            .push(event.id);
                     }
                 }
             }
@@ -494,7 +592,11 @@ impl Env {
                 }
             }
             14 if self.oracle.foreign.is_none() && self.rng.bool() => {
-                note!(self, "a standby has everything up to {}", self.servers[0].end);
+                note!(
+                    self,
+                    "a standby has everything up to {}",
+                    self.servers[0].end
+                );
                 self.standby = Some(self.copy());
             }
             _ => {
@@ -516,31 +618,45 @@ impl Env {
     }
 
     fn promote(&mut self) {
-        let Some(mut standby) = self.standby.take() else { return };
+        let Some(mut standby) = self.standby.take() else {
+            return;
+        };
         self.close_all(0);
         standby.promote(self.servers[0].incarnation + 1);
-        note!(self, "promoted: timeline {} from {:?}", standby.timeline, standby.history);
+        note!(
+            self,
+            "promoted: timeline {} from {:?}",
+            standby.timeline,
+            standby.history
+        );
         let left = u64::from(standby.history.last().expect("just left").1);
         // A record of an older timeline says nothing about this one's WAL.
         if let Some(witness) = &self.oracle.best
             && witness.timeline == self.servers[0].timeline
         {
             let published = u64::from(witness.lsn);
-            let mut lost =
-                self.servers[0].committed.iter().filter(|t| t.commit_lsn >= left && t.end_lsn <= published);
+            let mut lost = self.servers[0]
+                .committed
+                .iter()
+                .filter(|t| t.commit_lsn >= left && t.end_lsn <= published);
             let last = lost.rfind(|t| t.events().next().is_some());
             let earlier = self.oracle.phantom.take();
             self.oracle.phantom = last.map(|t| (left, t.end_lsn)).or(earlier);
         }
         // The model does not distinguish whether the slot has already passed the lost parked
         // events.
-        let behind = self.servers[0].committed.iter().filter(|t| t.commit_lsn >= standby.row.position);
-        let is_lost = behind.flat_map(|t| t.events()).any(|event| self.oracle.parked.contains(&event.id));
+        let behind = self.servers[0]
+            .committed
+            .iter()
+            .filter(|t| t.commit_lsn >= standby.row.position);
+        let is_lost = behind
+            .flat_map(|t| t.events())
+            .any(|event| self.oracle.parked.contains(&event.id));
         // The witness record may list a quarantined event that the position row was only about to
         // pass.
         let last = self.witness.as_ref().and_then(|witness| witness.set_aside);
-        let may_be =
-            self.settings.exactly_once && last.is_some_and(|at| u64::from(at) >= standby.row.position);
+        let may_be = self.settings.exactly_once
+            && last.is_some_and(|at| u64::from(at) >= standby.row.position);
         self.oracle.lost_quarantined |= is_lost || may_be;
         self.oracle.promoted = true;
         self.oracle.witnessed = self.oracle.witnessed.min(left);
@@ -550,7 +666,11 @@ impl Env {
     fn replace(&mut self, server: Server) {
         self.oracle.order.clear();
         for event in server.committed.iter().flat_map(|t| t.events()) {
-            self.oracle.order.entry(event.key).or_default().push(event.id);
+            self.oracle
+                .order
+                .entry(event.key)
+                .or_default()
+                .push(event.id);
         }
         self.servers[0] = server;
     }
@@ -564,13 +684,20 @@ impl Env {
             ExternalChange::AdvanceSlot if free && end > position => {
                 let to = self.rng.u64(position + 1..=end);
                 // The slot always stops between two WAL records.
-                let cut = self.servers[0].committed.iter().find(|t| (t.commit_lsn..t.end_lsn).contains(&to));
+                let cut = self.servers[0]
+                    .committed
+                    .iter()
+                    .find(|t| (t.commit_lsn..t.end_lsn).contains(&to));
                 let to = cut.map_or(to, |t| t.end_lsn);
-                let Some(slot) = &mut self.servers[0].slot else { return false };
+                let Some(slot) = &mut self.servers[0].slot else {
+                    return false;
+                };
                 slot.confirmed = slot.confirmed.max(to);
             }
             ExternalChange::RecreateSlot if free && end > position => {
-                let Some(slot) = &mut self.servers[0].slot else { return false };
+                let Some(slot) = &mut self.servers[0].slot else {
+                    return false;
+                };
                 (slot.confirmed, slot.saved) = (end, end);
             }
             ExternalChange::DropSlot if free => {
@@ -578,16 +705,24 @@ impl Env {
                 self.oracle.must_refuse[0] = Some("the slot is gone");
             }
             ExternalChange::PromoteWithoutSlot => {
-                let Some(standby) = &mut self.standby else { return false };
+                let Some(standby) = &mut self.standby else {
+                    return false;
+                };
                 standby.slot = None;
                 self.promote();
                 self.oracle.must_refuse[0] = Some("the slot is gone");
             }
             ExternalChange::Fork => {
-                let Some(mut other) = self.backup.take() else { return false };
-                let Some(witness) = &self.oracle.best else { return false };
-                let Some((_, left)) =
-                    witness.history.iter().find(|(timeline, _)| *timeline == other.timeline)
+                let Some(mut other) = self.backup.take() else {
+                    return false;
+                };
+                let Some(witness) = &self.oracle.best else {
+                    return false;
+                };
+                let Some((_, left)) = witness
+                    .history
+                    .iter()
+                    .find(|(timeline, _)| *timeline == other.timeline)
                 else {
                     return false;
                 };
@@ -602,16 +737,25 @@ impl Env {
                 self.replace(other);
             }
             ExternalChange::Restore => {
-                let (Some(mut backup), Some(witness)) = (self.backup.take(), &self.oracle.best) else {
+                let (Some(mut backup), Some(witness)) = (self.backup.take(), &self.oracle.best)
+                else {
                     return false;
                 };
-                let is_old = u64::from(witness.lsn) > backup.row.position || witness.epoch > backup.row.epoch;
+                let is_old = u64::from(witness.lsn) > backup.row.position
+                    || witness.epoch > backup.row.epoch;
                 // Even if the position row looks current, the backup can lack the last published
                 // event.
-                let published = witness.published.as_ref().filter(|last| last.timeline == backup.timeline);
+                let published = witness
+                    .published
+                    .as_ref()
+                    .filter(|last| last.timeline == backup.timeline);
                 let published = published.map(|last| last.at.commit_lsn);
                 let lacks_event = published.is_some_and(|at| u64::from(at) >= backup.end);
-                let is_detectable = if self.settings.exactly_once { lacks_event && !is_old } else { is_old };
+                let is_detectable = if self.settings.exactly_once {
+                    lacks_event && !is_old
+                } else {
+                    is_old
+                };
                 if !is_detectable || backup.timeline != witness.timeline {
                     return false;
                 }
@@ -649,10 +793,20 @@ impl World {
         // A separate generator keeps the histories of existing seeds unchanged.
         let standby = Rng::with_seed(!seed).u8(..4) == 3;
         let settings = Settings::new(seed, &mut rng, standby, exactly_once);
-        let servers = vec![Server { copies_slots: seed % 16 == 14, ..Server::new(rng.bool()) }];
+        let servers = vec![Server {
+            copies_slots: seed % 16 == 14,
+            ..Server::new(rng.bool())
+        }];
         let worker = |name| Worker::new(name, 0, &settings);
-        let workers = ['A', 'B'].into_iter().take(settings.workers).map(worker).collect();
-        let broker = Broker { mixes: !settings.bounds.knows_limits, ..Broker::default() };
+        let workers = ['A', 'B']
+            .into_iter()
+            .take(settings.workers)
+            .map(worker)
+            .collect();
+        let broker = Broker {
+            mixes: !settings.bounds.knows_limits,
+            ..Broker::default()
+        };
         let env = Env {
             rng,
             trace,
@@ -682,15 +836,19 @@ impl World {
         let mut foreign_from = self.env.rng.usize(..steps);
         let backup_at = self.env.rng.usize(..steps / 2);
         for step in 0..steps {
-            let pause = if self.env.rng.u8(..) < 4 { 3_000_000 } else { 5_000 };
+            let pause = if self.env.rng.u8(..) < 4 {
+                3_000_000
+            } else {
+                5_000
+            };
             self.env.now += Duration::from_micros(self.env.rng.u64(0..pause));
             if step == backup_at {
                 self.env.backup = Some(self.env.copy());
             }
             // Take a backup that is barely older than the witness record, so that only the last
             // event distinguishes them.
-            let is_copied =
-                self.env.settings.exactly_once && self.env.settings.foreign == Some(ExternalChange::Restore);
+            let is_copied = self.env.settings.exactly_once
+                && self.env.settings.foreign == Some(ExternalChange::Restore);
             if is_copied && self.env.oracle.foreign.is_none() && self.env.rng.u8(..) < 2 {
                 self.env.backup = Some(self.env.copy());
             }
@@ -760,7 +918,9 @@ impl World {
                 env.connections[connection].send(&env.servers[at], &mut env.rng);
             }
         }
-        let Some(last) = env.connections.len().checked_sub(1) else { return };
+        let Some(last) = env.connections.len().checked_sub(1) else {
+            return;
+        };
         let connection = last - env.rng.usize(..=last.min(2));
         let at = &env.connections[connection];
         if at.closed || at.black_hole {
@@ -786,7 +946,9 @@ impl World {
             return;
         }
         let worker = env.rng.usize(..self.workers.len());
-        let Some(session) = self.workers[worker].session() else { return };
+        let Some(session) = self.workers[worker].session() else {
+            return;
+        };
         let Some(statement) = session.statement(env) else {
             if let Some(task) = &mut session.position_write {
                 task.result = task.result.or(Some(Outcome::Error)); // the server is gone
@@ -811,15 +973,25 @@ impl World {
     fn write_witness(&mut self) {
         let env = &mut self.env;
         if !env.late_witness.is_empty() && env.rng.u8(..) < 100 {
-            let record = env.late_witness.swap_remove(env.rng.usize(..env.late_witness.len()));
+            let record = env
+                .late_witness
+                .swap_remove(env.rng.usize(..env.late_witness.len()));
             if env.rng.bool() {
                 env.write_witness(None, record);
             }
             return;
         }
         let worker = env.rng.usize(..self.workers.len());
-        let Some(session) = self.workers[worker].session() else { return };
-        let Some(Task { request, result: None }) = &session.witness_write else { return };
+        let Some(session) = self.workers[worker].session() else {
+            return;
+        };
+        let Some(Task {
+            request,
+            result: None,
+        }) = &session.witness_write
+        else {
+            return;
+        };
         let fails = env.settings.faults[Fault::Witness as usize] > 0 && !env.healing;
         let roll = env.rng.u8(..);
         if !fails || roll >= 10 {
@@ -827,7 +999,11 @@ impl World {
             env.write_witness(Some(at), request.clone());
         }
         if let Some(task) = &mut session.witness_write {
-            task.result = Some(if fails && roll < 20 { Outcome::Error } else { Outcome::Done });
+            task.result = Some(if fails && roll < 20 {
+                Outcome::Error
+            } else {
+                Outcome::Done
+            });
         }
     }
 
@@ -835,7 +1011,9 @@ impl World {
     fn commit(&mut self) {
         let env = &mut self.env;
         if !env.late_commits.is_empty() && env.rng.u8(..) < 100 {
-            let late = env.late_commits.swap_remove(env.rng.usize(..env.late_commits.len()));
+            let late = env
+                .late_commits
+                .swap_remove(env.rng.usize(..env.late_commits.len()));
             if env.rng.bool() && env.broker.arrives(&late) {
                 env.write_witness(None, late.record);
             }
@@ -845,10 +1023,14 @@ impl World {
             && let Some(producer) = env.broker.deliver_repeated_end_txn()
         {
             // The witness record is in the transaction from the moment that the worker asks for the commit.
-            let session =
-                self.workers.iter_mut().filter_map(Worker::session).find(|s| s.producer == producer);
-            let record =
-                session.and_then(|session| session.commit.as_ref()).filter(|task| task.result.is_none());
+            let session = self
+                .workers
+                .iter_mut()
+                .filter_map(Worker::session)
+                .find(|s| s.producer == producer);
+            let record = session
+                .and_then(|session| session.commit.as_ref())
+                .filter(|task| task.result.is_none());
             note!(
                 env,
                 "a late EndTxn commits the open transaction; with its witness record: {}",
@@ -864,9 +1046,19 @@ impl World {
             env.broker.abort();
         }
         let worker = env.rng.usize(..self.workers.len());
-        let Some(session) = self.workers[worker].session() else { return };
-        let Some(Task { request, result: None }) = &session.commit else { return };
-        let Some(is_committed) = env.broker.commit(session.producer) else { return };
+        let Some(session) = self.workers[worker].session() else {
+            return;
+        };
+        let Some(Task {
+            request,
+            result: None,
+        }) = &session.commit
+        else {
+            return;
+        };
+        let Some(is_committed) = env.broker.commit(session.producer) else {
+            return;
+        };
         if is_committed {
             let at = env.connections[session.connection].server;
             env.write_witness(Some(at), request.clone());
@@ -876,7 +1068,11 @@ impl World {
         }
         let is_answered = is_committed && !env.faulty(10);
         if let Some(task) = &mut session.commit {
-            task.result = Some(if is_answered { Outcome::Done } else { Outcome::Error });
+            task.result = Some(if is_answered {
+                Outcome::Done
+            } else {
+                Outcome::Error
+            });
         }
     }
 
@@ -900,7 +1096,9 @@ impl World {
             }
             Fault::Stop => worker.stop(env),
             Fault::Cut | Fault::BlackHole => {
-                let Some(session) = worker.session() else { return };
+                let Some(session) = worker.session() else {
+                    return;
+                };
                 if let Fault::Cut = FAULTS[at] {
                     env.close(session.connection);
                 } else {
@@ -945,9 +1143,15 @@ impl World {
         note!(self.env, "healing");
         self.env.healing = true;
         self.env.broker.has_raised_limits = true;
-        self.workers.iter_mut().for_each(|worker| worker.stalled = false);
+        self.workers
+            .iter_mut()
+            .for_each(|worker| worker.stalled = false);
         // A worker only checks the server's history at startup, so force some restarts.
-        let restarts = if self.env.oracle.foreign.is_some() { 6 } else { 0 };
+        let restarts = if self.env.oracle.foreign.is_some() {
+            6
+        } else {
+            0
+        };
         for restart in 0..restarts {
             let index = restart % self.workers.len();
             if let Some(session) = self.workers[index].session() {
@@ -970,7 +1174,10 @@ impl World {
             }
         }
         let missing: Vec<u32> = self.missing();
-        panic!("the history does not converge: events {missing:?} are missing, {:?}", self.env.servers[0].row);
+        panic!(
+            "the history does not converge: events {missing:?} are missing, {:?}",
+            self.env.servers[0].row
+        );
     }
 
     fn step_without_faults(&mut self) {
@@ -988,7 +1195,9 @@ impl World {
             if !at.closed && (at.abandoned || at.black_hole) {
                 env.close(connection);
             }
-            while !env.connections[connection].closed && !env.connections[connection].statuses.is_empty() {
+            while !env.connections[connection].closed
+                && !env.connections[connection].statuses.is_empty()
+            {
                 env.receive_status(connection);
             }
         }
@@ -1002,7 +1211,11 @@ impl World {
         }
         for _ in 0..4 {
             self.run_position_update();
-            if self.env.settings.exactly_once { self.commit() } else { self.write_witness() }
+            if self.env.settings.exactly_once {
+                self.commit()
+            } else {
+                self.write_witness()
+            }
         }
     }
 
@@ -1010,7 +1223,11 @@ impl World {
         if self.env.oracle.foreign == Some(ExternalChange::Clone) {
             return self.env.oracle.refusals > 0;
         }
-        if self.workers.iter().any(|worker| matches!(worker.phase, Phase::Refused)) {
+        if self
+            .workers
+            .iter()
+            .any(|worker| matches!(worker.phase, Phase::Refused))
+        {
             return true;
         }
         let server = &self.env.servers[0];
@@ -1020,12 +1237,19 @@ impl World {
             && server.parked.is_empty()
             && server.row.position >= end
             && server.slot.as_ref().is_some_and(|slot| {
-                slot.confirmed >= end && (!self.env.settings.standby || slot.confirmed >= server.awaited)
+                slot.confirmed >= end
+                    && (!self.env.settings.standby || slot.confirmed >= server.awaited)
             })
     }
 
     fn missing(&self) -> Vec<u32> {
-        let events = self.env.servers[0].committed.iter().flat_map(|t| t.events());
-        events.map(|event| event.id).filter(|id| !self.env.oracle.visible.contains(id)).collect()
+        let events = self.env.servers[0]
+            .committed
+            .iter()
+            .flat_map(|t| t.events());
+        events
+            .map(|event| event.id)
+            .filter(|id| !self.env.oracle.visible.contains(id))
+            .collect()
     }
 }

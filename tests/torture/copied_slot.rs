@@ -10,15 +10,19 @@ use std::time::{Duration, Instant};
 use postgres::Client;
 use postgres::types::PgLsn;
 
-use crate::results::Results;
 use crate::load::{self, Load};
-use crate::support::test_env::{self, TestEnv, EVENTS, POSITIONS};
+use crate::results::Results;
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::test_env::{self, EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
 
-const SETTINGS: &[&str] = &["hot_standby_feedback=on", "primary_slot_name=standby", "wal_keep_size=256MB"];
+const SETTINGS: &[&str] = &[
+    "hot_standby_feedback=on",
+    "primary_slot_name=standby",
+    "wal_keep_size=256MB",
+];
 
 struct Cluster {
     env: TestEnv,
@@ -60,7 +64,13 @@ pub fn run(
     env.run_ok(&["init"]);
     let load = Load::start(&env.primary_url, None, &mut random);
     let worker = env.start_streaming();
-    let mut cluster = Cluster { env, worker, open: VecDeque::new(), long: None, random };
+    let mut cluster = Cluster {
+        env,
+        worker,
+        open: VecDeque::new(),
+        long: None,
+        random,
+    };
     for _ in 0..failovers {
         let standby = cluster.standby(spare_port);
         spare_port = cluster.env.postgres.port;
@@ -69,7 +79,11 @@ pub fn run(
     }
     drop(load);
 
-    let Cluster { mut env, mut worker, .. } = cluster;
+    let Cluster {
+        mut env,
+        mut worker,
+        ..
+    } = cluster;
     let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
     eventually("the position passes every event", || {
         env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
@@ -77,9 +91,20 @@ pub fn run(
     });
     worker.stop();
     let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
-    let event = |row: postgres::Row| Event { key: row.get(0), id: row.get(1), end_lsn: 0 };
-    let committed =
-        Committed { events: env.client.query(sql, &[]).unwrap().into_iter().map(event).collect() };
+    let event = |row: postgres::Row| Event {
+        key: row.get(0),
+        id: row.get(1),
+        end_lsn: 0,
+    };
+    let committed = Committed {
+        events: env
+            .client
+            .query(sql, &[])
+            .unwrap()
+            .into_iter()
+            .map(event)
+            .collect(),
+    };
     // A committed Kafka transaction becomes visible a moment later.
     let deadline = Instant::now() + Duration::from_secs(10);
     let found = eventually("the topic is read", || {
@@ -89,19 +114,23 @@ pub fn run(
     figures.add(committed.events.len(), &found);
     figures.seconds += began.elapsed().as_secs_f64();
     if exactly_once && found.duplicates > 0 {
-        figures.broken.push(format!("{} events are duplicated", found.duplicates));
+        figures
+            .broken
+            .push(format!("{} events are duplicated", found.duplicates));
     }
 }
 
 impl Cluster {
     /// Starts a standby, copies the slot to it, and advances the copy a few times.
     fn standby(&mut self, port: u16) -> Postgres {
-        self.env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+        self.env
+            .sql("SELECT pg_create_physical_replication_slot('standby', true)");
         let mut standby = Postgres::stopped_standby_of(&self.env.postgres, SETTINGS);
         standby.port = port;
         standby.start_again();
         // The worker publishes nothing that the standby lacks, so the table holds every published event.
-        self.env.reload("SET synchronized_standby_slots = 'standby'");
+        self.env
+            .reload("SET synchronized_standby_slots = 'standby'");
         let created: PgLsn = self.env.value("SELECT pg_current_wal_insert_lsn()");
         self.churn();
         self.long = self.random.bool().then(|| self.begin());
@@ -132,7 +161,9 @@ impl Cluster {
 
     fn begin(&self) -> Client {
         let mut client = self.env.connect();
-        client.batch_execute("BEGIN; INSERT INTO other VALUES (1)").unwrap();
+        client
+            .batch_execute("BEGIN; INSERT INTO other VALUES (1)")
+            .unwrap();
         client
     }
 
@@ -156,7 +187,11 @@ impl Cluster {
         if dies {
             self.worker.kill();
         }
-        let refusals = if dies { 0 } else { self.worker.logged("refused: ").len() };
+        let refusals = if dies {
+            0
+        } else {
+            self.worker.logged("refused: ").len()
+        };
         env.postgres = Arc::new(standby);
         env.client = env.connect();
         env.sql("SELECT pg_promote()");
@@ -177,7 +212,9 @@ impl Cluster {
             assert_eq!(env.run(&["prune", "--retention", "0s"]).code, Some(3));
             env.run_ok(&["recover"]);
             let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
-            eventually("the worker catches up", || (env.positions().1 > end.into()).then_some(()));
+            eventually("the worker catches up", || {
+                (env.positions().1 > end.into()).then_some(())
+            });
         }
         halted
     }

@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 use postgres::types::PgLsn;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
-use crate::results::Results;
 use crate::load::{self, Load};
 use crate::promotion;
 use crate::requests;
-use crate::support::test_env::{self, TestEnv, Invariant};
+use crate::results::Results;
 use crate::support::eventually;
 use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::{self, Message};
 use crate::support::servers::{Kafka, Postgres};
+use crate::support::test_env::{self, Invariant, TestEnv};
 use crate::support::worker::Worker;
 use crate::watch::Watch;
 
@@ -36,7 +36,13 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    pub const ALL: [FaultKind; 5] = [FaultKind::Kill, FaultKind::Postgres, FaultKind::Broker, FaultKind::Requests, FaultKind::Promotion];
+    pub const ALL: [FaultKind; 5] = [
+        FaultKind::Kill,
+        FaultKind::Postgres,
+        FaultKind::Broker,
+        FaultKind::Requests,
+        FaultKind::Promotion,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -127,12 +133,18 @@ impl<'a> TortureEnv<'a> {
             load::ORDERS,
             test_env::OUTBOX
         );
-        let settings = if with_standby { promotion::SETTINGS } else { &[] };
+        let settings = if with_standby {
+            promotion::SETTINGS
+        } else {
+            &[]
+        };
         let postgres = Arc::new(Postgres::start(settings));
         let limit = [("max.message.bytes", LIMIT_BYTES)];
         let limits = if poison.is_some() { &limit[..] } else { &[] };
         let mut env = TestEnv::with(postgres, Arc::clone(&cluster[0]), &tables, limits);
-        let proxy = faults.contains(&FaultKind::Requests).then(|| KafkaProxy::start(&env.brokers));
+        let proxy = faults
+            .contains(&FaultKind::Requests)
+            .then(|| KafkaProxy::start(&env.brokers));
         if let Some(proxy) = &proxy {
             env.brokers = proxy.brokers();
             env.write_config();
@@ -142,10 +154,16 @@ impl<'a> TortureEnv<'a> {
         }
         if exactly_once {
             env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-            env.exempt(&[Invariant::PositionBehindTopic], "committed records become visible after a short delay");
+            env.exempt(
+                &[Invariant::PositionBehindTopic],
+                "committed records become visible after a short delay",
+            );
             env.write_config();
         }
-        env.exempt(&[Invariant::SlotForward], "a crash rewinds a slot to its last saved state");
+        env.exempt(
+            &[Invariant::SlotForward],
+            "a crash rewinds a slot to its last saved state",
+        );
         if with_standby {
             env.init_with_failover();
         } else {
@@ -267,7 +285,10 @@ impl<'a> TortureEnv<'a> {
 
     fn requests(&mut self) {
         self.record_fault(FaultKind::Requests);
-        let proxy = self.proxy.as_ref().expect("a round with request faults has a proxy");
+        let proxy = self
+            .proxy
+            .as_ref()
+            .expect("a round with request faults has a proxy");
         requests::inject_each(proxy, self.exactly_once, self.random.fork());
         self.wait_for_recovery(true);
         self.wait_for_catch_up();
@@ -282,8 +303,13 @@ impl<'a> TortureEnv<'a> {
         let consumer: BaseConsumer = oracle::consumer(&topic.brokers);
         eventually("every replica is in sync", || {
             let metadata = consumer.fetch_metadata(None, Duration::from_secs(5)).ok()?;
-            let mut partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
-            partitions.all(|p| p.isr().len() == p.replicas().len() && p.leader() >= 0).then_some(())
+            let mut partitions = metadata
+                .topics()
+                .iter()
+                .flat_map(|topic| topic.partitions());
+            partitions
+                .all(|p| p.isr().len() == p.replicas().len() && p.leader() >= 0)
+                .then_some(())
         });
     }
 
@@ -307,10 +333,17 @@ impl<'a> TortureEnv<'a> {
     /// Attributes the new duplicates to the last fault, if it was the only one and the worker has
     /// recovered from it.
     fn count_repeats(&mut self) {
-        let Some(fault) = self.last.take() else { return };
+        let Some(fault) = self.last.take() else {
+            return;
+        };
         if self.watch.recovered(false).is_some() && fault.steady && !self.mixed {
             let repeats = self.watch.repeats() - fault.repeats;
-            self.figures.by_kind.entry(fault.kind).or_default().repeats.push(repeats);
+            self.figures
+                .by_kind
+                .entry(fault.kind)
+                .or_default()
+                .repeats
+                .push(repeats);
         }
     }
 
@@ -321,7 +354,12 @@ impl<'a> TortureEnv<'a> {
         if let Some(fault) = &self.last
             && !self.mixed
         {
-            let recoveries = &mut self.figures.by_kind.entry(fault.kind).or_default().recoveries;
+            let recoveries = &mut self
+                .figures
+                .by_kind
+                .entry(fault.kind)
+                .or_default()
+                .recoveries;
             recoveries.push(at.saturating_duration_since(fault.at));
         }
     }
@@ -329,7 +367,9 @@ impl<'a> TortureEnv<'a> {
     /// Waits until the position has passed everything that is committed now.
     pub fn wait_for_catch_up(&mut self) {
         let end: PgLsn = self.env.value("SELECT pg_current_wal_flush_lsn()");
-        eventually("the worker catches up", || (self.env.positions().1 >= end.into()).then_some(()));
+        eventually("the worker catches up", || {
+            (self.env.positions().1 >= end.into()).then_some(())
+        });
         self.steady = true;
     }
 
@@ -340,9 +380,21 @@ impl<'a> TortureEnv<'a> {
                 return at;
             }
             let ended = self.worker.try_wait();
-            let log = || self.worker.log().split_off(self.worker.log().len().saturating_sub(5));
-            assert!(ended.is_none(), "the worker ended with {ended:?}: {:#?}", log());
-            assert!(Instant::now() < deadline, "no new message within {LIMIT:?}: {:#?}", log());
+            let log = || {
+                self.worker
+                    .log()
+                    .split_off(self.worker.log().len().saturating_sub(5))
+            };
+            assert!(
+                ended.is_none(),
+                "the worker ended with {ended:?}: {:#?}",
+                log()
+            );
+            assert!(
+                Instant::now() < deadline,
+                "no new message within {LIMIT:?}: {:#?}",
+                log()
+            );
             std::thread::sleep(Duration::from_millis(1)); // polls a condition
         }
     }
@@ -369,13 +421,19 @@ impl<'a> TortureEnv<'a> {
             });
             eventually("nothing is parked", || {
                 self.env.run(&["parked", "--retry"]);
-                self.env.run(&["parked"]).stdout.contains("no events are parked or dead-lettered").then_some(())
+                self.env
+                    .run(&["parked"])
+                    .stdout
+                    .contains("no events are parked or dead-lettered")
+                    .then_some(())
             });
         }
         self.wait_for_all(&committed);
         self.count_repeats();
         let last = committed.events.last().map_or(0, |event| event.end_lsn);
-        eventually("everything is confirmed", || (self.env.positions().0 >= last).then_some(()));
+        eventually("everything is confirmed", || {
+            (self.env.positions().0 >= last).then_some(())
+        });
         let samples = self.env.stop_sampling();
         let messages = self.messages();
         self.figures.samples += samples.count();
@@ -383,16 +441,22 @@ impl<'a> TortureEnv<'a> {
         let found = oracle::compare(&committed, &messages);
         self.figures.add(committed.events.len(), &found);
         if self.exactly_once && found.duplicates > 0 {
-            self.figures.broken.push(format!("{} events are duplicated", found.duplicates));
-        }
-        if let Some(overlaps @ 1..) = self.proxy.as_ref().map(KafkaProxy::overlaps) {
             self.figures
                 .broken
-                .push(format!("{overlaps} batches followed an unanswered one of their partition"));
+                .push(format!("{} events are duplicated", found.duplicates));
+        }
+        if let Some(overlaps @ 1..) = self.proxy.as_ref().map(KafkaProxy::overlaps) {
+            self.figures.broken.push(format!(
+                "{overlaps} batches followed an unanswered one of their partition"
+            ));
         }
         self.agrees_with_the_table(&committed);
         self.env.check_samples(&samples, &committed, &messages);
-        assert!(self.worker.logged("refused: ").is_empty(), "{:#?}", self.worker.log());
+        assert!(
+            self.worker.logged("refused: ").is_empty(),
+            "{:#?}",
+            self.worker.log()
+        );
         self.worker.stop();
     }
 
@@ -415,11 +479,17 @@ impl<'a> TortureEnv<'a> {
         let sql = "SELECT order_id::text, array_agg(event_id::text ORDER BY revision),
                           count(*) = max(revision) FROM outbox_event GROUP BY 1";
         let rows = self.env.client.query(sql, &[]).unwrap();
-        let table: BTreeMap<String, Vec<String>> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
-        assert!(rows.iter().all(|row| row.get(2)), "an order's revisions have a gap");
+        let table: BTreeMap<String, Vec<String>> =
+            rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+        assert!(
+            rows.iter().all(|row| row.get(2)),
+            "an order's revisions have a gap"
+        );
         let mut slot: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for event in &committed.events {
-            slot.entry(event.key.clone()).or_default().push(event.id.clone());
+            slot.entry(event.key.clone())
+                .or_default()
+                .push(event.id.clone());
         }
         assert!(table == slot, "the test's own slot and the table disagree");
     }
@@ -429,9 +499,13 @@ impl<'a> TortureEnv<'a> {
 /// broker rejects some.
 fn enable_parking(env: &mut TestEnv) {
     let topic = &env.topic.name;
-    env.settings.outbox =
-        format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n");
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n"
+    );
     env.settings.properties = "\"compression.type\" = \"lz4\"".to_owned();
     env.write_config();
-    env.exempt(&[Invariant::PositionBehindTopic], "the position passes quarantined events");
+    env.exempt(
+        &[Invariant::PositionBehindTopic],
+        "the position passes quarantined events",
+    );
 }

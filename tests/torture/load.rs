@@ -58,7 +58,9 @@ impl Drop for Load {
 }
 
 fn write(url: &str, poison: Option<u32>, mut random: fastrand::Rng, stop: &AtomicBool) {
-    const PERIOD: Duration = Duration::from_secs(1).checked_div(TRANSACTIONS_PER_S / WRITERS).unwrap();
+    const PERIOD: Duration = Duration::from_secs(1)
+        .checked_div(TRANSACTIONS_PER_S / WRITERS)
+        .unwrap();
     let mut session = None;
     let mut due = Instant::now();
     while !stop.load(Ordering::Relaxed) {
@@ -71,7 +73,13 @@ fn write(url: &str, poison: Option<u32>, mut random: fastrand::Rng, stop: &Atomi
         let is_poison = poison.is_some_and(|one_of| random.u32(0..one_of) == 0);
         let written = session.as_mut().map(|(client, event)| match is_poison {
             true => client
-                .execute(POISON, &[&random.i64(1..=POISONED), random.choice(&POISON_SIZES).unwrap()])
+                .execute(
+                    POISON,
+                    &[
+                        &random.i64(1..=POISONED),
+                        random.choice(&POISON_SIZES).unwrap(),
+                    ],
+                )
                 .map(drop),
             false => transaction(client, event, &mut random),
         });

@@ -3,11 +3,11 @@
 //! Under `cargo test` it injects a few faults of each kind.
 
 mod copied_slot;
-mod results;
 mod environment;
 mod load;
 mod promotion;
 mod requests;
+mod results;
 mod rows;
 #[path = "../it/support/mod.rs"]
 #[allow(dead_code)] // only the integration tests use the rest
@@ -19,8 +19,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use environment::{FaultKind, TortureEnv};
 use results::Results;
-use environment::{TortureEnv, FaultKind};
 use support::servers::{self, Kafka};
 
 /// The options of a run, read from environment variables.
@@ -47,14 +47,23 @@ impl Plan {
     fn from_environment() -> Self {
         let number = |name: &str| {
             let text = std::env::var(name).ok().filter(|text| !text.is_empty())?;
-            Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name}={text}: not a number")))
+            Some(
+                text.parse::<u64>()
+                    .unwrap_or_else(|_| panic!("{name}={text}: not a number")),
+            )
         };
-        let asked: Vec<Option<u64>> = FaultKind::ALL.iter().map(|kind| number(kind.variable())).collect();
+        let asked: Vec<Option<u64>> = FaultKind::ALL
+            .iter()
+            .map(|kind| number(kind.variable()))
+            .collect();
         let copied_slots = number("COPIED_SLOTS");
         let some = copied_slots.is_some() || asked.iter().any(Option::is_some);
         let count = |asked: &Option<u64>| asked.unwrap_or(if some { 0 } else { 2 }) as usize;
         Plan {
-            faults: FaultKind::ALL.into_iter().zip(asked.iter().map(count)).collect(),
+            faults: FaultKind::ALL
+                .into_iter()
+                .zip(asked.iter().map(count))
+                .collect(),
             copied_slots: count(&copied_slots),
             seed: number("SEED").unwrap_or_else(|| fastrand::u64(..)),
             poison: number("POISON").map(|one_of| one_of.try_into().expect("POISON is small")),
@@ -74,11 +83,17 @@ impl Plan {
             let apart = if several { count / 4 } else { 0 };
             mixed.extend(std::iter::repeat_n(kind, apart));
             let alone = vec![kind; count - apart];
-            let round = |faults: &[FaultKind]| Round { name: kind.name(), faults: faults.to_vec() };
+            let round = |faults: &[FaultKind]| Round {
+                name: kind.name(),
+                faults: faults.to_vec(),
+            };
             rounds.extend(alone.chunks(kind.faults_per_round()).map(round));
         }
         random.shuffle(&mut mixed);
-        rounds.extend(mixed.chunks(40).map(|faults| Round { name: MIXED, faults: faults.to_vec() }));
+        rounds.extend(mixed.chunks(40).map(|faults| Round {
+            name: MIXED,
+            faults: faults.to_vec(),
+        }));
         rounds
     }
 }
@@ -110,14 +125,21 @@ fn main() -> ExitCode {
         true
     }));
     servers::stop_shared();
-    if kept.unwrap_or(false) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if kept.unwrap_or(false) {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 fn torture(plan: &Plan, figures: &mut Results) -> bool {
     eprintln!("SEED={}", plan.seed);
     let mut random = fastrand::Rng::with_seed(plan.seed);
     let rounds = plan.rounds(&mut random);
-    let has_requests = plan.faults.iter().any(|(kind, count)| *kind == FaultKind::Requests && *count > 0);
+    let has_requests = plan
+        .faults
+        .iter()
+        .any(|(kind, count)| *kind == FaultKind::Requests && *count > 0);
     let short_expiry = requests::short_expiry(plan.exactly_once);
     let cluster: Vec<Arc<Kafka>> = Kafka::cluster(if has_requests { &short_expiry } else { &[] });
     for (number, round) in rounds.iter().enumerate() {
@@ -152,7 +174,15 @@ fn torture(plan: &Plan, figures: &mut Results) -> bool {
     }
     if plan.copied_slots > 0 && figures.has_passed() {
         let kafka = Arc::clone(&cluster[0]);
-        let run = || copied_slot::run(kafka, plan.copied_slots, plan.exactly_once, random.fork(), figures);
+        let run = || {
+            copied_slot::run(
+                kafka,
+                plan.copied_slots,
+                plan.exactly_once,
+                random.fork(),
+                figures,
+            )
+        };
         if let Err(why) = catch_unwind(AssertUnwindSafe(run)) {
             figures.broken.push(panic_message(&*why));
         }
@@ -167,5 +197,7 @@ fn torture(plan: &Plan, figures: &mut Results) -> bool {
 /// Returns the message of a panic.
 fn panic_message(payload: &(dyn Any + Send)) -> String {
     let text = payload.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic without a message").to_owned()
+    text.or_else(|| payload.downcast_ref::<&str>().copied())
+        .unwrap_or("a panic without a message")
+        .to_owned()
 }

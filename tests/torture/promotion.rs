@@ -5,16 +5,19 @@ use std::sync::Arc;
 
 use postgres::types::PgLsn;
 
-use crate::environment::{TortureEnv, FaultKind};
-use crate::support::test_env::TestEnv;
+use crate::environment::{FaultKind, TortureEnv};
 use crate::support::oracle::Event;
 use crate::support::servers::{self, Postgres};
+use crate::support::test_env::TestEnv;
 use crate::support::worker::Worker;
 use crate::support::{eventually, within};
 
 /// The settings of both servers, because each takes both roles in turn.
-pub const SETTINGS: &[&str] =
-    &["hot_standby_feedback=on", "primary_slot_name=standby", "sync_replication_slots=on"];
+pub const SETTINGS: &[&str] = &[
+    "hot_standby_feedback=on",
+    "primary_slot_name=standby",
+    "sync_replication_slots=on",
+];
 const ALARM: &str = "no longer in the database";
 
 /// Creates the first standby, whose slots are not synchronized yet, and adds it to all connection
@@ -46,23 +49,37 @@ impl TortureEnv<'_> {
         let env = &mut self.env;
         let mut standby_client = standby.connect("postgres");
         let slots = [env.slot.clone(), env.observer()];
-        within(crate::environment::LIMIT, "the slots are on the standby", &mut || {
-            // The standby persists a slot only once the slot needs no WAL from before the base
-            // backup.
-            env.take_committed();
-            env.sql("SELECT pg_log_standby_snapshot()");
-            std::thread::sleep(std::time::Duration::from_millis(100)); // polls a condition
-            let synced = "SELECT count(*) FROM pg_replication_slots
+        within(
+            crate::environment::LIMIT,
+            "the slots are on the standby",
+            &mut || {
+                // The standby persists a slot only once the slot needs no WAL from before the base
+                // backup.
+                env.take_committed();
+                env.sql("SELECT pg_log_standby_snapshot()");
+                std::thread::sleep(std::time::Duration::from_millis(100)); // polls a condition
+                let synced = "SELECT count(*) FROM pg_replication_slots
                           WHERE synced AND NOT temporary AND slot_name::text = ANY($1)";
-            (standby_client.query_one(synced, &[&&slots[..]]).unwrap().get::<_, i64>(0) == 2).then_some(())
-        });
-        self.env.reload("SET synchronized_standby_slots = 'standby'");
+                (standby_client
+                    .query_one(synced, &[&&slots[..]])
+                    .unwrap()
+                    .get::<_, i64>(0)
+                    == 2)
+                    .then_some(())
+            },
+        );
+        self.env
+            .reload("SET synchronized_standby_slots = 'standby'");
     }
 
     /// Promotes the standby, which is lagging every second time. Some workers are killed with the
     /// primary; the others must find the new one.
     pub fn promotion(&mut self) {
-        let promoted = self.figures.by_kind.get(&FaultKind::Promotion).map_or(0, |of| of.faults);
+        let promoted = self
+            .figures
+            .by_kind
+            .get(&FaultKind::Promotion)
+            .map_or(0, |of| of.faults);
         let lags = promoted % 2 == 1;
         let dies = self.random.bool();
         let standby = self.standby.take().expect("there is a standby");
@@ -123,8 +140,12 @@ impl TortureEnv<'_> {
 
     /// Returns everything that the old primary had committed. It is restarted on a port that
     /// neither the worker nor the load knows.
-    fn committed_on_old_primary(&mut self, primary: Arc<Postgres>) -> crate::support::oracle::Committed {
-        let mut primary = Arc::into_inner(primary).expect("no other reference to the old primary remains");
+    fn committed_on_old_primary(
+        &mut self,
+        primary: Arc<Postgres>,
+    ) -> crate::support::oracle::Committed {
+        let mut primary =
+            Arc::into_inner(primary).expect("no other reference to the old primary remains");
         primary.port = servers::free_port();
         primary.start_again();
         self.env.client = primary.connect(&self.env.database);
@@ -138,8 +159,17 @@ impl TortureEnv<'_> {
         let sql = "SELECT pg_read_file('pg_wal/' || lpad(upper(to_hex(timeline_id)), 8, '0') || '.history') FROM pg_control_checkpoint()";
         self.env.sql("CHECKPOINT"); // updates the timeline in the control file
         let history: String = self.env.value(sql);
-        let last = history.lines().rev().find(|line| !line.trim().is_empty()).expect("a history");
-        last.split_whitespace().nth(1).unwrap().parse::<PgLsn>().unwrap().into()
+        let last = history
+            .lines()
+            .rev()
+            .find(|line| !line.trim().is_empty())
+            .expect("a history");
+        last.split_whitespace()
+            .nth(1)
+            .unwrap()
+            .parse::<PgLsn>()
+            .unwrap()
+            .into()
     }
 
     /// Checks that the worker has reported the published events that were lost with the old
@@ -155,15 +185,34 @@ impl TortureEnv<'_> {
         let ids: Vec<&String> = lost.iter().map(|event| &event.id).collect();
         let sql = "SELECT count(*) FROM outbox_event WHERE event_id::text = ANY($1)";
         let left: i64 = self.env.client.query_one(sql, &[&ids]).unwrap().get(0);
-        assert_eq!(left, 0, "an event past the end of the old history is still in the table");
+        assert_eq!(
+            left, 0,
+            "an event past the end of the old history is still in the table"
+        );
         let said = self.worker.logged(ALARM);
-        assert!(said.len() > alarms, "the worker did not report the events lost with the old primary: {:#?}", self.worker.log());
-        let lsn = |name: &str| u64::from(said[alarms][name].as_str().unwrap().parse::<PgLsn>().unwrap());
+        assert!(
+            said.len() > alarms,
+            "the worker did not report the events lost with the old primary: {:#?}",
+            self.worker.log()
+        );
+        let lsn = |name: &str| {
+            u64::from(
+                said[alarms][name]
+                    .as_str()
+                    .unwrap()
+                    .parse::<PgLsn>()
+                    .unwrap(),
+            )
+        };
         let named = lsn("phantom_from") + 1..=lsn("phantom_to");
         for event in lost.iter().filter(|event| in_topic.contains(&event.id)) {
             self.figures.phantoms += 1;
             if !named.contains(&event.end_lsn) {
-                assert!(event.end_lsn > confirmed, "{:X} was confirmed, not in {named:X?}", event.end_lsn);
+                assert!(
+                    event.end_lsn > confirmed,
+                    "{:X} was confirmed, not in {named:X?}",
+                    event.end_lsn
+                );
                 self.figures.unnamed += 1;
             }
         }

@@ -14,7 +14,11 @@ use crate::support::kafka_proxy::{
 /// The same expiry applies to the verification of a transactional batch, which must survive until the batch is appended
 /// (`ProducerStateManager.removeExpiredProducers`).
 pub fn short_expiry(exactly_once: bool) -> [&'static str; 2] {
-    let expiry = if exactly_once { "producer.id.expiration.ms=300" } else { "producer.id.expiration.ms=1" };
+    let expiry = if exactly_once {
+        "producer.id.expiration.ms=300"
+    } else {
+        "producer.id.expiration.ms=1"
+    };
     [expiry, "producer.id.expiration.check.interval.ms=20"]
 }
 
@@ -34,9 +38,15 @@ enum Fault {
 /// Injects each fault once, in an order and at requests that follow from `random`. Returns when all have happened.
 pub fn inject_each(proxy: &KafkaProxy, exactly_once: bool, mut random: fastrand::Rng) {
     let in_transit = [Fault::Delay, Fault::DropResponse, Fault::Orphan];
-    let codes = RETRIABLE.into_iter().chain([DUPLICATE_SEQUENCE_NUMBER, UNKNOWN_PRODUCER_ID]);
-    let after_append = [REQUEST_TIMED_OUT, NOT_ENOUGH_REPLICAS_AFTER_APPEND].map(Fault::FailAfterAppend);
-    let of_produce = in_transit.into_iter().chain(codes.map(Fault::Reject)).chain(after_append);
+    let codes = RETRIABLE
+        .into_iter()
+        .chain([DUPLICATE_SEQUENCE_NUMBER, UNKNOWN_PRODUCER_ID]);
+    let after_append =
+        [REQUEST_TIMED_OUT, NOT_ENOUGH_REPLICAS_AFTER_APPEND].map(Fault::FailAfterAppend);
+    let of_produce = in_transit
+        .into_iter()
+        .chain(codes.map(Fault::Reject))
+        .chain(after_append);
     let mut faults: Vec<_> = of_produce.map(|fault| (PRODUCE, fault)).collect();
     if exactly_once {
         faults.extend(in_transit.map(|fault| (END_TXN, fault)));
@@ -47,8 +57,11 @@ pub fn inject_each(proxy: &KafkaProxy, exactly_once: bool, mut random: fastrand:
     proxy.set_rule(move |request| {
         let (fault, delay) = {
             let (faults, random) = &mut *shared.lock().unwrap();
-            let due = faults.pop_if(|(api_key, _)| *api_key == request.api_key && random.u8(..8) == 0);
-            let Some((_, fault)) = due else { return Action::Forward };
+            let due =
+                faults.pop_if(|(api_key, _)| *api_key == request.api_key && random.u8(..8) == 0);
+            let Some((_, fault)) = due else {
+                return Action::Forward;
+            };
             (fault, Duration::from_millis(random.u64(20..400)))
         };
         match fault {
@@ -57,7 +70,10 @@ pub fn inject_each(proxy: &KafkaProxy, exactly_once: bool, mut random: fastrand:
                 Action::Forward
             }
             Fault::DropResponse => Action::DropResponse,
-            Fault::Orphan => Action::Orphan { until: Box::new(move || sleep(delay)), then: Box::new(|| {}) },
+            Fault::Orphan => Action::Orphan {
+                until: Box::new(move || sleep(delay)),
+                then: Box::new(|| {}),
+            },
             Fault::Reject(code) => {
                 sleep(delay / 4); // gives a second batch time to follow
                 Action::Reject(code)
@@ -65,5 +81,7 @@ pub fn inject_each(proxy: &KafkaProxy, exactly_once: bool, mut random: fastrand:
             Fault::FailAfterAppend(code) => Action::FailAfterAppend(code),
         }
     });
-    eventually("every fault has hit a request", || state.lock().unwrap().0.is_empty().then_some(()));
+    eventually("every fault has hit a request", || {
+        state.lock().unwrap().0.is_empty().then_some(())
+    });
 }

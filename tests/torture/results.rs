@@ -46,9 +46,11 @@ impl Results {
         self.lost += found.lost.len();
         self.inverted += found.inverted.len();
         self.invented += found.spurious.len();
-        for (what, ids) in
-            [("lost", &found.lost), ("inverted", &found.inverted), ("invented", &found.spurious)]
-        {
+        for (what, ids) in [
+            ("lost", &found.lost),
+            ("inverted", &found.inverted),
+            ("invented", &found.spurious),
+        ] {
             if !ids.is_empty() {
                 self.broken.push(format!(
                     "{what}: {} events, such as {:?}",
@@ -64,7 +66,14 @@ impl Results {
     }
 
     pub fn verdict(&self) -> String {
-        let Results { events, lost, inverted, invented, samples, .. } = self;
+        let Results {
+            events,
+            lost,
+            inverted,
+            invented,
+            samples,
+            ..
+        } = self;
         let broken = self.broken.len();
         format!(
             "events={events} lost={lost} inverted={inverted} invented={invented} samples={samples} broken={broken}"
@@ -75,7 +84,11 @@ impl Results {
 impl fmt::Display for Results {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.verdict())?;
-        write!(f, " events_per_s={:.0}", self.events as f64 / self.seconds.max(1.0))?;
+        write!(
+            f,
+            " events_per_s={:.0}",
+            self.events as f64 / self.seconds.max(1.0)
+        )?;
         if self.retries > 0 {
             write!(f, " retries={}", self.retries)?;
         }
@@ -92,9 +105,19 @@ impl fmt::Display for Results {
             if let Some(most) = repeats.last() {
                 write!(f, " {name}_repeats={}/{most}", percentile(&repeats, 50))?;
             }
-            let ms = sorted(&of.recoveries.iter().map(Duration::as_millis).collect::<Vec<_>>());
+            let ms = sorted(
+                &of.recoveries
+                    .iter()
+                    .map(Duration::as_millis)
+                    .collect::<Vec<_>>(),
+            );
             if let Some(most) = ms.last() {
-                write!(f, " {name}_recovery_ms={}/{}/{most}", percentile(&ms, 50), percentile(&ms, 95))?;
+                write!(
+                    f,
+                    " {name}_recovery_ms={}/{}/{most}",
+                    percentile(&ms, 50),
+                    percentile(&ms, 95)
+                )?;
             }
         }
         Ok(())

@@ -5,11 +5,11 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::support::test_env::{TestEnv, EVENTS};
 use crate::support::eventually;
 use crate::support::oracle::{Reader, Topic};
 use crate::support::servers::{Kafka, Postgres};
 use crate::support::tally::{Counts, NUMBERED, Tally};
+use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::worker::Worker;
 
 const KEYS: u64 = 1000;
@@ -18,11 +18,18 @@ const TABLE: &str = "CREATE TABLE outbox_event (
     event_id uuid NOT NULL, order_id bigint NOT NULL, revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL)";
 
 fn new_env() -> TestEnv {
-    let settings = ["max_wal_size=8GB", "checkpoint_timeout=1h", "synchronous_commit=off"];
+    let settings = [
+        "max_wal_size=8GB",
+        "checkpoint_timeout=1h",
+        "synchronous_commit=off",
+    ];
     let postgres = Postgres::start(&settings);
     let kafka = Kafka::start(&[]);
     let mut env = TestEnv::with(Arc::new(postgres), Arc::new(kafka), TABLE, &[]);
-    env.exempt(EVENTS, "the tally verifies the events, because a list would not fit in memory");
+    env.exempt(
+        EVENTS,
+        "the tally verifies the events, because a list would not fit in memory",
+    );
     env.init();
     env
 }
@@ -53,10 +60,15 @@ pub fn backlog(rows: u64) -> bool {
     let began = Instant::now();
     env.sql(&format!(
         "DO $do$ BEGIN FOR i IN 0..{rows} - 1 BY 100 LOOP {}; COMMIT; END LOOP; END $do$",
-        insert(0, 0).replace("0::bigint, 0 - 1", &format!("i, least(i + 100, {rows}) - 1"))
+        insert(0, 0).replace(
+            "0::bigint, 0 - 1",
+            &format!("i, least(i + 100, {rows}) - 1")
+        )
     ));
     let says = "has not acknowledged";
-    eventually("the worker has waited", || (!worker.logged(says).is_empty()).then_some(()));
+    eventually("the worker has waited", || {
+        (!worker.logged(says).is_empty()).then_some(())
+    });
     let (peak, _) = peaks_kb(&worker);
     println!("while Kafka is down: peak_rss_kb={peak}");
     env.kafka.start_again();
@@ -93,7 +105,12 @@ fn read(topic: &Topic, rows: u64) -> Counts {
         for message in reader.messages.drain(..) {
             let revision = message.header("revision").unwrap_or_default();
             let key = message.key.as_deref().unwrap_or_default();
-            tally.record(message.partition, message.id().as_bytes(), key, revision.as_bytes());
+            tally.record(
+                message.partition,
+                message.id().as_bytes(),
+                key,
+                revision.as_bytes(),
+            );
             progress = Instant::now();
         }
     }

@@ -27,7 +27,10 @@ struct Seen {
 
 impl Watch {
     pub fn start(topic: &Topic) -> Self {
-        let seen = Seen { first: vec![None; topic.partitions as usize], ..Seen::default() };
+        let seen = Seen {
+            first: vec![None; topic.partitions as usize],
+            ..Seen::default()
+        };
         let stop = Arc::new(AtomicBool::new(false));
         let seen = Arc::new(Mutex::new(seen));
         let stopped = Arc::clone(&stop);
@@ -47,13 +50,19 @@ impl Watch {
                 }
             }
         });
-        Watch { stop, seen, reader: Some(reader) }
+        Watch {
+            stop,
+            seen,
+            reader: Some(reader),
+        }
     }
 
     /// Starts waiting for the first new messages after a fault.
     pub fn record_fault(&self) {
         let mut seen = self.seen.lock().unwrap();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or(Duration::ZERO);
         seen.fault_ms = i64::try_from(now.as_millis()).unwrap();
         seen.first.fill(None);
     }

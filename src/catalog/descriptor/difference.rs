@@ -19,13 +19,20 @@ pub enum DescriptorDiff {
 impl Descriptor {
     /// Compares this accepted definition with the current one, `now`.
     pub fn difference(&self, now: &Descriptor, publication: &str) -> DescriptorDiff {
-        if let Some(change) =
-            self.publication_change(now, publication).or_else(|| self.table_change(now, publication))
+        if let Some(change) = self
+            .publication_change(now, publication)
+            .or_else(|| self.table_change(now, publication))
         {
             // The command that clears the refusal recreates a dropped publication. The operator
             // must undo any other change.
-            let expected = Descriptor { filtered: self.has_filters(), ..now.clone() };
-            let fix = now.publication.as_ref().and_then(|_| expected.problem(publication)?.fix);
+            let expected = Descriptor {
+                filtered: self.has_filters(),
+                ..now.clone()
+            };
+            let fix = now
+                .publication
+                .as_ref()
+                .and_then(|_| expected.problem(publication)?.fix);
             return DescriptorDiff::Changed(match fix {
                 Some(fix) => Diagnostic::new(change).fixed_by(Command::sql(&fix)),
                 None => change.into(),
@@ -36,7 +43,10 @@ impl Descriptor {
             match self.leaves.get(leaf) {
                 _ if !found.is_logged() => {
                     return DescriptorDiff::Changed(
-                        format!("partition {leaf} is not WAL-logged, so its rows are not replicated").into(),
+                        format!(
+                            "partition {leaf} is not WAL-logged, so its rows are not replicated"
+                        )
+                        .into(),
                     );
                 }
                 Some(accepted) if accepted.is_same(found) => {}
@@ -50,19 +60,33 @@ impl Descriptor {
                 }
             }
         }
-        if new.is_empty() { DescriptorDiff::None } else { DescriptorDiff::NewPartitions(new) }
+        if new.is_empty() {
+            DescriptorDiff::None
+        } else {
+            DescriptorDiff::NewPartitions(new)
+        }
     }
 
     /// Returns a message if an accepted table has been renamed and is now configured under its new
     /// name.
     pub fn renamed(&self, now: &Descriptor) -> Option<String> {
         let others = |descriptor: &Descriptor, other: &Descriptor| {
-            let is_other = |(name, _): &(&String, &Option<TableDefinition>)| !other.tables.contains_key(*name);
-            let oid = |(name, table): (&String, &Option<TableDefinition>)| Some((table.as_ref()?.oid, name.clone()));
-            descriptor.tables.iter().filter(is_other).filter_map(oid).collect::<BTreeMap<_, _>>()
+            let is_other =
+                |(name, _): &(&String, &Option<TableDefinition>)| !other.tables.contains_key(*name);
+            let oid = |(name, table): (&String, &Option<TableDefinition>)| {
+                Some((table.as_ref()?.oid, name.clone()))
+            };
+            descriptor
+                .tables
+                .iter()
+                .filter(is_other)
+                .filter_map(oid)
+                .collect::<BTreeMap<_, _>>()
         };
         let new = others(now, self);
-        let (old, new) = others(self, now).into_iter().find_map(|(oid, old)| Some((old, new.get(&oid)?)))?;
+        let (old, new) = others(self, now)
+            .into_iter()
+            .find_map(|(oid, old)| Some((old, new.get(&oid)?)))?;
         Some(format!("table {old} was renamed to {new}"))
     }
 
@@ -72,10 +96,13 @@ impl Descriptor {
             (Some(was), Some(is)) if was.oid != is.oid => {
                 Some(format!("publication {name} was dropped and recreated"))
             }
-            (Some(was), Some(is)) if was.xmin != is.xmin => {
-                Some(format!("publication {name} was altered (it now publishes {})", is.operations()))
-            }
-            (was, is) if was != is => Some(format!("publication {name} differs from the definition recorded at setup")),
+            (Some(was), Some(is)) if was.xmin != is.xmin => Some(format!(
+                "publication {name} was altered (it now publishes {})",
+                is.operations()
+            )),
+            (was, is) if was != is => Some(format!(
+                "publication {name} differs from the definition recorded at setup"
+            )),
             _ => None,
         }
     }
@@ -93,7 +120,10 @@ impl Descriptor {
                 ));
             };
             if was.oid != is.oid {
-                return Some(format!("table {name} was replaced by another table of the same name (OID {}, previously {})", is.oid, was.oid));
+                return Some(format!(
+                    "table {name} was replaced by another table of the same name (OID {}, previously {})",
+                    is.oid, was.oid
+                ));
             }
             if let Some(problem) = is.problem_message(name) {
                 return Some(problem);
@@ -105,7 +135,9 @@ impl Descriptor {
                     ));
                 }
                 (Some(_), None) => {
-                    return Some(format!("table {name} was removed from publication {publication}"));
+                    return Some(format!(
+                        "table {name} was removed from publication {publication}"
+                    ));
                 }
                 (Some(was), Some(is)) if was.oid != is.oid => {
                     return Some(format!(
@@ -120,7 +152,10 @@ impl Descriptor {
                 _ => {}
             }
         }
-        let added = now.tables.keys().find(|name| !self.tables.contains_key(*name));
+        let added = now
+            .tables
+            .keys()
+            .find(|name| !self.tables.contains_key(*name));
         added.map(|name| {
             format!("table {name} is in the configuration but has not been set up for this slot (`outbox-tailer init` adds it)")
         })
@@ -130,8 +165,17 @@ impl Descriptor {
 /// Returns whether the publication or a table was dropped and recreated, judging by their OIDs.
 pub(crate) fn is_recreated(accepted: &Descriptor, now: &Descriptor) -> bool {
     let oids = |descriptor: &Descriptor| {
-        let tables = descriptor.tables.values().map(|table| table.as_ref().map(|table| table.oid));
-        (descriptor.publication.as_ref().map(|publication| publication.oid), tables.collect::<Vec<_>>())
+        let tables = descriptor
+            .tables
+            .values()
+            .map(|table| table.as_ref().map(|table| table.oid));
+        (
+            descriptor
+                .publication
+                .as_ref()
+                .map(|publication| publication.oid),
+            tables.collect::<Vec<_>>(),
+        )
     };
     oids(accepted) != oids(now)
 }
@@ -159,46 +203,107 @@ mod tests {
     fn every_change_that_can_lose_rows_is_reported() {
         assert_eq!(changed(|_| {}), DescriptorDiff::None);
         check(|d| d.publication = None, "publication p no longer exists");
-        check(|d| d.publication.as_mut().unwrap().oid = 9, "dropped and recreated");
-        check(|d| d.publication.as_mut().unwrap().xmin = "701".into(), "was altered");
+        check(
+            |d| d.publication.as_mut().unwrap().oid = 9,
+            "dropped and recreated",
+        );
+        check(
+            |d| d.publication.as_mut().unwrap().xmin = "701".into(),
+            "was altered",
+        );
         let member = |d: &mut Descriptor, m: Option<PublicationMember>| {
-            d.tables.get_mut("public.o").unwrap().as_mut().unwrap().member = m
+            d.tables
+                .get_mut("public.o")
+                .unwrap()
+                .as_mut()
+                .unwrap()
+                .member = m
         };
         check(|d| member(d, None), "removed from publication");
-        let again = PublicationMember { oid: 5, xmin: "701".into(), filter: None, columns: None, excluded: false };
+        let again = PublicationMember {
+            oid: 5,
+            xmin: "701".into(),
+            filter: None,
+            columns: None,
+            excluded: false,
+        };
         check(|d| member(d, Some(again)), "added again");
-        let filtered =
-            PublicationMember { oid: 2, xmin: "701".into(), filter: Some("x".into()), columns: None, excluded: false };
+        let filtered = PublicationMember {
+            oid: 2,
+            xmin: "701".into(),
+            filter: Some("x".into()),
+            columns: None,
+            excluded: false,
+        };
         check(|d| member(d, Some(filtered)), "row filter");
-        check(|d| d.tables.get_mut("public.o").unwrap().as_mut().unwrap().oid = 8, "replaced by another table");
-        check(|d| *d.tables.get_mut("public.o").unwrap() = None, "table public.o no longer exists");
-        check(|d| drop(d.tables.insert("public.new".into(), None)), "has not been set up");
-        check(|d| d.tables.clear(), "missing from this worker's configuration");
-        check(|d| d.leaves.get_mut("public.o/4").unwrap().xmin = "702".into(), "attached again");
-        check(|d| d.leaves.get_mut("public.o/4").unwrap().persistence = "u".into(), "not WAL-logged");
+        check(
+            |d| d.tables.get_mut("public.o").unwrap().as_mut().unwrap().oid = 8,
+            "replaced by another table",
+        );
+        check(
+            |d| *d.tables.get_mut("public.o").unwrap() = None,
+            "table public.o no longer exists",
+        );
+        check(
+            |d| drop(d.tables.insert("public.new".into(), None)),
+            "has not been set up",
+        );
+        check(
+            |d| d.tables.clear(),
+            "missing from this worker's configuration",
+        );
+        check(
+            |d| d.leaves.get_mut("public.o/4").unwrap().xmin = "702".into(),
+            "attached again",
+        );
+        check(
+            |d| d.leaves.get_mut("public.o/4").unwrap().persistence = "u".into(),
+            "not WAL-logged",
+        );
     }
 
     #[test]
     fn a_change_is_reported_with_the_statement_that_fixes_it() {
         check(
-            |d| d.tables.get_mut("public.o").unwrap().as_mut().unwrap().member = None,
+            |d| {
+                d.tables
+                    .get_mut("public.o")
+                    .unwrap()
+                    .as_mut()
+                    .unwrap()
+                    .member = None
+            },
             r#"`ALTER PUBLICATION "p" ADD TABLE "public"."o";`"#,
         );
-        check(|d| d.publication.as_mut().unwrap().xmin = "701".into(), "it now publishes insert)");
+        check(
+            |d| d.publication.as_mut().unwrap().xmin = "701".into(),
+            "it now publishes insert)",
+        );
     }
 
     #[test]
     fn the_traced_flag_of_a_partition_is_not_compared() {
-        assert_eq!(changed(|d| d.leaves.get_mut("public.o/4").unwrap().traced = false), DescriptorDiff::None);
+        assert_eq!(
+            changed(|d| d.leaves.get_mut("public.o/4").unwrap().traced = false),
+            DescriptorDiff::None
+        );
         let mut accepted = descriptor();
         accepted.leaves.get_mut("public.o/4").unwrap().traced = false;
-        assert_eq!(accepted.difference(&descriptor(), "p"), DescriptorDiff::None);
+        assert_eq!(
+            accepted.difference(&descriptor(), "p"),
+            DescriptorDiff::None
+        );
         assert_eq!(accepted.with_partitions_traced(), descriptor());
     }
 
     #[test]
     fn new_partitions_are_accepted_and_dropped_ones_are_ignored() {
-        let leaf = PartitionDefinition { kind: "r".into(), persistence: "p".into(), xmin: "705".into(), traced: false };
+        let leaf = PartitionDefinition {
+            kind: "r".into(),
+            persistence: "p".into(),
+            xmin: "705".into(),
+            traced: false,
+        };
         let new = leaf.clone();
         assert_eq!(
             changed(|d| drop(d.leaves.insert("public.o/9".into(), new))),

@@ -26,20 +26,33 @@ impl Descriptor {
     pub fn problem(&self, publication: &str) -> Option<PublicationProblem> {
         let without_fix = |what| Some(PublicationProblem { what, fix: None });
         let Some(p) = &self.publication else {
-            let by_hand = "with postgres.row_filter you must create it yourself (see docs/scaling.md)";
-            let by_hand = if self.filtered { format!(", and {by_hand}") } else { String::new() };
+            let by_hand =
+                "with postgres.row_filter you must create it yourself (see docs/scaling.md)";
+            let by_hand = if self.filtered {
+                format!(", and {by_hand}")
+            } else {
+                String::new()
+            };
             return without_fix(format!("publication {publication} does not exist{by_hand}"));
         };
-        let alter = format!("ALTER PUBLICATION {}", quote::quoted_identifier(publication));
+        let alter = format!(
+            "ALTER PUBLICATION {}",
+            quote::quoted_identifier(publication)
+        );
         if !p.insert {
             let what = format!(
                 "publication {publication} does not publish inserts (it publishes {})",
                 p.operations()
             );
-            return Some(PublicationProblem { what, fix: Some(format!("{alter} SET (publish = 'insert');")) });
+            return Some(PublicationProblem {
+                what,
+                fix: Some(format!("{alter} SET (publish = 'insert');")),
+            });
         }
         for (name, table) in &self.tables {
-            let Some(table) = table else { return without_fix(format!("table {name} does not exist")) };
+            let Some(table) = table else {
+                return without_fix(format!("table {name} does not exist"));
+            };
             if let Some(problem) = table.problem_message(name) {
                 return without_fix(problem);
             }
@@ -54,7 +67,10 @@ impl Descriptor {
             }
             let has_filter = member.is_some_and(|member| member.filter.is_some());
             let (what, fix) = if member.is_none() && !p.all_tables {
-                (format!("table {name} is not in publication {publication}"), add)
+                (
+                    format!("table {name} is not in publication {publication}"),
+                    add,
+                )
             } else if has_filter && !self.filtered {
                 let what = format!(
                     "publication {publication} has a row filter on table {name}, so other rows would never be published (set postgres.row_filter if other slots publish them)"
@@ -74,18 +90,30 @@ impl Descriptor {
                 let what = format!(
                     "publication {publication} publishes the rows of partitioned table {name} under the names of its partitions"
                 );
-                (what, format!("{alter} SET (publish_via_partition_root = true);"))
+                (
+                    what,
+                    format!("{alter} SET (publish_via_partition_root = true);"),
+                )
             } else {
                 continue;
             };
-            return Some(PublicationProblem { what, fix: Some(fix) });
+            return Some(PublicationProblem {
+                what,
+                fix: Some(fix),
+            });
         }
         let (name, _) = self.leaves.iter().find(|(_, leaf)| !leaf.is_logged())?;
-        without_fix(format!("partition {name} is not WAL-logged, so its rows are not replicated"))
+        without_fix(format!(
+            "partition {name} is not WAL-logged, so its rows are not replicated"
+        ))
     }
 
     pub(super) fn has_filters(&self) -> bool {
-        let mut members = self.tables.values().flatten().filter_map(|table| table.member.as_ref());
+        let mut members = self
+            .tables
+            .values()
+            .flatten()
+            .filter_map(|table| table.member.as_ref());
         members.any(|member| member.filter.is_some())
     }
 
@@ -96,7 +124,10 @@ impl Descriptor {
         let operations = p.update || p.delete || p.truncate;
         match (p.all_tables, operations) {
             (true, _) => Some("the publication includes every table of the database".to_owned()),
-            (false, true) => Some(format!("the publication publishes {}, but only inserts are needed", p.operations())),
+            (false, true) => Some(format!(
+                "the publication publishes {}, but only inserts are needed",
+                p.operations()
+            )),
             _ => None,
         }
     }
@@ -126,7 +157,10 @@ impl TableDefinition {
 /// Returns a configuration error if the rows of a configured table cannot be streamed, for example
 /// because it is unlogged.
 pub(crate) fn check_table_kinds(now: &Descriptor) -> Result<()> {
-    let problem = now.tables.iter().find_map(|(name, table)| table.as_ref()?.problem_message(name));
+    let problem = now
+        .tables
+        .iter()
+        .find_map(|(name, table)| table.as_ref()?.problem_message(name));
     problem.map_or(Ok(()), |problem| Err(Error::usage(problem)))
 }
 
@@ -134,7 +168,11 @@ pub(crate) fn check_table_kinds(now: &Descriptor) -> Result<()> {
 /// split at the wrong place.
 fn quoted(name: &str) -> String {
     let (schema, table) = name.split_once('.').unwrap_or(("public", name));
-    format!("{}.{}", quote::quoted_identifier(schema), quote::quoted_identifier(table))
+    format!(
+        "{}.{}",
+        quote::quoted_identifier(schema),
+        quote::quoted_identifier(table)
+    )
 }
 
 #[cfg(test)]
@@ -145,8 +183,19 @@ mod tests {
     #[test]
     fn a_row_filter_must_match_the_row_filter_setting() {
         let check = |filter: Option<&str>, filtered, expected: Option<&str>| {
-            let mut now = Descriptor { filtered, ..descriptor() };
-            let member = now.tables.get_mut("public.o").unwrap().as_mut().unwrap().member.as_mut().unwrap();
+            let mut now = Descriptor {
+                filtered,
+                ..descriptor()
+            };
+            let member = now
+                .tables
+                .get_mut("public.o")
+                .unwrap()
+                .as_mut()
+                .unwrap()
+                .member
+                .as_mut()
+                .unwrap();
             member.filter = filter.map(str::to_owned);
             let problem = now.problem_message("p");
             assert_eq!(problem.is_some(), expected.is_some(), "{problem:?}");

@@ -8,19 +8,19 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 
 use super::preflight;
-use crate::core::Diagnostic;
-use crate::core::plural::counted;
 use crate::catalog::slot::read_slot;
 use crate::cli::CutoverArgs;
 use crate::config::qualified;
+use crate::core::Diagnostic;
+use crate::core::plural::counted;
 use crate::error::{Error, Result};
 use crate::output::{note, outln};
 use crate::postgres::sql_error;
 use crate::recovery::{PollerBacklog, RecoverOptions, start_after_poller};
 use crate::setup::init::Init;
 use crate::state::audit::{self, AuditAction};
-use crate::state::schema;
 use crate::state::forks::CLOCK_SKEW;
+use crate::state::schema;
 
 /// Publishes the rows with an id above `id`, in order per key, and creates a slot that streams the
 /// events after them.
@@ -41,7 +41,10 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     };
     match (row, read_slot(&init.sql.client, slot).await?) {
         (Some(row), _) if begun.is_some() => {
-            outln!("nothing to do: the cutover is complete, and the stream's position is {}", row.confirmed);
+            outln!(
+                "nothing to do: the cutover is complete, and the stream's position is {}",
+                row.confirmed
+            );
             return Ok(());
         }
         (None, Some(_)) if begun.is_some() => {} // an earlier run was interrupted before its last step
@@ -52,7 +55,11 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
             )));
         }
     }
-    let column = args.id_column.as_deref().or(table.id.0.first().map(String::as_str)).unwrap_or_default();
+    let column = args
+        .id_column
+        .as_deref()
+        .or(table.id.0.first().map(String::as_str))
+        .unwrap_or_default();
     let rows = format!("r.{} > {}", escape_identifier(column), escape_literal(id));
     let count = format!(
         "SELECT count(*) FILTER (WHERE {rows}), count(*) FILTER (WHERE NOT {rows}),
@@ -72,8 +79,15 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
         Ok(row) => (row.get(0), row.get(1)),
         Err(e) => {
             let is_given_wrong = e.code().is_some();
-            let error = sql_error(&format!("could not compare column {column:?} with --after-id {id:?}"), e);
-            return Err(if is_given_wrong { Error::usage(error.line()) } else { error });
+            let error = sql_error(
+                &format!("could not compare column {column:?} with --after-id {id:?}"),
+                e,
+            );
+            return Err(if is_given_wrong {
+                Error::usage(error.line())
+            } else {
+                error
+            });
         }
     };
     preflight::privileges(init, false).await?;
@@ -84,14 +98,19 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     }
     if args.dry_run {
         preflight::witness(init).await?;
-        outln!("would publish {} after id {id}, then create replication slot {slot} and stream from there", counted(left, "event"));
+        outln!(
+            "would publish {} after id {id}, then create replication slot {slot} and stream from there",
+            counted(left, "event")
+        );
         return Ok(());
     }
     init.prepare_witness().await?;
     init.migrate().await?;
     if begun.is_none() {
         let detail = json!({ "after_id": id, "column": column });
-        AuditAction::Cutover.record(&init.sql.client, slot, &detail).await?;
+        AuditAction::Cutover
+            .record(&init.sql.client, slot, &detail)
+            .await?;
     }
     outln!("{} after id {id} to publish", counted(left, "event"));
     if before > 0 {
@@ -103,7 +122,14 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     }
     let since = begun.unwrap_or_else(SystemTime::now) - CLOCK_SKEW;
     // Recovery publishes each selected row that has not appeared in the topic since `since`.
-    let plan = RecoverOptions { wait: args.wait, ..RecoverOptions::default() };
-    let behind = PollerBacklog { condition: rows, since, epoch: init.epoch };
+    let plan = RecoverOptions {
+        wait: args.wait,
+        ..RecoverOptions::default()
+    };
+    let behind = PollerBacklog {
+        condition: rows,
+        since,
+        epoch: init.epoch,
+    };
     start_after_poller(init, &plan, behind).await
 }

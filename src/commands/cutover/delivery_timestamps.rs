@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::core::Diagnostic;
-use crate::core::plural::counted;
 use crate::cli::CutoverArgs;
 use crate::config::qualified;
+use crate::core::Diagnostic;
+use crate::core::plural::counted;
 use crate::error::{Error, Result};
 use crate::output::ProgressMeter;
 use crate::prune::limits::{PAGES, on_pages};
-use crate::setup::trigger::CutoverTable;
 use crate::setup::init::Init;
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, execute_with_retry};
+use crate::setup::trigger::CutoverTable;
 use crate::state::heap::Heap;
 
 /// The pause between two update transactions.
@@ -30,14 +30,23 @@ pub(crate) fn update_sql(table: &CutoverTable) -> Option<String> {
 }
 
 fn statement(name: &str, table: &CutoverTable, which: &str) -> String {
-    format!("UPDATE {name} r SET {} = now() WHERE {which}", table.column.quoted())
+    format!(
+        "UPDATE {name} r SET {} = now() WHERE {which}",
+        table.column.quoted()
+    )
 }
 
 /// Sets the delivery timestamp of rows that the pollers delivered between [`set_timestamps`] and
 /// the creation of the cutover trigger. The trigger sets it for later rows.
-pub(crate) async fn set_remaining_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
+pub(crate) async fn set_remaining_timestamps(
+    init: &Init<'_>,
+    args: &CutoverArgs,
+    tables: &[CutoverTable],
+) -> Result<()> {
     for target in tables {
-        let Some(which) = target.only_flagged() else { continue };
+        let Some(which) = target.only_flagged() else {
+            continue;
+        };
         let mut passes = 0;
         while let rows @ 1.. = target.count(&init.sql.client, &which).await? {
             if passes == PASSES {
@@ -55,13 +64,24 @@ pub(crate) async fn set_remaining_timestamps(init: &Init<'_>, args: &CutoverArgs
 
 /// Sets the delivery timestamp of rows that are flagged as delivered, a range of pages at a time,
 /// so that the application and the pollers can keep running.
-pub(crate) async fn set_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
+pub(crate) async fn set_timestamps(
+    init: &Init<'_>,
+    args: &CutoverArgs,
+    tables: &[CutoverTable],
+) -> Result<()> {
     let client = &init.sql.client;
     let config = init.config;
     let now = init.describe().await?;
     for table in &config.tables {
-        let Some(target) = tables.iter().find(|target| target.table == qualified(table)) else { continue };
-        let Some(which) = target.only_flagged() else { continue };
+        let Some(target) = tables
+            .iter()
+            .find(|target| target.table == qualified(table))
+        else {
+            continue;
+        };
+        let Some(which) = target.only_flagged() else {
+            continue;
+        };
         for heap in Heap::of(client, table, &now).await? {
             let what = format!("pages of {} scanned", heap.name);
             let mut progress = ProgressMeter::new(what, Some(heap.pages.into()));
@@ -70,7 +90,9 @@ pub(crate) async fn set_timestamps(init: &Init<'_>, args: &CutoverArgs, tables: 
                 let only = format!("ONLY {}", heap.name);
                 let time = statement(&only, target, &format!("{pages} AND {which}"));
                 let wait = Duration::from_secs(args.wait);
-                let rows = execute_with_retry(client, &config.tables, wait, COMPATIBLE_WITH_UPDATE, &time).await?;
+                let rows =
+                    execute_with_retry(client, &config.tables, wait, COMPATIBLE_WITH_UPDATE, &time)
+                        .await?;
                 progress.update(page.into());
                 if rows > 0 {
                     sleep(PAUSE).await;

@@ -10,20 +10,20 @@ use tokio::time::{Instant, sleep_until};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::core::Diagnostic;
-use crate::core::plural::counted;
 use crate::catalog::tables::tables;
 use crate::config::{Config, qualified};
+use crate::core::Diagnostic;
+use crate::core::plural::counted;
 use crate::error::{Error, Result};
 use crate::kafka;
 use crate::output::ProgressMeter;
 use crate::ownership::Ownership;
 use crate::postgres::sql_error;
-use crate::setup::trigger::CutoverTable;
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, LockRetry};
+use crate::setup::trigger::CutoverTable;
 use crate::state::position;
 use crate::stored::publisher::{Publisher, producer};
-use crate::stored::reading::{self, unreadable, disable_timeouts};
+use crate::stored::reading::{self, disable_timeouts, unreadable};
 use crate::stored::rows::StoredTable;
 use crate::stored::topics::topics_of_matching_rows;
 
@@ -42,25 +42,58 @@ pub(crate) async fn deliver(
     ownership: &Ownership,
     total: u64,
 ) -> Result<u64> {
-    let mut others = PollerDetector { pending: total, checked_at: Instant::now(), count_duration: Duration::ZERO };
+    let mut others = PollerDetector {
+        pending: total,
+        checked_at: Instant::now(),
+        count_duration: Duration::ZERO,
+    };
     let slot = &config.postgres.slot;
     let row = position::read(client, slot).await?;
-    let row = row.ok_or_else(|| Error::transient(format!("the position row of replication slot {slot} was deleted during the cutover")))?;
+    let row = row.ok_or_else(|| {
+        Error::transient(format!(
+            "the position row of replication slot {slot} was deleted during the cutover"
+        ))
+    })?;
     let now = position::describe(client, config).await?;
     let (producer, facts) = producer(config, client, "").await?;
-    let placement = kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &facts)?;
-    let bound = tables(client, config, &now, &facts, &placement, producer.max_message_bytes).await?;
+    let placement =
+        kafka::check_partition_counts(row.kafka_cluster.as_deref(), &row.partitions, &facts)?;
+    let bound = tables(
+        client,
+        config,
+        &now,
+        &facts,
+        &placement,
+        producer.max_message_bytes,
+    )
+    .await?;
     let mut publisher = Publisher::new(config, bound, producer, None);
     let mut tables = Vec::new();
     for target in targets {
-        let configured = config.tables.iter().find(|table| qualified(table) == target.table);
-        let table = configured.ok_or_else(|| Error::bug("a table with a cutover trigger is missing from the configuration"))?;
+        let configured = config
+            .tables
+            .iter()
+            .find(|table| qualified(table) == target.table);
+        let table = configured.ok_or_else(|| {
+            Error::bug("a table with a cutover trigger is missing from the configuration")
+        })?;
         let stored = StoredTable::read(client, slot, table, target.oid).await?;
         let order_check = client.transaction().await.map_err(unreadable)?;
         disable_timeouts(&order_check).await?;
-        stored.check_order(config, &order_check, &target.column.is_pending(), |_, _| true).await?;
+        stored
+            .check_order(config, &order_check, &target.column.is_pending(), |_, _| {
+                true
+            })
+            .await?;
         order_check.rollback().await.map_err(unreadable)?;
-        let topics = topics_of_matching_rows(client, config, &stored.topic, &stored.from, &target.column.is_pending()).await?;
+        let topics = topics_of_matching_rows(
+            client,
+            config,
+            &stored.topic,
+            &stored.from,
+            &target.column.is_pending(),
+        )
+        .await?;
         publisher.add_topics(topics).await?;
         tables.push((stored, target));
     }
@@ -78,7 +111,11 @@ pub(crate) async fn deliver(
                     others.pending = others.pending.saturating_sub(marked);
                     others.check(client, ownership).await?;
                 }
-                DrainOutcome::Blocked(e) => retry.blocked(client, &config.tables, COMPATIBLE_WITH_UPDATE, e).await?,
+                DrainOutcome::Blocked(e) => {
+                    retry
+                        .blocked(client, &config.tables, COMPATIBLE_WITH_UPDATE, e)
+                        .await?
+                }
                 DrainOutcome::Empty => break,
             }
         }
@@ -112,7 +149,11 @@ impl PollerDetector {
                     .with_hint("stop all pollers and run this command again"),
             ));
         }
-        *self = PollerDetector { pending, checked_at: Instant::now(), count_duration: began.elapsed() };
+        *self = PollerDetector {
+            pending,
+            checked_at: Instant::now(),
+            count_duration: began.elapsed(),
+        };
         Ok(())
     }
 }
@@ -171,7 +212,13 @@ async fn deliver_batch(
     let marked = transaction.execute(&mark, &[&ids]).await.map_err(failed)?;
     transaction.commit().await.map_err(failed)?;
     if marked == 0 && !ids.is_empty() {
-        return Err(Error::bug("could not mark the published events as delivered: no row matches their ids"));
+        return Err(Error::bug(
+            "could not mark the published events as delivered: no row matches their ids",
+        ));
     }
-    Ok(if ids.is_empty() { DrainOutcome::Empty } else { DrainOutcome::Delivered(marked) })
+    Ok(if ids.is_empty() {
+        DrainOutcome::Empty
+    } else {
+        DrainOutcome::Delivered(marked)
+    })
 }

@@ -8,20 +8,24 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::sleep;
 use tokio_postgres::Client;
 
+use crate::cli::CutoverArgs;
 use crate::core::Diagnostic;
 use crate::core::plural::counted_as;
-use crate::cli::CutoverArgs;
 use crate::error::{Error, Result};
 use crate::output::{Waiter, note, visible};
 use crate::ownership;
 use crate::postgres::sql_error;
-use crate::setup::trigger::{CutoverTable, FlagColumn};
 use crate::setup::init::Init;
+use crate::setup::trigger::{CutoverTable, FlagColumn};
 use crate::state::audit;
 
 /// Validates the flag options without changing anything. An error lists the values that the rows
 /// contain.
-pub(crate) async fn check(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
+pub(crate) async fn check(
+    init: &Init<'_>,
+    args: &CutoverArgs,
+    tables: &[CutoverTable],
+) -> Result<()> {
     if args.flag.to_flag().is_none() && !args.no_flag {
         refuse_forgotten_flag(init).await?;
         warn_of_a_likely_flag(&init.sql.client, tables).await?;
@@ -53,8 +57,12 @@ async fn warn_of_a_likely_flag(client: &Client, tables: &[CutoverTable]) -> Resu
     let sql = "SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = $1 AND attname::text <> $2
                AND attname ~* '(^|_|^is)(status|state|processed|published|sent|delivered|dispatched)$' ORDER BY attnum LIMIT 1";
     for table in tables {
-        let found = client.query_opt(sql, &[&table.oid, &table.column.name()]).await;
-        if let Some(row) = found.map_err(|e| sql_error("could not read the columns of the outbox table", e))? {
+        let found = client
+            .query_opt(sql, &[&table.oid, &table.column.name()])
+            .await;
+        if let Some(row) =
+            found.map_err(|e| sql_error("could not read the columns of the outbox table", e))?
+        {
             note(&format!(
                 "warning: if the pollers select pending rows by column {}, name it with --flag; otherwise every event will be published twice",
                 visible(row.get(0))
@@ -79,7 +87,11 @@ pub(crate) struct FlagValues<'a> {
 impl<'a> FlagValues<'a> {
     pub(crate) fn of(client: &'a Client, tables: &'a [CutoverTable]) -> impl Iterator<Item = Self> {
         tables.iter().filter_map(move |target| {
-            let FlagColumn { column, pending, delivered } = target.flag.as_ref()?;
+            let FlagColumn {
+                column,
+                pending,
+                delivered,
+            } = target.flag.as_ref()?;
             Some(FlagValues {
                 client,
                 target,
@@ -100,14 +112,25 @@ impl<'a> FlagValues<'a> {
     }
 
     async fn refuse_unknown(&self) -> Result<()> {
-        let FlagValues { flag, pending, delivered, .. } = self;
-        if self.values(&format!("r.{flag} IN ({pending}, {delivered})")).await?.is_none()
+        let FlagValues {
+            flag,
+            pending,
+            delivered,
+            ..
+        } = self;
+        if self
+            .values(&format!("r.{flag} IN ({pending}, {delivered})"))
+            .await?
+            .is_none()
             && let Some(found) = self.values("true").await?
         {
             return Err(Error::usage(
-                Diagnostic::new(format!("no row of {} has {pending} or {delivered} in column {flag}", self.target.table))
-                    .with_detail(format!("the values found are {found}"))
-                    .with_hint("specify the pollers' values with --pending and --delivered"),
+                Diagnostic::new(format!(
+                    "no row of {} has {pending} or {delivered} in column {flag}",
+                    self.target.table
+                ))
+                .with_detail(format!("the values found are {found}"))
+                .with_hint("specify the pollers' values with --pending and --delivered"),
             ));
         }
         Ok(())
@@ -116,7 +139,12 @@ impl<'a> FlagValues<'a> {
     /// Fails if a row is pending by its flag but has a delivery timestamp, because the cutover
     /// would treat it as delivered. The error includes the statement that clears the timestamps.
     pub(crate) async fn refuse_pending_with_timestamp(&self) -> Result<()> {
-        let FlagValues { flag, time, pending, .. } = self;
+        let FlagValues {
+            flag,
+            time,
+            pending,
+            ..
+        } = self;
         let which = format!("r.{time} IS NOT NULL AND r.{flag} = {pending}");
         match self.target.count(self.client, &which).await? {
             0 => Ok(()),
@@ -142,15 +170,23 @@ impl<'a> FlagValues<'a> {
         let oldest = format!(
             "SELECT array_agg(xmin)::text FROM (SELECT r.xmin FROM {table} r WHERE {other} ORDER BY age(r.xmin) DESC LIMIT 1000) oldest"
         );
-        let Some(writers) = self.text(&oldest).await? else { return Ok(()) };
-        let unchanged = format!("{other} AND r.xmin = ANY ({}::xid[])", escape_literal(&writers));
+        let Some(writers) = self.text(&oldest).await? else {
+            return Ok(());
+        };
+        let unchanged = format!(
+            "{other} AND r.xmin = ANY ({}::xid[])",
+            escape_literal(&writers)
+        );
         let mut waiting = Waiter::new(wait);
         while let Some(found) = self.values(&unchanged).await? {
             if waiting.has_timed_out() {
                 return Err(Error::usage(self.stuck_rows(&found)));
             }
             waiting.note_once("", || {
-                format!("waiting for the pollers to finish the events whose {flag} is {}", visible(&found))
+                format!(
+                    "waiting for the pollers to finish the events whose {flag} is {}",
+                    visible(&found)
+                )
             });
             sleep(Duration::from_secs(1)).await;
         }
@@ -159,16 +195,31 @@ impl<'a> FlagValues<'a> {
 
     /// Describes the rows whose flag is neither pending nor delivered, if there are any.
     pub(crate) async fn describe_stuck_rows(&self) -> Result<Option<String>> {
-        Ok(self.values(&self.has_other_value()).await?.map(|found| self.stuck_rows(&found).to_string()))
+        Ok(self
+            .values(&self.has_other_value())
+            .await?
+            .map(|found| self.stuck_rows(&found).to_string()))
     }
 
     fn has_other_value(&self) -> String {
-        let FlagValues { flag, time, pending, delivered, .. } = self;
+        let FlagValues {
+            flag,
+            time,
+            pending,
+            delivered,
+            ..
+        } = self;
         format!("r.{time} IS NULL AND (r.{flag} IN ({pending}, {delivered})) IS NOT TRUE")
     }
 
     fn stuck_rows(&self, found: &str) -> Diagnostic {
-        let FlagValues { flag, time, pending, delivered, .. } = self;
+        let FlagValues {
+            flag,
+            time,
+            pending,
+            delivered,
+            ..
+        } = self;
         let table = &self.target.table;
         let other = self.has_other_value();
         Diagnostic::new(format!("events are stuck with {found} in column {flag}"))
@@ -185,9 +236,19 @@ impl<'a> FlagValues<'a> {
         let sql = "SELECT a.atttypid = 'bool'::regtype OR split_part(pg_get_expr(d.adbin, d.adrelid), '::', 1) IN ($3, btrim($3, '''')) IS TRUE
                    FROM pg_attribute a LEFT JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
                    WHERE a.attrelid = $1 AND a.attname::text = $2";
-        let row = self.client.query_one(sql, &[&self.target.oid, &self.name, pending]).await;
-        let is_plain: bool = row.map_err(|e| sql_error("could not read the columns of the outbox table", e))?.get(0);
-        if !is_plain && self.values(&format!("r.{flag} = {pending}")).await?.is_none() {
+        let row = self
+            .client
+            .query_one(sql, &[&self.target.oid, &self.name, pending])
+            .await;
+        let is_plain: bool = row
+            .map_err(|e| sql_error("could not read the columns of the outbox table", e))?
+            .get(0);
+        if !is_plain
+            && self
+                .values(&format!("r.{flag} = {pending}"))
+                .await?
+                .is_none()
+        {
             note(&format!(
                 "warning: no row has {flag} = {pending}, and that is not the column's default; check that the pollers select this value, because `outbox-tailer handback` writes it into pending rows"
             ));
@@ -209,6 +270,8 @@ impl<'a> FlagValues<'a> {
 
     async fn text(&self, sql: &str) -> Result<Option<String>> {
         let row = self.client.query_one(sql, &[]).await;
-        Ok(row.map_err(|e| sql_error("could not query the outbox table", e))?.get(0))
+        Ok(row
+            .map_err(|e| sql_error("could not query the outbox table", e))?
+            .get(0))
     }
 }

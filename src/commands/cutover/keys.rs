@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use tokio_postgres::Client;
 
-use crate::core::plural::counted;
 use crate::config::{Config, KafkaConfig, qualified};
+use crate::core::plural::counted;
 use crate::core::router::partition;
 use crate::error::{Error, Result};
 use crate::kafka;
@@ -30,17 +30,30 @@ pub(crate) async fn compare(config: &Config, client: &Client) -> Result<bool> {
     let mut topics: BTreeSet<String> = config.topics().into_iter().collect();
     kafka::preflight(&config.kafka, config.topics()).await?;
     for table in &config.tables {
-        topics
-            .extend(topics_of_matching_rows(client, config, &table.topic, &format!("{} r", qualified(table)), "true").await?);
+        topics.extend(
+            topics_of_matching_rows(
+                client,
+                config,
+                &table.topic,
+                &format!("{} r", qualified(table)),
+                "true",
+            )
+            .await?,
+        );
     }
     // Skip topics whose events specify their partition explicitly.
     let has_partitions = |topic: &String| {
-        config.tables.iter().any(|table| table.partition.is_some() && table.topic.may_route_to(topic))
+        config
+            .tables
+            .iter()
+            .any(|table| table.partition.is_some() && table.topic.may_route_to(topic))
     };
     topics.retain(|topic| !has_partitions(topic));
     let settings = config.kafka.clone();
     let comparing = tokio::task::spawn_blocking(move || compare_topics(&settings, &topics));
-    comparing.await.map_err(|e| Error::bug("the task that samples the topics failed").with_source(e))?
+    comparing
+        .await
+        .map_err(|e| Error::bug("the task that samples the topics failed").with_source(e))?
 }
 
 fn compare_topics(settings: &KafkaConfig, topics: &BTreeSet<String>) -> Result<bool> {
@@ -62,7 +75,10 @@ fn compare_topics(settings: &KafkaConfig, topics: &BTreeSet<String>) -> Result<b
             Ok((all, moved)) => note(&format!(
                 "warning: keys will move to other partitions: in topic {topic}, the worker's partitioner (murmur2 of the key, the Java default) disagrees with the pollers' for {moved} of {all} sampled recent messages, so an unconsumed event in the old partition might be consumed after a newer one; once the pollers have finished, let consumers catch up before you start the worker (a running worker starts publishing automatically), or switch the pollers to that partitioner first (librdkafka: partitioner=murmur2_random)"
             )),
-            Err(e) => note(&format!("could not check whether keys will move to other partitions: {}", e.line())),
+            Err(e) => note(&format!(
+                "could not check whether keys will move to other partitions: {}",
+                e.line()
+            )),
         }
     }
     Ok(keys_move)
@@ -72,7 +88,9 @@ fn compare_topics(settings: &KafkaConfig, topics: &BTreeSet<String>) -> Result<b
 /// send to another partition.
 fn moved(reader: &TopicReader, topic: &str) -> Result<(u64, u64)> {
     let Some(partitions) = reader.partitions(topic)? else {
-        note(&format!("topic {topic} does not exist, although rows in the outbox are routed to it"));
+        note(&format!(
+            "topic {topic} does not exist, although rows in the outbox are routed to it"
+        ));
         return Ok((0, 0));
     };
     let mut all = 0;
@@ -83,6 +101,10 @@ fn moved(reader: &TopicReader, topic: &str) -> Result<(u64, u64)> {
             moved += u64::from(partition(key, partitions) != message.partition());
         }
     };
-    reader.read(&[(topic.to_owned(), ReadStart::Last(SAMPLE))].into(), count, |_, e| Err(e))?;
+    reader.read(
+        &[(topic.to_owned(), ReadStart::Last(SAMPLE))].into(),
+        count,
+        |_, e| Err(e),
+    )?;
     Ok((all, moved))
 }

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use super::publishable;
-use crate::core::Diagnostic;
-use crate::core::quote::Command;
 use crate::catalog::descriptor::table_parameters;
 use crate::catalog::tables::{tables, topic};
 use crate::config::{TableConfig, WitnessConfig};
+use crate::core::Diagnostic;
+use crate::core::quote::Command;
 use crate::error::{Error, Result};
 use crate::kafka::{self, Producer, witness};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, replication, sql_error};
 use crate::setup::init::Init;
-use crate::stored::reading::{unreadable, disable_timeouts};
+use crate::stored::reading::{disable_timeouts, unreadable};
 use crate::stored::rows::StoredTable;
 use crate::stored::topics::topics_of_matching_rows;
 
@@ -37,8 +37,12 @@ WHERE NOT has_table_privilege(c.oid, w.privilege)";
 pub(crate) async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Result<()> {
     let (schemas, tables) = table_parameters(&init.config.tables);
     let client = &init.sql.client;
-    let rows =
-        client.query(MISSING_PRIVILEGES, &[&schemas, &tables, &init.publication(), &changes_triggers]).await;
+    let rows = client
+        .query(
+            MISSING_PRIVILEGES,
+            &[&schemas, &tables, &init.publication(), &changes_triggers],
+        )
+        .await;
     let rows = rows.map_err(|e| sql_error("could not read the role's privileges", e))?;
     let missing: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
     if missing.is_empty() {
@@ -57,28 +61,44 @@ pub(crate) async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Resul
 pub(crate) async fn witness(init: &Init<'_>) -> Result<()> {
     let config = init.config;
     match &config.witness {
-        WitnessConfig::Kafka { topic } if !kafka::exists(&config.kafka, topic).await? => return Ok(()),
+        WitnessConfig::Kafka { topic } if !kafka::exists(&config.kafka, topic).await? => {
+            return Ok(());
+        }
         WitnessConfig::File(_) => drop(witness::prepare(config).await?),
         WitnessConfig::Kafka { .. } | WitnessConfig::None => {}
     }
-    let mut session = replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
-    witness::read(config, &session.identify_system().await?.identifier).await.map(drop)
+    let mut session =
+        replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
+    witness::read(config, &session.identify_system().await?.identifier)
+        .await
+        .map(drop)
 }
 
 /// Checks the rows that the command will publish itself. Fails if their order is unknown, a topic
 /// is missing, or one is unpublishable. `condition` selects them from the table, aliased as `r`.
-pub(crate) async fn stored_events(init: &Init<'_>, table: &TableConfig, condition: &str) -> Result<()> {
+pub(crate) async fn stored_events(
+    init: &Init<'_>,
+    table: &TableConfig,
+    condition: &str,
+) -> Result<()> {
     let config = init.config;
     let now = init.describe().await?;
     let Some(oid) = now.table(&table.name()).map(|found| found.oid) else {
-        return Err(Error::usage(format!("table {} does not exist", table.name())));
+        return Err(Error::usage(format!(
+            "table {} does not exist",
+            table.name()
+        )));
     };
     let mut reader = postgres::connect(&config.postgres).await?;
     let stored = StoredTable::describe(&reader.client, &config.postgres.slot, table, oid).await?;
     let transaction = reader.client.transaction().await.map_err(unreadable)?;
     disable_timeouts(&transaction).await?;
-    stored.check_order(config, &transaction, condition, |_, _| true).await?;
-    let topics = topics_of_matching_rows(&transaction, config, &stored.topic, &stored.from, condition).await?;
+    stored
+        .check_order(config, &transaction, condition, |_, _| true)
+        .await?;
+    let topics =
+        topics_of_matching_rows(&transaction, config, &stored.topic, &stored.from, condition)
+            .await?;
     // This producer has no transactional id, so it can never fence a running worker.
     let (producer, mut facts) =
         Producer::with_transactions(&config.kafka, &config.worker, config.topics(), None).await?;
@@ -91,7 +111,15 @@ pub(crate) async fn stored_events(init: &Init<'_>, table: &TableConfig, conditio
     // query without being identified.
     if Utf8Converter::of(&config.postgres).await?.is_none() {
         let limit = producer.max_message_bytes;
-        let sources = tables(&init.sql.client, config, &now, &facts, &BTreeMap::new(), limit).await?;
+        let sources = tables(
+            &init.sql.client,
+            config,
+            &now,
+            &facts,
+            &BTreeMap::new(),
+            limit,
+        )
+        .await?;
         // The brokers decide the partitions and the size limit of a topic that is yet to be created.
         let new_topic = |name: &str| topic(config, name, i32::MAX, None, limit);
         publishable::check(&transaction, &stored, condition, sources, new_topic).await?;

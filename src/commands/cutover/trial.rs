@@ -9,16 +9,16 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use crate::core::Diagnostic;
 use crate::cli::CutoverArgs;
+use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Result};
 use crate::output::{note, visible};
 use crate::postgres::errors::server_text;
 use crate::postgres::sql_error;
-use crate::setup::trigger::dependents::dependents;
-use crate::setup::trigger::{CutoverTable, TriggerMode, has_cutover_trigger};
 use crate::setup::init::Init;
 use crate::setup::locks::lock_out_writers;
+use crate::setup::trigger::dependents::dependents;
+use crate::setup::trigger::{CutoverTable, TriggerMode, has_cutover_trigger};
 
 /// The timeout for each statement of a trial. It is short because the application's writes wait for
 /// the table lock meanwhile.
@@ -31,11 +31,19 @@ const SEARCH_TIMEOUT_MS: u32 = 200;
 
 /// Returns the statements that create the triggers.
 pub(crate) fn statements(tables: &[CutoverTable]) -> String {
-    tables.iter().map(|table| table.create_trigger_sql(TriggerMode::StreamOwned)).collect::<Vec<_>>().join(";\n")
+    tables
+        .iter()
+        .map(|table| table.create_trigger_sql(TriggerMode::StreamOwned))
+        .collect::<Vec<_>>()
+        .join(";\n")
 }
 
 /// Creates and tests the triggers in a transaction that is rolled back. A dry run asks for the table lock only once.
-pub(crate) async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]) -> Result<()> {
+pub(crate) async fn rehearse(
+    init: &Init<'_>,
+    args: &CutoverArgs,
+    tables: &[CutoverTable],
+) -> Result<()> {
     let client = &init.sql.client;
     for table in tables {
         try_update(client, table).await?;
@@ -43,16 +51,24 @@ pub(crate) async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[Cuto
     let wait = Duration::from_secs(if args.dry_run { 0 } else { args.wait });
     match lock_out_writers(client, &init.config.tables, wait).await {
         Err(e) if args.dry_run && e.kind == ErrorKind::Transient => {
-            note(&format!("warning: could not test an INSERT with the cutover trigger: {}", e.line()));
+            note(&format!(
+                "warning: could not test an INSERT with the cutover trigger: {}",
+                e.line()
+            ));
             return Ok(());
         }
         locked => locked?,
     }
     let failed = |e| sql_error("could not test the cutover trigger", e);
     // IF NOT EXISTS would need the CREATE privilege on the database even if the schema exists.
-    let is_missing = client.query_one("SELECT to_regnamespace('outbox_tailer') IS NULL", &[]).await;
+    let is_missing = client
+        .query_one("SELECT to_regnamespace('outbox_tailer') IS NULL", &[])
+        .await;
     if is_missing.map_err(failed)?.get(0) {
-        client.batch_execute("CREATE SCHEMA outbox_tailer").await.map_err(failed)?;
+        client
+            .batch_execute("CREATE SCHEMA outbox_tailer")
+            .await
+            .map_err(failed)?;
     }
     let untested = create_triggers(client, tables).await;
     client.batch_execute("ROLLBACK").await.map_err(failed)?;
@@ -64,7 +80,10 @@ pub(crate) async fn rehearse(init: &Init<'_>, args: &CutoverArgs, tables: &[Cuto
 
 /// Creates the triggers and tests an INSERT into each table. The caller's transaction must have locked writers out, and
 /// must not commit after an error. Returns the tables that could not be tested.
-pub(crate) async fn create_triggers<'a>(client: &Client, tables: &'a [CutoverTable]) -> Result<Vec<&'a CutoverTable>> {
+pub(crate) async fn create_triggers<'a>(
+    client: &Client,
+    tables: &'a [CutoverTable],
+) -> Result<Vec<&'a CutoverTable>> {
     let mut trials = Vec::new();
     for table in tables {
         if !has_cutover_trigger(client, table.oid).await? {
@@ -84,7 +103,10 @@ pub(crate) async fn create_triggers<'a>(client: &Client, tables: &'a [CutoverTab
             Err(e) if is_transient(&e) => untested.push(table),
             Err(e) => {
                 return Err(rejected(
-                    &format!("the cutover trigger would make INSERTs into {} fail", table.table),
+                    &format!(
+                        "the cutover trigger would make INSERTs into {} fail",
+                        table.table
+                    ),
                     &e,
                 ));
             }
@@ -95,7 +117,9 @@ pub(crate) async fn create_triggers<'a>(client: &Client, tables: &'a [CutoverTab
 
 /// Tests the UPDATE that sets the delivery timestamp of rows that are flagged as delivered.
 async fn try_update(client: &Client, target: &CutoverTable) -> Result<()> {
-    let Some(delivered) = target.only_flagged() else { return Ok(()) };
+    let Some(delivered) = target.only_flagged() else {
+        return Ok(());
+    };
     let table = &target.table;
     let time = target.column.quoted();
     let update = format!(
@@ -107,9 +131,10 @@ async fn try_update(client: &Client, target: &CutoverTable) -> Result<()> {
     let updated = attempt(client, STATEMENT_TIMEOUT_MS, &update).await?;
     client.batch_execute("ROLLBACK").await.map_err(failed)?;
     match updated {
-        Err(e) if !is_transient(&e) => {
-            Err(rejected(&format!("column {time} cannot be set in the delivered rows of {table}"), &e))
-        }
+        Err(e) if !is_transient(&e) => Err(rejected(
+            &format!("column {time} cannot be set in the delivered rows of {table}"),
+            &e,
+        )),
         _ => Ok(()),
     }
 }
@@ -125,15 +150,24 @@ async fn working_insert(client: &Client, target: &CutoverTable) -> Result<Option
         let find = format!(
             "SELECT tableoid, ctid, ROW(r.*) FROM {table} r WHERE {condition} LIMIT 1 FOR UPDATE SKIP LOCKED"
         );
-        let Ok(found) = attempt(client, *timeout_ms, &find).await? else { continue };
-        let [partition, ctid, row] = &*found else { continue };
+        let Ok(found) = attempt(client, *timeout_ms, &find).await? else {
+            continue;
+        };
+        let [partition, ctid, row] = &*found else {
+            continue;
+        };
         let [partition, ctid, row] = [partition, ctid, row].map(|value| escape_literal(value));
         // The search has released the row again. A poller that locks it next would wait for our table lock while the
         // DELETE waits for the poller.
         let lock = format!(
             "SELECT FROM {table} WHERE ctid = {ctid} AND tableoid = {partition} FOR UPDATE SKIP LOCKED"
         );
-        if client.execute(&lock, &[]).await.map_err(|e| sql_error("could not lock an outbox row for the test INSERT", e))? == 0 {
+        if client
+            .execute(&lock, &[])
+            .await
+            .map_err(|e| sql_error("could not lock an outbox row for the test INSERT", e))?
+            == 0
+        {
             continue;
         }
         // The application's triggers expect the default search_path, so these statements qualify
@@ -147,8 +181,14 @@ async fn working_insert(client: &Client, target: &CutoverTable) -> Result<Option
              SELECT {values} FROM pg_catalog.unnest(ARRAY[{row}::{table}]) r"
         );
         // A table may forbid DELETE, and then a copy is still possible unless it has a unique index.
-        for statements in [format!("{path}; {delete}; {insert}"), format!("{path}; {insert}")] {
-            if attempt(client, STATEMENT_TIMEOUT_MS, &statements).await?.is_ok() {
+        for statements in [
+            format!("{path}; {delete}; {insert}"),
+            format!("{path}; {insert}"),
+        ] {
+            if attempt(client, STATEMENT_TIMEOUT_MS, &statements)
+                .await?
+                .is_ok()
+            {
                 return Ok(Some(statements));
             }
         }
@@ -160,8 +200,10 @@ async fn working_insert(client: &Client, target: &CutoverTable) -> Result<Option
 async fn pending_columns(client: &Client, target: &CutoverTable) -> Result<(String, String)> {
     let sql = "SELECT attname::text FROM pg_attribute
                WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
-    let rows =
-        client.query(sql, &[&target.oid]).await.map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
+    let rows = client
+        .query(sql, &[&target.oid])
+        .await
+        .map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
     let pair = |name: &str| {
         let value = match &target.flag {
             _ if name == target.column.name() => "NULL".to_owned(),
@@ -186,27 +228,43 @@ async fn attempt(
         "SAVEPOINT trial; SET LOCAL statement_timeout = {timeout_ms}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}"
     );
     client.batch_execute(&begin).await.map_err(failed)?;
-    let answers = client.simple_query(&format!("{statements}; SET CONSTRAINTS ALL IMMEDIATE")).await;
-    client.batch_execute("ROLLBACK TO trial; RELEASE trial").await.map_err(failed)?;
+    let answers = client
+        .simple_query(&format!("{statements}; SET CONSTRAINTS ALL IMMEDIATE"))
+        .await;
+    client
+        .batch_execute("ROLLBACK TO trial; RELEASE trial")
+        .await
+        .map_err(failed)?;
     let values = |answer: &SimpleQueryMessage| match answer {
-        SimpleQueryMessage::Row(row) => {
-            (0..row.len()).filter_map(|at| row.get(at)).map(str::to_owned).collect()
-        }
+        SimpleQueryMessage::Row(row) => (0..row.len())
+            .filter_map(|at| row.get(at))
+            .map(str::to_owned)
+            .collect(),
         _ => Vec::new(),
     };
     Ok(answers.map(|answers| answers.iter().flat_map(values).collect()))
 }
 
 fn is_transient(e: &tokio_postgres::Error) -> bool {
-    let transient = [SqlState::LOCK_NOT_AVAILABLE, SqlState::QUERY_CANCELED, SqlState::T_R_DEADLOCK_DETECTED];
+    let transient = [
+        SqlState::LOCK_NOT_AVAILABLE,
+        SqlState::QUERY_CANCELED,
+        SqlState::T_R_DEADLOCK_DETECTED,
+    ];
     e.code().is_some_and(|code| transient.contains(code))
 }
 
 /// Builds the error for a failed trial statement. It omits the server's DETAIL, which would quote
 /// the event's payload.
 fn rejected(what: &str, e: &tokio_postgres::Error) -> Error {
-    let why = e.as_db_error().map_or_else(|| e.to_string(), |e| server_text(e.message()));
-    Error::usage(Diagnostic::new(what).with_detail(why).with_hint("change the table, or correct --column and --flag"))
+    let why = e
+        .as_db_error()
+        .map_or_else(|| e.to_string(), |e| server_text(e.message()));
+    Error::usage(
+        Diagnostic::new(what)
+            .with_detail(why)
+            .with_hint("change the table, or correct --column and --flag"),
+    )
 }
 
 /// Checks a table on which no INSERT could be tested. Fails if the catalogs show an object that
@@ -218,7 +276,9 @@ async fn check_untested(client: &Client, target: &CutoverTable) -> Result<()> {
     if let Some(dependent) = dependents(client, target.oid, &columns).await?.first() {
         return Err(Error::usage(
             Diagnostic::new(format!("could not test the cutover trigger on {table}"))
-                .with_detail(format!("{dependent}, and the table has no event with which an INSERT could be tested"))
+                .with_detail(format!(
+                    "{dependent}, and the table has no event with which an INSERT could be tested"
+                ))
                 .with_hint("try again while an event is pending"),
         ));
     }
@@ -226,8 +286,9 @@ async fn check_untested(client: &Client, target: &CutoverTable) -> Result<()> {
     let sql = "SELECT min(tgname::text) FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgtype & 6 = 4
                  AND tgrelid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))";
     let row = client.query_one(sql, &[&target.oid]).await;
-    if let Some(trigger) =
-        row.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?.get::<_, Option<&str>>(0)
+    if let Some(trigger) = row
+        .map_err(|e| sql_error("could not read the triggers of the outbox table", e))?
+        .get::<_, Option<&str>>(0)
     {
         note(&visible(&format!(
             "warning: {table} has no event with which an INSERT could be tested; check that trigger {trigger:?} accepts a new row that is already marked as delivered"

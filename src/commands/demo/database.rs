@@ -14,8 +14,7 @@ pub(crate) const NAME: &str = "outbox_tailer_demo";
 /// Drops the database and replication slot of this demo or of an interrupted earlier one.
 pub(crate) async fn remove(client: &Client) -> Result<()> {
     let failed = |e| sql_error("could not drop the demo's database", e);
-    let slot =
-        "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1 AND active";
+    let slot = "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1 AND active";
     client.execute(slot, &[&NAME]).await.map_err(failed)?;
     let deadline = Instant::now() + Duration::from_secs(10);
     while let Err(e) = client
@@ -30,6 +29,9 @@ pub(crate) async fn remove(client: &Client) -> Result<()> {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let drop = format!("DROP DATABASE IF EXISTS {} WITH (FORCE)", escape_identifier(NAME));
+    let drop = format!(
+        "DROP DATABASE IF EXISTS {} WITH (FORCE)",
+        escape_identifier(NAME)
+    );
     client.batch_execute(&drop).await.map_err(failed)
 }

@@ -40,7 +40,10 @@ pub(crate) async fn produce(
     stop: &watch::Receiver<bool>,
 ) -> Result<()> {
     let failed = |e| sql_error("could not write the demo's orders", e);
-    client.batch_execute("SET search_path = public").await.map_err(failed)?;
+    client
+        .batch_execute("SET search_path = public")
+        .await
+        .map_err(failed)?;
     let orders = format!(
         "INSERT INTO sales_order (order_id, state) SELECT n, 'pending' FROM generate_series(1, {ORDERS}) n"
     );
@@ -51,7 +54,10 @@ pub(crate) async fn produce(
     while limit.is_none_or(|limit| sent < limit) && !*stop.borrow() {
         let (from, to, event) = STATES[usize::try_from(sent / ORDERS).unwrap_or(0) % STATES.len()];
         let order = i64::try_from(1 + sent % ORDERS).unwrap_or(1);
-        let row = client.query_one(&next, &[&order, &to, &from, &event]).await.map_err(failed)?;
+        let row = client
+            .query_one(&next, &[&order, &to, &from, &event])
+            .await
+            .map_err(failed)?;
         // The consumer can receive the event before this send, so the verifier accepts either
         // order.
         let _ = committed.send(row.get(0));

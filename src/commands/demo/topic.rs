@@ -32,18 +32,23 @@ pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<ConsumedEvent>> 
     let consumer = kafka::consumer(&config.kafka, &[("group.id", NAME)])?;
     let mut from = TopicPartitionList::new();
     for partition in 0..PARTITIONS {
-        from.add_partition_offset(TOPIC, partition, Offset::Beginning).map_err(failed)?;
+        from.add_partition_offset(TOPIC, partition, Offset::Beginning)
+            .map_err(failed)?;
     }
     consumer.assign(&from).map_err(failed)?;
     let (sender, receiver) = mpsc::channel(1024);
     std::thread::spawn(move || {
         while !sender.is_closed() {
-            let Some(Ok(message)) = consumer.poll(Duration::from_millis(100)) else { continue };
+            let Some(Ok(message)) = consumer.poll(Duration::from_millis(100)) else {
+                continue;
+            };
             let header = |name: &str| {
                 let value = message.headers()?.iter().find(|h| h.key == name)?.value?;
                 Some(String::from_utf8_lossy(value).into_owned())
             };
-            let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
+            let text = |bytes: Option<&[u8]>| {
+                String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned()
+            };
             let key = text(message.key());
             let line = format!(
                 "{TOPIC}[{}]@{}  key {key}  {}  {}",
@@ -68,16 +73,33 @@ pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<ConsumedEvent>> 
 
 pub(crate) async fn create_topic(config: &Config) -> Result<()> {
     // Unlike the admin client, this request reports why no broker responds.
-    let silent = |e: Error| Error::new(e.kind, format!("could not create the demo's topic: {}", e.line()));
-    kafka::existing_topics(&config.kafka, Vec::new()).await.map_err(silent)?;
+    let silent = |e: Error| {
+        Error::new(
+            e.kind,
+            format!("could not create the demo's topic: {}", e.line()),
+        )
+    };
+    kafka::existing_topics(&config.kafka, Vec::new())
+        .await
+        .map_err(silent)?;
     let admin = kafka::admin(&config.kafka)?;
     let topic = NewTopic::new(TOPIC, PARTITIONS, TopicReplication::Fixed(-1));
     for again in [false, true] {
         let created = admin.create_topics([&topic], &options()).await;
-        match created.map_err(|e| Error::transient("could not create the demo's topic").with_source(e))?.into_iter().next() {
+        match created
+            .map_err(|e| Error::transient("could not create the demo's topic").with_source(e))?
+            .into_iter()
+            .next()
+        {
             // An interrupted demo left the topic behind.
-            Some(Err((_, RDKafkaErrorCode::TopicAlreadyExists))) if !again => delete_topic(config).await,
-            Some(Err((name, code))) => return Err(Error::transient(format!("could not create topic {name}: {code}"))),
+            Some(Err((_, RDKafkaErrorCode::TopicAlreadyExists))) if !again => {
+                delete_topic(config).await
+            }
+            Some(Err((name, code))) => {
+                return Err(Error::transient(format!(
+                    "could not create topic {name}: {code}"
+                )));
+            }
             _ => break,
         }
     }
@@ -92,5 +114,7 @@ pub(crate) async fn delete_topic(config: &Config) {
 
 fn options() -> AdminOptions {
     let limit = Some(Duration::from_secs(10));
-    AdminOptions::new().operation_timeout(limit).request_timeout(limit)
+    AdminOptions::new()
+        .operation_timeout(limit)
+        .request_timeout(limit)
 }

@@ -107,11 +107,17 @@ impl Verifier {
         let sql = "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)::bigint,
                           pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint
                    FROM pg_replication_slots WHERE slot_name = $1";
-        let lag = client.query_opt(sql, &[&NAME]).await.map_err(|e| sql_error("could not read the replication slot", e))?;
+        let lag = client
+            .query_opt(sql, &[&NAME])
+            .await
+            .map_err(|e| sql_error("could not read the replication slot", e))?;
         let kib = |i: usize| {
             lag.as_ref()
                 .and_then(|row| row.get::<_, Option<i64>>(i))
-                .map_or_else(|| "?".to_owned(), |bytes| format!("{:.1}", bytes.max(0) as f64 / 1024.0))
+                .map_or_else(
+                    || "?".to_owned(),
+                    |bytes| format!("{:.1}", bytes.max(0) as f64 / 1024.0),
+                )
         };
         outln!(
             "{per_second:>6} events/s   {:>8} published   slot lag {:>8} KiB unconfirmed, {:>8} KiB retained   duplicates: {}",
@@ -121,7 +127,10 @@ impl Verifier {
             self.duplicates
         );
         let tail = self.last.len().saturating_sub(2);
-        self.last.drain(..).skip(tail).for_each(|line| outln!("         {line}"));
+        self.last
+            .drain(..)
+            .skip(tail)
+            .for_each(|line| outln!("         {line}"));
         Ok(())
     }
 
@@ -138,7 +147,9 @@ impl Verifier {
             self.inverted,
             self.duplicates
         );
-        let short = self.expected.is_some_and(|n| (self.committed.len() as u64) < n);
+        let short = self
+            .expected
+            .is_some_and(|n| (self.committed.len() as u64) < n);
         if lost + invented > 0 || self.inverted > 0 || short {
             return Err(Error::bug(format!(
                 "the demo's consumer did not receive exactly the committed events: {lost} lost, {invented} unexpected, {} out of order",

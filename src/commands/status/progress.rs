@@ -50,9 +50,15 @@ pub(super) async fn probe(config: &Config, before: &SlotSample) -> Result<SlotPr
             return Ok(SlotProgress::Advancing);
         }
         let pending = oldest_event(&sql.client, config).await;
-        if has_advanced().await { Ok(SlotProgress::Advancing) } else { pending }
+        if has_advanced().await {
+            Ok(SlotProgress::Advancing)
+        } else {
+            pending
+        }
     };
-    timeout(TIME_LIMIT, probed).await.map_err(|_| Error::transient("timed out while checking the slot for pending events"))?
+    timeout(TIME_LIMIT, probed)
+        .await
+        .map_err(|_| Error::transient("timed out while checking the slot for pending events"))?
 }
 
 /// Finds the oldest unconfirmed event by decoding a temporary copy of the slot, so that the slot
@@ -63,7 +69,10 @@ async fn oldest_event(client: &Client, config: &Config) -> Result<SlotProgress> 
     let limit = format!("SET statement_timeout = {}", DECODE_LIMIT.as_millis());
     client.batch_execute(&limit).await.map_err(failed)?;
     let create = "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, true)";
-    client.execute(create, &[&config.postgres.slot, &copy]).await.map_err(failed)?;
+    client
+        .execute(create, &[&config.postgres.slot, &copy])
+        .await
+        .map_err(failed)?;
     // An insert begins with I and its table's OID, a commit with C (PostgreSQL manual, "Logical Replication Message Formats").
     let query = "
         WITH messages AS MATERIALIZED (
@@ -78,14 +87,23 @@ async fn oldest_event(client: &Client, config: &Config) -> Result<SlotProgress> 
                 AND xid IN (SELECT xid FROM messages WHERE substr(data, 1, 5) IN (TABLE inserts)) ORDER BY lsn LIMIT 1)
         FROM messages";
     let tables: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
-    let row = client.query_one(query, &[&copy, &config.postgres.publication, &MESSAGES_MAX, &tables]).await;
+    let row = client
+        .query_one(
+            query,
+            &[&copy, &config.postgres.publication, &MESSAGES_MAX, &tables],
+        )
+        .await;
     let row = row.map_err(failed)?;
     match row.get::<_, Option<&[u8]>>(2).map(pgoutput::decode) {
         Some(Ok(Message::Commit(commit))) => {
-            let age = row.get::<_, SystemTime>(1).duration_since(system_time(commit.commit_time_micros));
+            let age = row
+                .get::<_, SystemTime>(1)
+                .duration_since(system_time(commit.commit_time_micros));
             Ok(SlotProgress::Pending(age.unwrap_or_default()))
         }
         None if row.get(0) => Ok(SlotProgress::Idle),
-        _ => Err(Error::transient(format!("the first {MESSAGES_MAX} messages in the replication slot contain no outbox event"))),
+        _ => Err(Error::transient(format!(
+            "the first {MESSAGES_MAX} messages in the replication slot contain no outbox event"
+        ))),
     }
 }

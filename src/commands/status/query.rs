@@ -15,7 +15,7 @@ use crate::ownership::OwnershipPhase;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::problem::StartProblem;
 use crate::state::snapshot::StateSnapshot;
-use crate::state::{quarantine, not_streamed};
+use crate::state::{not_streamed, quarantine};
 use crate::worker::observe::slot::{self, IDLE_BYTES, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
 use crate::{inspect, postgres};
@@ -74,7 +74,9 @@ impl PostgresStatus {
     pub(crate) fn lag(&self) -> Option<Duration> {
         let glance = self.sample.estimated_lag()?;
         let unconfirmed = self.sample.unconfirmed_bytes()?;
-        let Some((since, written)) = self.since_checkpoint() else { return Some(glance) };
+        let Some((since, written)) = self.since_checkpoint() else {
+            return Some(glance);
+        };
         // The fraction is 1 if the slot is at or before the checkpoint.
         let part = (unconfirmed as f64 / written.max(1) as f64).min(1.0);
         if unconfirmed < IDLE_BYTES || (part < 1.0 && !self.sample.is_active()) {
@@ -85,16 +87,29 @@ impl PostgresStatus {
 
     /// Returns whether the worker named `instance` was the last one to acquire the slot.
     pub(crate) fn was_acquired_by(&self, instance: &str) -> bool {
-        let last = self.sample.row.as_ref().and_then(|row| row.instance.as_deref()).unwrap_or_default();
-        last.strip_prefix(instance).is_some_and(|rest| rest.starts_with('/'))
+        let last = self
+            .sample
+            .row
+            .as_ref()
+            .and_then(|row| row.instance.as_deref())
+            .unwrap_or_default();
+        last.strip_prefix(instance)
+            .is_some_and(|rest| rest.starts_with('/'))
     }
 
     /// Returns how long the slot has been inactive, or `None` while it is active.
     pub(crate) fn inactivity(&self) -> Option<Inactivity> {
-        let written = || self.sample.at.duration_since(self.sample.row.as_ref()?.updated_at).ok();
+        let written = || {
+            self.sample
+                .at
+                .duration_since(self.sample.row.as_ref()?.updated_at)
+                .ok()
+        };
         let inactive = self.sample.slot.as_ref().and_then(|slot| slot.inactive);
-        let since =
-            || Inactivity { since: inactive.or_else(written).unwrap_or_default(), at_most: inactive.is_none() };
+        let since = || Inactivity {
+            since: inactive.or_else(written).unwrap_or_default(),
+            at_most: inactive.is_none(),
+        };
         (!self.sample.is_active()).then(since)
     }
 
@@ -103,15 +118,22 @@ impl PostgresStatus {
     pub(crate) fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
         let (since, written) = self.since_checkpoint()?;
         // Full-page writes inflate the rate just after a checkpoint.
-        slot::until_lost(self.sample.headroom_bytes(budget_bytes), written.cast_signed(), since)
-            .filter(|_| since >= OBSERVATION_MIN || self.sample.headroom_bytes(budget_bytes) == Some(0))
+        slot::until_lost(
+            self.sample.headroom_bytes(budget_bytes),
+            written.cast_signed(),
+            since,
+        )
+        .filter(|_| since >= OBSERVATION_MIN || self.sample.headroom_bytes(budget_bytes) == Some(0))
     }
 
     /// Returns the time since the last checkpoint and the bytes of WAL written since then.
     fn since_checkpoint(&self) -> Option<(Duration, u64)> {
         let (at, end) = self.checkpoint?;
         let since = self.sample.at.duration_since(at).unwrap_or_default();
-        Some((since, u64::from(self.sample.wal_end).saturating_sub(end.into())))
+        Some((
+            since,
+            u64::from(self.sample.wal_end).saturating_sub(end.into()),
+        ))
     }
 }
 
@@ -120,7 +142,9 @@ impl PostgresStatus {
 pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
     let mut settings = config.postgres.clone();
     // Divide the timeout, so that one unreachable host leaves time for the others.
-    let hosts = u32::try_from(settings.url.get_hosts().len()).unwrap_or(u32::MAX).max(1);
+    let hosts = u32::try_from(settings.url.get_hosts().len())
+        .unwrap_or(u32::MAX)
+        .max(1);
     settings.connect_timeout = settings.connect_timeout.min(CONNECT_LIMIT / hosts);
     let asked = async {
         let sql = postgres::connect(&settings).await?;
@@ -137,28 +161,41 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
             refusal: None,
             altered: None,
             phase,
-            parked: quarantine::count_parked(client, name).await.unwrap_or_default(),
+            parked: quarantine::count_parked(client, name)
+                .await
+                .unwrap_or_default(),
             not_streamed: not_streamed::count(client, name).await.ok(),
             partition_counts: BTreeMap::new(),
             cluster: None,
-            topic_notes: TopicNotes::read(client, config, name).await.unwrap_or_default(),
+            topic_notes: TopicNotes::read(client, config, name)
+                .await
+                .unwrap_or_default(),
         };
         if phase == Some(OwnershipPhase::Returned) {
             return Ok(server); // a missing slot is expected after a handback
         }
         match snapshot.problems().into_iter().next() {
             None | Some(StartProblem::NotReady(_)) => {}
-            Some(altered @ StartProblem::PublicationAltered(_)) => server.altered = Some(altered.error()),
+            Some(altered @ StartProblem::PublicationAltered(_)) => {
+                server.altered = Some(altered.error())
+            }
             Some(problem) => match problem.error() {
                 mistake if mistake.kind == ErrorKind::Usage => return Err(mistake),
                 refusal => server.refusal = Some(refusal),
             },
         }
-        let Some(row) = snapshot.row else { return Ok(server) };
+        let Some(row) = snapshot.row else {
+            return Ok(server);
+        };
         (server.partition_counts, server.cluster) = (row.partitions, row.kafka_cluster);
         Ok(server)
     };
-    let silent = |_| Error::transient(format!("PostgreSQL did not respond within {} s", POSTGRES_LIMIT.as_secs()));
+    let silent = |_| {
+        Error::transient(format!(
+            "PostgreSQL did not respond within {} s",
+            POSTGRES_LIMIT.as_secs()
+        ))
+    };
     timeout(POSTGRES_LIMIT, asked).await.map_err(silent)?
 }
 
@@ -180,8 +217,13 @@ pub(crate) async fn kafka(config: &Config) -> Result<ClusterMetadata> {
 
 /// Returns the witness topic if Kafka says that it does not exist.
 pub(crate) async fn missing_witness(config: &Config) -> Option<&str> {
-    let WitnessConfig::Kafka { topic } = &config.witness else { return None };
-    let exists = timeout(KAFKA_LIMIT, kafka::exists(&config.kafka, topic)).await.ok()?.ok()?;
+    let WitnessConfig::Kafka { topic } = &config.witness else {
+        return None;
+    };
+    let exists = timeout(KAFKA_LIMIT, kafka::exists(&config.kafka, topic))
+        .await
+        .ok()?
+        .ok()?;
     (!exists).then_some(topic)
 }
 
@@ -255,15 +297,25 @@ pub(crate) mod tests {
 
     #[test]
     fn time_to_invalidation_follows_from_the_wal_rate() {
-        assert_eq!(server(2_000_000, None).until_lost(None), Some(MINUTE + Duration::from_secs(40)));
+        assert_eq!(
+            server(2_000_000, None).until_lost(None),
+            Some(MINUTE + Duration::from_secs(40))
+        );
     }
 
     #[test]
     fn there_is_no_estimate_within_a_minute_of_a_checkpoint() {
         let mut server = server(2_000_000, None);
-        server.checkpoint = Some((server.sample.at - Duration::from_secs(59), Lsn::from(1_000_000)));
+        server.checkpoint = Some((
+            server.sample.at - Duration::from_secs(59),
+            Lsn::from(1_000_000),
+        ));
         assert_eq!(server.until_lost(None), None);
         server.sample.slot.as_mut().unwrap().safe_wal_bytes = Some(0);
-        assert_eq!(server.until_lost(None), Some(Duration::ZERO), "exhausted headroom is not an estimate");
+        assert_eq!(
+            server.until_lost(None),
+            Some(Duration::ZERO),
+            "exhausted headroom is not an estimate"
+        );
     }
 }

@@ -37,8 +37,11 @@ impl StatusReport<'_> {
                 "seconds_until_idle_timeout": sample.until_idle_timeout().map(|left| left.as_secs_f64()),
             })
         });
-        let since_1970 =
-            |at: SystemTime| at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        let since_1970 = |at: SystemTime| {
+            at.duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs_f64()
+        };
         let position = sample.and_then(|sample| sample.row.as_ref()).map(|row| {
             json!({
                 "lsn": row.confirmed.to_string(),
@@ -55,18 +58,27 @@ impl StatusReport<'_> {
             _ => None,
         });
         let topic = |(name, partitions, placed): (&str, i32, i32)| {
-            (name.to_owned(), json!({ "partitions": partitions, "placed": placed }))
+            (
+                name.to_owned(),
+                json!({ "partitions": partitions, "placed": placed }),
+            )
         };
-        let topics =
-            self.kafka.as_ref().ok().map(|kafka| self.topics(kafka).map(topic).collect::<Map<_, _>>());
+        let topics = self
+            .kafka
+            .as_ref()
+            .ok()
+            .map(|kafka| self.topics(kafka).map(topic).collect::<Map<_, _>>());
         let mut worker = self.worker.as_ref().ok().map(|worker| json!(worker));
         if let Some(Value::Object(worker)) = &mut worker {
             worker.retain(|name, _| name != "history" && name != "last_events"); // only the status page needs these
         }
-        let danger =
-            |danger: &FailoverRisk| json!({ "host": danger.host, "found": danger.problem, "fix": danger.fix });
+        let danger = |danger: &FailoverRisk| json!({ "host": danger.host, "found": danger.problem, "fix": danger.fix });
         let dangers: Vec<Value> = self.failover_risks.iter().map(danger).collect();
-        let not_streamed = self.server.as_ref().ok().and_then(|server| server.not_streamed);
+        let not_streamed = self
+            .server
+            .as_ref()
+            .ok()
+            .and_then(|server| server.not_streamed);
         let error = |error: Option<&Error>| error.map(Error::line);
         json!({
             "status": level.name(),
@@ -91,11 +103,22 @@ impl StatusReport<'_> {
 
     /// Returns each topic's name, its current partition count, and the count that the partitioner
     /// uses.
-    fn topics<'a>(&'a self, kafka: &'a ClusterMetadata) -> impl Iterator<Item = (&'a str, i32, i32)> {
-        let placed = self.server.as_ref().ok().map(|server| &server.partition_counts);
+    fn topics<'a>(
+        &'a self,
+        kafka: &'a ClusterMetadata,
+    ) -> impl Iterator<Item = (&'a str, i32, i32)> {
+        let placed = self
+            .server
+            .as_ref()
+            .ok()
+            .map(|server| &server.partition_counts);
         kafka.topics.iter().map(move |(name, facts)| {
             let placed = placed.and_then(|placed| placed.get(name)).copied();
-            (name.as_str(), facts.partitions, placed.unwrap_or(facts.partitions))
+            (
+                name.as_str(),
+                facts.partitions,
+                placed.unwrap_or(facts.partitions),
+            )
         })
     }
 
@@ -103,10 +126,15 @@ impl StatusReport<'_> {
         let (level, summary) = self.summary();
         let mut screen = Screen(format!("{}: {}\n\n", colored(level), visible(&summary)));
         // A refusal recorded by an earlier release has no hint, so print its commands separately.
-        if let Some(refusal) =
-            self.refusal().map(Error::diagnostic).filter(|refusal| refusal.hint().is_none())
+        if let Some(refusal) = self
+            .refusal()
+            .map(Error::diagnostic)
+            .filter(|refusal| refusal.hint().is_none())
         {
-            refusal.commands().iter().for_each(|command| screen.line("run", command));
+            refusal
+                .commands()
+                .iter()
+                .for_each(|command| screen.line("run", command));
         }
         match &self.server {
             Ok(server) => self.show_server(server, &mut screen),
@@ -133,31 +161,59 @@ impl StatusReport<'_> {
     fn show_server(&self, server: &PostgresStatus, screen: &mut Screen) {
         let sample = &server.sample;
         let Some(wal_status) = sample.wal_status() else {
-            return screen.line("slot", "none (not needed while pollers deliver the outbox events)");
+            return screen.line(
+                "slot",
+                "none (not needed while pollers deliver the outbox events)",
+            );
         };
-        let holder = match (sample.slot.as_ref().and_then(|slot| slot.active_pid), server.inactivity()) {
+        let holder = match (
+            sample.slot.as_ref().and_then(|slot| slot.active_pid),
+            server.inactivity(),
+        ) {
             (Some(pid), _) => format!("active (walsender PID {pid})"),
             (None, away) => {
-                format!("inactive for {}", away.map_or("?".to_owned(), |away| away.to_string()))
+                format!(
+                    "inactive for {}",
+                    away.map_or("?".to_owned(), |away| away.to_string())
+                )
             }
         };
-        screen.line("slot", format!("{}, {wal_status}, {holder}", self.config.postgres.slot));
+        screen.line(
+            "slot",
+            format!("{}, {wal_status}, {holder}", self.config.postgres.slot),
+        );
         if !sample.is_gone() {
             self.show_retained(server, screen);
         }
-        let Some(row) = &sample.row else { return screen.line("position", "none") };
+        let Some(row) = &sample.row else {
+            return screen.line("position", "none");
+        };
         let since = |at: SystemTime| ago(sample.at.duration_since(at).unwrap_or_default());
         // The row has no commit time after `init` or `recover`, whatever was published before.
-        let event =
-            row.committed_at.map(|at| format!(", the last event before this LSN was committed {} ago", since(at)));
-        screen.line("position", format!("{}{}", row.confirmed, event.unwrap_or_default()));
+        let event = row.committed_at.map(|at| {
+            format!(
+                ", the last event before this LSN was committed {} ago",
+                since(at)
+            )
+        });
+        screen.line(
+            "position",
+            format!("{}{}", row.confirmed, event.unwrap_or_default()),
+        );
         let taken = match &row.instance {
             Some(instance) => {
-                format!("the last worker to acquire the slot was {}, epoch {}", visible(instance), row.epoch)
+                format!(
+                    "the last worker to acquire the slot was {}, epoch {}",
+                    visible(instance),
+                    row.epoch
+                )
             }
             None => "no worker has acquired the slot yet".to_owned(),
         };
-        screen.line("", format!("updated {} ago; {taken}", since(row.updated_at)));
+        screen.line(
+            "",
+            format!("updated {} ago; {taken}", since(row.updated_at)),
+        );
         if let Some(count) = server.not_streamed.filter(|count| count.events > 0) {
             screen.line("left out", count);
             screen.line("", not_streamed::HINT);
@@ -174,13 +230,27 @@ impl StatusReport<'_> {
             .map_or("?".to_owned(), seconds);
         let unconfirmed = size(sample.unconfirmed_bytes());
         let retained = size(sample.retained_bytes());
-        screen.line("", format!("{lag} behind, {unconfirmed} unconfirmed, {retained} retained"));
-        match sample.headroom_bytes(self.config.observe.wal_budget_bytes).map(bytes) {
-            None => screen.line("", "WAL retention is unlimited and can fill the disk (max_slot_wal_keep_size is -1)"),
+        screen.line(
+            "",
+            format!("{lag} behind, {unconfirmed} unconfirmed, {retained} retained"),
+        );
+        match sample
+            .headroom_bytes(self.config.observe.wal_budget_bytes)
+            .map(bytes)
+        {
+            None => screen.line(
+                "",
+                "WAL retention is unlimited and can fill the disk (max_slot_wal_keep_size is -1)",
+            ),
             Some(left) => {
                 let lost = self.seconds_until_lost();
-                let lost = lost.map_or(String::new(), |s| format!(", {} at the current WAL rate", seconds(s)));
-                screen.line("", format!("{left} more WAL until {}{lost}", self.limit_description()));
+                let lost = lost.map_or(String::new(), |s| {
+                    format!(", {} at the current WAL rate", seconds(s))
+                });
+                screen.line(
+                    "",
+                    format!("{left} more WAL until {}{lost}", self.limit_description()),
+                );
             }
         }
         if let Some(left) = sample.until_idle_timeout() {
@@ -191,49 +261,104 @@ impl StatusReport<'_> {
 
     fn show_topics(&self, kafka: &ClusterMetadata, screen: &mut Screen) {
         for (name, partitions, placed) in self.topics(kafka) {
-            let grown =
-                if placed == partitions { String::new() } else { format!(", of which the partitioner uses {placed}") };
-                        screen.line("kafka", format!("topic {name}, {}{grown}", counted(partitions, "partition")));
+            let grown = if placed == partitions {
+                String::new()
+            } else {
+                format!(", of which the partitioner uses {placed}")
+            };
+            screen.line(
+                "kafka",
+                format!("topic {name}, {}{grown}", counted(partitions, "partition")),
+            );
         }
         let Ok(server) = &self.server else { return };
-        let routed: Vec<&str> =
-            server.partition_counts.keys().filter(|topic| !kafka.topics.contains_key(*topic)).map(|t| &**t).collect();
+        let routed: Vec<&str> = server
+            .partition_counts
+            .keys()
+            .filter(|topic| !kafka.topics.contains_key(*topic))
+            .map(|t| &**t)
+            .collect();
         if !routed.is_empty() {
-            let more = if routed.len() > ROUTED_TOPICS_SHOWN { ", ..." } else { "" };
-            let names = routed.iter().take(ROUTED_TOPICS_SHOWN).copied().collect::<Vec<_>>().join(", ");
-            screen.line("kafka", format!("topics chosen by column values so far: {} ({names}{more})", routed.len()));
+            let more = if routed.len() > ROUTED_TOPICS_SHOWN {
+                ", ..."
+            } else {
+                ""
+            };
+            let names = routed
+                .iter()
+                .take(ROUTED_TOPICS_SHOWN)
+                .copied()
+                .collect::<Vec<_>>()
+                .join(", ");
+            screen.line(
+                "kafka",
+                format!(
+                    "topics chosen by column values so far: {} ({names}{more})",
+                    routed.len()
+                ),
+            );
         }
     }
 }
 
 fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     let state = worker.state.name().replace('_', " ");
-    screen.line("worker", format!("{}, {state} for {}", worker.instance, seconds(worker.since_seconds)));
+    screen.line(
+        "worker",
+        format!(
+            "{}, {state} for {}",
+            worker.instance,
+            seconds(worker.since_seconds)
+        ),
+    );
     if !worker.diagnostic.message().is_empty() {
         screen.line("", &worker.diagnostic);
     }
     // The first point is taken at the start, before any event.
     let last = worker.history.iter().skip(1).next_back();
-    let rate = last.map_or(String::new(), |point| format!("{:.1} events/s, ", point.events_per_second));
-    let time = |ms: f64| if ms < 1000.0 { format!("{ms:.1} ms") } else { seconds(ms / 1000.0) };
+    let rate = last.map_or(String::new(), |point| {
+        format!("{:.1} events/s, ", point.events_per_second)
+    });
+    let time = |ms: f64| {
+        if ms < 1000.0 {
+            format!("{ms:.1} ms")
+        } else {
+            seconds(ms / 1000.0)
+        }
+    };
     // Workers of earlier releases report latency only since their start, which is not shown because
     // it may be outdated.
     let recent = &worker.recent_latency_ms;
-    let from_commit = match (recent.p50.map(time), recent.p99.map(time), recent.seconds.map(seconds)) {
+    let from_commit = match (
+        recent.p50.map(time),
+        recent.p99.map(time),
+        recent.seconds.map(seconds),
+    ) {
         (Some(p50), Some(p99), Some(within)) => {
-            format!(", commit-to-acknowledgement latency {p50} (p50), {p99} (p99) in the last {within}")
+            format!(
+                ", commit-to-acknowledgement latency {p50} (p50), {p99} (p99) in the last {within}"
+            )
         }
         _ => String::new(),
     };
-    screen.line("", format!("{rate}{} in flight{from_commit}", worker.in_flight_events));
+    screen.line(
+        "",
+        format!("{rate}{} in flight{from_commit}", worker.in_flight_events),
+    );
     if let Some(count) = worker.unexpanded_payloads.filter(|count| *count > 0) {
-                let payloads = counted_as(count, "payload was", "payloads were");
-                screen.line("", format!("{payloads} published as a string instead of expanded; see the worker's log"));
+        let payloads = counted_as(count, "payload was", "payloads were");
+        screen.line(
+            "",
+            format!("{payloads} published as a string instead of expanded; see the worker's log"),
+        );
     }
     let findings = worker.findings.len();
     if findings > 0 {
-                let findings = counted(findings, "problem");
-                screen.line("", format!("the worker has found {findings}; run `outbox-tailer check` for details"));
+        let findings = counted(findings, "problem");
+        screen.line(
+            "",
+            format!("the worker has found {findings}; run `outbox-tailer check` for details"),
+        );
     }
 }
 
@@ -258,7 +383,11 @@ fn colored(level: StatusLevel) -> String {
         StatusLevel::Unreachable | StatusLevel::Refused | StatusLevel::ConfigError => 31,
     };
     let paints = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    if paints { format!("\x1b[1;{colour}m{word}\x1b[0m") } else { word }
+    if paints {
+        format!("\x1b[1;{colour}m{word}\x1b[0m")
+    } else {
+        word
+    }
 }
 
 #[cfg(test)]
@@ -270,9 +399,15 @@ mod tests {
     #[test]
     fn a_rate_is_shown_only_once_it_was_measured() {
         let shown = |rates: &[f64]| {
-            let history: Vec<Value> = rates.iter().map(|rate| json!({ "events_per_second": rate })).collect();
+            let history: Vec<Value> = rates
+                .iter()
+                .map(|rate| json!({ "events_per_second": rate }))
+                .collect();
             let mut screen = Screen(String::new());
-            show_worker(&serde_json::from_value(json!({ "history": history })).unwrap(), &mut screen);
+            show_worker(
+                &serde_json::from_value(json!({ "history": history })).unwrap(),
+                &mut screen,
+            );
             screen.0
         };
         assert!(!shown(&[]).contains("events/s") && !shown(&[0.0]).contains("events/s"));

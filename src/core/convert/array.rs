@@ -7,15 +7,25 @@ pub(super) fn elements(
     text: &[u8],
     mut each: impl FnMut(Option<&[u8]>) -> Result<(), ConvertError>,
 ) -> Result<(), ConvertError> {
-    let invalid = || ConvertError::new(format!("does not contain a valid array: {}", excerpt(text)));
+    let invalid =
+        || ConvertError::new(format!("does not contain a valid array: {}", excerpt(text)));
     // An array whose lower bound is not 1 is printed as `[0:1]={a,b}`.
-    let begin = if text.first() == Some(&b'[') { text.iter().position(|&byte| byte == b'=') } else { None };
+    let begin = if text.first() == Some(&b'[') {
+        text.iter().position(|&byte| byte == b'=')
+    } else {
+        None
+    };
     let text = &text[begin.map_or(0, |at| at + 1)..];
-    let mut rest = text.strip_prefix(b"{").and_then(|text| text.strip_suffix(b"}")).ok_or_else(invalid)?;
+    let mut rest = text
+        .strip_prefix(b"{")
+        .and_then(|text| text.strip_suffix(b"}"))
+        .ok_or_else(invalid)?;
     let mut unquoted = Vec::new();
     while let Some(&first) = rest.first() {
         if first == b'{' {
-            return Err(ConvertError::new("contains a multidimensional array, whose elements Debezium drops"));
+            return Err(ConvertError::new(
+                "contains a multidimensional array, whose elements Debezium drops",
+            ));
         }
         if first == b'"' {
             unquoted.clear();
@@ -23,7 +33,10 @@ pub(super) fn elements(
             each(Some(&unquoted))?;
             rest = &rest[length + 1..];
         } else {
-            let end = rest.iter().position(|&byte| byte == b',').unwrap_or(rest.len());
+            let end = rest
+                .iter()
+                .position(|&byte| byte == b',')
+                .unwrap_or(rest.len());
             let element = &rest[..end];
             each(Some(element).filter(|element| *element != b"NULL"))?;
             rest = &rest[end..];

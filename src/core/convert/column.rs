@@ -72,7 +72,10 @@ impl Column {
             _ => None,
         });
         let kind = self.scalar_type(element.unwrap_or(self.type_oid));
-        ColumnType { kind, array: element.is_some() }
+        ColumnType {
+            kind,
+            array: element.is_some(),
+        }
     }
 
     /// Maps a type OID from `pg_type.dat` to its Debezium type. Extension types, and types that
@@ -86,7 +89,10 @@ impl Column {
             23 => ScalarType::Int32,
             700 => ScalarType::Float32,
             701 => ScalarType::Float64,
-            790 => ScalarType::Decimal { precision: None, scale: 2 }, // money
+            790 => ScalarType::Decimal {
+                precision: None,
+                scale: 2,
+            }, // money
             1082 => ScalarType::Date,
             1083 => ScalarType::Time(self.fractional_digits()),
             1114 => ScalarType::Timestamp(self.fractional_digits()),
@@ -121,12 +127,17 @@ impl Column {
     /// Decodes the type modifier of a `numeric`, like `numeric_typmod_precision()` and `_scale()`
     /// in PostgreSQL's `numeric.c`.
     fn numeric(&self) -> ScalarType<'_> {
-        let Ok(modifier) = u32::try_from(self.type_modifier - 4) else { return ScalarType::Numeric };
+        let Ok(modifier) = u32::try_from(self.type_modifier - 4) else {
+            return ScalarType::Numeric;
+        };
         // The scale is a signed 11-bit field. A negative scale means no digits after the decimal
         // point.
         let scale = (modifier & 0x7ff) as i32;
         let scale = (scale ^ 1024) - 1024;
-        ScalarType::Decimal { precision: Some(modifier >> 16), scale: u32::try_from(scale).unwrap_or(0) }
+        ScalarType::Decimal {
+            precision: Some(modifier >> 16),
+            scale: u32::try_from(scale).unwrap_or(0),
+        }
     }
 
     /// Returns whether the type is `jsonb`, whose objects never have duplicate keys.
@@ -141,7 +152,11 @@ impl Column {
         !array
             && matches!(
                 kind,
-                ScalarType::Text(_) | ScalarType::Enum(_) | ScalarType::DecimalString(_) | ScalarType::TimeTz | ScalarType::TimestampTz(_)
+                ScalarType::Text(_)
+                    | ScalarType::Enum(_)
+                    | ScalarType::DecimalString(_)
+                    | ScalarType::TimeTz
+                    | ScalarType::TimestampTz(_)
             )
     }
 }
@@ -160,14 +175,22 @@ pub(super) enum TimeEncoding {
 
 impl ScalarType<'_> {
     pub(super) fn time_encoding(self, precision: Precision) -> TimeEncoding {
-        let by_digits = |digits| if digits <= 3 { TimeEncoding::Milliseconds } else { TimeEncoding::Microseconds };
+        let by_digits = |digits| {
+            if digits <= 3 {
+                TimeEncoding::Milliseconds
+            } else {
+                TimeEncoding::Microseconds
+            }
+        };
         match (precision, self) {
             (Precision::Connect, _) => TimeEncoding::Java,
             (Precision::Isostring, _) => TimeEncoding::Iso,
             (_, ScalarType::Date) => TimeEncoding::Milliseconds,
             (Precision::Microseconds, _) => TimeEncoding::Microseconds,
             (Precision::Nanoseconds, _) => TimeEncoding::Nanoseconds,
-            (Precision::AdaptiveTimeMicroseconds, ScalarType::Time(_)) => TimeEncoding::Microseconds,
+            (Precision::AdaptiveTimeMicroseconds, ScalarType::Time(_)) => {
+                TimeEncoding::Microseconds
+            }
             (_, ScalarType::Time(digits) | ScalarType::Timestamp(digits)) => by_digits(digits),
             _ => TimeEncoding::Microseconds,
         }

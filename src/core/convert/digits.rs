@@ -11,12 +11,28 @@ pub(super) fn integer(value: i64, out: &mut Vec<u8>) {
 /// Appends a number like `Double.toString()` in Java 19 and later, which writes the shortest digits
 /// that identify the value. Older versions sometimes write one more digit: `2.0E-3` for `0.002`.
 pub(super) fn double(value: f64, out: &mut Vec<u8>) {
-    floating(value, |value, digits| if digits { format!("{value:.1e}") } else { format!("{value:e}") }, out);
+    floating(
+        value,
+        |value, digits| {
+            if digits {
+                format!("{value:.1e}")
+            } else {
+                format!("{value:e}")
+            }
+        },
+        out,
+    );
 }
 
 /// Appends a number like `Float.toString()`.
 pub(super) fn float(value: f32, out: &mut Vec<u8>) {
-    let text = |_, digits| if digits { format!("{value:.1e}") } else { format!("{value:e}") };
+    let text = |_, digits| {
+        if digits {
+            format!("{value:.1e}")
+        } else {
+            format!("{value:e}")
+        }
+    };
     floating(f64::from(value), text, out);
 }
 
@@ -39,7 +55,10 @@ fn floating(value: f64, text: impl Fn(f64, bool) -> String, out: &mut Vec<u8>) {
     }
     let (mantissa, exponent) = shortest.split_once('e').unwrap_or((&shortest, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
-    let mantissa = mantissa.strip_prefix('-').inspect(|_| out.push(b'-')).unwrap_or(mantissa);
+    let mantissa = mantissa
+        .strip_prefix('-')
+        .inspect(|_| out.push(b'-'))
+        .unwrap_or(mantissa);
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
     if !(-3..7).contains(&exponent) {
         let _ = write!(out, "{whole}.{fraction}E{exponent}");
@@ -47,12 +66,21 @@ fn floating(value: f64, text: impl Fn(f64, bool) -> String, out: &mut Vec<u8>) {
     }
     let digits = [whole, if fraction == "0" { "" } else { fraction }].concat();
     if exponent < 0 {
-        let _ = write!(out, "0.{:0>1$}", digits, digits.len() + exponent.unsigned_abs() as usize - 1);
+        let _ = write!(
+            out,
+            "0.{:0>1$}",
+            digits,
+            digits.len() + exponent.unsigned_abs() as usize - 1
+        );
         return;
     }
     let point = exponent as usize + 1;
     let (whole, fraction) = digits.split_at(point.min(digits.len()));
-    let _ = write!(out, "{whole:0<point$}.{}", if fraction.is_empty() { "0" } else { fraction });
+    let _ = write!(
+        out,
+        "{whole:0<point$}.{}",
+        if fraction.is_empty() { "0" } else { fraction }
+    );
 }
 
 /// A decimal number, split into its sign and the digits before and after the decimal point.
@@ -70,7 +98,8 @@ impl<'a> Decimal<'a> {
             digits => (false, digits),
         };
         let point = digits.iter().position(|&byte| byte == b'.');
-        let (whole, fraction) = point.map_or((digits, &[][..]), |at| (&digits[..at], &digits[at + 1..]));
+        let (whole, fraction) =
+            point.map_or((digits, &[][..]), |at| (&digits[..at], &digits[at + 1..]));
         let plain = |digits: &[u8]| digits.iter().all(u8::is_ascii_digit);
         (!whole.is_empty() && plain(whole) && plain(fraction)).then_some(Decimal {
             negative,
@@ -85,15 +114,27 @@ impl<'a> Decimal<'a> {
 
     /// Returns the number without trailing zeros in its fraction.
     pub(super) fn stripped(self) -> Self {
-        let zeros = self.fraction.iter().rev().take_while(|&&digit| digit == b'0').count();
-        Decimal { fraction: &self.fraction[..self.fraction.len() - zeros], ..self }
+        let zeros = self
+            .fraction
+            .iter()
+            .rev()
+            .take_while(|&&digit| digit == b'0')
+            .count();
+        Decimal {
+            fraction: &self.fraction[..self.fraction.len() - zeros],
+            ..self
+        }
     }
 
     /// Appends the number like `BigDecimal.toString()`: in plain notation, unless more than five
     /// zeros would follow the decimal point.
     pub(super) fn print(&self, out: &mut Vec<u8>) {
-        let mut digits =
-            self.whole.iter().chain(self.fraction).skip_while(|&&digit| digit == b'0').peekable();
+        let mut digits = self
+            .whole
+            .iter()
+            .chain(self.fraction)
+            .skip_while(|&&digit| digit == b'0')
+            .peekable();
         let count = digits.clone().count().max(1);
         let exponent = count as i64 - 1 - self.fraction.len() as i64;
         if self.negative && digits.peek().is_some() {
@@ -151,7 +192,9 @@ impl<'a> Decimal<'a> {
         let mut limbs: Vec<u32> = Vec::with_capacity(digits.len() / DIGITS + 1);
         for chunk in digits.chunks(DIGITS) {
             let factor = 10u64.pow(chunk.len() as u32);
-            let mut carry = chunk.iter().fold(0, |sum, digit| sum * 10 + u64::from(digit - b'0'));
+            let mut carry = chunk
+                .iter()
+                .fold(0, |sum, digit| sum * 10 + u64::from(digit - b'0'));
             for limb in &mut limbs {
                 carry += u64::from(*limb) * factor;
                 *limb = carry as u32;

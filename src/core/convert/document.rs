@@ -93,17 +93,28 @@ impl<'a> JsonDocument<'a> {
     /// at its first position and with its last value.
     pub(super) fn children(&self, at: u32) -> Children<'_, 'a> {
         let JsonSpan { start, end } = self.node(at).descendants;
-        Children { document: self, next: start, end }
+        Children {
+            document: self,
+            next: start,
+            end,
+        }
     }
 
     /// Returns the children of node `at` that follow `child`.
     pub(super) fn children_after(&self, at: u32, child: u32) -> Children<'_, 'a> {
-        Children { next: self.node(child).next, ..self.children(at) }
+        Children {
+            next: self.node(child).next,
+            ..self.children(at)
+        }
     }
 
     /// Returns whether the node is null or an empty array.
     pub(super) fn is_empty(&self, at: u32) -> bool {
-        let JsonNode { kind, descendants: inside, .. } = self.node(at);
+        let JsonNode {
+            kind,
+            descendants: inside,
+            ..
+        } = self.node(at);
         *kind == JsonKind::Null || (*kind == JsonKind::Array && inside.start == inside.end)
     }
 
@@ -170,7 +181,9 @@ impl JsonParser<'_> {
             // A value may directly follow an opening bracket. Any other value must follow a comma.
             let mut just_opened = self.value(name)?;
             loop {
-                let Some(&open) = self.open.last() else { return Some(()) };
+                let Some(&open) = self.open.last() else {
+                    return Some(());
+                };
                 let object = self.document.node(open).kind == JsonKind::Object;
                 let byte = self.peek()?;
                 if byte == if object { b'}' } else { b']' } {
@@ -230,7 +243,14 @@ impl JsonParser<'_> {
                 }
                 self.at += 1;
                 self.open.push(self.document.nodes.len() as u32);
-                (if byte == b'{' { JsonKind::Object } else { JsonKind::Array }, None)
+                (
+                    if byte == b'{' {
+                        JsonKind::Object
+                    } else {
+                        JsonKind::Array
+                    },
+                    None,
+                )
             }
             b'"' => {
                 self.at += 1;
@@ -241,10 +261,23 @@ impl JsonParser<'_> {
             b'n' => (self.word(b"null", JsonKind::Null)?, None),
             _ => (self.number()?, None),
         };
-        let text = text.unwrap_or(JsonSpan { start: start as u32, end: self.at as u32 });
+        let text = text.unwrap_or(JsonSpan {
+            start: start as u32,
+            end: self.at as u32,
+        });
         let inside = self.document.nodes.len() as u32 + 1;
-        let inside = JsonSpan { start: inside, end: inside };
-        self.document.nodes.push(JsonNode { kind, replaced: false, name, text, descendants: inside, next: inside.end });
+        let inside = JsonSpan {
+            start: inside,
+            end: inside,
+        };
+        self.document.nodes.push(JsonNode {
+            kind,
+            replaced: false,
+            name,
+            text,
+            descendants: inside,
+            next: inside.end,
+        });
         Some(matches!(kind, JsonKind::Object | JsonKind::Array))
     }
 
@@ -269,7 +302,10 @@ impl JsonParser<'_> {
         for (at, &member) in members.iter().enumerate() {
             let name = self.document.node(member).name;
             let first = if members.len() <= FEW {
-                let same = |first: &&u32| self.document.same_name(self.document.node(**first).name, name);
+                let same = |first: &&u32| {
+                    self.document
+                        .same_name(self.document.node(**first).name, name)
+                };
                 members[..at].iter().find(same).copied()
             } else {
                 let first = *known.entry(self.document.name(name)).or_insert(member);
@@ -278,7 +314,12 @@ impl JsonParser<'_> {
             moves.extend(first.map(|first| (first, member)));
         }
         for (first, last) in moves {
-            let JsonNode { kind, text, descendants: inside, .. } = *self.document.node(last);
+            let JsonNode {
+                kind,
+                text,
+                descendants: inside,
+                ..
+            } = *self.document.node(last);
             self.document.nodes[last as usize].replaced = true;
             let first = &mut self.document.nodes[first as usize];
             (first.kind, first.text, first.descendants) = (kind, text, inside);
@@ -286,7 +327,9 @@ impl JsonParser<'_> {
     }
 
     fn word(&mut self, word: &[u8], kind: JsonKind) -> Option<JsonKind> {
-        self.source[self.at..].starts_with(word).then(|| self.at += word.len())?;
+        self.source[self.at..]
+            .starts_with(word)
+            .then(|| self.at += word.len())?;
         Some(kind)
     }
 
@@ -315,7 +358,10 @@ impl JsonParser<'_> {
             }
         }
         self.at += 1;
-        Some(JsonSpan { start: start as u32, end: self.at as u32 - 1 })
+        Some(JsonSpan {
+            start: start as u32,
+            end: self.at as u32 - 1,
+        })
     }
 
     fn number(&mut self) -> Option<JsonKind> {
@@ -355,7 +401,10 @@ impl JsonParser<'_> {
     }
 
     fn digits(&mut self) -> usize {
-        let count = self.source[self.at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+        let count = self.source[self.at..]
+            .iter()
+            .take_while(|byte| byte.is_ascii_digit())
+            .count();
         self.at += count;
         count
     }

@@ -1,7 +1,7 @@
 //! Implements `table.expand.json.payload`: infers a Kafka Connect schema from a JSON payload as
 //! Debezium does, and writes the resulting struct.
 
-use super::document::{Children, MAX_DEPTH, JsonDocument, JsonKind, JsonSpan};
+use super::document::{Children, JsonDocument, JsonKind, JsonSpan, MAX_DEPTH};
 use super::format::{ConvertError, EmptyArrays, Nulls};
 use super::{digits, schema, text};
 use crate::core::convert::unexpanded::UnexpandedReason;
@@ -30,14 +30,28 @@ pub(super) fn read<'a>(
     if !matches!(text.first(), Some(b'{' | b'[')) {
         return None;
     }
-    let document = JsonDocument::parse(text, unique).map_err(|reason| *unexpanded = Some(reason)).ok()?;
-    let mut infer =
-        SchemaInferrer { document: &document, nulls, empty_arrays, shapes: SchemaArena::default(), open: Vec::new() };
-    let root = infer.node(0).map_err(|InferenceFailed| *unexpanded = Some(UnexpandedReason::NoSchema)).ok()?;
+    let document = JsonDocument::parse(text, unique)
+        .map_err(|reason| *unexpanded = Some(reason))
+        .ok()?;
+    let mut infer = SchemaInferrer {
+        document: &document,
+        nulls,
+        empty_arrays,
+        shapes: SchemaArena::default(),
+        open: Vec::new(),
+    };
+    let root = infer
+        .node(0)
+        .map_err(|InferenceFailed| *unexpanded = Some(UnexpandedReason::NoSchema))
+        .ok()?;
     let shapes = infer.shapes;
     Some(match root {
         None => ExpandedRoot::EmptyArray(text),
-        Some(root) => ExpandedRoot::Value(Expanded { document, shapes, root }),
+        Some(root) => ExpandedRoot::Value(Expanded {
+            document,
+            shapes,
+            root,
+        }),
     })
 }
 
@@ -93,7 +107,11 @@ impl SchemaArena {
     fn add(&mut self, fields: impl Iterator<Item = FieldSchema>, optional: bool) -> u32 {
         let first = self.fields.len() as u32;
         self.fields.extend(fields);
-        self.structs.push(StructSchema { first, end: self.fields.len() as u32, optional });
+        self.structs.push(StructSchema {
+            first,
+            end: self.fields.len() as u32,
+            optional,
+        });
         self.structs.len() as u32 - 1
     }
 
@@ -107,17 +125,25 @@ impl SchemaArena {
         }
     }
 
-    fn same(&self, document: &JsonDocument<'_>, one: InferredSchema, other: InferredSchema) -> bool {
+    fn same(
+        &self,
+        document: &JsonDocument<'_>,
+        one: InferredSchema,
+        other: InferredSchema,
+    ) -> bool {
         match (one, other) {
-            (InferredSchema::Array(one), InferredSchema::Array(other)) => {
-                self.same(document, self.elements[one as usize], self.elements[other as usize])
-            }
+            (InferredSchema::Array(one), InferredSchema::Array(other)) => self.same(
+                document,
+                self.elements[one as usize],
+                self.elements[other as usize],
+            ),
             (InferredSchema::Struct(one), InferredSchema::Struct(other)) => {
                 let optional = |of: u32| self.structs[of as usize].optional;
                 let left = self.fields(one);
                 let right = self.fields(other);
                 let same = |(one, other): (&FieldSchema, &FieldSchema)| {
-                    document.same_name(one.name, other.name) && self.same(document, one.shape, other.shape)
+                    document.same_name(one.name, other.name)
+                        && self.same(document, one.shape, other.shape)
                 };
                 optional(one) == optional(other)
                     && left.len() == right.len()
@@ -182,17 +208,26 @@ impl SchemaInferrer<'_, '_> {
             self.elements(at)?
         };
         self.shapes.elements.push(element);
-        Ok(Some(InferredSchema::Array(self.shapes.elements.len() as u32 - 1)))
+        Ok(Some(InferredSchema::Array(
+            self.shapes.elements.len() as u32 - 1,
+        )))
     }
 
     /// Infers the common schema of an array's elements. Except for objects, the first non-null
     /// element determines it.
     fn elements(&mut self, at: u32) -> Result<InferredSchema, InferenceFailed> {
         let kind = |at: u32| class(self.document.node(at).kind);
-        let mut known = self.document.children(at).filter(|&element| kind(element) != JsonKind::Null);
+        let mut known = self
+            .document
+            .children(at)
+            .filter(|&element| kind(element) != JsonKind::Null);
         let Some(sample) = known.next() else {
             // Every element is null.
-            return if self.nulls == Nulls::OptionalBytes { Ok(InferredSchema::Bytes) } else { Err(InferenceFailed) };
+            return if self.nulls == Nulls::OptionalBytes {
+                Ok(InferredSchema::Bytes)
+            } else {
+                Err(InferenceFailed)
+            };
         };
         if !known.all(|element| kind(element) == kind(sample)) {
             return Err(InferenceFailed);
@@ -211,9 +246,17 @@ impl SchemaInferrer<'_, '_> {
             if element == sample || self.document.node(element).kind == JsonKind::Null {
                 continue;
             }
-            let before = (self.shapes.elements.len(), self.shapes.structs.len(), self.shapes.fields.len());
+            let before = (
+                self.shapes.elements.len(),
+                self.shapes.structs.len(),
+                self.shapes.fields.len(),
+            );
             let other = self.object(element)?;
-            if self.shapes.same(self.document, InferredSchema::Struct(first), InferredSchema::Struct(other)) {
+            if self.shapes.same(
+                self.document,
+                InferredSchema::Struct(first),
+                InferredSchema::Struct(other),
+            ) {
                 self.shapes.elements.truncate(before.0);
                 self.shapes.structs.truncate(before.1);
                 self.shapes.fields.truncate(before.2);
@@ -253,7 +296,10 @@ impl<'a> FieldUnion<'a> {
     /// non-null one; this picks the one that keeps the most fields.
     fn add(&mut self, document: &JsonDocument<'a>, shapes: &SchemaArena, object: u32) {
         for field in shapes.fields(object) {
-            let index = *self.indexes.entry(document.name(field.name)).or_insert(self.fields.len());
+            let index = *self
+                .indexes
+                .entry(document.name(field.name))
+                .or_insert(self.fields.len());
             match self.fields.get_mut(index) {
                 None => self.fields.push(*field),
                 Some(known)
@@ -283,13 +329,17 @@ impl From<ExpandError> for ConvertError {
         let what = match failure {
             ExpandError::Array => "contains a JSON array instead of an object",
             ExpandError::BigInteger => "contains an integer that does not fit in 64 bits",
-            ExpandError::Types => "contains an array of objects in which one field has values of different types",
+            ExpandError::Types => {
+                "contains an array of objects in which one field has values of different types"
+            }
             ExpandError::Deep => "contains JSON that is nested too deeply",
             ExpandError::Large => {
                 "contains an array of objects with so many different fields that giving every object all of them would make the record too large"
             }
         };
-        ConvertError::new(format!("{what}, so it cannot be expanded (a Debezium task fails on it too)"))
+        ConvertError::new(format!(
+            "{what}, so it cannot be expanded (a Debezium task fails on it too)"
+        ))
     }
 }
 
@@ -311,7 +361,12 @@ struct BoundedWriter<'w> {
 impl Expanded<'_> {
     /// Writes the struct as JSON, or like Java's `toString()` if `json` is false. `depth` is the
     /// number of enclosing objects.
-    pub(super) fn write(&self, json: bool, depth: usize, out: &mut Vec<u8>) -> Result<(), ExpandError> {
+    pub(super) fn write(
+        &self,
+        json: bool,
+        depth: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), ExpandError> {
         if let InferredSchema::Array(_) = self.root {
             return Err(ExpandError::Array);
         }
@@ -320,10 +375,21 @@ impl Expanded<'_> {
 
     fn writer<'w>(&self, json: bool, out: &'w mut Vec<u8>) -> BoundedWriter<'w> {
         let more = self.document.text(self.document.node(0).text).len() * 4 + MAX_GROWTH_BYTES;
-        BoundedWriter { max_len: out.len() + more, members_left: more / MIN_MEMBER_BYTES, out, json }
+        BoundedWriter {
+            max_len: out.len() + more,
+            members_left: more / MIN_MEMBER_BYTES,
+            out,
+            json,
+        }
     }
 
-    fn value(&self, at: u32, shape: InferredSchema, depth: usize, to: &mut BoundedWriter<'_>) -> Result<(), ExpandError> {
+    fn value(
+        &self,
+        at: u32,
+        shape: InferredSchema,
+        depth: usize,
+        to: &mut BoundedWriter<'_>,
+    ) -> Result<(), ExpandError> {
         let node = self.document.node(at);
         let raw = || self.document.text(node.text);
         match (node.kind, shape) {
@@ -331,7 +397,9 @@ impl Expanded<'_> {
             (JsonKind::True, InferredSchema::Boolean) => to.out.extend_from_slice(b"true"),
             (JsonKind::False, InferredSchema::Boolean) => to.out.extend_from_slice(b"false"),
             (JsonKind::Int, InferredSchema::Int32) if raw() == b"-0" => to.out.push(b'0'),
-            (JsonKind::Int, InferredSchema::Int32) | (JsonKind::Long, InferredSchema::Int64) => to.out.extend_from_slice(raw()),
+            (JsonKind::Int, InferredSchema::Int32) | (JsonKind::Long, InferredSchema::Int64) => {
+                to.out.extend_from_slice(raw())
+            }
             (JsonKind::Double, InferredSchema::Double) => to.double(raw()),
             (JsonKind::String, InferredSchema::String) => to.string(raw()),
             (JsonKind::Array, InferredSchema::Array(element)) => {
@@ -344,7 +412,13 @@ impl Expanded<'_> {
         Ok(())
     }
 
-    fn array(&self, at: u32, element: InferredSchema, depth: usize, to: &mut BoundedWriter<'_>) -> Result<(), ExpandError> {
+    fn array(
+        &self,
+        at: u32,
+        element: InferredSchema,
+        depth: usize,
+        to: &mut BoundedWriter<'_>,
+    ) -> Result<(), ExpandError> {
         let required = matches!(element, InferredSchema::Struct(of) if !self.shapes.structs[of as usize].optional);
         to.enter(depth)?;
         to.out.push(b'[');
@@ -361,15 +435,23 @@ impl Expanded<'_> {
         Ok(())
     }
 
-    fn object(&self, at: u32, of: u32, depth: usize, to: &mut BoundedWriter<'_>) -> Result<(), ExpandError> {
+    fn object(
+        &self,
+        at: u32,
+        of: u32,
+        depth: usize,
+        to: &mut BoundedWriter<'_>,
+    ) -> Result<(), ExpandError> {
         to.enter(depth)?;
-        to.out.extend_from_slice(if to.json { b"{" } else { b"Struct{" });
+        to.out
+            .extend_from_slice(if to.json { b"{" } else { b"Struct{" });
         let mut members = MemberLookup::new(&self.document, at);
         let mut first = true;
         for field in self.shapes.fields(of) {
             to.member()?;
             let member = members.find(field.name);
-            let is_null = member.is_none_or(|member| self.document.node(member).kind == JsonKind::Null);
+            let is_null =
+                member.is_none_or(|member| self.document.node(member).kind == JsonKind::Null);
             if is_null && !to.json {
                 continue;
             }
@@ -445,11 +527,13 @@ impl Expanded<'_> {
         to: &mut BoundedWriter<'_>,
     ) -> Result<(), ExpandError> {
         to.enter(depth + 2)?;
-        to.out.extend_from_slice(b"{\"type\":\"struct\",\"fields\":[");
+        to.out
+            .extend_from_slice(b"{\"type\":\"struct\",\"fields\":[");
         let length = path.len();
         // A blank name is omitted from the path.
-        let begin_inside =
-            begin.filter(|begin| !path[*begin..].iter().all(|byte| *byte <= b' ')).unwrap_or(length);
+        let begin_inside = begin
+            .filter(|begin| !path[*begin..].iter().all(|byte| *byte <= b' '))
+            .unwrap_or(length);
         for (index, field) in self.shapes.fields(of).iter().enumerate() {
             to.member()?;
             if index > 0 {
@@ -465,7 +549,11 @@ impl Expanded<'_> {
             to.string(self.document.text(field.name));
             to.out.push(b'}');
         }
-        let optional: &[u8] = if self.shapes.structs[of as usize].optional { b"true" } else { b"false" };
+        let optional: &[u8] = if self.shapes.structs[of as usize].optional {
+            b"true"
+        } else {
+            b"false"
+        };
         to.out.extend_from_slice(b"],\"optional\":");
         to.out.extend_from_slice(optional);
         if let Some(begin) = begin {
@@ -478,12 +566,20 @@ impl Expanded<'_> {
 
 impl BoundedWriter<'_> {
     fn enter(&self, depth: usize) -> Result<(), ExpandError> {
-        if self.json && depth > MAX_DEPTH { Err(ExpandError::Deep) } else { Ok(()) }
+        if self.json && depth > MAX_DEPTH {
+            Err(ExpandError::Deep)
+        } else {
+            Ok(())
+        }
     }
 
     fn member(&mut self) -> Result<(), ExpandError> {
         self.members_left = self.members_left.checked_sub(1).ok_or(ExpandError::Large)?;
-        if self.out.len() > self.max_len { Err(ExpandError::Large) } else { Ok(()) }
+        if self.out.len() > self.max_len {
+            Err(ExpandError::Large)
+        } else {
+            Ok(())
+        }
     }
 
     fn string(&mut self, raw: &[u8]) {
@@ -502,8 +598,15 @@ impl BoundedWriter<'_> {
     }
 
     fn double(&mut self, raw: &[u8]) {
-        let value = std::str::from_utf8(raw).ok().and_then(|text| text.parse().ok()).unwrap_or(f64::NAN);
-        let quote: &[u8] = if self.json && !value.is_finite() { b"\"" } else { b"" };
+        let value = std::str::from_utf8(raw)
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(f64::NAN);
+        let quote: &[u8] = if self.json && !value.is_finite() {
+            b"\""
+        } else {
+            b""
+        };
         self.out.extend_from_slice(quote);
         digits::double(value, self.out);
         self.out.extend_from_slice(quote);
@@ -522,7 +625,12 @@ struct MemberLookup<'d, 'a> {
 
 impl<'d, 'a> MemberLookup<'d, 'a> {
     fn new(document: &'d JsonDocument<'a>, object: u32) -> Self {
-        MemberLookup { document, object, next: document.children(object).peekable(), by_key: None }
+        MemberLookup {
+            document,
+            object,
+            next: document.children(object).peekable(),
+            by_key: None,
+        }
     }
 
     fn find(&mut self, name: JsonSpan) -> Option<u32> {
@@ -547,13 +655,21 @@ impl<'d, 'a> MemberLookup<'d, 'a> {
         const FEW: usize = 8;
         let document = self.document;
         let mut all = document.children(self.object);
-        let few = all.by_ref().take(FEW).find(|member| document.same_name(document.node(*member).name, name));
+        let few = all
+            .by_ref()
+            .take(FEW)
+            .find(|member| document.same_name(document.node(*member).name, name));
         if few.is_some() || all.next().is_none() {
             return few;
         }
         let all = || {
-            document.children(self.object).map(|member| (document.name(document.node(member).name), member))
+            document
+                .children(self.object)
+                .map(|member| (document.name(document.node(member).name), member))
         };
-        self.by_key.get_or_insert_with(|| all().collect()).get(&document.name(name)).copied()
+        self.by_key
+            .get_or_insert_with(|| all().collect())
+            .get(&document.name(name))
+            .copied()
     }
 }

@@ -80,11 +80,20 @@ pub enum Format {
     /// These payloads are errors, because a Debezium task fails on them: a top-level array, an
     /// integer beyond 64 bits, and an array of objects in which one member has two types
     /// (`[{"price": 5}, {"price": 5.5}]`).
-    Expanded { schema: bool, precision: Precision, nulls: Nulls, empty_arrays: EmptyArrays },
+    Expanded {
+        schema: bool,
+        precision: Precision,
+        nulls: Nulls,
+        empty_arrays: EmptyArrays,
+    },
     /// The output of `StringConverter` with `table.expand.json.payload`, such as
     /// `Struct{id=1,lines=[Struct{qty=2}]}`. A payload that cannot be expanded is written
     /// unchanged.
-    ExpandedJava { precision: Precision, nulls: Nulls, empty_arrays: EmptyArrays },
+    ExpandedJava {
+        precision: Precision,
+        nulls: Nulls,
+        empty_arrays: EmptyArrays,
+    },
 }
 
 /// The result of writing a value, which says where the caller finds the output bytes.
@@ -128,5 +137,8 @@ impl ConvertError {
 pub(super) fn excerpt(value: &[u8]) -> String {
     const MAX_BYTES: usize = 60;
     let text = String::from_utf8_lossy(&value[..value.len().min(MAX_BYTES)]);
-    format!("{text:?}{}", if value.len() > MAX_BYTES { " …" } else { "" })
+    format!(
+        "{text:?}{}",
+        if value.len() > MAX_BYTES { " …" } else { "" }
+    )
 }

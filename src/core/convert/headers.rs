@@ -8,14 +8,22 @@ use super::format::{ConvertError, excerpt};
 ///
 /// A top-level JSON `null` has no members, like SQL NULL. Any other value that is not an object is
 /// an error.
-pub fn spread(object: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)) -> Result<(), ConvertError> {
+pub fn spread(
+    object: &[u8],
+    mut each: impl FnMut(&str, Option<&[u8]>),
+) -> Result<(), ConvertError> {
     if object.trim_ascii() == b"null" {
         return Ok(());
     }
-    let document =
-        JsonDocument::parse(object, false).ok().filter(|document| document.node(0).kind == JsonKind::Object);
-    let document =
-        document.ok_or_else(|| ConvertError::new(format!("does not contain a JSON object: {}", excerpt(object))))?;
+    let document = JsonDocument::parse(object, false)
+        .ok()
+        .filter(|document| document.node(0).kind == JsonKind::Object);
+    let document = document.ok_or_else(|| {
+        ConvertError::new(format!(
+            "does not contain a JSON object: {}",
+            excerpt(object)
+        ))
+    })?;
     for member in document.children(0) {
         let node = document.node(member);
         let name = document.name(node.name);
@@ -37,7 +45,12 @@ pub fn span_context(
     properties: &[u8],
     mut each: impl FnMut(&str, Option<&[u8]>),
 ) -> Result<(), ConvertError> {
-    let invalid = || ConvertError::new(format!("does not contain valid Java properties: {}", excerpt(properties)));
+    let invalid = || {
+        ConvertError::new(format!(
+            "does not contain valid Java properties: {}",
+            excerpt(properties)
+        ))
+    };
     let text = std::str::from_utf8(properties).map_err(|_| invalid())?;
     let mut entries: Vec<(String, String)> = Vec::new();
     for line in lines(text) {
@@ -47,7 +60,9 @@ pub fn span_context(
             None => entries.push((name, value)),
         }
     }
-    entries.iter().for_each(|(name, value)| each(name, Some(value.as_bytes())));
+    entries
+        .iter()
+        .for_each(|(name, value)| each(name, Some(value.as_bytes())));
     Ok(())
 }
 
@@ -63,7 +78,11 @@ fn lines(text: &str) -> Vec<String> {
             continue;
         }
         let backslashes = line.bytes().rev().take_while(|byte| *byte == b'\\').count();
-        let part = if backslashes % 2 == 1 { &line[..line.len() - 1] } else { line };
+        let part = if backslashes % 2 == 1 {
+            &line[..line.len() - 1]
+        } else {
+            line
+        };
         match all.last_mut().filter(|_| continues) {
             Some(last) => last.push_str(part),
             None => all.push(part.to_owned()),
@@ -84,7 +103,10 @@ fn entry(line: &str) -> Option<(String, String)> {
     let (name, rest) = line.split_at(end.unwrap_or(line.len()));
     let blank = [' ', '\t', '\u{c}'];
     let rest = rest.trim_start_matches(blank);
-    let value = rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start_matches(blank);
+    let value = rest
+        .strip_prefix(['=', ':'])
+        .unwrap_or(rest)
+        .trim_start_matches(blank);
     Some((unescape(name)?, unescape(value)?))
 }
 

@@ -21,7 +21,12 @@ pub(super) fn write(
     if shape.array {
         out.extend_from_slice(b"\"array\",\"items\":{\"type\":");
         // Debezium marks the enum elements of an array as required.
-        write_scalar(shape.kind, precision, !matches!(shape.kind, ScalarType::Enum(_)), out);
+        write_scalar(
+            shape.kind,
+            precision,
+            !matches!(shape.kind, ScalarType::Enum(_)),
+            out,
+        );
         let _ = write!(out, r#"}},"optional":{}"#, column.optional);
     } else {
         write_scalar(shape.kind, precision, column.optional, out);
@@ -52,9 +57,18 @@ fn write_scalar(kind: ScalarType<'_>, precision: Precision, optional: bool, out:
     }
     let _ = match kind {
         ScalarType::Numeric => write!(out, r#","doc":"Variable scaled decimal""#),
-        ScalarType::Decimal { precision: None, scale } => write!(out, r#","parameters":{{"scale":"{scale}"}}"#),
-        ScalarType::Decimal { precision: Some(precision), scale } => {
-            write!(out, r#","parameters":{{"scale":"{scale}","connect.decimal.precision":"{precision}"}}"#)
+        ScalarType::Decimal {
+            precision: None,
+            scale,
+        } => write!(out, r#","parameters":{{"scale":"{scale}"}}"#),
+        ScalarType::Decimal {
+            precision: Some(precision),
+            scale,
+        } => {
+            write!(
+                out,
+                r#","parameters":{{"scale":"{scale}","connect.decimal.precision":"{precision}"}}"#
+            )
         }
         ScalarType::Bits(length) => write!(out, r#","parameters":{{"length":"{length}"}}"#),
         ScalarType::Enum(labels) => {
@@ -80,7 +94,10 @@ fn names(kind: ScalarType<'_>, precision: Precision) -> (&'static str, Option<&'
         ScalarType::Float32 => ("float", None),
         ScalarType::Float64 => ("double", None),
         ScalarType::Boolean | ScalarType::Bit => ("boolean", None),
-        ScalarType::Numeric => (VARIABLE_DECIMAL, Some("io.debezium.data.VariableScaleDecimal")),
+        ScalarType::Numeric => (
+            VARIABLE_DECIMAL,
+            Some("io.debezium.data.VariableScaleDecimal"),
+        ),
         ScalarType::Decimal { .. } => ("bytes", Some("org.apache.kafka.connect.data.Decimal")),
         ScalarType::TimeTz => ("string", Some("io.debezium.time.ZonedTime")),
         ScalarType::TimestampTz(_) => ("string", Some("io.debezium.time.ZonedTimestamp")),

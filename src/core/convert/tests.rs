@@ -21,7 +21,11 @@ fn unescaped(text: &str) -> Option<String> {
 }
 
 /// Writes a value and returns the output as text, or `None` if the output is null.
-fn written(format: Format, column: &Column, value: Option<&str>) -> Result<Option<String>, ConvertError> {
+fn written(
+    format: Format,
+    column: &Column,
+    value: Option<&str>,
+) -> Result<Option<String>, ConvertError> {
     let mut out = b"before".to_vec();
     let value = value.map(str::as_bytes);
     let result = write(format, column, value, &mut out);
@@ -46,7 +50,17 @@ fn every_type_is_written_as_debezium_published_it() {
     let mut count = 0;
     for line in golden.lines().filter(|line| !line.starts_with('#')) {
         let fields: Vec<&str> = line.split('\t').collect();
-        let [precision, converter, oid, modifier, null, default, labels, value, published] = fields[..]
+        let [
+            precision,
+            converter,
+            oid,
+            modifier,
+            null,
+            default,
+            labels,
+            value,
+            published,
+        ] = fields[..]
         else {
             panic!("{line}");
         };
@@ -62,8 +76,14 @@ fn every_type_is_written_as_debezium_published_it() {
         let format = match converter {
             "connect" => Format::Connect(precision),
             "java" => Format::Java(precision),
-            "json" => Format::Json { schema: false, precision },
-            "json-schema" => Format::Json { schema: true, precision },
+            "json" => Format::Json {
+                schema: false,
+                precision,
+            },
+            "json-schema" => Format::Json {
+                schema: true,
+                precision,
+            },
             _ => panic!("{line}"),
         };
         let column = Column {
@@ -72,8 +92,9 @@ fn every_type_is_written_as_debezium_published_it() {
             type_modifier: modifier.parse().unwrap(),
             optional: null == "null",
             default: unescaped(default),
-            labels: unescaped(labels)
-                .map_or(Vec::new(), |labels| labels.split('|').map(str::to_owned).collect()),
+            labels: unescaped(labels).map_or(Vec::new(), |labels| {
+                labels.split('|').map(str::to_owned).collect()
+            }),
             ..Column::default()
         };
         let ours = written(format, &column, unescaped(value).as_deref());
@@ -82,7 +103,12 @@ fn every_type_is_written_as_debezium_published_it() {
         }
         count += 1;
     }
-    assert!(differ.is_empty(), "{} of {count} differ:\n{}", differ.len(), differ.join("\n"));
+    assert!(
+        differ.is_empty(),
+        "{} of {count} differ:\n{}",
+        differ.len(),
+        differ.join("\n")
+    );
     assert!(count > 500);
 }
 
@@ -97,14 +123,29 @@ fn payload_column() -> Column {
 }
 
 fn form(name: &str) -> Format {
-    let (name, nulls) =
-        name.strip_suffix("+nulls").map_or((name, Nulls::Ignore), |name| (name, Nulls::OptionalBytes));
+    let (name, nulls) = name
+        .strip_suffix("+nulls")
+        .map_or((name, Nulls::Ignore), |name| (name, Nulls::OptionalBytes));
     let precision = Precision::Adaptive;
     let empty_arrays = EmptyArrays::Ignore;
     match name {
-        "json" => Format::Expanded { schema: false, precision, nulls, empty_arrays },
-        "schema" => Format::Expanded { schema: true, precision, nulls, empty_arrays },
-        "java" => Format::ExpandedJava { precision, nulls, empty_arrays },
+        "json" => Format::Expanded {
+            schema: false,
+            precision,
+            nulls,
+            empty_arrays,
+        },
+        "schema" => Format::Expanded {
+            schema: true,
+            precision,
+            nulls,
+            empty_arrays,
+        },
+        "java" => Format::ExpandedJava {
+            precision,
+            nulls,
+            empty_arrays,
+        },
         _ => panic!("{name}"),
     }
 }
@@ -112,7 +153,12 @@ fn form(name: &str) -> Format {
 #[test]
 fn payloads_are_expanded_as_debezium_expands_them() {
     let golden = include_str!("../../../tests/golden/connect-expanded.txt");
-    let kind = Column { name: "type".to_owned(), type_oid: 25, type_modifier: -1, ..Column::default() };
+    let kind = Column {
+        name: "type".to_owned(),
+        type_oid: 25,
+        type_modifier: -1,
+        ..Column::default()
+    };
     let mut text = None;
     let mut differ = Vec::new();
     for line in golden.lines().filter(|line| !line.starts_with('#')) {
@@ -123,38 +169,75 @@ fn payloads_are_expanded_as_debezium_expands_them() {
         let (name, published) = line.split_once('\t').unwrap();
         let text = text.as_deref().unwrap();
         // Only jsonb guarantees unique keys, so use a text column.
-        let column = Column { type_oid: 25, ..payload_column() };
+        let column = Column {
+            type_oid: 25,
+            ..payload_column()
+        };
         let of_json = published.replace(r#","name":"io.debezium.data.Json","version":1"#, "");
         let published = (published != "!").then(|| unescaped(&of_json).unwrap());
         let ours = if let Some(name) = name.strip_prefix("envelope") {
-            let name = if name.contains('-') { name.trim_start_matches('-') } else { &format!("json{name}") };
+            let name = if name.contains('-') {
+                name.trim_start_matches('-')
+            } else {
+                &format!("json{name}")
+            };
             let mut out = Vec::new();
             let given = (&column, Some(text.as_bytes()));
             let other = ("eventType", &kind, Some(&b"T"[..]));
-            write_envelope(form(name), "p.public.outbox.t.Value", given, &[other], &mut out)
-                .map(|_| String::from_utf8(out).unwrap())
+            write_envelope(
+                form(name),
+                "p.public.outbox.t.Value",
+                given,
+                &[other],
+                &mut out,
+            )
+            .map(|_| String::from_utf8(out).unwrap())
         } else {
             written(form(name.trim_start_matches("json-")), &column, Some(text)).map(Option::unwrap)
         };
         if ours.clone().ok() != published {
-            differ.push(format!("{text} {name}\n  Debezium: {published:?}\n  ours:     {ours:?}"));
+            differ.push(format!(
+                "{text} {name}\n  Debezium: {published:?}\n  ours:     {ours:?}"
+            ));
         }
     }
-    assert!(differ.is_empty(), "{} differ:\n{}", differ.len(), differ.join("\n"));
+    assert!(
+        differ.is_empty(),
+        "{} differ:\n{}",
+        differ.len(),
+        differ.join("\n")
+    );
 }
 
 #[test]
 fn text_is_what_postgresql_prints_and_bytea_its_bytes() {
     let mut out = Vec::new();
-    let column = |type_oid| Column { type_oid, optional: true, ..Column::default() };
-    for (value, bytes) in [("\\x00ff", &[0, 255][..]), ("\\x", b""), ("a\\\\b\\000\\377'", b"a\\b\0\xff'")] {
+    let column = |type_oid| Column {
+        type_oid,
+        optional: true,
+        ..Column::default()
+    };
+    for (value, bytes) in [
+        ("\\x00ff", &[0, 255][..]),
+        ("\\x", b""),
+        ("a\\\\b\\000\\377'", b"a\\b\0\xff'"),
+    ] {
         out.clear();
-        assert_eq!(write(Format::Text, &column(17), Some(value.as_bytes()), &mut out), Ok(Written::Appended));
+        assert_eq!(
+            write(Format::Text, &column(17), Some(value.as_bytes()), &mut out),
+            Ok(Written::Appended)
+        );
         assert_eq!(out, bytes, "{value}");
     }
     out.clear();
-    assert_eq!(write(Format::Text, &column(16), Some(b"t"), &mut out), Ok(Written::AsIs));
-    assert_eq!(write(Format::Text, &column(17), None, &mut out), Ok(Written::Null));
+    assert_eq!(
+        write(Format::Text, &column(16), Some(b"t"), &mut out),
+        Ok(Written::AsIs)
+    );
+    assert_eq!(
+        write(Format::Text, &column(17), None, &mut out),
+        Ok(Written::Null)
+    );
     assert!(out.is_empty());
 }
 
@@ -167,24 +250,55 @@ fn a_time_beyond_64_bits_of_nanoseconds_is_null() {
         ..payload_column()
     };
     let of = |precision, default| {
-        written(Format::Connect(precision), &column(default), Some("9999-12-31 23:59:59.5")).unwrap()
+        written(
+            Format::Connect(precision),
+            &column(default),
+            Some("9999-12-31 23:59:59.5"),
+        )
+        .unwrap()
     };
     assert_eq!(of(Precision::Nanoseconds, None), None);
-    assert_eq!(of(Precision::Nanoseconds, Some("now()")).as_deref(), Some("0"));
-    assert_eq!(of(Precision::Microseconds, None).as_deref(), Some("253402300799500000"));
+    assert_eq!(
+        of(Precision::Nanoseconds, Some("now()")).as_deref(),
+        Some("0")
+    );
+    assert_eq!(
+        of(Precision::Microseconds, None).as_deref(),
+        Some("253402300799500000")
+    );
 }
 
 #[test]
 fn a_numeric_follows_the_decimal_handling_mode() {
     let of = |decimals, scale: i32, form, value| {
-        let type_modifier = if scale < 0 { -1 } else { (12 << 16) + scale + 4 };
+        let type_modifier = if scale < 0 {
+            -1
+        } else {
+            (12 << 16) + scale + 4
+        };
         let default = Some("7".to_owned());
-        written(form, &Column { type_oid: 1700, type_modifier, decimals, default, ..payload_column() }, value)
-            .unwrap()
+        written(
+            form,
+            &Column {
+                type_oid: 1700,
+                type_modifier,
+                decimals,
+                default,
+                ..payload_column()
+            },
+            value,
+        )
+        .unwrap()
     };
     let java = Format::Java(Precision::Adaptive);
-    let json = Format::Json { schema: false, precision: Precision::Adaptive };
-    let schema = Format::Json { schema: true, precision: Precision::Adaptive };
+    let json = Format::Json {
+        schema: false,
+        precision: Precision::Adaptive,
+    };
+    let schema = Format::Json {
+        schema: true,
+        precision: Precision::Adaptive,
+    };
     for (decimals, scale, format, value, expected) in [
         (Decimals::String, -1, java, Some("0.00000012"), "0.00000012"),
         (Decimals::String, -1, java, Some("NaN"), "NAN"),
@@ -201,7 +315,11 @@ fn a_numeric_follows_the_decimal_handling_mode() {
             r#"{"schema":{"type":"double","optional":true,"default":7.0},"payload":1.5}"#,
         ),
     ] {
-        assert_eq!(of(decimals, scale, format, value).as_deref(), Some(expected), "{decimals:?} {value:?}");
+        assert_eq!(
+            of(decimals, scale, format, value).as_deref(),
+            Some(expected),
+            "{decimals:?} {value:?}"
+        );
     }
 }
 
@@ -213,29 +331,56 @@ fn a_multi_line_default_yields_the_text_between_later_quotes() {
         ("'a\u{2028}b'::text", None),
         ("'a\nb''c'::text", Some("")),
     ] {
-        let column = Column { type_oid: 25, default: Some(default.to_owned()), ..Column::default() };
+        let column = Column {
+            type_oid: 25,
+            default: Some(default.to_owned()),
+            ..Column::default()
+        };
         let format = Format::Java(Precision::Adaptive);
-        assert_eq!(written(format, &column, None).unwrap().as_deref(), expected, "{default}");
+        assert_eq!(
+            written(format, &column, None).unwrap().as_deref(),
+            expected,
+            "{default}"
+        );
     }
 }
 
 #[test]
 fn only_a_string_column_can_be_blank() {
     let of = |type_oid, form, value: &str| {
-        is_blank(form, &Column { type_oid, ..Column::default() }, Some(value.as_bytes()))
+        is_blank(
+            form,
+            &Column {
+                type_oid,
+                ..Column::default()
+            },
+            Some(value.as_bytes()),
+        )
     };
     for format in [Format::Text, Format::Java(Precision::Adaptive)] {
-        assert!(of(25, format, "") && of(25, format, " \t\u{1}\u{1f}\n") && !of(25, format, "\u{a0}"));
+        assert!(
+            of(25, format, "") && of(25, format, " \t\u{1}\u{1f}\n") && !of(25, format, "\u{a0}")
+        );
         assert!(!of(17, format, "") && !of(114, format, "{}") && !of(23, format, "0"));
     }
-    let column = Column { default: Some("'{}'::jsonb".to_owned()), ..payload_column() };
+    let column = Column {
+        default: Some("'{}'::jsonb".to_owned()),
+        ..payload_column()
+    };
     assert!(is_blank(Format::Text, &column, None));
-    assert!(!is_blank(Format::Java(Precision::Adaptive), &column, None), "Debezium takes the DEFAULT");
+    assert!(
+        !is_blank(Format::Java(Precision::Adaptive), &column, None),
+        "Debezium takes the DEFAULT"
+    );
 }
 
 #[test]
 fn a_text_envelope_keeps_json_as_it_was_written() {
-    let column = |type_oid| Column { type_oid, optional: true, ..Column::default() };
+    let column = |type_oid| Column {
+        type_oid,
+        optional: true,
+        ..Column::default()
+    };
     let json = column(114);
     let text = column(25);
     let number = column(1700);
@@ -248,7 +393,14 @@ fn a_text_envelope_keeps_json_as_it_was_written() {
         ("test", &boolean, Some(&b"f"[..])),
         ("gone", &text, None),
     ];
-    write_envelope(Format::Text, "", (&json, Some(b"{\"a\":  1.10, \"b\": null}")), &others, &mut out).unwrap();
+    write_envelope(
+        Format::Text,
+        "",
+        (&json, Some(b"{\"a\":  1.10, \"b\": null}")),
+        &others,
+        &mut out,
+    )
+    .unwrap();
     let expected = r#"{"payload":{"a":  1.10, "b": null},"eventType":"A \"b\"","amount":1.50,"none":"NaN","test":false,"gone":null}"#;
     assert_eq!(String::from_utf8(out).unwrap(), expected);
 }
@@ -256,15 +408,32 @@ fn a_text_envelope_keeps_json_as_it_was_written() {
 #[test]
 fn the_record_timestamp_is_read_from_a_column() {
     let of = |type_oid, unit, value: &str| {
-        let column = Column { name: "at".to_owned(), type_oid, type_modifier: -1, ..Column::default() };
+        let column = Column {
+            name: "at".to_owned(),
+            type_oid,
+            type_modifier: -1,
+            ..Column::default()
+        };
         time_ms(&column, unit, value.as_bytes()).map_err(|error| error.to_string())
     };
     let ms = Unit::Milliseconds;
-    assert_eq!(of(1114, ms, "2025-03-01 08:00:00.120999"), Ok(1_740_816_000_120));
-    assert_eq!(of(1184, ms, "2025-03-01 09:00:00.12+01"), Ok(1_740_816_000_120));
-    assert_eq!(of(1184, ms, "2025-03-01 02:30:00.12-05:30"), Ok(1_740_816_000_120));
+    assert_eq!(
+        of(1114, ms, "2025-03-01 08:00:00.120999"),
+        Ok(1_740_816_000_120)
+    );
+    assert_eq!(
+        of(1184, ms, "2025-03-01 09:00:00.12+01"),
+        Ok(1_740_816_000_120)
+    );
+    assert_eq!(
+        of(1184, ms, "2025-03-01 02:30:00.12-05:30"),
+        Ok(1_740_816_000_120)
+    );
     assert_eq!(of(20, ms, "1740816000120"), Ok(1_740_816_000_120));
-    assert_eq!(of(20, Unit::Microseconds, "1740816000120999"), Ok(1_740_816_000_120));
+    assert_eq!(
+        of(20, Unit::Microseconds, "1740816000120999"),
+        Ok(1_740_816_000_120)
+    );
     assert_eq!(of(1700, ms, "1740816000120.9"), Ok(1_740_816_000_120));
     for (oid, value) in [
         (1114, "infinity"),
@@ -286,7 +455,12 @@ fn the_record_timestamp_is_read_from_a_column() {
 #[test]
 fn integers_are_written_as_kafkas_serializers_write_them() {
     let of = |type_oid, value: &str| {
-        let column = Column { name: "key".to_owned(), type_oid, type_modifier: -1, ..Column::default() };
+        let column = Column {
+            name: "key".to_owned(),
+            type_oid,
+            type_modifier: -1,
+            ..Column::default()
+        };
         let mut out = Vec::new();
         write(Format::Integer, &column, Some(value.as_bytes()), &mut out)
             .map(|_| out)
@@ -294,8 +468,14 @@ fn integers_are_written_as_kafkas_serializers_write_them() {
     };
     assert_eq!(of(21, "-2"), Ok(vec![0xff, 0xfe]));
     assert_eq!(of(23, "258"), Ok(vec![0, 0, 1, 2]));
-    assert_eq!(of(20, "-9223372036854775808"), Ok(vec![0x80, 0, 0, 0, 0, 0, 0, 0]));
-    assert_eq!(of(25, "1"), Err("column \"key\" is not of type smallint, integer or bigint".to_owned()));
+    assert_eq!(
+        of(20, "-9223372036854775808"),
+        Ok(vec![0x80, 0, 0, 0, 0, 0, 0, 0])
+    );
+    assert_eq!(
+        of(25, "1"),
+        Err("column \"key\" is not of type smallint, integer or bigint".to_owned())
+    );
 }
 
 #[test]
@@ -316,17 +496,27 @@ fn extreme_dates_are_written_as_java_prints_them() {
     ] {
         assert_eq!(of(time::java_date, days * 86_400_000), expected);
     }
-    assert_eq!(of(time::connect_date, 9_223_372_036_825_200), "294247-01-10T04:00:25.200Z"); // infinity
+    assert_eq!(
+        of(time::connect_date, 9_223_372_036_825_200),
+        "294247-01-10T04:00:25.200Z"
+    ); // infinity
     assert_eq!(of(time::connect_date, 253_402_300_800_000), "10000-01-01");
-    assert_eq!(of(time::connect_date, -9_223_372_036_832_400), "19:59:27.600Z");
+    assert_eq!(
+        of(time::connect_date, -9_223_372_036_832_400),
+        "19:59:27.600Z"
+    );
 }
 
 #[test]
 fn an_object_is_spread_into_headers() {
     let mut headers = Vec::new();
-    let object = r#"{"a": "x\"\u00e9", "n": null, "o": {"b": [1, 2]}, "f": 1.10, "t": true, "a": "last"}"#;
+    let object =
+        r#"{"a": "x\"\u00e9", "n": null, "o": {"b": [1, 2]}, "f": 1.10, "t": true, "a": "last"}"#;
     let mut each = |name: &str, value: Option<&[u8]>| {
-        headers.push((name.to_owned(), value.map(|value| String::from_utf8(value.to_vec()).unwrap())));
+        headers.push((
+            name.to_owned(),
+            value.map(|value| String::from_utf8(value.to_vec()).unwrap()),
+        ));
     };
     spread(object.as_bytes(), &mut each).unwrap();
     assert!(
@@ -334,7 +524,10 @@ fn an_object_is_spread_into_headers() {
             && spread(b"", &mut each).is_err()
             && spread(b"{\"a\"}", &mut each).is_err()
     );
-    let headers: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.as_deref())).collect();
+    let headers: Vec<_> = headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_deref()))
+        .collect();
     let expected = [
         ("a", Some("last")),
         ("n", None),
@@ -350,11 +543,22 @@ fn a_span_context_is_read_as_java_properties() {
     let mut headers = Vec::new();
     let text = "#Tue Feb 04 07:30:00 UTC 2025\ntraceparent=00-8f3c-01\r\n\n! no\n tracestate : a\\=b\\u00e9,\\\n   c\\\\\nx\\ y\\:=1\nempty\n";
     span_context(text.as_bytes(), |name, value| {
-        headers.push((name.to_owned(), String::from_utf8(value.unwrap().to_vec()).unwrap()));
+        headers.push((
+            name.to_owned(),
+            String::from_utf8(value.unwrap().to_vec()).unwrap(),
+        ));
     })
     .unwrap();
-    let headers: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let expected = [("traceparent", "00-8f3c-01"), ("tracestate", "a=bé,c\\"), ("x y:", "1"), ("empty", "")];
+    let headers: Vec<_> = headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()))
+        .collect();
+    let expected = [
+        ("traceparent", "00-8f3c-01"),
+        ("tracestate", "a=bé,c\\"),
+        ("x y:", "1"),
+        ("empty", ""),
+    ];
     assert_eq!(headers, expected);
     assert!(span_context(b"a=\\u12", |_, _| {}).is_err());
 }
@@ -363,22 +567,44 @@ fn a_span_context_is_read_as_java_properties() {
 /// recursed without a limit.
 #[test]
 fn large_and_deep_payloads_are_expanded_quickly() {
-    let many =
-        |count: usize, each: &dyn Fn(usize) -> String| (0..count).map(each).collect::<Vec<_>>().join(",");
+    let many = |count: usize, each: &dyn Fn(usize) -> String| {
+        (0..count).map(each).collect::<Vec<_>>().join(",")
+    };
     let names = |count| many(count, &|at| format!("\"name{at}\":{at}"));
     let back = many(30_000, &|at| format!("\"name{}\":1", 30_000 - at));
     let nested = |depth: usize| format!("{}1{}", "{\"a\":".repeat(depth), "}".repeat(depth));
     let arrays = |depth: usize| format!("{{\"a\":{}1{}}}", "[".repeat(depth), "]".repeat(depth));
-    let escaped = many(30_000, &|at| format!("\"\\u006eame{at}\":[{{\"x\":{at}}},{{\"x\":1}}]"));
+    let escaped = many(30_000, &|at| {
+        format!("\"\\u006eame{at}\":[{{\"x\":{at}}},{{\"x\":1}}]")
+    });
     for (payload, expands) in [
         (format!("{{{}}}", names(30_000)), true),
         (format!("{{{},{back}}}", names(30_000)), true),
-        (format!("{{\"a\":[{{{}}},{{{back}}}]}}", names(30_000)), true),
-        (format!("{{{escaped}}}"), true),
-        (format!("{{\"a\":[{}]}}", many(30_000, &|at| format!("{{\"x\":{{\"y\":[{at}]}}}}"))), true),
-        (format!("{{\"a\":[{}]}}", many(30_000, &|at| format!("{{\"x{at}\":1}}"))), false),
         (
-            format!("{{\"{}\":{{{}}}}}", "p".repeat(40_000), many(30_000, &|at| format!("\"x{at}\":{{}}"))),
+            format!("{{\"a\":[{{{}}},{{{back}}}]}}", names(30_000)),
+            true,
+        ),
+        (format!("{{{escaped}}}"), true),
+        (
+            format!(
+                "{{\"a\":[{}]}}",
+                many(30_000, &|at| format!("{{\"x\":{{\"y\":[{at}]}}}}"))
+            ),
+            true,
+        ),
+        (
+            format!(
+                "{{\"a\":[{}]}}",
+                many(30_000, &|at| format!("{{\"x{at}\":1}}"))
+            ),
+            false,
+        ),
+        (
+            format!(
+                "{{\"{}\":{{{}}}}}",
+                "p".repeat(40_000),
+                many(30_000, &|at| format!("\"x{at}\":{{}}"))
+            ),
             true,
         ),
         (nested(1000), true),
@@ -388,8 +614,20 @@ fn large_and_deep_payloads_are_expanded_quickly() {
         ("[".repeat(1_000_000), true),
     ] {
         for name in ["json", "java"] {
-            let ours = written(form(name), &Column { type_oid: 114, ..payload_column() }, Some(&payload));
-            assert_eq!(ours.is_ok(), expands || name == "java", "{} {ours:.300?}", &payload[..40]);
+            let ours = written(
+                form(name),
+                &Column {
+                    type_oid: 114,
+                    ..payload_column()
+                },
+                Some(&payload),
+            );
+            assert_eq!(
+                ours.is_ok(),
+                expands || name == "java",
+                "{} {ours:.300?}",
+                &payload[..40]
+            );
         }
         let _ = written(form("schema"), &payload_column(), Some(&payload));
         let _ = spread(payload.as_bytes(), |_, _| {});
@@ -409,9 +647,13 @@ fn json_value() -> impl Strategy<Value = String> {
     ];
     scalar.prop_recursive(6, 60, 5, |inner| {
         prop_oneof![
-            proptest::collection::vec(inner.clone(), 0..5).prop_map(|all| format!("[{}]", all.join(", "))),
+            proptest::collection::vec(inner.clone(), 0..5)
+                .prop_map(|all| format!("[{}]", all.join(", "))),
             proptest::collection::vec((string(), inner), 0..5).prop_map(|all| {
-                let members: Vec<_> = all.iter().map(|(name, value)| format!("{name}: {value}")).collect();
+                let members: Vec<_> = all
+                    .iter()
+                    .map(|(name, value)| format!("{name}: {value}"))
+                    .collect();
                 format!("{{{}}}", members.join(", "))
             }),
         ]

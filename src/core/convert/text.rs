@@ -56,7 +56,9 @@ fn unit(unit: u16, out: &mut Vec<u8>) {
 /// Escapes the four-byte character at the start of `text` as a surrogate pair, and returns the
 /// number of bytes consumed. An invalid UTF-8 byte is copied unchanged.
 fn surrogates(text: &[u8], out: &mut Vec<u8>) -> usize {
-    let four = text.get(..4).and_then(|four| std::str::from_utf8(four).ok());
+    let four = text
+        .get(..4)
+        .and_then(|four| std::str::from_utf8(four).ok());
     let Some(character) = four.and_then(|four| four.chars().next()) else {
         out.push(text[0]);
         return 1;
@@ -71,7 +73,10 @@ fn surrogates(text: &[u8], out: &mut Vec<u8>) -> usize {
 /// rewritten it.
 pub(super) fn rewrite_json(raw: &[u8], out: &mut Vec<u8>) {
     let mut from = 0;
-    while let Some(at) = raw[from..].iter().position(|&byte| byte == b'\\' || byte >= 0xf0) {
+    while let Some(at) = raw[from..]
+        .iter()
+        .position(|&byte| byte == b'\\' || byte >= 0xf0)
+    {
         out.extend_from_slice(&raw[from..from + at]);
         from += at;
         from += match (raw[from], raw.get(from + 1)) {
@@ -82,7 +87,9 @@ pub(super) fn rewrite_json(raw: &[u8], out: &mut Vec<u8>) {
             (b'\\', Some(b'u')) => {
                 let code = hex(&raw[from + 2..]);
                 match char::from_u32(u32::from(code)) {
-                    Some(character) => escape_json(character.encode_utf8(&mut [0; 4]).as_bytes(), out),
+                    Some(character) => {
+                        escape_json(character.encode_utf8(&mut [0; 4]).as_bytes(), out)
+                    }
                     None => unit(code, out),
                 }
                 6
@@ -99,10 +106,12 @@ pub(super) fn rewrite_json(raw: &[u8], out: &mut Vec<u8>) {
 
 /// Parses the four hex digits after `\u`, which the JSON parser has already validated.
 fn hex(digits: &[u8]) -> u16 {
-    digits
-        .iter()
-        .take(4)
-        .fold(0, |code, &digit| code << 4 | char::from(digit).to_digit(16).map_or(0, |digit| digit as u16))
+    digits.iter().take(4).fold(0, |code, &digit| {
+        code << 4
+            | char::from(digit)
+                .to_digit(16)
+                .map_or(0, |digit| digit as u16)
+    })
 }
 
 /// Decodes the content of a JSON string. An unpaired surrogate becomes `lone`, the character that
@@ -135,7 +144,10 @@ pub(super) fn decode_json(raw: &[u8], lone: char, out: &mut Vec<u8>) {
 /// code point and the number of bytes consumed.
 fn code_point(digits: &[u8]) -> (u32, usize) {
     let high = u32::from(hex(digits));
-    let low = digits.get(4..6).filter(|mark| *mark == b"\\u").map(|_| u32::from(hex(&digits[6..])));
+    let low = digits
+        .get(4..6)
+        .filter(|mark| *mark == b"\\u")
+        .map(|_| u32::from(hex(&digits[6..])));
     match (high, low) {
         (0xd800..0xdc00, Some(low @ 0xdc00..0xe000)) => {
             (0x10000 + ((high - 0xd800) << 10) + (low - 0xdc00), 10)
@@ -162,8 +174,13 @@ pub(super) fn base64(bytes: &[u8], out: &mut Vec<u8>) {
     for chunk in bytes.chunks(3) {
         let byte = |at: usize| u32::from(chunk.get(at).copied().unwrap_or(0));
         let all = byte(0) << 16 | byte(1) << 8 | byte(2);
-        let digit =
-            |at: usize| if at <= chunk.len() { DIGITS[(all >> (18 - 6 * at) & 63) as usize] } else { b'=' };
+        let digit = |at: usize| {
+            if at <= chunk.len() {
+                DIGITS[(all >> (18 - 6 * at) & 63) as usize]
+            } else {
+                b'='
+            }
+        };
         out.extend([0, 1, 2, 3].map(digit));
     }
 }
@@ -172,14 +189,25 @@ pub(super) fn base64(bytes: &[u8], out: &mut Vec<u8>) {
 pub(super) fn bytea(text: &[u8], out: &mut Vec<u8>) {
     if let Some(hex) = text.strip_prefix(b"\\x") {
         let digit = |byte: u8| char::from(byte).to_digit(16).unwrap_or(0) as u8;
-        out.extend(hex.chunks_exact(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])));
+        out.extend(
+            hex.chunks_exact(2)
+                .map(|pair| digit(pair[0]) << 4 | digit(pair[1])),
+        );
         return;
     }
     let mut rest = text;
     while let [first, after @ ..] = rest {
         rest = after;
         out.push(match (first, after) {
-            (b'\\', [a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', after @ ..]) => {
+            (
+                b'\\',
+                [
+                    a @ b'0'..=b'3',
+                    b @ b'0'..=b'7',
+                    c @ b'0'..=b'7',
+                    after @ ..,
+                ],
+            ) => {
                 rest = after;
                 (a - b'0') << 6 | (b - b'0') << 3 | (c - b'0')
             }

@@ -20,20 +20,42 @@ const NUMERIC: u32 = 1700;
 /// Fails for other column types, for `infinity`, and for times before 1970, which Kafka rejects.
 pub fn time_ms(column: &Column, unit: Unit, value: &[u8]) -> Result<i64, ConvertError> {
     let shape = column.column_type();
-    let invalid = || ConvertError::new(format!("does not contain a valid Kafka record timestamp: {}", excerpt(value)));
-    let is_number =
-        column.type_oid == NUMERIC || matches!(shape.kind, ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64);
+    let invalid = || {
+        ConvertError::new(format!(
+            "does not contain a valid Kafka record timestamp: {}",
+            excerpt(value)
+        ))
+    };
+    let is_number = column.type_oid == NUMERIC
+        || matches!(
+            shape.kind,
+            ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64
+        );
     let milliseconds = match shape.kind {
         _ if shape.array => Err(ConvertError::new("is an array, not a timestamp")),
-        ScalarType::Timestamp(_) | ScalarType::TimestampTz(_) if value.ends_with(b"infinity") => Err(invalid()),
-        ScalarType::Timestamp(_) | ScalarType::TimestampTz(_) => timestamp(value).map(|micros| micros / 1000),
+        ScalarType::Timestamp(_) | ScalarType::TimestampTz(_) if value.ends_with(b"infinity") => {
+            Err(invalid())
+        }
+        ScalarType::Timestamp(_) | ScalarType::TimestampTz(_) => {
+            timestamp(value).map(|micros| micros / 1000)
+        }
         _ if is_number => {
             let whole = value.split(|&byte| byte == b'.').next().unwrap_or_default();
-            let number =
-                std::str::from_utf8(whole).ok().and_then(|whole| whole.parse::<i64>().ok()).ok_or_else(invalid);
-            number.map(|number| if unit == Unit::Microseconds { number / 1000 } else { number })
+            let number = std::str::from_utf8(whole)
+                .ok()
+                .and_then(|whole| whole.parse::<i64>().ok())
+                .ok_or_else(invalid);
+            number.map(|number| {
+                if unit == Unit::Microseconds {
+                    number / 1000
+                } else {
+                    number
+                }
+            })
         }
-        _ => Err(ConvertError::new("is not of type timestamptz, timestamp or a numeric type")),
+        _ => Err(ConvertError::new(
+            "is not of type timestamptz, timestamp or a numeric type",
+        )),
     };
     milliseconds
         .and_then(|time| if time < 0 { Err(invalid()) } else { Ok(time) })
@@ -53,7 +75,12 @@ pub(super) fn timestamp(text: &[u8]) -> Result<i64, ConvertError> {
         let (time, zone) = clock(&text[at + 1..])?;
         Some(day(&text[..at], bc)? * MICROS_PER_DAY + time - zone * 1_000_000)
     };
-    parse().ok_or_else(|| ConvertError::new(format!("does not contain a timestamp in DateStyle ISO: {}", excerpt(text))))
+    parse().ok_or_else(|| {
+        ConvertError::new(format!(
+            "does not contain a timestamp in DateStyle ISO: {}",
+            excerpt(text)
+        ))
+    })
 }
 
 /// Converts microseconds to nanoseconds. Returns `None` if the result does not fit in 64 bits.
@@ -73,26 +100,46 @@ pub(super) fn date(text: &[u8]) -> Result<i64, ConvertError> {
         _ => {}
     }
     let (day_text, bc) = era(text);
-    day(day_text, bc)
-        .ok_or_else(|| ConvertError::new(format!("does not contain a date in DateStyle ISO: {}", excerpt(text))))
+    day(day_text, bc).ok_or_else(|| {
+        ConvertError::new(format!(
+            "does not contain a date in DateStyle ISO: {}",
+            excerpt(text)
+        ))
+    })
 }
 
 /// Parses a time of day into microseconds since midnight, up to 24 hours. A time with a zone is
 /// converted to UTC.
 pub(super) fn time(text: &[u8]) -> Result<i64, ConvertError> {
-    let parsed = clock(text)
-        .map(|(time, zone)| if zone == 0 { time } else { (time - zone * 1_000_000).rem_euclid(MICROS_PER_DAY) });
-    parsed.ok_or_else(|| ConvertError::new(format!("does not contain a valid time of day: {}", excerpt(text))))
+    let parsed = clock(text).map(|(time, zone)| {
+        if zone == 0 {
+            time
+        } else {
+            (time - zone * 1_000_000).rem_euclid(MICROS_PER_DAY)
+        }
+    });
+    parsed.ok_or_else(|| {
+        ConvertError::new(format!(
+            "does not contain a valid time of day: {}",
+            excerpt(text)
+        ))
+    })
 }
 
 fn era(text: &[u8]) -> (&[u8], bool) {
-    text.strip_suffix(b" BC").map_or((text, false), |text| (text, true))
+    text.strip_suffix(b" BC")
+        .map_or((text, false), |text| (text, true))
 }
 
 fn number(digits: &[u8]) -> Option<i64> {
-    let digits = Some(digits)
-        .filter(|digits| (1..10).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit))?;
-    Some(digits.iter().fold(0, |sum, digit| sum * 10 + i64::from(digit - b'0')))
+    let digits = Some(digits).filter(|digits| {
+        (1..10).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit)
+    })?;
+    Some(
+        digits
+            .iter()
+            .fold(0, |sum, digit| sum * 10 + i64::from(digit - b'0')),
+    )
 }
 
 /// Converts a date such as `2025-03-01` to days since 1970, with Howard Hinnant's
@@ -108,7 +155,10 @@ fn day(text: &[u8], bc: bool) -> Option<i64> {
     }
     let year = if bc { 1 - year } else { year } - i64::from(month <= 2);
     let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    Some(year * 365 + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + of_year - 719_468)
+    Some(
+        year * 365 + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + of_year
+            - 719_468,
+    )
 }
 
 /// Converts days since 1970 to year, month and day.
@@ -117,7 +167,8 @@ fn civil(days: i64) -> (i64, i64, i64) {
     let era = days.div_euclid(146_097);
     let of_era = days.rem_euclid(146_097);
     let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let (month, day) = month_and_day(of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100));
+    let (month, day) =
+        month_and_day(of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100));
     (year_of_era + era * 400 + i64::from(month <= 2), month, day)
 }
 
@@ -147,7 +198,10 @@ fn month_and_day(days: i64) -> (i64, i64) {
 /// Parses a time such as `08:00:00.123456+01:30` into microseconds since midnight and the zone
 /// offset in seconds.
 fn clock(text: &[u8]) -> Option<(i64, i64)> {
-    let zone = text.iter().position(|byte| matches!(byte, b'+' | b'-')).unwrap_or(text.len());
+    let zone = text
+        .iter()
+        .position(|byte| matches!(byte, b'+' | b'-'))
+        .unwrap_or(text.len());
     let (time, zone) = text.split_at(zone);
     let offset = match zone {
         [] => 0,
@@ -159,7 +213,10 @@ fn clock(text: &[u8]) -> Option<(i64, i64)> {
 
 /// Parses `08:00:00.5`, `08:00` or `08` into seconds and microseconds.
 fn sexagesimal(text: &[u8]) -> Option<(i64, i64)> {
-    let at = text.iter().position(|&byte| byte == b'.').unwrap_or(text.len());
+    let at = text
+        .iter()
+        .position(|&byte| byte == b'.')
+        .unwrap_or(text.len());
     let fraction = text.get(at + 1..).unwrap_or_default();
     let micros = match fraction.len() {
         0 => 0,
@@ -178,7 +235,12 @@ fn sexagesimal(text: &[u8]) -> Option<(i64, i64)> {
 /// Parses an interval in the `postgres` style into microseconds. Like Debezium, it counts a month
 /// as 30.4375 days, and it rounds in the same way.
 pub(super) fn interval(text: &[u8]) -> Result<i64, ConvertError> {
-    let invalid = || ConvertError::new(format!("does not contain an interval in IntervalStyle postgres: {}", excerpt(text)));
+    let invalid = || {
+        ConvertError::new(format!(
+            "does not contain an interval in IntervalStyle postgres: {}",
+            excerpt(text)
+        ))
+    };
     let parse = |number: &str| number.parse::<i32>().map(f64::from).map_err(|_| invalid());
     let text = std::str::from_utf8(text).map_err(|_| invalid())?;
     let mut months = 0.0;
@@ -229,10 +291,18 @@ fn date_text(days: i64, out: &mut Vec<u8>) {
 fn clock_text(micros: i64, digits: Option<u32>, out: &mut Vec<u8>) {
     let seconds = micros / 1_000_000 % 86_400;
     let fraction = micros % 1_000_000;
-    let _ = write!(out, "{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60);
+    let _ = write!(
+        out,
+        "{:02}:{:02}:{:02}",
+        seconds / 3600,
+        seconds / 60 % 60,
+        seconds % 60
+    );
     if digits.unwrap_or(u32::from(fraction != 0)) > 0 {
         let fraction = format!("{fraction:06}");
-        let length = digits.map_or(fraction.trim_end_matches('0').len(), |digits| digits.min(6) as usize);
+        let length = digits.map_or(fraction.trim_end_matches('0').len(), |digits| {
+            digits.min(6) as usize
+        });
         let _ = write!(out, ".{}", &fraction[..length]);
     }
 }
@@ -268,11 +338,21 @@ pub(super) fn connect_date(milliseconds: i64, out: &mut Vec<u8>) {
 /// Appends a date as `Date.toString()` does in a UTC process: `Sat Mar 01 08:00:00 UTC 2025`.
 pub(super) fn java_date(milliseconds: i64, out: &mut Vec<u8>) {
     const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
-    const MONTHS: [&str; 12] =
-        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+    const MONTHS: [&str; 12] = [
+        "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
+    ];
     let days = milliseconds.div_euclid(MICROS_PER_DAY / 1000);
     let (year, month, day) = java_civil(days);
-    let _ = write!(out, "{} {} {day:02} ", DAYS[days.rem_euclid(7) as usize], MONTHS[month as usize - 1]);
-    clock_text(milliseconds.rem_euclid(MICROS_PER_DAY / 1000) * 1000, Some(0), out);
+    let _ = write!(
+        out,
+        "{} {} {day:02} ",
+        DAYS[days.rem_euclid(7) as usize],
+        MONTHS[month as usize - 1]
+    );
+    clock_text(
+        milliseconds.rem_euclid(MICROS_PER_DAY / 1000) * 1000,
+        Some(0),
+        out,
+    );
     let _ = write!(out, " UTC {year}");
 }

@@ -16,7 +16,12 @@ pub enum UnexpandedReason {
 }
 
 impl UnexpandedReason {
-    pub const ALL: [UnexpandedReason; 4] = [UnexpandedReason::TooDeep, UnexpandedReason::TooLong, UnexpandedReason::InvalidJson, UnexpandedReason::NoSchema];
+    pub const ALL: [UnexpandedReason; 4] = [
+        UnexpandedReason::TooDeep,
+        UnexpandedReason::TooLong,
+        UnexpandedReason::InvalidJson,
+        UnexpandedReason::NoSchema,
+    ];
 
     /// Returns the value of the metric's label.
     pub fn name(self) -> &'static str {
@@ -35,7 +40,9 @@ impl UnexpandedReason {
                 "it has a number of more than 1000 digits or a name of more than 50000 characters"
             }
             UnexpandedReason::InvalidJson => "it is not valid JSON",
-            UnexpandedReason::NoSchema => "it has no Kafka Connect schema (for example, an array mixes types)",
+            UnexpandedReason::NoSchema => {
+                "it has no Kafka Connect schema (for example, an array mixes types)"
+            }
         }
     }
 }
@@ -72,11 +79,25 @@ pub struct Unexpanded {
 
 impl Unexpanded {
     #[cold]
-    pub(in crate::core) fn record(&mut self, reason: UnexpandedReason, table: String, event_id: String) {
+    pub(in crate::core) fn record(
+        &mut self,
+        reason: UnexpandedReason,
+        table: String,
+        event_id: String,
+    ) {
         self.counts.0[reason as usize] += 1;
-        match self.reports.iter_mut().find(|report| report.reason == reason) {
+        match self
+            .reports
+            .iter_mut()
+            .find(|report| report.reason == reason)
+        {
             Some(report) => report.later += 1,
-            None => self.reports.push(UnexpandedReport { reason, table, event_id, later: 0 }),
+            None => self.reports.push(UnexpandedReport {
+                reason,
+                table,
+                event_id,
+                later: 0,
+            }),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Writes a column value as a Kafka Connect converter writes the corresponding Java value.
 
-use super::column::{ScalarType, TimeEncoding, ColumnType};
+use super::column::{ColumnType, ScalarType, TimeEncoding};
 use super::digits::{self, Decimal};
 use super::format::{ConvertError, Precision, excerpt};
 use super::{array, text, time};
@@ -24,7 +24,10 @@ pub(super) fn is_unchanged(shape: ColumnType<'_>, style: ConverterStyle) -> bool
     match shape.kind {
         _ if shape.array => false,
         ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64 => true,
-        ScalarType::Text(_) | ScalarType::Enum(_) => matches!(style, ConverterStyle::Header { part: false } | ConverterStyle::Java),
+        ScalarType::Text(_) | ScalarType::Enum(_) => matches!(
+            style,
+            ConverterStyle::Header { part: false } | ConverterStyle::Java
+        ),
         _ => false,
     }
 }
@@ -32,11 +35,17 @@ pub(super) fn is_unchanged(shape: ColumnType<'_>, style: ConverterStyle) -> bool
 /// Returns the value, or `None` if Debezium replaces it with null. That applies to a non-finite
 /// `numeric`, and to values that `TableSchemaBuilder` cannot convert, such as a timestamp beyond
 /// 64-bit nanoseconds.
-pub(super) fn representable<'a>(shape: ColumnType<'_>, precision: Precision, value: Option<&'a [u8]>) -> Option<&'a [u8]> {
+pub(super) fn representable<'a>(
+    shape: ColumnType<'_>,
+    precision: Precision,
+    value: Option<&'a [u8]>,
+) -> Option<&'a [u8]> {
     let nanoseconds = shape.kind.time_encoding(precision) == TimeEncoding::Nanoseconds;
     value.filter(|value| match shape.kind {
         _ if shape.array => true,
-        ScalarType::Numeric | ScalarType::Decimal { .. } => !matches!(*value, b"NaN" | b"Infinity" | b"-Infinity"),
+        ScalarType::Numeric | ScalarType::Decimal { .. } => {
+            !matches!(*value, b"NaN" | b"Infinity" | b"-Infinity")
+        }
         ScalarType::Timestamp(_) if nanoseconds => {
             time::timestamp(value).map_or(true, |micros| time::nanoseconds(micros).is_some())
         }
@@ -87,16 +96,28 @@ fn write_scalar(
         ScalarType::Text(_) | ScalarType::Enum(_) => string(style, value, out),
         ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64 => out.extend_from_slice(value),
         ScalarType::Boolean | ScalarType::Bit => {
-            let text: &[u8] = if matches!(value, b"t" | b"1") { b"true" } else { b"false" };
+            let text: &[u8] = if matches!(value, b"t" | b"1") {
+                b"true"
+            } else {
+                b"false"
+            };
             out.extend_from_slice(text);
         }
         ScalarType::Float32 => {
             let value = parse::<f32>(value)?;
-            in_quotes(style == ConverterStyle::Json && !value.is_finite(), out, |out| digits::float(value, out));
+            in_quotes(
+                style == ConverterStyle::Json && !value.is_finite(),
+                out,
+                |out| digits::float(value, out),
+            );
         }
         ScalarType::Float64 => {
             let value = parse::<f64>(value)?;
-            in_quotes(style == ConverterStyle::Json && !value.is_finite(), out, |out| digits::double(value, out));
+            in_quotes(
+                style == ConverterStyle::Json && !value.is_finite(),
+                out,
+                |out| digits::double(value, out),
+            );
         }
         ScalarType::Bytes => {
             let mut bytes = Vec::with_capacity(value.len() / 2);
@@ -105,8 +126,15 @@ fn write_scalar(
         }
         ScalarType::Numeric => return variable_scale_decimal(style, value, out),
         ScalarType::DecimalString(_) => string(style, decimal_string(value), out),
-        ScalarType::Decimal { precision, scale } => return decimal(style, precision.is_none(), scale, value, out),
-        ScalarType::Date => date(kind.time_encoding(precision), style, time::date(value)?, out),
+        ScalarType::Decimal { precision, scale } => {
+            return decimal(style, precision.is_none(), scale, value, out);
+        }
+        ScalarType::Date => date(
+            kind.time_encoding(precision),
+            style,
+            time::date(value)?,
+            out,
+        ),
         ScalarType::Time(_) => {
             let micros = time::time(value)?;
             time_or_timestamp(
@@ -129,11 +157,17 @@ fn write_scalar(
         ScalarType::TimestampTz(_) if value.ends_with(b"infinity") => string(style, value, out),
         ScalarType::TimestampTz(digits) => {
             let micros = time::timestamp(value)?;
-            in_quotes(style.quotes(), out, |out| time::iso_timestamp(micros, Some(digits), out));
+            in_quotes(style.quotes(), out, |out| {
+                time::iso_timestamp(micros, Some(digits), out)
+            });
         }
         ScalarType::Interval => digits::integer(time::interval(value)?, out),
-        ScalarType::Bits(_) if style == ConverterStyle::Java => return Err(unsupported_by_string_converter("a bit string")),
-        ScalarType::Bits(_) => in_quotes(style.quotes(), out, |out| text::base64(&bits(value), out)),
+        ScalarType::Bits(_) if style == ConverterStyle::Java => {
+            return Err(unsupported_by_string_converter("a bit string"));
+        }
+        ScalarType::Bits(_) => {
+            in_quotes(style.quotes(), out, |out| text::base64(&bits(value), out))
+        }
     }
     Ok(())
 }
@@ -142,7 +176,9 @@ fn write_scalar(
 /// numbers are unchanged, booleans become `true` or `false`, and other types become strings.
 pub(super) fn as_json(shape: ColumnType<'_>, value: Option<&[u8]>, out: &mut Vec<u8>) {
     const JSON: ScalarType<'_> = ScalarType::Text(Some("io.debezium.data.Json"));
-    let Some(value) = value else { return out.extend_from_slice(b"null") };
+    let Some(value) = value else {
+        return out.extend_from_slice(b"null");
+    };
     let is_number = || value.last().is_some_and(u8::is_ascii_digit);
     match shape.kind {
         _ if shape.array => text::json_string(value, out),
@@ -152,12 +188,14 @@ pub(super) fn as_json(shape: ColumnType<'_>, value: Option<&[u8]>, out: &mut Vec
         | ScalarType::Float64
         | ScalarType::Numeric
         | ScalarType::DecimalString(_)
-        | ScalarType::Decimal { precision: Some(_), .. }
-            if is_number() =>
-        {
+        | ScalarType::Decimal {
+            precision: Some(_), ..
+        } if is_number() => {
             out.extend_from_slice(value);
         }
-        ScalarType::Boolean => out.extend_from_slice(if value == b"t" { b"true" } else { b"false" }),
+        ScalarType::Boolean => {
+            out.extend_from_slice(if value == b"t" { b"true" } else { b"false" })
+        }
         ScalarType::Bytes => {
             let mut bytes = Vec::with_capacity(value.len() / 2);
             text::bytea(value, &mut bytes);
@@ -170,7 +208,10 @@ pub(super) fn as_json(shape: ColumnType<'_>, value: Option<&[u8]>, out: &mut Vec
 impl ConverterStyle {
     /// Returns whether strings are quoted in this style.
     fn quotes(self) -> bool {
-        matches!(self, ConverterStyle::Json | ConverterStyle::Header { part: true })
+        matches!(
+            self,
+            ConverterStyle::Json | ConverterStyle::Header { part: true }
+        )
     }
 }
 
@@ -187,13 +228,19 @@ pub(super) fn string(style: ConverterStyle, value: &[u8], out: &mut Vec<u8>) {
     match style {
         ConverterStyle::Json => text::json_string(value, out),
         ConverterStyle::Header { part: true } => text::quoted(value, out),
-        ConverterStyle::Header { part: false } | ConverterStyle::Java => out.extend_from_slice(value),
+        ConverterStyle::Header { part: false } | ConverterStyle::Java => {
+            out.extend_from_slice(value)
+        }
     }
 }
 
 fn binary(style: ConverterStyle, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), ConvertError> {
     if style == ConverterStyle::Java {
-        let _ = write!(out, "java.nio.HeapByteBuffer[pos=0 lim={0} cap={0}]", bytes.len());
+        let _ = write!(
+            out,
+            "java.nio.HeapByteBuffer[pos=0 lim={0} cap={0}]",
+            bytes.len()
+        );
     } else {
         in_quotes(style.quotes(), out, |out| text::base64(bytes, out));
     }
@@ -201,12 +248,21 @@ fn binary(style: ConverterStyle, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), 
 }
 
 pub(super) fn parse<T: std::str::FromStr>(value: &[u8]) -> Result<T, ConvertError> {
-    let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-    number.ok_or_else(|| ConvertError::new(format!("does not contain a valid number: {}", excerpt(value))))
+    let number = std::str::from_utf8(value)
+        .ok()
+        .and_then(|text| text.parse().ok());
+    number.ok_or_else(|| {
+        ConvertError::new(format!(
+            "does not contain a valid number: {}",
+            excerpt(value)
+        ))
+    })
 }
 
 fn unsupported_by_string_converter(what: &str) -> ConvertError {
-    ConvertError::new(format!("is {what}, for which Kafka Connect's StringConverter writes only a memory address"))
+    ConvertError::new(format!(
+        "is {what}, for which Kafka Connect's StringConverter writes only a memory address"
+    ))
 }
 
 /// Returns a `numeric` as a string. Non-finite values get the names from Debezium's
@@ -221,7 +277,11 @@ fn decimal_string(value: &[u8]) -> &[u8] {
 }
 
 /// Appends a `numeric` without a declared scale as Debezium's `VariableScaleDecimal`.
-fn variable_scale_decimal(style: ConverterStyle, value: &[u8], out: &mut Vec<u8>) -> Result<(), ConvertError> {
+fn variable_scale_decimal(
+    style: ConverterStyle,
+    value: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<(), ConvertError> {
     if style == ConverterStyle::Java {
         return Err(unsupported_by_string_converter("a numeric without a scale"));
     }
@@ -244,7 +304,11 @@ fn decimal(
 ) -> Result<(), ConvertError> {
     let text: Cow<'_, [u8]> = if money {
         // The server formats money according to lc_monetary, as in `-$1,234.50`.
-        value.iter().copied().filter(|byte| byte.is_ascii_digit() || matches!(byte, b'-' | b'.')).collect()
+        value
+            .iter()
+            .copied()
+            .filter(|byte| byte.is_ascii_digit() || matches!(byte, b'-' | b'.'))
+            .collect()
     } else {
         value.into()
     };
@@ -255,7 +319,7 @@ fn decimal(
     if number.scale() != scale as usize {
         return Err(ConvertError::new(format!(
             "does not contain a number with scale {scale}: {}",
-                        excerpt(value)
+            excerpt(value)
         )));
     }
     match style {
@@ -271,8 +335,12 @@ fn date(measure: TimeEncoding, style: ConverterStyle, days: i64, out: &mut Vec<u
             time::iso_date(days, out);
             out.push(b'Z');
         }),
-        (TimeEncoding::Java, ConverterStyle::Header { .. }) => time::connect_date(days.saturating_mul(86_400_000), out),
-        (TimeEncoding::Java, ConverterStyle::Java) => time::java_date(days.saturating_mul(86_400_000), out),
+        (TimeEncoding::Java, ConverterStyle::Header { .. }) => {
+            time::connect_date(days.saturating_mul(86_400_000), out)
+        }
+        (TimeEncoding::Java, ConverterStyle::Java) => {
+            time::java_date(days.saturating_mul(86_400_000), out)
+        }
         _ => digits::integer(days, out),
     }
 }
@@ -287,12 +355,16 @@ fn time_or_timestamp(
     let milliseconds = micros.div_euclid(1000);
     match (measure, style) {
         (TimeEncoding::Iso, _) => in_quotes(style.quotes(), out, iso),
-        (TimeEncoding::Java, ConverterStyle::Header { .. }) => time::connect_date(milliseconds, out),
+        (TimeEncoding::Java, ConverterStyle::Header { .. }) => {
+            time::connect_date(milliseconds, out)
+        }
         (TimeEncoding::Java, ConverterStyle::Java) => time::java_date(milliseconds, out),
         (TimeEncoding::Milliseconds | TimeEncoding::Java, _) => digits::integer(milliseconds, out),
         (TimeEncoding::Microseconds, _) => digits::integer(micros, out),
         (TimeEncoding::Nanoseconds, _) => {
-            let overflow = || ConvertError::new("contains a timestamp that does not fit in 64-bit nanoseconds");
+            let overflow = || {
+                ConvertError::new("contains a timestamp that does not fit in 64-bit nanoseconds")
+            };
             digits::integer(time::nanoseconds(micros).ok_or_else(overflow)?, out);
         }
     }
@@ -302,7 +374,10 @@ fn time_or_timestamp(
 /// Converts a bit string to bytes as Debezium does: the last bit is the lowest bit of the first
 /// byte, and trailing zero bytes are dropped.
 fn bits(value: &[u8]) -> Vec<u8> {
-    let byte = |bits: &[u8]| bits.iter().fold(0, |byte, bit| byte << 1 | u8::from(*bit == b'1'));
+    let byte = |bits: &[u8]| {
+        bits.iter()
+            .fold(0, |byte, bit| byte << 1 | u8::from(*bit == b'1'))
+    };
     let mut bytes: Vec<u8> = value.rchunks(8).map(byte).collect();
     while bytes.last() == Some(&0) {
         bytes.pop();

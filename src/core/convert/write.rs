@@ -1,6 +1,6 @@
 //! Writes one value, or several values in an envelope, in the requested format.
 
-use super::column::{Column, ScalarType, ColumnType};
+use super::column::{Column, ColumnType, ScalarType};
 use super::expand::{self, Expanded, ExpandedRoot};
 use super::format::{ConvertError, Format, Precision, Written};
 use super::value::{self, ConverterStyle};
@@ -33,10 +33,21 @@ pub(in crate::core) fn write_payload(
     let begin = out.len();
     let written = match form {
         Format::Text => Ok(write_text(column, value, out)),
-        Format::Connect(precision) => write_unquoted(precision, ConverterStyle::Header { part: false }, column, value, out),
-        Format::Java(precision) => write_unquoted(precision, ConverterStyle::Java, column, value, out),
+        Format::Connect(precision) => write_unquoted(
+            precision,
+            ConverterStyle::Header { part: false },
+            column,
+            value,
+            out,
+        ),
+        Format::Java(precision) => {
+            write_unquoted(precision, ConverterStyle::Java, column, value, out)
+        }
         Format::Integer => integer(column, value, out),
-        Format::Json { schema: false, precision } => {
+        Format::Json {
+            schema: false,
+            precision,
+        } => {
             let shape = column.column_type();
             let given = value;
             let value = given.filter(|_| value::is_unchanged(shape, ConverterStyle::Json));
@@ -49,18 +60,22 @@ pub(in crate::core) fn write_payload(
         Format::Json { precision, .. } | Format::Expanded { precision, .. } => {
             json(form, precision, column, value, out, unexpanded)
         }
-        Format::ExpandedJava { precision, .. } => match ConverterInput::new(form, column, value, unexpanded) {
-            ConverterInput::Expanded { expanded, .. } if expanded.write(false, 0, out).is_ok() => {
-                Ok(Written::Appended)
-            }
-            content => {
-                if matches!(content, ConverterInput::Expanded { .. }) {
-                    *unexpanded = Some(UnexpandedReason::NoSchema);
+        Format::ExpandedJava { precision, .. } => {
+            match ConverterInput::new(form, column, value, unexpanded) {
+                ConverterInput::Expanded { expanded, .. }
+                    if expanded.write(false, 0, out).is_ok() =>
+                {
+                    Ok(Written::Appended)
                 }
-                out.truncate(begin);
-                write_unquoted(precision, ConverterStyle::Java, column, value, out)
+                content => {
+                    if matches!(content, ConverterInput::Expanded { .. }) {
+                        *unexpanded = Some(UnexpandedReason::NoSchema);
+                    }
+                    out.truncate(begin);
+                    write_unquoted(precision, ConverterStyle::Java, column, value, out)
+                }
             }
-        },
+        }
     };
     written.map_err(|error| {
         out.truncate(begin);
@@ -103,20 +118,32 @@ fn write_unquoted(
     if given.is_some() && value::is_unchanged(shape, style) {
         return Ok(Written::AsIs);
     }
-    let Some(value) = value_or_default(column, shape, precision, given) else { return Ok(Written::Null) };
+    let Some(value) = value_or_default(column, shape, precision, given) else {
+        return Ok(Written::Null);
+    };
     value::write(shape, precision, style, &value, out)?;
     Ok(Written::Appended)
 }
 
-fn integer(column: &Column, given: Option<&[u8]>, out: &mut Vec<u8>) -> Result<Written, ConvertError> {
+fn integer(
+    column: &Column,
+    given: Option<&[u8]>,
+    out: &mut Vec<u8>,
+) -> Result<Written, ConvertError> {
     let shape = column.column_type();
     let bytes = match shape.kind {
         ScalarType::Int16 if !shape.array => 2,
         ScalarType::Int32 if !shape.array => 4,
         ScalarType::Int64 if !shape.array => 8,
-        _ => return Err(ConvertError::new("is not of type smallint, integer or bigint")),
+        _ => {
+            return Err(ConvertError::new(
+                "is not of type smallint, integer or bigint",
+            ));
+        }
     };
-    let Some(value) = value_or_default(column, shape, Precision::default(), given) else { return Ok(Written::Null) };
+    let Some(value) = value_or_default(column, shape, Precision::default(), given) else {
+        return Ok(Written::Null);
+    };
     let number: i64 = value::parse(&value)?;
     out.extend_from_slice(&number.to_be_bytes()[8 - bytes..]);
     Ok(Written::Appended)
@@ -129,7 +156,9 @@ fn value_or_default<'a>(
     precision: Precision,
     value: Option<&'a [u8]>,
 ) -> Option<Cow<'a, [u8]>> {
-    value::representable(shape, precision, value).map(Cow::Borrowed).or_else(|| default::value(column, shape))
+    value::representable(shape, precision, value)
+        .map(Cow::Borrowed)
+        .or_else(|| default::value(column, shape))
 }
 
 fn json(
@@ -165,7 +194,10 @@ fn precision(format: Format) -> Precision {
 }
 
 fn has_schema(format: Format) -> bool {
-    matches!(format, Format::Json { schema: true, .. } | Format::Expanded { schema: true, .. })
+    matches!(
+        format,
+        Format::Json { schema: true, .. } | Format::Expanded { schema: true, .. }
+    )
 }
 
 /// The input of a converter: a column value, or an expanded JSON payload.
@@ -184,20 +216,43 @@ enum ConverterInput<'a> {
 }
 
 impl<'a> ConverterInput<'a> {
-    fn new(format: Format, column: &'a Column, value: Option<&'a [u8]>, unexpanded: &mut Option<UnexpandedReason>) -> Self {
+    fn new(
+        format: Format,
+        column: &'a Column,
+        value: Option<&'a [u8]>,
+        unexpanded: &mut Option<UnexpandedReason>,
+    ) -> Self {
         let shape = column.column_type();
         let value = value_or_default(column, shape, precision(format), value);
-        let (Format::Expanded { nulls, empty_arrays, .. } | Format::ExpandedJava { nulls, empty_arrays, .. }) =
-            format
+        let (Format::Expanded {
+            nulls,
+            empty_arrays,
+            ..
+        }
+        | Format::ExpandedJava {
+            nulls,
+            empty_arrays,
+            ..
+        }) = format
         else {
-            return ConverterInput::Column { column, shape, value };
+            return ConverterInput::Column {
+                column,
+                shape,
+                value,
+            };
         };
         let text = match &value {
             Some(Cow::Borrowed(text)) if column.is_string() => Some(*text),
             _ => None,
         };
-        match text.and_then(|text| expand::read(text, column.is_jsonb(), nulls, empty_arrays, unexpanded)) {
-            None => ConverterInput::Column { column, shape, value },
+        match text
+            .and_then(|text| expand::read(text, column.is_jsonb(), nulls, empty_arrays, unexpanded))
+        {
+            None => ConverterInput::Column {
+                column,
+                shape,
+                value,
+            },
             Some(ExpandedRoot::EmptyArray(text)) => ConverterInput::EmptyArray(text),
             Some(ExpandedRoot::Value(expanded)) => ConverterInput::Expanded { column, expanded },
         }
@@ -213,7 +268,9 @@ impl<'a> ConverterInput<'a> {
     ) -> Result<(), ConvertError> {
         match self {
             ConverterInput::Column { column, .. } => schema::write(column, precision, field, out),
-            ConverterInput::Expanded { column, expanded } => Ok(expanded.schema(&column.name, field, depth, out)?),
+            ConverterInput::Expanded { column, expanded } => {
+                Ok(expanded.schema(&column.name, field, depth, out)?)
+            }
             ConverterInput::EmptyArray(_) => {
                 out.extend_from_slice(b"null");
                 Ok(())
@@ -221,10 +278,19 @@ impl<'a> ConverterInput<'a> {
         }
     }
 
-    fn value(&self, precision: Precision, depth: usize, out: &mut Vec<u8>) -> Result<(), ConvertError> {
+    fn value(
+        &self,
+        precision: Precision,
+        depth: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), ConvertError> {
         match self {
             ConverterInput::Column { value: None, .. } => out.extend_from_slice(b"null"),
-            ConverterInput::Column { shape, value: Some(value), .. } => {
+            ConverterInput::Column {
+                shape,
+                value: Some(value),
+                ..
+            } => {
                 value::write(*shape, precision, ConverterStyle::Json, value, out)?;
             }
             ConverterInput::Expanded { expanded, .. } => expanded.write(true, depth, out)?,
@@ -279,31 +345,48 @@ fn envelope(
 ) -> Result<Written, ConvertError> {
     let payload = || std::iter::once(("payload", column, value, form));
     let fields = || {
-        payload()
-            .chain(others.iter().map(|&(name, column, value)| (name, column, value, without_expansion(form))))
+        payload().chain(
+            others
+                .iter()
+                .map(|&(name, column, value)| (name, column, value, without_expansion(form))),
+        )
     };
     let precision = match form {
         Format::Text => return text_envelope(fields(), out),
         Format::Integer => {
-            return Err(ConvertError::new("is part of an envelope, which cannot be written in the integer format").in_column(&column.name));
+            return Err(ConvertError::new(
+                "is part of an envelope, which cannot be written in the integer format",
+            )
+            .in_column(&column.name));
         }
-        Format::Connect(precision) | Format::Java(precision) | Format::ExpandedJava { precision, .. } => {
+        Format::Connect(precision)
+        | Format::Java(precision)
+        | Format::ExpandedJava { precision, .. } => {
             return struct_envelope(precision, fields(), out, unexpanded);
         }
         Format::Json { precision, .. } | Format::Expanded { precision, .. } => precision,
     };
     let schema = has_schema(form);
     let contents: Vec<_> = fields()
-        .map(|(name, column, value, form)| (name, column, ConverterInput::new(form, column, value, unexpanded)))
+        .map(|(name, column, value, form)| {
+            (
+                name,
+                column,
+                ConverterInput::new(form, column, value, unexpanded),
+            )
+        })
         .collect();
-    if let Some((_, column, _)) =
-        contents.iter().find(|(.., content)| matches!(content, ConverterInput::EmptyArray(_)))
+    if let Some((_, column, _)) = contents
+        .iter()
+        .find(|(.., content)| matches!(content, ConverterInput::EmptyArray(_)))
     {
         return Err(empty_array().in_column(&column.name));
     }
     if schema {
         out.extend_from_slice(b"{\"schema\":{\"type\":\"struct\",\"fields\":");
-        list(b'[', &contents, out, |(name, _, content), out| content.schema(precision, Some(name), 3, out))?;
+        list(b'[', &contents, out, |(name, _, content), out| {
+            content.schema(precision, Some(name), 3, out)
+        })?;
         out.extend_from_slice(b",\"optional\":false,\"name\":");
         text::json_string(name.as_bytes(), out);
         out.extend_from_slice(b"},\"payload\":");
@@ -322,7 +405,9 @@ fn envelope(
 /// Returns the format for the envelope's other fields, because only the payload is expanded.
 fn without_expansion(format: Format) -> Format {
     match format {
-        Format::Expanded { schema, precision, .. } => Format::Json { schema, precision },
+        Format::Expanded {
+            schema, precision, ..
+        } => Format::Json { schema, precision },
         Format::ExpandedJava { precision, .. } => Format::Java(precision),
         form => form,
     }
@@ -339,7 +424,10 @@ fn list<'a>(
     open: u8,
     fields: &[(&str, &Column, ConverterInput<'a>)],
     out: &mut Vec<u8>,
-    mut write: impl FnMut(&(&str, &Column, ConverterInput<'a>), &mut Vec<u8>) -> Result<(), ConvertError>,
+    mut write: impl FnMut(
+        &(&str, &Column, ConverterInput<'a>),
+        &mut Vec<u8>,
+    ) -> Result<(), ConvertError>,
 ) -> Result<(), ConvertError> {
     out.push(open);
     for (at, field) in fields.iter().enumerate() {
@@ -388,11 +476,13 @@ fn struct_envelope<'a>(
         out.extend_from_slice(name.as_bytes());
         out.push(b'=');
         match content {
-            ConverterInput::Column { value: Some(value), .. } => {
-                value::write(shape, precision, ConverterStyle::Java, &value, out)
-            }
+            ConverterInput::Column {
+                value: Some(value), ..
+            } => value::write(shape, precision, ConverterStyle::Java, &value, out),
             ConverterInput::Column { value: None, .. } => Ok(()),
-            ConverterInput::Expanded { expanded, .. } => expanded.write(false, 1, out).map_err(Into::into),
+            ConverterInput::Expanded { expanded, .. } => {
+                expanded.write(false, 1, out).map_err(Into::into)
+            }
             ConverterInput::EmptyArray(_) => Err(empty_array()),
         }
         .map_err(|error| error.in_column(&column.name))?;

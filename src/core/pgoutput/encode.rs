@@ -6,21 +6,37 @@ use super::{Begin, Commit, Relation};
 impl Begin {
     pub fn encode(&self) -> Vec<u8> {
         let commit_lsn = u64::from(self.commit_lsn).to_be_bytes();
-        [&b"B"[..], &commit_lsn, &self.commit_time_micros.to_be_bytes(), &self.xid.to_be_bytes()].concat()
+        [
+            &b"B"[..],
+            &commit_lsn,
+            &self.commit_time_micros.to_be_bytes(),
+            &self.xid.to_be_bytes(),
+        ]
+        .concat()
     }
 }
 
 impl Commit {
     pub fn encode(&self) -> Vec<u8> {
-        let [commit_lsn, end_lsn] = [self.commit_lsn, self.end_lsn].map(|lsn| u64::from(lsn).to_be_bytes());
-        [&b"C\0"[..], &commit_lsn, &end_lsn, &self.commit_time_micros.to_be_bytes()].concat()
+        let [commit_lsn, end_lsn] =
+            [self.commit_lsn, self.end_lsn].map(|lsn| u64::from(lsn).to_be_bytes());
+        [
+            &b"C\0"[..],
+            &commit_lsn,
+            &end_lsn,
+            &self.commit_time_micros.to_be_bytes(),
+        ]
+        .concat()
     }
 }
 
 impl Relation {
     /// Encodes the Relation message without type modifiers, which [`super::decode`] discards.
     pub fn encode(&self) -> Vec<u8> {
-        let columns = self.columns.iter().map(|column| (&*column.name, column.type_oid, -1));
+        let columns = self
+            .columns
+            .iter()
+            .map(|column| (&*column.name, column.type_oid, -1));
         relation(self.oid, &self.schema, &self.name, columns)
     }
 }
@@ -51,7 +67,11 @@ pub fn relation<'a>(
 }
 
 /// Encodes an Insert message, replacing the contents of `out`. A value of `None` is SQL NULL.
-pub fn insert<'a>(relation: u32, values: impl Iterator<Item = Option<&'a [u8]>>, out: &mut Vec<u8>) {
+pub fn insert<'a>(
+    relation: u32,
+    values: impl Iterator<Item = Option<&'a [u8]>>,
+    out: &mut Vec<u8>,
+) {
     out.clear();
     out.push(b'I');
     out.extend(relation.to_be_bytes());
@@ -85,17 +105,42 @@ mod tests {
 
     #[test]
     fn encoded_messages_decode_to_the_same_values() {
-        let begin = Begin { commit_lsn: Lsn::from(3), commit_time_micros: -1, xid: 7 };
+        let begin = Begin {
+            commit_lsn: Lsn::from(3),
+            commit_time_micros: -1,
+            xid: 7,
+        };
         assert_eq!(decode(&begin.encode()), Ok(Message::Begin(begin)));
-        let commit = Commit { commit_lsn: Lsn::from(3), end_lsn: Lsn::from(4), commit_time_micros: 5 };
+        let commit = Commit {
+            commit_lsn: Lsn::from(3),
+            end_lsn: Lsn::from(4),
+            commit_time_micros: 5,
+        };
         assert_eq!(decode(&commit.encode()), Ok(Message::Commit(commit)));
-        let column = |name: &str, type_oid| Column { name: name.into(), type_oid };
+        let column = |name: &str, type_oid| Column {
+            name: name.into(),
+            type_oid,
+        };
         let columns = vec![column("id", 2950), column("", 0)];
-        let relation = Relation { oid: 7, schema: "public".into(), name: "o".into(), columns };
+        let relation = Relation {
+            oid: 7,
+            schema: "public".into(),
+            name: "o".into(),
+            columns,
+        };
         assert_eq!(decode(&relation.encode()), Ok(Message::Relation(relation)));
         let mut bytes = b"of another".to_vec();
-        insert(7, [None, Some(&b""[..]), Some(b"ab")].into_iter(), &mut bytes);
-        let Ok(Message::Insert { relation: 7, new }) = decode(&bytes) else { panic!("{bytes:?}") };
-        assert_eq!(new.values().collect::<Vec<_>>(), [Value::Null, Value::Text(b""), Value::Text(b"ab")]);
+        insert(
+            7,
+            [None, Some(&b""[..]), Some(b"ab")].into_iter(),
+            &mut bytes,
+        );
+        let Ok(Message::Insert { relation: 7, new }) = decode(&bytes) else {
+            panic!("{bytes:?}")
+        };
+        assert_eq!(
+            new.values().collect::<Vec<_>>(),
+            [Value::Null, Value::Text(b""), Value::Text(b"ab")]
+        );
     }
 }

@@ -26,7 +26,11 @@ impl Text {
 /// Finds the non-ASCII strings in a Relation, Type, Origin, Message or Insert message. Fails if the
 /// message is truncated; other defects are left for the decoder to report.
 pub fn texts(message: &[u8]) -> Result<Vec<Text>, DecodeError> {
-    let mut found = Finder { message, reader: Cursor(message), texts: Vec::new() };
+    let mut found = Finder {
+        message,
+        reader: Cursor(message),
+        texts: Vec::new(),
+    };
     match found.reader.u8()? {
         b'R' => {
             found.reader.u32()?;
@@ -105,9 +109,16 @@ pub(crate) fn unmarked(value: &[u8]) -> &[u8] {
 /// distinct and can be stored in a database of any encoding.
 #[doc(hidden)]
 pub fn display(value: &[u8]) -> Cow<'_, str> {
-    let Some(stored) = value.strip_prefix(&[MARKER]) else { return String::from_utf8_lossy(value) };
-    let text =
-        |byte: &u8| if byte.is_ascii() { char::from(*byte).to_string() } else { format!("\\x{byte:02x}") };
+    let Some(stored) = value.strip_prefix(&[MARKER]) else {
+        return String::from_utf8_lossy(value);
+    };
+    let text = |byte: &u8| {
+        if byte.is_ascii() {
+            char::from(*byte).to_string()
+        } else {
+            format!("\\x{byte:02x}")
+        }
+    };
     Cow::Owned(stored.iter().map(text).collect())
 }
 
@@ -124,7 +135,12 @@ impl Finder<'_> {
 
     fn name(&mut self) -> Result<(), DecodeError> {
         let start = self.offset();
-        let len = self.reader.0.iter().position(|&b| b == 0).ok_or(DecodeError::UnterminatedString)?;
+        let len = self
+            .reader
+            .0
+            .iter()
+            .position(|&b| b == 0)
+            .ok_or(DecodeError::UnterminatedString)?;
         if !self.reader.take(len + 1)?.is_ascii() {
             self.texts.push(Text::Name(start..start + len));
         }
@@ -152,23 +168,42 @@ mod tests {
         let found = texts(insert).unwrap();
         let values_found: Vec<&[u8]> = found.iter().map(|text| &insert[text.range()]).collect();
         assert_eq!(values_found, [&b"c\xe9"[..], b"\xe4\xf6\xfc"]);
-        let new: Vec<_> = found.into_iter().zip(["cé".into(), b"-".to_vec()]).collect();
+        let new: Vec<_> = found
+            .into_iter()
+            .zip(["cé".into(), b"-".to_vec()])
+            .collect();
         let message = replace(insert, &new);
-        let Ok(Message::Insert { new, .. }) = decode(&message) else { panic!("{message:?}") };
+        let Ok(Message::Insert { new, .. }) = decode(&message) else {
+            panic!("{message:?}")
+        };
         let values: Vec<_> = new.values().collect();
         assert_eq!(
             values,
-            [Value::Null, Value::Text(b"ab"), Value::Text("cé".as_bytes()), Value::Text(b"-")]
+            [
+                Value::Null,
+                Value::Text(b"ab"),
+                Value::Text("cé".as_bytes()),
+                Value::Text(b"-")
+            ]
         );
     }
 
     #[test]
     fn names_of_tables_and_columns_are_texts_too() {
         let relation = b"R\0\0\0\x07public\0\xe9t\xe9\0d\0\x01\0cl\xe9\0\0\0\0\x19\xff\xff\xff\xff";
-        let new: Vec<_> = texts(relation).unwrap().into_iter().zip(["été".into(), "clé".into()]).collect();
+        let new: Vec<_> = texts(relation)
+            .unwrap()
+            .into_iter()
+            .zip(["été".into(), "clé".into()])
+            .collect();
         let message = replace(relation, &new);
-        let Ok(Message::Relation(relation)) = decode(&message) else { panic!("{message:?}") };
-        assert_eq!((&*relation.name, &*relation.columns[0].name), ("été", "clé"));
+        let Ok(Message::Relation(relation)) = decode(&message) else {
+            panic!("{message:?}")
+        };
+        assert_eq!(
+            (&*relation.name, &*relation.columns[0].name),
+            ("été", "clé")
+        );
         assert_eq!(texts(b"B\xff\xff"), Ok(vec![]));
         assert!(texts(b"I\0\0").is_err());
     }

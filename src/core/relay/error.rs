@@ -1,8 +1,8 @@
 //! The errors that end a replication stream.
 
+use crate::core::event_position::Lsn;
 use crate::core::outbox::BindError;
 use crate::core::pgoutput::DecodeError;
-use crate::core::event_position::Lsn;
 use crate::core::published::LastPublished;
 use crate::core::quote;
 use crate::core::routing::UnpublishableEvent;
@@ -16,11 +16,19 @@ pub enum RelayError {
     #[error("protocol violation in the replication stream: {0}")]
     Protocol(&'static str),
     #[error("could not read a row of table {table} in the transaction at {at}: {source}")]
-    Columns { table: String, at: Lsn, source: BindError },
+    Columns {
+        table: String,
+        at: Lsn,
+        source: BindError,
+    },
     #[error(
         "table {table} was replaced by another table of the same name (OID {oid}, expected {expected}): earlier writes to the new table are not in the replication stream"
     )]
-    Swapped { table: String, oid: u32, expected: u32 },
+    Swapped {
+        table: String,
+        oid: u32,
+        expected: u32,
+    },
     #[error(
         "table {} was named {} when the transaction at {at} wrote to it",
         quote::text(table),
@@ -38,7 +46,12 @@ pub enum RelayError {
         quote::value(event_id),
         quote::text(table)
     )]
-    Unfenced { table: String, event_id: String, at: Lsn, fence: Lsn },
+    Unfenced {
+        table: String,
+        event_id: String,
+        at: Lsn,
+        fence: Lsn,
+    },
     #[error(
         "the last published event, {} of transaction {} at {}, is missing from the replication stream: the database is a restored copy or its history has diverged",
         quote::value(&.0.event_id), .0.xid, .0.at.commit_lsn

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::error::RelayError;
+use crate::core::event_position::Lsn;
 use crate::core::outbox::BindError;
 use crate::core::pgoutput::Relation;
-use crate::core::event_position::Lsn;
 use crate::core::routing::Router;
 use crate::core::row::RowFormat;
 
@@ -22,23 +22,43 @@ pub(super) struct Relations {
 pub(super) enum RelationState {
     Outbox(Arc<RowFormat>),
     Other,
-    Unbound { table: String, source: BindError },
-    Swapped { table: String, oid: u32, expected: u32 },
-    Renamed { table: String, now: String },
+    Unbound {
+        table: String,
+        source: BindError,
+    },
+    Swapped {
+        table: String,
+        oid: u32,
+        expected: u32,
+    },
+    Renamed {
+        table: String,
+        now: String,
+    },
 }
 
 impl Relations {
     pub(super) fn describe(&mut self, relation: Relation, router: &Router) {
         let oid = relation.oid;
-        let find_by_name = || router.tables.iter().find(|table| table.is_named_as(&relation));
+        let find_by_name = || {
+            router
+                .tables
+                .iter()
+                .find(|table| table.is_named_as(&relation))
+        };
         let described = match router.tables.iter().find(|table| table.mapping.oid == oid) {
-            Some(table) if self.check_names && !table.is_named_as(&relation) => RelationState::Renamed {
-                table: table.name(),
-                now: format!("{}.{}", relation.schema, relation.name),
-            },
+            Some(table) if self.check_names && !table.is_named_as(&relation) => {
+                RelationState::Renamed {
+                    table: table.name(),
+                    now: format!("{}.{}", relation.schema, relation.name),
+                }
+            }
             Some(table) => match router.bind(relation).expect("the table was just found") {
                 Ok(format) => RelationState::Outbox(Arc::new(format)),
-                Err(source) => RelationState::Unbound { table: table.name(), source },
+                Err(source) => RelationState::Unbound {
+                    table: table.name(),
+                    source,
+                },
             },
             None => find_by_name().map_or(RelationState::Other, |table| RelationState::Swapped {
                 table: table.name(),
@@ -63,15 +83,25 @@ impl RelationState {
         match self {
             RelationState::Outbox(format) => Ok(Some(format)),
             RelationState::Other => Ok(None),
-            RelationState::Unbound { table, source } => {
-                Err(RelayError::Columns { table: table.clone(), at, source: source.clone() })
-            }
-            RelationState::Swapped { table, oid, expected } => {
-                Err(RelayError::Swapped { table: table.clone(), oid: *oid, expected: *expected })
-            }
-            RelationState::Renamed { table, now } => {
-                Err(RelayError::Renamed { table: table.clone(), now: now.clone(), at })
-            }
+            RelationState::Unbound { table, source } => Err(RelayError::Columns {
+                table: table.clone(),
+                at,
+                source: source.clone(),
+            }),
+            RelationState::Swapped {
+                table,
+                oid,
+                expected,
+            } => Err(RelayError::Swapped {
+                table: table.clone(),
+                oid: *oid,
+                expected: *expected,
+            }),
+            RelationState::Renamed { table, now } => Err(RelayError::Renamed {
+                table: table.clone(),
+                now: now.clone(),
+                at,
+            }),
         }
     }
 }

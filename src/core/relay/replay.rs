@@ -2,10 +2,10 @@
 //! for the next witness record. See [`crate::core::published`].
 
 use super::error::RelayError;
-use crate::core::quarantine::{Quarantine, Disposition};
-use crate::core::pgoutput::Begin;
 use crate::core::event_position::{Lsn, RowPosition};
-use crate::core::published::{ReplayFilter, LastPublished};
+use crate::core::pgoutput::Begin;
+use crate::core::published::{LastPublished, ReplayFilter};
+use crate::core::quarantine::{Disposition, Quarantine};
 use crate::core::row::Event;
 
 #[derive(Default)]
@@ -41,7 +41,14 @@ pub(super) enum EarlierOutcome {
 
 impl ReplayState {
     pub(super) fn track_last(&mut self, timeline: u32, kept: Option<Lsn>) {
-        self.last = Some(LastSentEvent { timeline, kept, before: None, row: 0, begin: None, id: Vec::new() });
+        self.last = Some(LastSentEvent {
+            timeline,
+            kept,
+            before: None,
+            row: 0,
+            begin: None,
+            id: Vec::new(),
+        });
     }
 
     pub(super) fn timeline(&self) -> Option<u32> {
@@ -50,26 +57,45 @@ impl ReplayState {
 
     /// Returns the last event for the witness record of a Kafka transaction that ends now.
     /// `position` is the position that its commit reaches.
-    pub(super) fn last_published(&self, quarantine: &Quarantine, position: Lsn) -> Option<LastPublished> {
+    pub(super) fn last_published(
+        &self,
+        quarantine: &Quarantine,
+        position: Lsn,
+    ) -> Option<LastPublished> {
         let last = self.last.as_ref()?;
         let kept = last.kept.max(quarantine.last_persisted_lsn());
         let mut set_aside = quarantine.unpersisted();
         if let Some(ReplayFilter { published, .. }) = self.filter.as_deref() {
             set_aside.extend_from_slice(&published.set_aside);
-            return Some(LastPublished { set_aside, kept: kept.max(published.kept), ..published.clone() });
+            return Some(LastPublished {
+                set_aside,
+                kept: kept.max(published.kept),
+                ..published.clone()
+            });
         }
         let Some(begin) = last.begin else {
             let before = last.before.clone()?;
             set_aside.extend_from_slice(&before.set_aside);
             let through = before.through.max(position);
-            return Some(LastPublished { set_aside, kept: kept.max(before.kept), through, ..before });
+            return Some(LastPublished {
+                set_aside,
+                kept: kept.max(before.kept),
+                through,
+                ..before
+            });
         };
         // During a session's first transaction, the only known position is the one that an earlier
         // session reached.
-        let before = last.before.as_ref().filter(|before| before.timeline == last.timeline);
+        let before = last
+            .before
+            .as_ref()
+            .filter(|before| before.timeline == last.timeline);
         Some(LastPublished {
             timeline: last.timeline,
-            at: RowPosition { commit_lsn: begin.commit_lsn, row: last.row },
+            at: RowPosition {
+                commit_lsn: begin.commit_lsn,
+                row: last.row,
+            },
             xid: begin.xid,
             commit_time_micros: begin.commit_time_micros,
             event_id: String::from_utf8_lossy(&last.id).into_owned(),
@@ -93,7 +119,10 @@ impl ReplayState {
             return Ok(EarlierOutcome::Nothing);
         };
         let published = &passing.published;
-        let at = RowPosition { commit_lsn: begin.commit_lsn, row };
+        let at = RowPosition {
+            commit_lsn: begin.commit_lsn,
+            row,
+        };
         if passing.left.is_none() && at >= published.at {
             let is_same = at == published.at
                 && begin.xid == published.xid
@@ -106,11 +135,17 @@ impl ReplayState {
             }
         }
         passing.is_met = at == published.at;
-        Ok(match published.set_aside.iter().find(|(set_aside, _)| *set_aside == at) {
-            None => EarlierOutcome::Published,
-            Some((_, Disposition::Parked)) => EarlierOutcome::Nothing,
-            Some((_, Disposition::DeadLetter)) => EarlierOutcome::DeadLetter,
-        })
+        Ok(
+            match published
+                .set_aside
+                .iter()
+                .find(|(set_aside, _)| *set_aside == at)
+            {
+                None => EarlierOutcome::Published,
+                Some((_, Disposition::Parked)) => EarlierOutcome::Nothing,
+                Some((_, Disposition::DeadLetter)) => EarlierOutcome::DeadLetter,
+            },
+        )
     }
 
     /// Notes the final outcome of an event. `is_sent` says whether a record was sent for it.
@@ -119,7 +154,10 @@ impl ReplayState {
         let row = event.origin.row;
         if let Some(passing) = &mut self.filter {
             // This event does not become the last one, because later events are already published.
-            passing.mark_handled(RowPosition { commit_lsn: begin.commit_lsn, row });
+            passing.mark_handled(RowPosition {
+                commit_lsn: begin.commit_lsn,
+                row,
+            });
         } else if let Some(last) = self.last.as_mut().filter(|_| is_sent) {
             last.begin = Some(begin);
             last.row = row;
@@ -135,12 +173,18 @@ impl ReplayState {
     /// the last published event and did not.
     #[inline]
     pub(super) fn reach(&mut self, lsn: Lsn) -> Result<(), RelayError> {
-        if self.filter.is_none() { Ok(()) } else { self.reach_while_filtering(lsn) }
+        if self.filter.is_none() {
+            Ok(())
+        } else {
+            self.reach_while_filtering(lsn)
+        }
     }
 
     #[cold]
     fn reach_while_filtering(&mut self, lsn: Lsn) -> Result<(), RelayError> {
-        let Some(passing) = &self.filter else { return Ok(()) };
+        let Some(passing) = &self.filter else {
+            return Ok(());
+        };
         if passing.is_met || passing.left.is_some_and(|left| lsn >= left) {
             self.finish();
         } else if passing.left.is_none() && lsn > passing.published.at.commit_lsn {
@@ -152,8 +196,15 @@ impl ReplayState {
     fn finish(&mut self) {
         if let Some((passing, last)) = self.filter.take().zip(self.last.as_mut()) {
             // An event that this stream has delivered again is on the current timeline.
-            let timeline = if passing.is_met { last.timeline } else { passing.published.timeline };
-            last.before = Some(LastPublished { timeline, ..passing.published });
+            let timeline = if passing.is_met {
+                last.timeline
+            } else {
+                passing.published.timeline
+            };
+            last.before = Some(LastPublished {
+                timeline,
+                ..passing.published
+            });
         }
     }
 }

@@ -66,22 +66,31 @@ pub struct ConsistencyCheck {
 impl ConsistencyCheck {
     /// Creates the check that the stream has every transaction whose commit record begins at or after `from`.
     pub fn new(from: Lsn, row_timeline: u32, server_timeline: u32) -> Self {
-        ConsistencyCheck { from, promoted: row_timeline < server_timeline }
+        ConsistencyCheck {
+            from,
+            promoted: row_timeline < server_timeline,
+        }
     }
 
     /// Returns the verdict, or `None` if it takes a later signal to reach one.
     pub fn evaluate(&self, signal: Signal) -> Option<Verdict> {
         let gap = match signal {
-            Signal::Built(at) | Signal::Restored { at, .. } if at > self.from => ConsistencyGap::Skipped(Some(at)),
+            Signal::Built(at) | Signal::Restored { at, .. } if at > self.from => {
+                ConsistencyGap::Skipped(Some(at))
+            }
             // The snapshot is another slot's. It does not bring back the changes that the server ignored since `restart`
             // (`SnapBuildProcessChange`). On the server that created the slot this is harmless: the creation waited until
             // those transactions had ended.
-            Signal::Restored { at, restart } if self.promoted && at > restart => ConsistencyGap::Partial(at),
+            Signal::Restored { at, restart } if self.promoted && at > restart => {
+                ConsistencyGap::Partial(at)
+            }
             Signal::Built(_) | Signal::Restored { .. } => return Some(Verdict::Complete),
             Signal::Searching(at) if at < self.from => return None,
             // The server announces the point while it processes that record, before a keepalive can pass it.
             Signal::ReadUpTo(end) if end <= self.from => return None,
-            Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked => ConsistencyGap::Skipped(None),
+            Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked => {
+                ConsistencyGap::Skipped(None)
+            }
             // A server that sends no LOG messages must stay usable. After a promotion, `recover`
             // replaces the slot with a newly created one.
             Signal::Silent if !self.promoted => return Some(Verdict::Complete),
@@ -94,7 +103,8 @@ impl ConsistencyCheck {
 impl ConsistencyGap {
     /// Describes the gap after position `from`, and how to repair it.
     pub fn explain(self, slot: &str, from: Lsn) -> Explanation {
-        const COPIED: &str = "this happens when a slot is copied to a standby server, for example by Patroni";
+        const COPIED: &str =
+            "this happens when a slot is copied to a standby server, for example by Patroni";
         let cause = match self {
             ConsistencyGap::Skipped(Some(at)) => format!(
                 "replication slot {slot} reaches its consistent point at {at}, after the stored position {from}: PostgreSQL skips the events that were committed in between ({COPIED})"
@@ -124,16 +134,27 @@ mod tests {
     }
 
     fn judge(promoted: bool, signal: Signal) -> Option<Verdict> {
-        ConsistencyCheck { from: lsn(100), promoted }.evaluate(signal)
+        ConsistencyCheck {
+            from: lsn(100),
+            promoted,
+        }
+        .evaluate(signal)
     }
 
     #[test]
     fn a_consistent_point_after_the_position_is_a_gap() {
         let skipped = Some(Verdict::Gap(ConsistencyGap::Skipped(Some(lsn(101)))));
         for promoted in [false, true] {
-            for (at, verdict) in [(lsn(99), COMPLETE), (lsn(100), COMPLETE), (lsn(101), skipped)] {
+            for (at, verdict) in [
+                (lsn(99), COMPLETE),
+                (lsn(100), COMPLETE),
+                (lsn(101), skipped),
+            ] {
                 assert_eq!(judge(promoted, Signal::Built(at)), verdict);
-                assert_eq!(judge(promoted, Signal::Restored { at, restart: at }), verdict);
+                assert_eq!(
+                    judge(promoted, Signal::Restored { at, restart: at }),
+                    verdict
+                );
             }
         }
     }
@@ -146,15 +167,27 @@ mod tests {
         assert_eq!(judge(false, Signal::ReadUpTo(lsn(100))), None);
         assert_eq!(judge(false, Signal::ReadUpTo(lsn(101))), skipped);
         assert_eq!(judge(false, Signal::Blocked), skipped);
-        assert_eq!(judge(false, Signal::Decoded), Some(Verdict::Gap(ConsistencyGap::Unannounced)));
+        assert_eq!(
+            judge(false, Signal::Decoded),
+            Some(Verdict::Gap(ConsistencyGap::Unannounced))
+        );
     }
 
     #[test]
     fn doubt_is_a_gap_only_after_a_promotion() {
-        let borrowed = Signal::Restored { at: lsn(90), restart: lsn(50) };
+        let borrowed = Signal::Restored {
+            at: lsn(90),
+            restart: lsn(50),
+        };
         assert_eq!(judge(false, borrowed), COMPLETE);
-        assert_eq!(judge(true, borrowed), Some(Verdict::Gap(ConsistencyGap::Partial(lsn(90)))));
+        assert_eq!(
+            judge(true, borrowed),
+            Some(Verdict::Gap(ConsistencyGap::Partial(lsn(90))))
+        );
         assert_eq!(judge(false, Signal::Silent), COMPLETE);
-        assert_eq!(judge(true, Signal::Silent), Some(Verdict::Gap(ConsistencyGap::Unannounced)));
+        assert_eq!(
+            judge(true, Signal::Silent),
+            Some(Verdict::Gap(ConsistencyGap::Unannounced))
+        );
     }
 }

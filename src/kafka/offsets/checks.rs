@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use rdkafka::error::RDKafkaErrorCode;
 
-use super::{HIGH_WATERMARK, OffsetMark, AcknowledgedOffsets, TrackedTopic};
+use super::{AcknowledgedOffsets, HIGH_WATERMARK, OffsetMark, TrackedTopic};
 use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
 use crate::kafka::client::with_properties;
+use crate::kafka::polled_producer::{PolledProducer, ReportQueue};
 use crate::kafka::producer::Producer;
-use crate::kafka::polled_producer::{ReportQueue, PolledProducer};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -31,23 +31,29 @@ impl AcknowledgedOffsets {
     /// not exist. Blocks.
     ///
     /// A broker may learn of a new topic late, so a topic counts as deleted only if it was also in `missing_before`.
-    fn poll(&self, client: &Weak<PolledProducer>, missing_before: &BTreeSet<String>) -> BTreeSet<String> {
+    fn poll(
+        &self,
+        client: &Weak<PolledProducer>,
+        missing_before: &BTreeSet<String>,
+    ) -> BTreeSet<String> {
         // Read the marks first: one that is acknowledged after the broker's answer would be ahead
         // of that answer.
         let marked = |topic: &TrackedTopic| Some((topic.name.clone(), topic.mark()?, topic.losses));
         let marks: Vec<_> = self.lock().all.iter().filter_map(marked).collect();
         let mut missing = BTreeSet::new();
         for (name, mark, losses) in marks {
-            let is_lost =
-                match client.upgrade().and_then(|client| compare(&client, &name, mark, POLL_TIMEOUT)) {
-                    None => break,
-                    Some(OffsetComparison::Intact | OffsetComparison::Unknown) => false,
-                    Some(OffsetComparison::Shorter) => true,
-                    Some(OffsetComparison::Missing) => {
-                        missing.insert(name.clone());
-                        missing_before.contains(&name)
-                    }
-                };
+            let is_lost = match client
+                .upgrade()
+                .and_then(|client| compare(&client, &name, mark, POLL_TIMEOUT))
+            {
+                None => break,
+                Some(OffsetComparison::Intact | OffsetComparison::Unknown) => false,
+                Some(OffsetComparison::Shorter) => true,
+                Some(OffsetComparison::Missing) => {
+                    missing.insert(name.clone());
+                    missing_before.contains(&name)
+                }
+            };
             let mut topics = self.lock();
             let topic = topics.get(&name);
             if is_lost && topic.losses == losses {
@@ -62,7 +68,10 @@ impl Producer {
     /// Starts polling the topics' end offsets to detect lost records, for as long as the producer
     /// lives. `marks` are the offsets saved by earlier sessions. Call this before the first record
     /// is sent.
-    pub(crate) fn watch_offsets(&self, marks: &BTreeMap<String, OffsetMark>) -> Arc<AcknowledgedOffsets> {
+    pub(crate) fn watch_offsets(
+        &self,
+        marks: &BTreeMap<String, OffsetMark>,
+    ) -> Arc<AcknowledgedOffsets> {
         let client = self.shared();
         let offsets = Arc::clone(&client.queue().context.offsets);
         for (name, mark) in marks {
@@ -89,26 +98,39 @@ impl Producer {
 
 /// Compares a topic's end offset with `mark`, or returns `None` if no broker answers. Blocks. Needs
 /// only the Describe ACL.
-fn compare(client: &PolledProducer, topic: &str, mark: OffsetMark, timeout: Duration) -> Option<OffsetComparison> {
+fn compare(
+    client: &PolledProducer,
+    topic: &str,
+    mark: OffsetMark,
+    timeout: Duration,
+) -> Option<OffsetComparison> {
     let metadata = client.client().fetch_metadata(Some(topic), timeout).ok()?;
     let Some(found) = metadata.topics().iter().find(|found| found.name() == topic) else {
         return Some(OffsetComparison::Unknown);
     };
-    let partition = found.partitions().iter().find(|partition| partition.id() == mark.partition);
-    Some(match (found.error().map(RDKafkaErrorCode::from), partition) {
-        (Some(RDKafkaErrorCode::UnknownTopicOrPartition), _) => OffsetComparison::Missing,
-        // Partitions cannot be removed from a topic.
-        (None, None) if !found.partitions().is_empty() => OffsetComparison::Shorter,
-        // A new leader answers with an error until its high watermark has caught up (KIP-207).
-        (None, Some(partition)) if partition.leader() >= 0 => {
-            match client.client().fetch_watermarks(topic, mark.partition, timeout) {
-                Ok((_, end)) if end < mark.end => OffsetComparison::Shorter,
-                Ok(_) => OffsetComparison::Intact,
-                Err(_) => OffsetComparison::Unknown,
+    let partition = found
+        .partitions()
+        .iter()
+        .find(|partition| partition.id() == mark.partition);
+    Some(
+        match (found.error().map(RDKafkaErrorCode::from), partition) {
+            (Some(RDKafkaErrorCode::UnknownTopicOrPartition), _) => OffsetComparison::Missing,
+            // Partitions cannot be removed from a topic.
+            (None, None) if !found.partitions().is_empty() => OffsetComparison::Shorter,
+            // A new leader answers with an error until its high watermark has caught up (KIP-207).
+            (None, Some(partition)) if partition.leader() >= 0 => {
+                match client
+                    .client()
+                    .fetch_watermarks(topic, mark.partition, timeout)
+                {
+                    Ok((_, end)) if end < mark.end => OffsetComparison::Shorter,
+                    Ok(_) => OffsetComparison::Intact,
+                    Err(_) => OffsetComparison::Unknown,
+                }
             }
-        }
-        _ => OffsetComparison::Unknown,
-    })
+            _ => OffsetComparison::Unknown,
+        },
+    )
 }
 
 /// The result of comparing the topics' end offsets with the offsets that were acknowledged earlier.
@@ -137,17 +159,24 @@ pub(crate) async fn compare_all(
         let mut compared = ComparedTopics::default();
         let mut answers = true;
         for (topic, mark) in marks {
-            let left = deadline.checked_duration_since(Instant::now()).filter(|_| answers);
-            let comparison = left.and_then(|left| compare(&client, &topic, mark, left.min(POLL_INTERVAL)));
+            let left = deadline
+                .checked_duration_since(Instant::now())
+                .filter(|_| answers);
+            let comparison =
+                left.and_then(|left| compare(&client, &topic, mark, left.min(POLL_INTERVAL)));
             answers = comparison.is_some();
             match comparison {
                 Some(OffsetComparison::Intact) => {}
-                Some(OffsetComparison::Missing | OffsetComparison::Shorter) => drop(compared.lost.insert(topic)),
+                Some(OffsetComparison::Missing | OffsetComparison::Shorter) => {
+                    drop(compared.lost.insert(topic))
+                }
                 Some(OffsetComparison::Unknown) | None => drop(compared.unknown.insert(topic)),
             }
         }
         std::thread::spawn(move || drop(client)); // destroying a client blocks
         compared
     });
-    compared.await.map_err(|e| Error::bug("the task that compares topic offsets failed").with_source(e))
+    compared
+        .await
+        .map_err(|e| Error::bug("the task that compares topic offsets failed").with_source(e))
 }

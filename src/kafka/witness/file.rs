@@ -11,7 +11,10 @@ pub(crate) fn read_file(path: &Path) -> Result<Option<Vec<u8>>> {
     match read_limited(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(witness_unavailable(&format!("could not read witness file {}", path.display()), e)),
+        Err(e) => Err(witness_unavailable(
+            &format!("could not read witness file {}", path.display()),
+            e,
+        )),
     }
 }
 
@@ -22,7 +25,10 @@ pub(crate) fn write_file(path: &Path, temporary: &Path, bytes: &[u8]) -> std::io
     file.write_all(bytes)?;
     file.sync_all()?;
     std::fs::rename(temporary, path)?;
-    let folder = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let folder = path
+        .parent()
+        .filter(|p| !p.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     std::fs::File::open(folder)?.sync_all()
 }
 

@@ -25,13 +25,19 @@ const TAIL_RECORDS: i64 = 1_000;
 
 /// Reads the witness record of the configured slot, or returns `None` if there is none or the
 /// witness is disabled. An unparsable record is a refusal.
-pub(crate) async fn read(config: &Config, system_identifier: &str) -> Result<Option<WitnessRecord>> {
+pub(crate) async fn read(
+    config: &Config,
+    system_identifier: &str,
+) -> Result<Option<WitnessRecord>> {
     read_record(config, system_identifier, OnOpenTransaction::Ignore).await
 }
 
 /// Works like [`read`], but returns a transient error while an open Kafka transaction may hold a
 /// newer record. A caller that resumes publishing needs the previous worker's final record.
-pub(crate) async fn read_final(config: &Config, system_identifier: &str) -> Result<Option<WitnessRecord>> {
+pub(crate) async fn read_final(
+    config: &Config,
+    system_identifier: &str,
+) -> Result<Option<WitnessRecord>> {
     read_record(config, system_identifier, OnOpenTransaction::Fail).await
 }
 
@@ -42,22 +48,38 @@ enum OnOpenTransaction {
     Fail,
 }
 
-async fn read_record(config: &Config, system_identifier: &str, open: OnOpenTransaction) -> Result<Option<WitnessRecord>> {
+async fn read_record(
+    config: &Config,
+    system_identifier: &str,
+    open: OnOpenTransaction,
+) -> Result<Option<WitnessRecord>> {
     let slot = &config.postgres.slot;
     let bytes = match &config.witness {
         Settings::None => None,
         Settings::File(path) => read_file(path)?,
-        Settings::Kafka { .. } => read_key(config, WitnessRecord::key(slot, system_identifier), open).await?,
+        Settings::Kafka { .. } => {
+            read_key(config, WitnessRecord::key(slot, system_identifier), open).await?
+        }
     };
     let Some(bytes) = bytes else { return Ok(None) };
     let record: WitnessRecord = serde_json::from_slice(&bytes).map_err(|e| {
-        let unreadable = Diagnostic::new(format!("could not parse the witness record of replication slot {slot}"));
-        Error::refusal(Refusal::Identity, with_wrong_server_hint(unreadable.with_detail(quote::text(&e.to_string()))))
+        let unreadable = Diagnostic::new(format!(
+            "could not parse the witness record of replication slot {slot}"
+        ));
+        Error::refusal(
+            Refusal::Identity,
+            with_wrong_server_hint(unreadable.with_detail(quote::text(&e.to_string()))),
+        )
     })?;
     // This happens if the workers of two slots share a witness file.
     if record.slot != *slot {
-        let other = format!("the witness record belongs to replication slot {}, not to {slot}", record.slot);
-        return Err(Error::usage(Diagnostic::new(other).with_hint("give each worker its own witness file")));
+        let other = format!(
+            "the witness record belongs to replication slot {}, not to {slot}",
+            record.slot
+        );
+        return Err(Error::usage(
+            Diagnostic::new(other).with_hint("give each worker its own witness file"),
+        ));
     }
     Ok((record.system_identifier == system_identifier).then_some(record))
 }
@@ -68,8 +90,14 @@ pub(crate) async fn read_value(config: &Config, key: &str) -> Result<Option<Vec<
     read_key(config, key.to_owned(), OnOpenTransaction::Fail).await
 }
 
-async fn read_key(config: &Config, key: String, open: OnOpenTransaction) -> Result<Option<Vec<u8>>> {
-    let Settings::Kafka { topic } = &config.witness else { return Ok(None) };
+async fn read_key(
+    config: &Config,
+    key: String,
+    open: OnOpenTransaction,
+) -> Result<Option<Vec<u8>>> {
+    let Settings::Kafka { topic } = &config.witness else {
+        return Ok(None);
+    };
     let kafka = config.kafka.clone();
     let topic = topic.clone();
     let read = tokio::task::spawn_blocking(move || read_topic(&kafka, &topic, &key, open)).await;
@@ -77,10 +105,17 @@ async fn read_key(config: &Config, key: String, open: OnOpenTransaction) -> Resu
 }
 
 /// Reads the latest value of `key` from the witness topic's only partition. Blocks.
-fn read_topic(kafka: &KafkaConfig, topic: &str, key: &str, open: OnOpenTransaction) -> Result<Option<Vec<u8>>> {
+fn read_topic(
+    kafka: &KafkaConfig,
+    topic: &str,
+    key: &str,
+    open: OnOpenTransaction,
+) -> Result<Option<Vec<u8>>> {
     let consumer = kafka::consumer(kafka, &[("isolation.level", "read_uncommitted")])?;
     let NewestValue { at, value, .. } = newest(&consumer, topic, key)?;
-    let found = value.as_deref().and_then(|value| serde_json::from_slice::<serde_json::Value>(value).ok());
+    let found = value
+        .as_deref()
+        .and_then(|value| serde_json::from_slice::<serde_json::Value>(value).ok());
     if found.is_none_or(|found| found["in_transaction"] != true) {
         return Ok(value);
     }
@@ -110,7 +145,11 @@ fn newest(consumer: &PartitionReader, topic: &str, key: &str) -> Result<NewestVa
         Some(RDKafkaErrorCode::OperationTimedOut | RDKafkaErrorCode::BrokerTransportFailure) => {
             let cause = consumer.cause();
             let message = format!("could not read witness topic {topic}");
-            Error::transient(Diagnostic::new(message).with_detail(cause.description).with_hint(cause.hint))
+            Error::transient(
+                Diagnostic::new(message)
+                    .with_detail(cause.description)
+                    .with_hint(cause.hint),
+            )
         }
         Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::transient(format!(
             "this Kafka user is not authorized to read witness topic {topic} (the Read and Describe ACLs are required)"
@@ -127,7 +166,9 @@ fn newest(consumer: &PartitionReader, topic: &str, key: &str) -> Result<NewestVa
             let message = format!(
                 "witness topic {topic} does not exist, or this Kafka user lacks the Describe ACL on it"
             );
-            return Err(Error::transient(Diagnostic::new(message).run(Command::tailer("init"))));
+            return Err(Error::transient(
+                Diagnostic::new(message).run(Command::tailer("init")),
+            ));
         }
         Err(e) => return Err(failed(e)),
     };
@@ -138,10 +179,18 @@ fn newest(consumer: &PartitionReader, topic: &str, key: &str) -> Result<NewestVa
         from = (high - tail).max(low);
         tail = tail.saturating_mul(10);
         if let Some((at, value)) = scan(consumer, topic, key, from, end).map_err(failed)? {
-            return Ok(NewestValue { end: high, at, value });
+            return Ok(NewestValue {
+                end: high,
+                at,
+                value,
+            });
         }
     }
-    Ok(NewestValue { end: high, at: -1, value: None })
+    Ok(NewestValue {
+        end: high,
+        at: -1,
+        value: None,
+    })
 }
 
 /// A key's last offset, and the value of its highest-ranking record. The value is `None` after a
@@ -151,7 +200,13 @@ type KeyState = (i64, Option<Vec<u8>>);
 /// Searches offsets `from..end` for the key. Compaction keeps the last record rather than the
 /// highest-ranking one, but it affects only closed segments, and by then the slot's current worker
 /// has written again.
-fn scan(consumer: &PartitionReader, topic: &str, key: &str, from: i64, end: i64) -> Result<Option<KeyState>, KafkaError> {
+fn scan(
+    consumer: &PartitionReader,
+    topic: &str,
+    key: &str,
+    from: i64,
+    end: i64,
+) -> Result<Option<KeyState>, KafkaError> {
     let mut at = TopicPartitionList::new();
     at.add_partition_offset(topic, 0, Offset::Offset(from))?;
     let mut found: Option<KeyState> = None;
@@ -159,9 +214,16 @@ fn scan(consumer: &PartitionReader, topic: &str, key: &str, from: i64, end: i64)
         if message.offset() < end && message.key() == Some(key.as_bytes()) {
             let next = message.payload().map(<[u8]>::to_vec);
             let before = found.take().and_then(|(_, before)| before);
-            found = Some((message.offset(), next.map(|next| newer_record(before, next))));
+            found = Some((
+                message.offset(),
+                next.map(|next| newer_record(before, next)),
+            ));
         }
-        if message.offset() + 1 < end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if message.offset() + 1 < end {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     })?;
     Ok(found)
 }

@@ -103,9 +103,9 @@ impl From<WitnessRecord> for Checkpoint {
 mod last {
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-    use crate::core::quarantine::Disposition;
     use crate::core::event_position::RowPosition;
     use crate::core::published::LastPublished;
+    use crate::core::quarantine::Disposition;
 
     /// A row's commit LSN and its number within the transaction.
     type RowAtJson = (String, u64);
@@ -126,11 +126,17 @@ mod last {
         kept: Option<String>,
     }
 
-    pub(crate) fn serialize<S: Serializer>(published: &Option<LastPublished>, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        published: &Option<LastPublished>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
         let at = |at: &RowPosition| (at.commit_lsn.to_string(), at.row);
         let written = published.as_ref().map(|published| {
             let of = |wanted: Disposition| {
-                let set_aside = published.set_aside.iter().filter(move |(_, way)| *way == wanted);
+                let set_aside = published
+                    .set_aside
+                    .iter()
+                    .filter(move |(_, way)| *way == wanted);
                 set_aside.map(|(place, _)| at(place)).collect()
             };
             PublishedJson {
@@ -148,15 +154,22 @@ mod last {
         written.serialize(to)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<LastPublished>, D::Error> {
-        let Some(written) = Option::<PublishedJson>::deserialize(from)? else { return Ok(None) };
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<LastPublished>, D::Error> {
+        let Some(written) = Option::<PublishedJson>::deserialize(from)? else {
+            return Ok(None);
+        };
         let at = |(lsn, row): RowAtJson| {
             let commit_lsn = lsn.parse().map_err(|_| D::Error::custom("invalid LSN"))?;
             Ok::<_, D::Error>(RowPosition { commit_lsn, row })
         };
         let kept = written.kept.map(|lsn| lsn.parse());
         let mut set_aside = Vec::new();
-        for (places, disposition) in [(written.parked, Disposition::Parked), (written.dead_letters, Disposition::DeadLetter)] {
+        for (places, disposition) in [
+            (written.parked, Disposition::Parked),
+            (written.dead_letters, Disposition::DeadLetter),
+        ] {
             for place in places {
                 set_aside.push((at(place)?, disposition));
             }
@@ -167,9 +180,14 @@ mod last {
             xid: written.xid,
             commit_time_micros: written.commit_time_micros,
             event_id: written.event_id,
-            through: written.through.parse().map_err(|_| D::Error::custom("invalid LSN"))?,
+            through: written
+                .through
+                .parse()
+                .map_err(|_| D::Error::custom("invalid LSN"))?,
             set_aside,
-            kept: kept.transpose().map_err(|_| D::Error::custom("invalid LSN"))?,
+            kept: kept
+                .transpose()
+                .map_err(|_| D::Error::custom("invalid LSN"))?,
         }))
     }
 }
@@ -177,12 +195,19 @@ mod last {
 mod text {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    pub(crate) fn serialize<S: Serializer>(lsn: &crate::core::Lsn, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        lsn: &crate::core::Lsn,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
         to.collect_str(lsn)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<crate::core::Lsn, D::Error> {
-        String::deserialize(from)?.parse().map_err(|_| D::Error::custom("invalid LSN"))
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<crate::core::Lsn, D::Error> {
+        String::deserialize(from)?
+            .parse()
+            .map_err(|_| D::Error::custom("invalid LSN"))
     }
 }
 
@@ -197,7 +222,8 @@ mod maybe {
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Lsn>, D::Error> {
         let text = Option::<String>::deserialize(from)?;
-        text.map(|text| text.parse().map_err(|_| D::Error::custom("invalid LSN"))).transpose()
+        text.map(|text| text.parse().map_err(|_| D::Error::custom("invalid LSN")))
+            .transpose()
     }
 }
 
@@ -221,19 +247,25 @@ mod switches {
     ) -> Result<Vec<(u32, crate::core::Lsn)>, D::Error> {
         let list = Vec::<(u32, String)>::deserialize(from)?;
         let parse = |(timeline, lsn): (u32, String)| Some((timeline, lsn.parse().ok()?));
-        list.into_iter().map(parse).collect::<Option<_>>().ok_or_else(|| D::Error::custom("invalid LSN"))
+        list.into_iter()
+            .map(parse)
+            .collect::<Option<_>>()
+            .ok_or_else(|| D::Error::custom("invalid LSN"))
     }
 }
 
-pub(crate) fn witness_unavailable(message: &str, e: impl std::error::Error + Send + Sync + 'static) -> Error {
+pub(crate) fn witness_unavailable(
+    message: &str,
+    e: impl std::error::Error + Send + Sync + 'static,
+) -> Error {
     Error::transient(message).with_source(e)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::quarantine::Disposition;
     use crate::core::event_position::RowPosition;
+    use crate::core::quarantine::Disposition;
 
     #[test]
     fn a_record_round_trips_through_json() {
@@ -241,7 +273,10 @@ mod tests {
             slot: "s".into(),
             system_identifier: "7".into(),
             timeline: 3,
-            history: vec![(1, "0/16B3748".parse().unwrap()), (2, "1/0".parse().unwrap())],
+            history: vec![
+                (1, "0/16B3748".parse().unwrap()),
+                (2, "1/0".parse().unwrap()),
+            ],
             position: "2/A".parse().unwrap(),
             epoch: 5,
             instance: "host:1".into(),
@@ -249,18 +284,33 @@ mod tests {
             in_transaction: true,
             published: Some(LastPublished {
                 timeline: 3,
-                at: RowPosition { commit_lsn: "2/B".parse().unwrap(), row: 4 },
+                at: RowPosition {
+                    commit_lsn: "2/B".parse().unwrap(),
+                    row: 4,
+                },
                 xid: 800,
                 commit_time_micros: 1,
                 event_id: "e".into(),
                 through: "2/A".parse().unwrap(),
-                set_aside: vec![(RowPosition { commit_lsn: "2/B".parse().unwrap(), row: 2 }, Disposition::Parked)],
+                set_aside: vec![(
+                    RowPosition {
+                        commit_lsn: "2/B".parse().unwrap(),
+                        row: 2,
+                    },
+                    Disposition::Parked,
+                )],
                 kept: Some("2/9".parse().unwrap()),
             }),
             moved_to: None,
         };
         let json = serde_json::to_string(&record).unwrap();
-        assert!(json.contains(r#""history":[[1,"0/16B3748"],[2,"1/0"]],"position":"2/A""#), "{json}");
-        assert_eq!(serde_json::from_str::<WitnessRecord>(&json).unwrap(), record);
+        assert!(
+            json.contains(r#""history":[[1,"0/16B3748"],[2,"1/0"]],"position":"2/A""#),
+            "{json}"
+        );
+        assert_eq!(
+            serde_json::from_str::<WitnessRecord>(&json).unwrap(),
+            record
+        );
     }
 }

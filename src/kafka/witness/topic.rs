@@ -19,10 +19,14 @@ pub(crate) async fn prepare(config: &Config) -> Result<Option<String>> {
         Settings::None => return Ok(None),
         Settings::File(path) => {
             let temporary = temporary_path(path, &config.postgres.slot);
-            let tried = std::fs::File::create(&temporary).and_then(|_| std::fs::remove_file(&temporary));
-            return tried
-                .map(|()| None)
-                .map_err(|e| witness_unavailable(&format!("could not write witness file {}", path.display()), e));
+            let tried =
+                std::fs::File::create(&temporary).and_then(|_| std::fs::remove_file(&temporary));
+            return tried.map(|()| None).map_err(|e| {
+                witness_unavailable(
+                    &format!("could not write witness file {}", path.display()),
+                    e,
+                )
+            });
         }
     };
     if kafka::exists(&config.kafka, topic).await? {
@@ -44,20 +48,31 @@ pub(crate) async fn prepare(config: &Config) -> Result<Option<String>> {
 
 /// Returns the error with which the broker would reject the creation of the witness topic, if any.
 /// Creates nothing.
-pub(crate) async fn creation_error(config: &Config, topic: &str) -> Result<Option<RDKafkaErrorCode>> {
+pub(crate) async fn creation_error(
+    config: &Config,
+    topic: &str,
+) -> Result<Option<RDKafkaErrorCode>> {
     let asked = create(config, topic, &options().validate_only(true)).await?;
-    Ok(asked.err().filter(|code| *code != RDKafkaErrorCode::TopicAlreadyExists))
+    Ok(asked
+        .err()
+        .filter(|code| *code != RDKafkaErrorCode::TopicAlreadyExists))
 }
 
 /// Checks that the witness topic could be created, without creating it.
 pub(crate) async fn validate_creation(config: &Config, topic: &str) -> Result<()> {
     check_admin_can_authenticate(config, topic)?;
-    creation_error(config, topic).await?.map_or(Ok(()), |code| Err(cannot_create(topic, &code)))
+    creation_error(config, topic)
+        .await?
+        .map_or(Ok(()), |code| Err(cannot_create(topic, &code)))
 }
 
 fn check_admin_can_authenticate(config: &Config, topic: &str) -> Result<()> {
     let why = "the Kafka admin client cannot use an OAuth token from a file or a command";
-    if config.kafka.tokens.is_some() { Err(cannot_create(topic, &why)) } else { Ok(()) }
+    if config.kafka.tokens.is_some() {
+        Err(cannot_create(topic, &why))
+    } else {
+        Ok(())
+    }
 }
 
 fn cannot_create(topic: &str, why: &dyn std::fmt::Display) -> Error {
@@ -79,22 +94,33 @@ async fn create(
 ) -> Result<std::result::Result<(), RDKafkaErrorCode>> {
     let admin = kafka::admin(&config.kafka)?;
     let mut results = admin.create_topics([&new_topic(topic)], options).await;
-    let code =
-        |results: &[TopicResult]| results.first().and_then(|result| result.as_ref().err()).map(|e| e.1);
-    if results.as_ref().is_ok_and(|results| code(results).is_some_and(rejects_settings)) {
+    let code = |results: &[TopicResult]| {
+        results
+            .first()
+            .and_then(|result| result.as_ref().err())
+            .map(|e| e.1)
+    };
+    if results
+        .as_ref()
+        .is_ok_and(|results| code(results).is_some_and(rejects_settings))
+    {
         results = admin.create_topics([&minimal_topic(topic)], options).await;
     }
     tokio::task::spawn_blocking(move || drop(admin)); // destroying a client blocks
     match results {
         Ok(results) => {
-            let result = results.into_iter().next().ok_or_else(|| Error::bug("the CreateTopics response contains no result"))?;
+            let result = results
+                .into_iter()
+                .next()
+                .ok_or_else(|| Error::bug("the CreateTopics response contains no result"))?;
             Ok(result.map(drop).map_err(|(_, code)| code))
         }
         Err(e) => {
             // If Kafka is unreachable altogether, the preflight gives a more specific cause.
             let topics = config.topics();
             kafka::preflight(&config.kafka, topics).await?;
-            let text = format!("no answer from Kafka to the request to create witness topic {topic}");
+            let text =
+                format!("no answer from Kafka to the request to create witness topic {topic}");
             Err(Error::transient(text).with_source(e))
         }
     }
@@ -103,13 +129,18 @@ async fn create(
 /// Returns the witness topic's definition: one partition, because one reader reads all of it, and
 /// the broker's default replication factor.
 fn new_topic(name: &str) -> NewTopic<'_> {
-    minimal_topic(name).set("segment.bytes", "1048576").set("min.cleanable.dirty.ratio", "0.1")
+    minimal_topic(name)
+        .set("segment.bytes", "1048576")
+        .set("min.cleanable.dirty.ratio", "0.1")
 }
 
 /// Returns whether to retry with minimal settings. Some brokers enforce a higher minimum for
 /// `segment.bytes`, such as 50 MiB; the topic is then compacted later.
 fn rejects_settings(code: RDKafkaErrorCode) -> bool {
-    matches!(code, RDKafkaErrorCode::InvalidConfig | RDKafkaErrorCode::PolicyViolation)
+    matches!(
+        code,
+        RDKafkaErrorCode::InvalidConfig | RDKafkaErrorCode::PolicyViolation
+    )
 }
 
 /// Returns the witness topic's definition with only the settings that every broker accepts.

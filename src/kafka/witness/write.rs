@@ -8,7 +8,7 @@ use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use tokio::sync::mpsc;
 
-use super::file::{temporary_path, read_file, write_file};
+use super::file::{read_file, temporary_path, write_file};
 use super::record::{WitnessRecord, witness_unavailable};
 use crate::config::{Config, WitnessConfig as Settings};
 use crate::core::Diagnostic;
@@ -17,8 +17,8 @@ use crate::core::batches::is_acknowledgement;
 use crate::core::quote::Command;
 use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result};
-use crate::kafka::client::{ErrorContext, QuietContext, with_properties};
 use crate::kafka::broker_loss::BrokerLoss;
+use crate::kafka::client::{ErrorContext, QuietContext, with_properties};
 use crate::kafka::{self, tools};
 
 /// The timeout of a command's witness write. A Kafka cluster can take half a minute to elect a
@@ -29,36 +29,69 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes one witness record, which is durable when this returns.
 pub(crate) async fn write(writer: &WitnessSink, record: &WitnessRecord) -> Result<()> {
-    let bytes = serde_json::to_vec(record).map_err(|e| Error::bug("could not serialize the witness record").with_source(e))?;
+    let bytes = serde_json::to_vec(record)
+        .map_err(|e| Error::bug("could not serialize the witness record").with_source(e))?;
     match writer {
         WitnessSink::File(path) => {
-            let existing = read_file(path)?.and_then(|there| serde_json::from_slice::<WitnessRecord>(&there).ok());
-            let key = |record: &WitnessRecord| WitnessRecord::key(&record.slot, &record.system_identifier);
-            if existing.is_some_and(|there| key(&there) == key(record) && there.rank() > record.rank()) {
-                return Err(Error::transient("another worker has written a newer witness record"));
+            let existing = read_file(path)?
+                .and_then(|there| serde_json::from_slice::<WitnessRecord>(&there).ok());
+            let key = |record: &WitnessRecord| {
+                WitnessRecord::key(&record.slot, &record.system_identifier)
+            };
+            if existing
+                .is_some_and(|there| key(&there) == key(record) && there.rank() > record.rank())
+            {
+                return Err(Error::transient(
+                    "another worker has written a newer witness record",
+                ));
             }
             let (path, shown) = (path.clone(), path.display().to_string());
             let temporary = temporary_path(&path, &record.slot);
-            let written = tokio::task::spawn_blocking(move || write_file(&path, &temporary, &bytes)).await;
-            let written = written.map_err(|e| Error::bug("the task that writes the witness file failed").with_source(e))?;
-            written.map_err(|e| witness_unavailable(&format!("could not write witness file {shown}"), e))
+            let written =
+                tokio::task::spawn_blocking(move || write_file(&path, &temporary, &bytes)).await;
+            let written = written.map_err(|e| {
+                Error::bug("the task that writes the witness file failed").with_source(e)
+            })?;
+            written.map_err(|e| {
+                witness_unavailable(&format!("could not write witness file {shown}"), e)
+            })
         }
-        WitnessSink::Kafka { producer, topic, allow, .. } => {
+        WitnessSink::Kafka {
+            producer,
+            topic,
+            allow,
+            ..
+        } => {
             let key = WitnessRecord::key(&record.slot, &record.system_identifier);
-            let message = FutureRecord::to(topic).partition(0).key(&key).payload(&bytes);
+            let message = FutureRecord::to(topic)
+                .partition(0)
+                .key(&key)
+                .payload(&bytes);
             let sent = producer.send(message, Duration::ZERO).await;
-            if sent.as_ref().is_ok_and(|delivery| !is_acknowledgement(delivery.offset)) {
+            if sent
+                .as_ref()
+                .is_ok_and(|delivery| !is_acknowledgement(delivery.offset))
+            {
                 return Err(Error::transient(format!(
                     "the witness record in topic {topic} was reported as delivered without an offset"
                 )));
             }
-            sent.map(drop).map_err(|(e, _)| match e.rdkafka_error_code() {
-                Some(code @ RDKafkaErrorCode::TopicAuthorizationFailed) => {
-                    let message = format!("could not write to witness topic {topic} (the Write ACL is required)");
-                    Error::transient(Diagnostic::new(message).with_detail(code).fixed_by(allow.clone()))
-                }
-                _ => witness_unavailable(&format!("could not write to witness topic {topic}"), e),
-            })
+            sent.map(drop)
+                .map_err(|(e, _)| match e.rdkafka_error_code() {
+                    Some(code @ RDKafkaErrorCode::TopicAuthorizationFailed) => {
+                        let message = format!(
+                            "could not write to witness topic {topic} (the Write ACL is required)"
+                        );
+                        Error::transient(
+                            Diagnostic::new(message)
+                                .with_detail(code)
+                                .fixed_by(allow.clone()),
+                        )
+                    }
+                    _ => {
+                        witness_unavailable(&format!("could not write to witness topic {topic}"), e)
+                    }
+                })
         }
     }
 }
@@ -66,10 +99,14 @@ pub(crate) async fn write(writer: &WitnessSink, record: &WitnessRecord) -> Resul
 /// Writes one witness record with a temporary client, for a command. Does nothing if the witness is
 /// disabled.
 pub(crate) async fn write_once(config: &Config, record: &WitnessRecord) -> Result<()> {
-    let Some(writer) = WitnessSink::new(config)? else { return Ok(()) };
+    let Some(writer) = WitnessSink::new(config)? else {
+        return Ok(());
+    };
     let written = tokio::time::timeout(WRITE_TIMEOUT, write(&writer, record)).await;
     tokio::task::spawn_blocking(move || drop(writer)); // destroying a client blocks
-    written.map_err(|_| Error::transient("could not write the witness record: Kafka did not acknowledge it in time"))?
+    written.map_err(|_| {
+        Error::transient("could not write the witness record: Kafka did not acknowledge it in time")
+    })?
 }
 
 /// The destination of witness records: a file or a Kafka topic.
@@ -95,20 +132,32 @@ impl WitnessSink {
                 let mut client = with_properties(&config.kafka)?;
                 // Witness records are small and written one at a time, so neither lingering nor
                 // compression helps.
-                client.set("acks", "all").set("linger.ms", "0").set("compression.type", "none");
+                client
+                    .set("acks", "all")
+                    .set("linger.ms", "0")
+                    .set("compression.type", "none");
                 BrokerLoss::enable_statistics(&mut client);
                 let context = ErrorContext::new(&config.kafka);
                 let lost = Arc::clone(&context.broker_loss);
-                let producer = client.create_with_context(QuietContext(context)).map_err(kafka::property_error)?;
+                let producer = client
+                    .create_with_context(QuietContext(context))
+                    .map_err(kafka::property_error)?;
                 let allow = tools::allow(&config.kafka, &["Write"]).option("--topic", topic);
-                Some(WitnessSink::Kafka { producer, topic: topic.clone(), allow, lost })
+                Some(WitnessSink::Kafka {
+                    producer,
+                    topic: topic.clone(),
+                    allow,
+                    lost,
+                })
             }
         })
     }
 
     /// Completes only if the Kafka client has permanently lost its brokers.
     async fn wait_for_broker_loss(&self) -> Error {
-        let WitnessSink::Kafka { lost, .. } = self else { return std::future::pending().await };
+        let WitnessSink::Kafka { lost, .. } = self else {
+            return std::future::pending().await;
+        };
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(e) = lost.check() {

@@ -15,11 +15,15 @@ pub(crate) type TextRow = Vec<Option<String>>;
 /// Removes one complete message from the buffer and returns its tag and body. On the wire, a 4-byte
 /// length that includes itself follows the tag.
 pub(crate) fn take_message(buffer: &mut BytesMut) -> Result<Option<(u8, Bytes)>> {
-    let Some((header, _)) = buffer.split_first_chunk::<5>() else { return Ok(None) };
+    let Some((header, _)) = buffer.split_first_chunk::<5>() else {
+        return Ok(None);
+    };
     let tag = header[0];
     let len = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
     if !(4..=MAX_MESSAGE_BYTES).contains(&len) {
-        return Err(Error::transient(format!("PostgreSQL sent a message with invalid length {len}")));
+        return Err(Error::transient(format!(
+            "PostgreSQL sent a message with invalid length {len}"
+        )));
     }
     if buffer.len() < 1 + len {
         return Ok(None);
@@ -47,7 +51,10 @@ pub(crate) fn data_row(body: &[u8]) -> Option<TextRow> {
 pub(crate) fn server_error(what: &str, body: &[u8]) -> Error {
     let fields = ErrorFields::parse(body);
     let code = fields.code.as_deref().unwrap_or_default();
-    let detail = fields.detail.as_deref().map_or(String::new(), |d| format!(" ({d})"));
+    let detail = fields
+        .detail
+        .as_deref()
+        .map_or(String::new(), |d| format!(" ({d})"));
     let kind = match code {
         // On a replication connection these codes describe the slot's state, which the startup
         // check diagnoses.
@@ -67,7 +74,10 @@ mod tests {
         let mut buffer = BytesMut::from(&b"Z\0\0\0\x05"[..]);
         assert!(take_message(&mut buffer).unwrap().is_none());
         buffer.extend_from_slice(b"Id");
-        assert_eq!(take_message(&mut buffer).unwrap(), Some((b'Z', Bytes::from_static(b"I"))));
+        assert_eq!(
+            take_message(&mut buffer).unwrap(),
+            Some((b'Z', Bytes::from_static(b"I")))
+        );
         assert_eq!(&buffer[..], b"d");
     }
 

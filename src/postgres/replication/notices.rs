@@ -10,14 +10,17 @@ use crate::core::start_check::consistent_point::Signal;
 /// Returns whether a notice is less severe than a warning. Field `V` is the untranslated severity (PostgreSQL manual,
 /// "Error and Notice Message Fields").
 pub(crate) fn is_informational(body: &[u8]) -> bool {
-    body.split(|byte| *byte == 0).any(|field| matches!(field, b"VLOG" | b"VNOTICE"))
+    body.split(|byte| *byte == 0)
+        .any(|field| matches!(field, b"VLOG" | b"VNOTICE"))
 }
 
 /// Returns the slot's `restart_lsn` if this is the notice "starting logical decoding for slot" (`logical.c`).
 pub(crate) fn restart_lsn(body: &[u8]) -> Option<Lsn> {
     let fields = ErrorFields::parse(body);
     // The detail also has `confirmed_flush_lsn`, which is never smaller. Their order depends on the language.
-    let detail = fields.detail.filter(|_| fields.routine.as_deref() == Some("CreateDecodingContext"))?;
+    let detail = fields
+        .detail
+        .filter(|_| fields.routine.as_deref() == Some("CreateDecodingContext"))?;
     lsns(&detail).min()
 }
 
@@ -39,7 +42,8 @@ pub(crate) fn signal(body: &[u8], restart: Lsn) -> Option<Signal> {
 
 /// Finds the LSNs in a text. Some languages put no spaces around them.
 fn lsns(text: &str) -> impl Iterator<Item = Lsn> {
-    text.split(|c| !matches!(c, '0'..='9' | 'A'..='F' | '/')).filter_map(|word| word.parse().ok())
+    text.split(|c| !matches!(c, '0'..='9' | 'A'..='F' | '/'))
+        .filter_map(|word| word.parse().ok())
 }
 
 #[cfg(test)]
@@ -55,21 +59,44 @@ mod tests {
         let at = Lsn::from(0x1A_0000_0B28);
         let restart = Lsn::from(7);
         let parse = |routine, message, detail| signal(&notice(routine, message, detail), restart);
-        for message in ["Der Punkt ist 1A/B28", "点を1A/B28で", "在 1A/00000B28处", "1A/B28 de nokta"] {
-            assert_eq!(parse("SnapBuildFindSnapshot", message, "なし"), Some(Signal::Built(at)));
-            assert_eq!(parse("SnapBuildFindSnapshot", message, "745より(2個)"), Some(Signal::Searching(at)));
-            assert_eq!(parse("SnapBuildRestore", message, "saved"), Some(Signal::Restored { at, restart }));
+        for message in [
+            "Der Punkt ist 1A/B28",
+            "点を1A/B28で",
+            "在 1A/00000B28处",
+            "1A/B28 de nokta",
+        ] {
+            assert_eq!(
+                parse("SnapBuildFindSnapshot", message, "なし"),
+                Some(Signal::Built(at))
+            );
+            assert_eq!(
+                parse("SnapBuildFindSnapshot", message, "745より(2個)"),
+                Some(Signal::Searching(at))
+            );
+            assert_eq!(
+                parse("SnapBuildRestore", message, "saved"),
+                Some(Signal::Restored { at, restart })
+            );
             assert_eq!(parse("exec_replication_command", message, ""), None);
         }
         assert_eq!(parse("SnapBuildFindSnapshot", "no LSN", "none"), None);
-        assert_eq!(signal(b"VLOG\0Mat 1/2\0RSnapBuildFindSnapshot\0\0", restart), None);
+        assert_eq!(
+            signal(b"VLOG\0Mat 1/2\0RSnapBuildFindSnapshot\0\0", restart),
+            None
+        );
     }
 
     #[test]
     fn the_restart_lsn_is_found_in_either_order() {
         for detail in ["after 0/20, WAL from 0/10.", "0/10からWALを、0/20以降"] {
-            assert_eq!(restart_lsn(&notice("CreateDecodingContext", "slot", detail)), Some(Lsn::from(0x10)));
-            assert_eq!(restart_lsn(&notice("StartLogicalReplication", "slot", detail)), None);
+            assert_eq!(
+                restart_lsn(&notice("CreateDecodingContext", "slot", detail)),
+                Some(Lsn::from(0x10))
+            );
+            assert_eq!(
+                restart_lsn(&notice("StartLogicalReplication", "slot", detail)),
+                None
+            );
         }
     }
 

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use pgwire_replication::protocol::messages::ErrorFields;
-use pgwire_replication::protocol::replication::{ReplicationCopyData, parse_copy_data, unix_to_pg_timestamp};
+use pgwire_replication::protocol::replication::{
+    ReplicationCopyData, parse_copy_data, unix_to_pg_timestamp,
+};
 use postgres_protocol::message::frontend;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -48,7 +50,10 @@ pub(crate) struct ReplicationStream {
 /// A message that precedes the first decoded transaction.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Preamble {
-    Signal { signal: Signal, reply_requested: bool },
+    Signal {
+        signal: Signal,
+        reply_requested: bool,
+    },
     Warning(String),
 }
 
@@ -76,8 +81,20 @@ pub enum StreamMessage {
 impl ReplicationStream {
     /// Creates the stream. `buffer` holds the bytes already received after the response to
     /// `START_REPLICATION`.
-    pub(crate) fn new(socket: Socket, buffer: BytesMut, walsender: i32, restart: Option<Lsn>) -> Self {
-        ReplicationStream { socket, buffer, coalesce_until: None, taken_messages: 0, walsender, restart }
+    pub(crate) fn new(
+        socket: Socket,
+        buffer: BytesMut,
+        walsender: i32,
+        restart: Option<Lsn>,
+    ) -> Self {
+        ReplicationStream {
+            socket,
+            buffer,
+            coalesce_until: None,
+            taken_messages: 0,
+            walsender,
+            restart,
+        }
     }
 
     /// Returns the process id of the walsender.
@@ -89,14 +106,23 @@ impl ReplicationStream {
     /// waiting. A pgoutput message stays in the buffer. Fails if the server ends the stream or
     /// violates the protocol.
     pub(crate) fn take_preamble(&mut self) -> Result<Option<Preamble>> {
-        let found = |signal| Ok(Some(Preamble::Signal { signal, reply_requested: false }));
-        let Some(restart) = self.restart else { return found(Signal::Silent) };
+        let found = |signal| {
+            Ok(Some(Preamble::Signal {
+                signal,
+                reply_requested: false,
+            }))
+        };
+        let Some(restart) = self.restart else {
+            return found(Signal::Silent);
+        };
         loop {
             // Match a CopyData header (tag and length) followed by the XLogData tag.
             if let [b'd', _, _, _, _, b'w', ..] = self.buffer[..] {
                 return found(Signal::Decoded);
             }
-            let Some((tag, body)) = take_message(&mut self.buffer)? else { return Ok(None) };
+            let Some((tag, body)) = take_message(&mut self.buffer)? else {
+                return Ok(None);
+            };
             if tag == b'N'
                 && let Some(signal) = notices::signal(&body, restart)
             {
@@ -104,11 +130,19 @@ impl ReplicationStream {
             }
             return Ok(Some(match parse(tag, body)? {
                 None => continue,
-                Some(StreamMessage::Keepalive { wal_end, reply_requested }) => {
-                    Preamble::Signal { signal: Signal::ReadUpTo(wal_end), reply_requested }
-                }
+                Some(StreamMessage::Keepalive {
+                    wal_end,
+                    reply_requested,
+                }) => Preamble::Signal {
+                    signal: Signal::ReadUpTo(wal_end),
+                    reply_requested,
+                },
                 Some(StreamMessage::Notice { text, .. }) => Preamble::Warning(text),
-                Some(StreamMessage::Wal { .. }) => return Err(Error::bug("received a pgoutput message while waiting for the slot's consistent point")),
+                Some(StreamMessage::Wal { .. }) => {
+                    return Err(Error::bug(
+                        "received a pgoutput message while waiting for the slot's consistent point",
+                    ));
+                }
             }));
         }
     }
@@ -122,7 +156,11 @@ impl ReplicationStream {
         if self.buffer.is_empty() && self.buffer.capacity() > KEEP_BUFFER_BYTES {
             self.buffer = BytesMut::new();
         }
-        let filled = if behind { self.read_coalesced().await } else { self.read().await };
+        let filled = if behind {
+            self.read_coalesced().await
+        } else {
+            self.read().await
+        };
         self.coalesce_until = None;
         filled.map_err(connection_lost)
     }
@@ -154,12 +192,21 @@ impl ReplicationStream {
         if self.coalesce_until.is_none() {
             self.socket.fill_coalesced(&mut self.buffer).await?;
         }
-        let until = *self.coalesce_until.get_or_insert_with(|| Instant::now() + COALESCE_TIME);
-        let enough = if self.socket.is_unix() { COALESCE_UNIX_BYTES } else { COALESCE_BYTES };
+        let until = *self
+            .coalesce_until
+            .get_or_insert_with(|| Instant::now() + COALESCE_TIME);
+        let enough = if self.socket.is_unix() {
+            COALESCE_UNIX_BYTES
+        } else {
+            COALESCE_BYTES
+        };
         while self.buffer.len() < enough {
             // Ignore a read error here, so that the server's final messages are processed first.
             // The next `fill` reports the error.
-            if !matches!(timeout_at(until, self.socket.fill_coalesced(&mut self.buffer)).await, Ok(Ok(()))) {
+            if !matches!(
+                timeout_at(until, self.socket.fill_coalesced(&mut self.buffer)).await,
+                Ok(Ok(()))
+            ) {
                 break;
             }
         }
@@ -177,7 +224,9 @@ impl ReplicationStream {
             return Ok(None);
         }
         self.taken_messages += 1;
-        if self.taken_messages.is_multiple_of(MESSAGES_PER_TRY_READ) && self.buffer.len() < COALESCE_UNIX_BYTES {
+        if self.taken_messages.is_multiple_of(MESSAGES_PER_TRY_READ)
+            && self.buffer.len() < COALESCE_UNIX_BYTES
+        {
             self.socket.try_read(&mut self.buffer);
         }
         take(&mut self.buffer)
@@ -185,7 +234,12 @@ impl ReplicationStream {
 
     /// Sends a standby status update. `flushed` must not exceed the stored position. Fails if the
     /// write blocks for ten seconds.
-    pub(crate) async fn status(&mut self, received: Lsn, flushed: Lsn, ask_reply: bool) -> Result<()> {
+    pub(crate) async fn status(
+        &mut self,
+        received: Lsn,
+        flushed: Lsn,
+        ask_reply: bool,
+    ) -> Result<()> {
         let mut out = BytesMut::with_capacity(39);
         out.put_u8(b'd');
         out.put_i32(4 + 34);
@@ -219,7 +273,9 @@ impl ReplicationStream {
         match timeout(WRITE_TIMEOUT, self.socket.write_all(bytes)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(e)) => Err(connection_lost(e)),
-            Err(_) => Err(Error::transient("timed out sending a status update on the replication connection")),
+            Err(_) => Err(Error::transient(
+                "timed out sending a status update on the replication connection",
+            )),
         }
     }
 }
@@ -228,7 +284,9 @@ impl ReplicationStream {
 /// the stream or violates the protocol.
 pub fn take(buffer: &mut BytesMut) -> Result<Option<StreamMessage>> {
     loop {
-        let Some((tag, body)) = take_message(buffer)? else { return Ok(None) };
+        let Some((tag, body)) = take_message(buffer)? else {
+            return Ok(None);
+        };
         if let Some(received) = parse(tag, body)? {
             return Ok(Some(received));
         }
@@ -240,12 +298,20 @@ pub fn take(buffer: &mut BytesMut) -> Result<Option<StreamMessage>> {
 fn parse(tag: u8, body: Bytes) -> Result<Option<StreamMessage>> {
     match tag {
         b'd' => match parse_copy_data(body) {
-            Ok(ReplicationCopyData::XLogData { wal_start, data, .. }) => {
-                Ok(Some(StreamMessage::Wal { lsn: Lsn::from(wal_start.0), data }))
-            }
-            Ok(ReplicationCopyData::KeepAlive { wal_end, reply_requested, .. }) => {
-                Ok(Some(StreamMessage::Keepalive { wal_end: Lsn::from(wal_end.0), reply_requested }))
-            }
+            Ok(ReplicationCopyData::XLogData {
+                wal_start, data, ..
+            }) => Ok(Some(StreamMessage::Wal {
+                lsn: Lsn::from(wal_start.0),
+                data,
+            })),
+            Ok(ReplicationCopyData::KeepAlive {
+                wal_end,
+                reply_requested,
+                ..
+            }) => Ok(Some(StreamMessage::Keepalive {
+                wal_end: Lsn::from(wal_end.0),
+                reply_requested,
+            })),
             Err(e) => Err(Error::transient("the replication stream is malformed").with_source(e)),
         },
         b'N' if notices::is_informational(&body) => Ok(None),
@@ -256,7 +322,10 @@ fn parse(tag: u8, body: Bytes) -> Result<Option<StreamMessage>> {
             // `synchronized_standby_slots`.
             let rows_skipped = fields.code.as_deref() == Some("55000")
                 && fields.routine.as_deref() == Some("LoadPublications");
-            Ok(Some(StreamMessage::Notice { rows_skipped, text: fields.to_error_string() }))
+            Ok(Some(StreamMessage::Notice {
+                rows_skipped,
+                text: fields.to_error_string(),
+            }))
         }
         b'E' => {
             let error = server_error("PostgreSQL ended the replication stream", &body);
@@ -269,14 +338,17 @@ fn parse(tag: u8, body: Bytes) -> Result<Option<StreamMessage>> {
         }
         b'c' => Err(Error::transient("PostgreSQL ended the replication stream")),
         b'S' => Ok(None), // ParameterStatus after a configuration reload
-        other => {
-            Err(Error::transient(format!("unexpected message {:?} in the replication stream", char::from(other))))
-        }
+        other => Err(Error::transient(format!(
+            "unexpected message {:?} in the replication stream",
+            char::from(other)
+        ))),
     }
 }
 
 fn unix_micros() -> i64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    let since = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default();
     i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
 }
 
@@ -298,20 +370,35 @@ mod tests {
     /// keeps reading past it.
     #[tokio::test]
     async fn a_lagging_reader_receives_the_error_that_ended_the_stream() {
-        let directory = std::env::temp_dir().join(format!("outbox-tailer-end-{}", std::process::id()));
+        let directory =
+            std::env::temp_dir().join(format!("outbox-tailer-end-{}", std::process::id()));
         std::fs::create_dir_all(&directory).unwrap();
-        let server = std::os::unix::net::UnixListener::bind(directory.join(".s.PGSQL.5432")).unwrap();
+        let server =
+            std::os::unix::net::UnixListener::bind(directory.join(".s.PGSQL.5432")).unwrap();
         let file = format!(
             "[postgres]\nurl = 'host={} user=tailer dbname=shop'\n[kafka]\nbrokers = 'kafka:9092'",
             directory.display()
         );
-        let config = parse(Some(&file), String::new(), std::iter::empty(), &Overrides::default()).unwrap();
-        let endpoint = Endpoint { host: Host::Unix(directory.clone()), port: 5432 };
-        let socket = Socket::open(&config.postgres, &endpoint, TlsMode::Disable).await.unwrap();
+        let config = parse(
+            Some(&file),
+            String::new(),
+            std::iter::empty(),
+            &Overrides::default(),
+        )
+        .unwrap();
+        let endpoint = Endpoint {
+            host: Host::Unix(directory.clone()),
+            port: 5432,
+        };
+        let socket = Socket::open(&config.postgres, &endpoint, TlsMode::Disable)
+            .await
+            .unwrap();
         let fields = b"SFATAL\0C57P01\0Mthe server is shutting down\0\0";
         let length = u32::try_from(fields.len() + 4).unwrap().to_be_bytes();
         let (mut connection, _) = server.accept().unwrap();
-        connection.write_all(&[b"E", &length[..], fields].concat()).unwrap();
+        connection
+            .write_all(&[b"E", &length[..], fields].concat())
+            .unwrap();
         drop(connection);
         std::fs::remove_dir_all(directory).unwrap();
 
@@ -319,6 +406,9 @@ mod tests {
         stream.fill(true).await.unwrap();
         let error = stream.take().unwrap_err().line();
         assert!(error.contains("the server is shutting down"), "{error}");
-        assert!(stream.fill(true).await.is_err(), "the closed connection is reported too");
+        assert!(
+            stream.fill(true).await.is_err(),
+            "the closed connection is reported too"
+        );
     }
 }

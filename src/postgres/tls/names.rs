@@ -20,7 +20,10 @@ impl CertificateNames {
             names.dns.extend(name.dnsname().map(str::to_owned));
             names.addresses.extend(name.ipaddress().and_then(address));
         }
-        let common = certificate.subject_name().entries_by_nid(Nid::COMMONNAME).next();
+        let common = certificate
+            .subject_name()
+            .entries_by_nid(Nid::COMMONNAME)
+            .next();
         names.common = common.and_then(|entry| entry.data().to_string().ok());
         names
     }
@@ -50,14 +53,17 @@ impl CertificateNames {
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
 }
 
 /// Returns whether a certificate name matches `host`. A leading `*` matches one label (libpq's
 /// `wildcard_certificate_match`).
 fn matches(name: &str, host: &str) -> bool {
-    let covers =
-        |(_, rest): (&str, &str)| name.strip_prefix("*.").is_some_and(|name| name.eq_ignore_ascii_case(rest));
+    let covers = |(_, rest): (&str, &str)| {
+        name.strip_prefix("*.")
+            .is_some_and(|name| name.eq_ignore_ascii_case(rest))
+    };
     name.eq_ignore_ascii_case(host) || host.split_once('.').is_some_and(covers)
 }
 
@@ -74,15 +80,27 @@ mod tests {
         };
         let cases = [
             (names(&[], &[], Some("db.example")), "DB.example", true),
-            (names(&["other"], &[], Some("db.example")), "db.example", false),
-            (names(&[], &["10.0.0.1"], Some("db.example")), "db.example", true),
+            (
+                names(&["other"], &[], Some("db.example")),
+                "db.example",
+                false,
+            ),
+            (
+                names(&[], &["10.0.0.1"], Some("db.example")),
+                "db.example",
+                true,
+            ),
             (names(&["*.example"], &[], None), "db.example", true),
             (names(&["*.example"], &[], None), "a.db.example", false),
             (names(&["*.example"], &[], None), "example", false),
             (names(&["*"], &[], None), "db", false),
             (names(&["d*.example"], &[], None), "db.example", false),
             (names(&["db"], &["10.0.0.1"], None), "10.0.0.1", true),
-            (names(&["db"], &["10.0.0.2"], Some("10.0.0.1")), "10.0.0.1", false),
+            (
+                names(&["db"], &["10.0.0.2"], Some("10.0.0.1")),
+                "10.0.0.1",
+                false,
+            ),
             (names(&["db"], &[], Some("10.0.0.1")), "10.0.0.1", true),
             (names(&["10.0.0.1"], &["10.0.0.2"], None), "10.0.0.1", true),
             (names(&[], &["::1"], None), "::1", true),

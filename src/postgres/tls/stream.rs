@@ -34,12 +34,18 @@ pub(crate) fn configuration_error(what: &str, error: &io::Error) -> Option<Error
     if let Some(refused) = cause.downcast_ref::<CertificateRejected>() {
         return Some(Error::usage(format!("{what} over TLS: {refused}")));
     }
-    let errors =
-        cause.downcast_ref::<ssl::Error>().filter(|e| e.code() == ErrorCode::SSL)?.ssl_error()?.errors();
+    let errors = cause
+        .downcast_ref::<ssl::Error>()
+        .filter(|e| e.code() == ErrorCode::SSL)?
+        .ssl_error()?
+        .errors();
     if errors.iter().any(|e| e.reason_code() == UNEXPECTED_EOF) {
         return None;
     }
-    let reason = errors.iter().find_map(|e| e.reason()).unwrap_or("protocol error");
+    let reason = errors
+        .iter()
+        .find_map(|e| e.reason())
+        .unwrap_or("protocol error");
     Some(Error::usage(format!("{what} over TLS")).with_source(io::Error::other(reason)))
 }
 
@@ -51,12 +57,19 @@ pub(crate) struct TlsConnector {
 
 impl TlsConnector {
     pub(super) fn new(context: SslContext, checks_name: bool) -> Self {
-        TlsConnector { context, checks_name }
+        TlsConnector {
+            context,
+            checks_name,
+        }
     }
 
     /// Performs the TLS handshake, during which OpenSSL verifies the chain. As in libpq, the host
     /// name is checked afterwards, before anything is sent.
-    pub(crate) async fn handshake<S>(self, host: &str, socket: S) -> io::Result<BufferedTlsStream<S>>
+    pub(crate) async fn handshake<S>(
+        self,
+        host: &str,
+        socket: S,
+    ) -> io::Result<BufferedTlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -70,15 +83,26 @@ impl TlsConnector {
         if self.context.verify_mode() == SslVerifyMode::PEER && verdict != X509VerifyResult::OK {
             let remedy = match verdict.as_raw() {
                 // X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED (openssl/x509_vfy.h)
-                9 | 10 => "renew the server's or the CA's certificate, or check this machine's clock",
-                _ => "set postgres.tls_ca_file (sslrootcert) to the certificate of the CA that signed it",
+                9 | 10 => {
+                    "renew the server's or the CA's certificate, or check this machine's clock"
+                }
+                _ => {
+                    "set postgres.tls_ca_file (sslrootcert) to the certificate of the CA that signed it"
+                }
             };
-            let why =
-                format!("the server's certificate is not trusted: {}; {remedy}", verdict.error_string());
+            let why = format!(
+                "the server's certificate is not trusted: {}; {remedy}",
+                verdict.error_string()
+            );
             return Err(io::Error::other(CertificateRejected(why)));
         }
         connected.map_err(|e| e.into_io_error().unwrap_or_else(io::Error::other))?;
-        let names = stream.ssl().peer_certificate().as_ref().map(CertificateNames::of).unwrap_or_default();
+        let names = stream
+            .ssl()
+            .peer_certificate()
+            .as_ref()
+            .map(CertificateNames::of)
+            .unwrap_or_default();
         if self.checks_name && !names.match_host(host) {
             return Err(io::Error::other(CertificateRejected(format!(
                 "the server's certificate is for {}, not for {host}; use one of the certificate's names in postgres.url, or issue a certificate for this host",
@@ -100,7 +124,10 @@ impl MakeTlsConnect<Socket> for TlsConnector {
     type Error = Infallible;
 
     fn make_tls_connect(&mut self, host: &str) -> Result<Handshake, Infallible> {
-        Ok(Handshake { connector: self.clone(), host: host.to_owned() })
+        Ok(Handshake {
+            connector: self.clone(),
+            host: host.to_owned(),
+        })
     }
 }
 
@@ -136,7 +163,13 @@ impl<S: AsyncRead + Unpin> BufferedTlsStream<S> {
     /// `None` if the signature names no hash, as with Ed25519.
     pub(crate) fn server_end_point(&self) -> Option<Vec<u8>> {
         let certificate = self.0.ssl().peer_certificate()?;
-        let digest = match certificate.signature_algorithm().object().nid().signature_algorithms()?.digest {
+        let digest = match certificate
+            .signature_algorithm()
+            .object()
+            .nid()
+            .signature_algorithms()?
+            .digest
+        {
             Nid::MD5 | Nid::SHA1 => MessageDigest::sha256(),
             other => MessageDigest::from_nid(other)?,
         };
@@ -146,7 +179,8 @@ impl<S: AsyncRead + Unpin> BufferedTlsStream<S> {
 
 impl TlsStream for BufferedTlsStream<Socket> {
     fn channel_binding(&self) -> ChannelBinding {
-        self.server_end_point().map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
+        self.server_end_point()
+            .map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
     }
 }
 
@@ -170,7 +204,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for BufferedTlsStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedTlsStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.for_io().poll_write(cx, bytes)
     }
 

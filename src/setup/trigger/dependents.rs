@@ -96,10 +96,19 @@ pub(crate) async fn dependents(
     columns: &[&str],
 ) -> Result<Vec<Dependent>> {
     let rows = client.query(DEPENDENTS, &[&table, &columns]).await;
-    let rows = rows.map_err(|e| sql_error("could not read the objects that depend on the outbox table", e))?;
+    let rows = rows.map_err(|e| {
+        sql_error(
+            "could not read the objects that depend on the outbox table",
+            e,
+        )
+    })?;
     let dependent = |row: &tokio_postgres::Row| {
         let dependency = *KINDS.get(usize::try_from(row.get::<_, i32>(0)).ok()?)?;
-        Some(Dependent { dependency, name: row.get(1), column: row.get(2) })
+        Some(Dependent {
+            dependency,
+            name: row.get(1),
+            column: row.get(2),
+        })
     };
     Ok(rows.iter().filter_map(dependent).collect())
 }
@@ -140,6 +149,10 @@ impl std::fmt::Display for Dependent {
             Dependency::GeneratedColumn => "generated column",
             Dependency::IndexExpression => "index",
         };
-        write!(f, "{kind} {} depends on column {:?}", self.name, self.column)
+        write!(
+            f,
+            "{kind} {} depends on column {:?}",
+            self.name, self.column
+        )
     }
 }

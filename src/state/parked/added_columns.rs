@@ -17,17 +17,28 @@ pub(super) struct TableColumn {
 ///
 /// ADD COLUMN keeps a constant default in `attmissingval` until the table is rewritten (PostgreSQL manual, "pg_attribute").
 /// Without that, the value is known only if the column has no default of any kind.
-pub(super) async fn read(client: &Client, table: u32) -> Result<Vec<TableColumn>, tokio_postgres::Error> {
+pub(super) async fn read(
+    client: &Client,
+    table: u32,
+) -> Result<Vec<TableColumn>, tokio_postgres::Error> {
     let sql = "SELECT attname::text, atttypid, array_to_string(attmissingval, ''),
                       atthasmissing OR NOT (atthasdef OR attnotnull OR typdefault IS NOT NULL)
                FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
                WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
     let column = |row: &Row| TableColumn {
-        column: Column { name: row.get(0), type_oid: row.get(1) },
+        column: Column {
+            name: row.get(0),
+            type_oid: row.get(1),
+        },
         value: row.get(2),
         is_known: row.get(3),
     };
-    Ok(client.query(sql, &[&table]).await?.iter().map(column).collect())
+    Ok(client
+        .query(sql, &[&table])
+        .await?
+        .iter()
+        .map(column)
+        .collect())
 }
 
 /// Appends to a Relation and an Insert message the required columns that they lack. Returns the first one whose value is not
@@ -45,7 +56,10 @@ pub(super) fn fill(
     };
     let added = match table.split_at_checked(copy.columns.len()) {
         Some((old, added))
-            if old.iter().zip(&copy.columns).all(|(now, then)| now.column.name == then.name) =>
+            if old
+                .iter()
+                .zip(&copy.columns)
+                .all(|(now, then)| now.column.name == then.name) =>
         {
             added
         }
@@ -60,16 +74,32 @@ pub(super) fn fill(
     };
     let mut values = Vec::new();
     for (names, may_miss) in outbox.columns() {
-        if may_miss || copy.columns.iter().any(|column| names.0.contains(&column.name)) {
+        if may_miss
+            || copy
+                .columns
+                .iter()
+                .any(|column| names.0.contains(&column.name))
+        {
             continue;
         }
-        let found = names.0.iter().find_map(|name| added.iter().find(|added| added.column.name == *name));
-        let Some(found) = found.filter(is_usable) else { return Some(names) };
+        let found = names
+            .0
+            .iter()
+            .find_map(|name| added.iter().find(|added| added.column.name == *name));
+        let Some(found) = found.filter(is_usable) else {
+            return Some(names);
+        };
         copy.columns.push(found.column.clone());
         values.push(found.value.as_deref().map(str::as_bytes));
     }
     if !values.is_empty() {
-        let stored = new.values().map(|value| if let Value::Text(text) = value { Some(text) } else { None });
+        let stored = new.values().map(|value| {
+            if let Value::Text(text) = value {
+                Some(text)
+            } else {
+                None
+            }
+        });
         let mut filled = Vec::new();
         encode::insert(copy.oid, stored.chain(values), &mut filled);
         *insert = filled;

@@ -54,30 +54,49 @@ impl PositionRow {
     /// differently.
     pub(crate) fn carries(&self, now: &TableDefinition) -> bool {
         let is_upgraded = self.seal.as_ref().is_some_and(|seal| seal.same_files);
-        let is_known = || self.descriptor.tables.values().flatten().any(|was| was.oid == now.oid);
+        let is_known = || {
+            self.descriptor
+                .tables
+                .values()
+                .flatten()
+                .any(|was| was.oid == now.oid)
+        };
         self.descriptor.covers(now) || (is_upgraded && is_known())
     }
 
     /// Returns whether every row of a partition was streamed or is recorded as not streamed.
     pub(crate) fn traces(&self, leaf: &str, now: &PartitionDefinition) -> bool {
-        self.descriptor.leaves.get(leaf).is_some_and(|was| was.traced) && !self.was_detached(leaf, now)
+        self.descriptor
+            .leaves
+            .get(leaf)
+            .is_some_and(|was| was.traced)
+            && !self.was_detached(leaf, now)
     }
 
     /// Returns whether a partition was detached and reattached. An upgrade rewrites the catalogs,
     /// which does not count.
     pub(crate) fn was_detached(&self, leaf: &str, now: &PartitionDefinition) -> bool {
         let is_upgraded = self.seal.as_ref().is_some_and(|seal| seal.same_files);
-        self.descriptor.leaves.get(leaf).is_some_and(|was| !is_upgraded && !was.is_same(now))
+        self.descriptor
+            .leaves
+            .get(leaf)
+            .is_some_and(|was| !is_upgraded && !was.is_same(now))
     }
 
     /// Returns the recorded topics that a configured topic pattern can still produce, without those
     /// that the configuration names.
     pub(crate) fn discovered_topics(&self, config: &Config) -> Vec<String> {
         let named = config.topics();
-        let patterns =
-            || config.tables.iter().map(|table| &table.topic).filter(|topic| topic.fixed().is_none());
-        let may_be =
-            |topic: &&String| !named.contains(topic) && patterns().any(|pattern| pattern.may_route_to(topic));
+        let patterns = || {
+            config
+                .tables
+                .iter()
+                .map(|table| &table.topic)
+                .filter(|topic| topic.fixed().is_none())
+        };
+        let may_be = |topic: &&String| {
+            !named.contains(topic) && patterns().any(|pattern| pattern.may_route_to(topic))
+        };
         self.partitions.keys().filter(may_be).cloned().collect()
     }
 

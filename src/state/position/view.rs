@@ -41,7 +41,9 @@ pub(crate) async fn read_view(
 
 /// Returns the publications of all slots that have a position row in this database.
 pub(crate) async fn publications(client: &Client) -> Result<Vec<String>> {
-    let rows = client.query("SELECT publication FROM outbox_tailer.position", &[]).await;
+    let rows = client
+        .query("SELECT publication FROM outbox_tailer.position", &[])
+        .await;
     let rows = rows.map_err(|e| sql_error("could not read the position rows", e))?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }

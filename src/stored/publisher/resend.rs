@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::{Publisher, new_driver};
-use crate::core::quarantine::{QuarantinedEvent, Disposition};
 use crate::core::driver::{DeliveryFault, Goal};
+use crate::core::quarantine::{Disposition, QuarantinedEvent};
 use crate::core::row::RowFormat;
-use crate::core::{Lsn, EventPosition, UnpublishableEvent};
+use crate::core::{EventPosition, Lsn, UnpublishableEvent};
 use crate::error::Result;
 use crate::kafka::{self, Producer};
 use crate::postgres;
@@ -79,9 +79,13 @@ impl Publisher {
                     tracing::info!("resending with a new producer: {}", e.line());
                     let config = &self.config;
                     let id = self.producer.transactional_id();
-                    (self.producer, _) =
-                        Producer::with_transactions(&config.kafka, &config.worker, config.topics(), id)
-                            .await?;
+                    (self.producer, _) = Producer::with_transactions(
+                        &config.kafka,
+                        &config.worker,
+                        config.topics(),
+                        id,
+                    )
+                    .await?;
                     // The new epoch aborts the open transaction.
                     self.fenced = self.fenced.map(|_| false);
                     self.replace_driver().await?;
@@ -106,15 +110,22 @@ impl Publisher {
                 self.wait(Goal::Drained, None).await?;
                 self.forget_acknowledged();
             }
-            let Some(row) = self.resend.pending.pop_front() else { return Ok(()) };
+            let Some(row) = self.resend.pending.pop_front() else {
+                return Ok(());
+            };
             if self.rows >= self.resend.one_by_one_until {
                 self.driver.window.resume_batching();
             }
-            match self.submit(&row.format, &row.insert, SystemTime::now(), Goal::Room).await {
+            match self
+                .submit(&row.format, &row.insert, SystemTime::now(), Goal::Room)
+                .await
+            {
                 Ok(quarantined) => {
                     // The quarantined copy is kept in memory here, so it does not count against the
                     // in-flight window.
-                    quarantined.iter().for_each(|aside| self.driver.quarantine.mark_staged(aside.place));
+                    quarantined
+                        .iter()
+                        .for_each(|aside| self.driver.quarantine.mark_staged(aside.place));
                     self.resend.sent_bytes += row.insert.len();
                     self.resend.sent.push_back((row, quarantined));
                 }
@@ -131,14 +142,25 @@ impl Publisher {
 
     fn forget_acknowledged(&mut self) {
         let unacknowledged = self.rows - self.acknowledged();
-        let Resend { sent, sent_bytes, quarantined: set_aside, .. } = &mut self.resend;
+        let Resend {
+            sent,
+            sent_bytes,
+            quarantined: set_aside,
+            ..
+        } = &mut self.resend;
         for (row, quarantined) in sent.drain(..sent.len() - unacknowledged as usize) {
             *sent_bytes -= row.insert.len();
             if let (Some(aside), Some(set_aside)) = (quarantined, &mut *set_aside) {
                 // A row number is not an LSN, so store an event position that no streamed event can
                 // have.
-                let place = EventPosition { commit_lsn: Lsn::from(0), ordinal: 0 };
-                set_aside.push(Arc::new(QuarantinedEvent { place, ..Arc::unwrap_or_clone(aside) }));
+                let place = EventPosition {
+                    commit_lsn: Lsn::from(0),
+                    ordinal: 0,
+                };
+                set_aside.push(Arc::new(QuarantinedEvent {
+                    place,
+                    ..Arc::unwrap_or_clone(aside)
+                }));
             }
         }
     }
@@ -152,7 +174,9 @@ impl Publisher {
             // Repeated halving ends with batches that fit, or with a single event that does not.
             (DeliveryFault::Batch(_), Some((topic, limit))) => {
                 let rejected = limit.min(self.driver.progress().in_flight_bytes());
-                self.resend.batch_limits.insert(topic.to_owned(), rejected / 2);
+                self.resend
+                    .batch_limits
+                    .insert(topic.to_owned(), rejected / 2);
             }
             (DeliveryFault::Batch(_), None) => self.resend.one_by_one_until = self.rows,
             _ => return,
@@ -167,9 +191,18 @@ impl Publisher {
         let resend = &mut self.resend;
         resend.sent_bytes = 0;
         resend.is_needed = false;
-        resend.sent.drain(..).rev().for_each(|(row, _)| resend.pending.push_front(row));
+        resend
+            .sent
+            .drain(..)
+            .rev()
+            .for_each(|(row, _)| resend.pending.push_front(row));
         let producer = (!self.only_checks).then_some(&mut self.producer);
-        self.driver = new_driver(&self.config, &self.sources, producer, resend.quarantined.is_some());
+        self.driver = new_driver(
+            &self.config,
+            &self.sources,
+            producer,
+            resend.quarantined.is_some(),
+        );
         for (topic, why) in &self.rejected_topics {
             self.driver.router.reject_topic(topic.clone(), why.clone());
         }
@@ -180,18 +213,34 @@ impl Publisher {
         if resend.one_by_one_until > self.rows {
             self.driver.window.send_one_by_one();
         }
-        let Some(set_aside) = &resend.quarantined else { return Ok(()) };
+        let Some(set_aside) = &resend.quarantined else {
+            return Ok(());
+        };
         let sql = postgres::connect(&self.config.postgres).await?;
-        let mut quarantine =
-            quarantine::read(&sql.client, &self.config.postgres.slot, self.config.worker.quarantine_limit).await?;
+        let mut quarantine = quarantine::read(
+            &sql.client,
+            &self.config.postgres.slot,
+            self.config.worker.quarantine_limit,
+        )
+        .await?;
         for quarantined in set_aside {
             match quarantined.way {
-                Disposition::Parked => quarantine.record_parked(quarantined.table, quarantined.key.clone(), quarantined.bytes),
-                Disposition::DeadLetter => quarantine.record_dead_letter(quarantined.commit_time_micros, quarantined.bytes),
+                Disposition::Parked => quarantine.record_parked(
+                    quarantined.table,
+                    quarantined.key.clone(),
+                    quarantined.bytes,
+                ),
+                Disposition::DeadLetter => {
+                    quarantine.record_dead_letter(quarantined.commit_time_micros, quarantined.bytes)
+                }
             }
         }
         for unpublishable in &resend.rejected {
-            quarantine.record_rejection(unpublishable.place, unpublishable.event_id.clone(), unpublishable.why.to_string());
+            quarantine.record_rejection(
+                unpublishable.place,
+                unpublishable.event_id.clone(),
+                unpublishable.why.to_string(),
+            );
         }
         self.driver.quarantine = quarantine;
         Ok(())

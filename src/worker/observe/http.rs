@@ -17,10 +17,10 @@ use tokio::sync::Semaphore;
 
 use crate::config::Config;
 use crate::core::quote;
-use crate::inspect::worker::document::{StagePositions, Quantiles, WorkerStatus};
+use crate::inspect::worker::document::{Quantiles, StagePositions, WorkerStatus};
 use crate::worker::observe::latency::LatencyHistogram;
 use crate::worker::observe::sampler::Sampler;
-use crate::worker::observe::{SharedStatus, TrackedEvent, StatusSnapshot, WorkerState};
+use crate::worker::observe::{SharedStatus, StatusSnapshot, TrackedEvent, WorkerState};
 
 /// The worker's thread never blocks, so it is considered hung after this long without a heartbeat.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
@@ -42,15 +42,25 @@ struct Observer {
 }
 
 /// Serves HTTP and samples the slot until the process exits. Returns only if it cannot start.
-pub(crate) fn run(listener: TcpListener, config: Config, shared_status: Arc<SharedStatus>) -> std::io::Result<()> {
+pub(crate) fn run(
+    listener: TcpListener,
+    config: Config,
+    shared_status: Arc<SharedStatus>,
+) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
     let address = format!("http://{}/", listener.local_addr()?);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     tracing::info!(address, "metrics, health and status page");
     runtime.block_on(serve(listener, config, shared_status))
 }
 
-async fn serve(listener: TcpListener, config: Config, shared_status: Arc<SharedStatus>) -> std::io::Result<()> {
+async fn serve(
+    listener: TcpListener,
+    config: Config,
+    shared_status: Arc<SharedStatus>,
+) -> std::io::Result<()> {
     let sampler = Arc::new(Sampler::default());
     let observer = Arc::new(Observer {
         board: Arc::clone(&shared_status),
@@ -66,7 +76,11 @@ async fn serve(listener: TcpListener, config: Config, shared_status: Arc<SharedS
         .with_state(observer);
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let sampling = Arc::clone(&sampler).run(config.clone(), shared_status);
-    tokio::join!(accept(listener, router), sampling, sampler.refresh_findings(config));
+    tokio::join!(
+        accept(listener, router),
+        sampling,
+        sampler.refresh_findings(config)
+    );
     Ok(())
 }
 
@@ -83,7 +97,10 @@ async fn accept(listener: tokio::net::TcpListener, router: Router) {
             .timer(TokioTimer::new())
             .header_read_timeout(REQUEST_TIMEOUT)
             .keep_alive(false)
-            .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone()));
+            .serve_connection(
+                TokioIo::new(stream),
+                TowerToHyperService::new(router.clone()),
+            );
         tokio::spawn(async move {
             let _ = tokio::time::timeout(CONNECTION_TIMEOUT, answering).await;
             drop(permit);
@@ -92,7 +109,10 @@ async fn accept(listener: tokio::net::TcpListener, router: Router) {
 }
 
 async fn page() -> impl IntoResponse {
-    ([(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)], Html(include_str!("page.html")))
+    (
+        [(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)],
+        Html(include_str!("page.html")),
+    )
 }
 
 async fn metrics(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
@@ -102,7 +122,13 @@ async fn metrics(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
         &observer.sampler.state(),
         observer.config.observe.wal_budget_bytes,
     );
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
+    (
+        [(
+            header::CONTENT_TYPE,
+            "text/plain; version=0.0.4; charset=utf-8",
+        )],
+        text,
+    )
 }
 
 /// Fails only if a restart could help. A worker that is retrying, halted or on standby is alive.
@@ -111,26 +137,50 @@ async fn healthz(Shared(observer): Shared<Arc<Observer>>) -> (StatusCode, String
     if silent < HANGS_AFTER {
         return (StatusCode::OK, "alive\n".to_owned());
     }
-    (StatusCode::SERVICE_UNAVAILABLE, format!("the worker thread has been unresponsive for {} s\n", silent.as_secs()))
+    (
+        StatusCode::SERVICE_UNAVAILABLE,
+        format!(
+            "the worker thread has been unresponsive for {} s\n",
+            silent.as_secs()
+        ),
+    )
 }
 
-async fn readyz(Shared(observer): Shared<Arc<Observer>>, RawQuery(query): RawQuery) -> (StatusCode, String) {
+async fn readyz(
+    Shared(observer): Shared<Arc<Observer>>,
+    RawQuery(query): RawQuery,
+) -> (StatusCode, String) {
     let snapshot = observer.snapshot();
-    let standby_is_ready = query.is_some_and(|query| query.split('&').any(|part| part == "standby=ok"));
-    let ready = snapshot.state.is_ready() || (standby_is_ready && snapshot.state == WorkerState::Standby);
-    let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let standby_is_ready =
+        query.is_some_and(|query| query.split('&').any(|part| part == "standby=ok"));
+    let ready =
+        snapshot.state.is_ready() || (standby_is_ready && snapshot.state == WorkerState::Standby);
+    let status = if ready {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
     let state = snapshot.state.name();
     let text = if snapshot.reason.message().is_empty() {
         format!("{state}\n")
     } else {
-        format!("{state}: {}\n", quote::visible(&snapshot.reason.to_string()))
+        format!(
+            "{state}: {}\n",
+            quote::visible(&snapshot.reason.to_string())
+        )
     };
     (status, text)
 }
 
 async fn status(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
     let document = quote::lines(&json!(observer.document()).to_string()).into_owned();
-    ([(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")], document)
+    (
+        [
+            (header::CONTENT_TYPE, "application/json"),
+            (header::CACHE_CONTROL, "no-store"),
+        ],
+        document,
+    )
 }
 
 impl Observer {
@@ -197,7 +247,11 @@ impl Observer {
 
 fn last_event(shown: &TrackedEvent) -> Value {
     let event = &shown.event;
-    let at = event.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    let at = event
+        .at
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs_f64();
     json!({
         "at": at,
         "table": event.table,

@@ -4,8 +4,8 @@ use std::ops::{Add, Sub};
 
 /// The buckets' upper bounds in seconds. Longer latencies go into an overflow bucket.
 pub(crate) const BOUNDS_S: [f64; 19] = [
-    0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0,
-    300.0, 1800.0,
+    0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+    30.0, 60.0, 300.0, 1800.0,
 ];
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -54,8 +54,14 @@ impl Add for LatencyHistogram {
     type Output = LatencyHistogram;
 
     fn add(mut self, other: LatencyHistogram) -> LatencyHistogram {
-        self.buckets.iter_mut().zip(other.buckets).for_each(|(a, b)| *a += b);
-        self.longest.iter_mut().zip(other.longest).for_each(|(a, b)| *a = b.max(*a));
+        self.buckets
+            .iter_mut()
+            .zip(other.buckets)
+            .for_each(|(a, b)| *a += b);
+        self.longest
+            .iter_mut()
+            .zip(other.longest)
+            .for_each(|(a, b)| *a = b.max(*a));
         self.sum_micros = self.sum_micros.saturating_add(other.sum_micros);
         self
     }
@@ -66,7 +72,10 @@ impl Sub for LatencyHistogram {
 
     /// Returns the latencies recorded since `earlier`, a previous copy of this histogram.
     fn sub(mut self, earlier: LatencyHistogram) -> LatencyHistogram {
-        self.buckets.iter_mut().zip(earlier.buckets).for_each(|(a, b)| *a -= b);
+        self.buckets
+            .iter_mut()
+            .zip(earlier.buckets)
+            .for_each(|(a, b)| *a -= b);
         self.sum_micros = self.sum_micros.saturating_sub(earlier.sum_micros);
         self
     }
@@ -84,7 +93,10 @@ mod tests {
         latency.record(4_000_000_000); // longer than any bound
         assert_eq!(latency.count(), 100);
         let p50 = latency.quantile_ms(0.5).unwrap();
-        assert!((1.0..=1.5).contains(&p50), "the median exceeds the slowest event of its bucket: {p50}");
+        assert!(
+            (1.0..=1.5).contains(&p50),
+            "the median exceeds the slowest event of its bucket: {p50}"
+        );
         assert_eq!(latency.quantile_ms(1.0), Some(4_000_000.0));
     }
 

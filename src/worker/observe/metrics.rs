@@ -34,13 +34,18 @@ struct Scrape {
 }
 
 /// Returns the response body for `/metrics`.
-pub(crate) fn text(snapshot: StatusSnapshot, seen: &SamplerState, budget_bytes: Option<u64>) -> String {
+pub(crate) fn text(
+    snapshot: StatusSnapshot,
+    seen: &SamplerState,
+    budget_bytes: Option<u64>,
+) -> String {
     let sample = seen.sample.as_ref();
     let scrape = Scrape {
         sampled_at: sample.map_or(0.0, |s| since_1970(s.at)),
         failures: seen.failures,
         not_streamed_events: seen.not_streamed.map(|count| count.events),
-        safe_wal_bytes: sample.and_then(|s| Some(s.slot.as_ref()?.safe_wal_bytes?.max(0).unsigned_abs())),
+        safe_wal_bytes: sample
+            .and_then(|s| Some(s.slot.as_ref()?.safe_wal_bytes?.max(0).unsigned_abs())),
         seconds_until_lost: seen.until_lost(budget_bytes).map(|left| left.as_secs_f64()),
         slot: seen.slot_metrics(&snapshot, budget_bytes),
         snapshot,
@@ -54,7 +59,9 @@ pub(crate) fn text(snapshot: StatusSnapshot, seen: &SamplerState, budget_bytes: 
 }
 
 fn since_1970(at: SystemTime) -> f64 {
-    at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+    at.duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs_f64()
 }
 
 fn known(count: Option<u64>) -> f64 {
@@ -64,7 +71,8 @@ fn known(count: Option<u64>) -> f64 {
 type Encoded = Result<(), fmt::Error>;
 
 fn gauge(to: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: f64) -> Encoded {
-    to.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
+    to.encode_descriptor(name, help, None, MetricType::Gauge)?
+        .encode_gauge(&value)
 }
 
 /// Encodes one gauge for each label value.
@@ -75,7 +83,9 @@ fn gauges<'a>(
     values: impl IntoIterator<Item = (&'a str, f64)>,
 ) -> Encoded {
     let mut metric = to.encode_descriptor(name, help, None, MetricType::Gauge)?;
-    values.into_iter().try_for_each(|(of, value)| metric.encode_family(&[(label, of)])?.encode_gauge(&value))
+    values
+        .into_iter()
+        .try_for_each(|(of, value)| metric.encode_family(&[(label, of)])?.encode_gauge(&value))
 }
 
 /// Encodes one gauge for each state, with 1 for the current state and 0 for the others.
@@ -86,7 +96,13 @@ fn states<'a>(
     all: impl IntoIterator<Item = &'a str>,
     now: Option<&str>,
 ) -> Encoded {
-    gauges(to, name, help, all.into_iter().map(|state| (state, f64::from(u8::from(Some(state) == now)))))
+    gauges(
+        to,
+        name,
+        help,
+        all.into_iter()
+            .map(|state| (state, f64::from(u8::from(Some(state) == now)))),
+    )
 }
 
 fn counter(to: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: u64) -> Encoded {
@@ -103,7 +119,9 @@ fn counters<'a>(
 ) -> Encoded {
     let mut metric = to.encode_descriptor(name, help, None, MetricType::Counter)?;
     values.into_iter().try_for_each(|(of, value)| {
-        metric.encode_family(&[(label, of)])?.encode_counter(&value, None::<&Exemplar<NoLabelSet, f64>>)
+        metric
+            .encode_family(&[(label, of)])?
+            .encode_counter(&value, None::<&Exemplar<NoLabelSet, f64>>)
     })
 }
 
@@ -119,33 +137,79 @@ impl Collector for Scrape {
 impl Scrape {
     fn state(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
         let snapshot = &self.snapshot;
-        gauges(to, ("build_info", "version"), "Always 1; the label is the version of outbox-tailer.", [(env!("CARGO_PKG_VERSION"), 1.0)])?;
+        gauges(
+            to,
+            ("build_info", "version"),
+            "Always 1; the label is the version of outbox-tailer.",
+            [(env!("CARGO_PKG_VERSION"), 1.0)],
+        )?;
         let ready = f64::from(u8::from(snapshot.state.is_ready()));
-        gauge(to, "ready", "1 if the worker is publishing events (streaming or catching up).", ready)?;
+        gauge(
+            to,
+            "ready",
+            "1 if the worker is publishing events (streaming or catching up).",
+            ready,
+        )?;
         let all = WorkerState::ALL.map(WorkerState::name);
-        states(to, ("state", "state"), "1 for the worker's current state, 0 for the others.", all, Some(snapshot.state.name()))?;
+        states(
+            to,
+            ("state", "state"),
+            "1 for the worker's current state, 0 for the others.",
+            all,
+            Some(snapshot.state.name()),
+        )?;
         let refusal = snapshot.refusal.map(Refusal::name);
         let all = Refusal::ALL.map(Refusal::name);
-        states(to, ("refusal", "refusal"), "1 for the reason why the worker has halted until an operator intervenes.", all, refusal)?;
-        let refusals =
-            Refusal::ALL.map(|r| (r.name(), snapshot.refusals.get(r.name()).copied().unwrap_or(0)));
-        counters(to, ("refusals", "refusal"), "Times that the worker has halted, by reason.", refusals)?;
+        states(
+            to,
+            ("refusal", "refusal"),
+            "1 for the reason why the worker has halted until an operator intervenes.",
+            all,
+            refusal,
+        )?;
+        let refusals = Refusal::ALL.map(|r| {
+            (
+                r.name(),
+                snapshot.refusals.get(r.name()).copied().unwrap_or(0),
+            )
+        });
+        counters(
+            to,
+            ("refusals", "refusal"),
+            "Times that the worker has halted, by reason.",
+            refusals,
+        )?;
         let reconnects = snapshot.sessions.saturating_sub(1);
-        counter(to, "reconnects", "Streaming sessions started after the first one.", reconnects)
+        counter(
+            to,
+            "reconnects",
+            "Streaming sessions started after the first one.",
+            reconnects,
+        )
     }
 
     fn slot(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
         let unknown = SlotMetrics::default();
         let slot = self.slot.as_ref().unwrap_or(&unknown);
         // A missing value is NaN if there is no sample, and otherwise means that there is no limit.
-        let limit = |n: Option<f64>| n.unwrap_or(if self.slot.is_some() { f64::INFINITY } else { f64::NAN });
+        let limit = |n: Option<f64>| {
+            n.unwrap_or(if self.slot.is_some() {
+                f64::INFINITY
+            } else {
+                f64::NAN
+            })
+        };
         for (name, help, value) in [
             (
                 "slot_unconfirmed_bytes",
                 "Bytes of WAL after the slot's confirmed_flush_lsn.",
                 known(slot.unconfirmed_bytes),
             ),
-            ("slot_retained_bytes", "Bytes of WAL that PostgreSQL retains for the slot.", known(slot.retained_bytes)),
+            (
+                "slot_retained_bytes",
+                "Bytes of WAL that PostgreSQL retains for the slot.",
+                known(slot.retained_bytes),
+            ),
             (
                 "slot_lag_seconds",
                 "Age of the oldest WAL whose events Kafka has not acknowledged yet.",
@@ -171,7 +235,11 @@ impl Scrape {
                 "Time until idle_replication_slot_timeout invalidates the inactive slot.",
                 limit(slot.seconds_until_idle_timeout),
             ),
-            ("slot_active", "1 if a walsender is using the slot.", f64::from(u8::from(slot.active))),
+            (
+                "slot_active",
+                "1 if a walsender is using the slot.",
+                f64::from(u8::from(slot.active)),
+            ),
             (
                 "slot_sampled_timestamp_seconds",
                 "Unix time at which the slot metrics were last sampled; 0 if never.",
@@ -188,7 +256,12 @@ impl Scrape {
             WAL_STATUS,
             wal_status,
         )?;
-        counter(to, "slot_sample_failures", "Failed attempts to query the replication slot.", self.failures)
+        counter(
+            to,
+            "slot_sample_failures",
+            "Failed attempts to query the replication slot.",
+            self.failures,
+        )
     }
 
     fn stream(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
@@ -201,20 +274,50 @@ impl Scrape {
             ("acknowledged", place(flow.acknowledged)),
             ("confirmed", place(flow.confirmed)),
         ];
-        gauges(to, ("position_lsn", "position"), "LSN that each stage of the pipeline has reached, as a byte offset.", positions)?;
+        gauges(
+            to,
+            ("position_lsn", "position"),
+            "LSN that each stage of the pipeline has reached, as a byte offset.",
+            positions,
+        )?;
         let events = flow.in_flight_events as f64;
         let bytes = flow.in_flight_bytes as f64;
-        gauge(to, "in_flight_events", "Events sent to the producer that Kafka has not acknowledged yet.", events)?;
-        gauge(to, "in_flight_bytes", "Total size of the keys, values and headers of the unacknowledged events.", bytes)?;
+        gauge(
+            to,
+            "in_flight_events",
+            "Events sent to the producer that Kafka has not acknowledged yet.",
+            events,
+        )?;
+        gauge(
+            to,
+            "in_flight_bytes",
+            "Total size of the keys, values and headers of the unacknowledged events.",
+            bytes,
+        )?;
         gauge(
             to,
             "oldest_unacknowledged_seconds",
             "Time since the oldest unacknowledged event was committed.",
             self.snapshot.oldest_seconds(),
         )?;
-        counter(to, "events_published", "Events sent to the producer, including duplicates.", counts.published)?;
-        counter(to, "events_acknowledged", "Events that Kafka has acknowledged with acks=all.", counts.acknowledged)?;
-        counter(to, "events_repeated", "Events published again after a reconnect.", counts.duplicates)?;
+        counter(
+            to,
+            "events_published",
+            "Events sent to the producer, including duplicates.",
+            counts.published,
+        )?;
+        counter(
+            to,
+            "events_acknowledged",
+            "Events that Kafka has acknowledged with acks=all.",
+            counts.acknowledged,
+        )?;
+        counter(
+            to,
+            "events_repeated",
+            "Events published again after a reconnect.",
+            counts.duplicates,
+        )?;
         let ignored = counts.ignored;
         let ignored = [
             ("update", ignored.updates),
@@ -225,14 +328,38 @@ impl Scrape {
             ("skipped", ignored.skipped),
             ("pollers", ignored.pollers),
         ];
-        counters(to, ("ignored", "kind"), "Changes received from the slot that produced no Kafka record, by kind.", ignored)?;
+        counters(
+            to,
+            ("ignored", "kind"),
+            "Changes received from the slot that produced no Kafka record, by kind.",
+            ignored,
+        )?;
         let parked = flow.parked_events as f64;
-        gauge(to, "parked_events", "Events held back in PostgreSQL until an operator retries them.", parked)?;
-        let quarantined = [("parked", counts.quarantined.parked), ("dead_letter", counts.quarantined.dead_letters)];
-        counters(to, ("set_aside", "way"), "Events that were parked or dead-lettered instead of being published to their topic.", quarantined)?;
+        gauge(
+            to,
+            "parked_events",
+            "Events held back in PostgreSQL until an operator retries them.",
+            parked,
+        )?;
+        let quarantined = [
+            ("parked", counts.quarantined.parked),
+            ("dead_letter", counts.quarantined.dead_letters),
+        ];
+        counters(
+            to,
+            ("set_aside", "way"),
+            "Events that were parked or dead-lettered instead of being published to their topic.",
+            quarantined,
+        )?;
         let help = "Events in outbox_tailer.not_streamed, which this slot has not published.";
-        gauge(to, "not_streamed_events", help, known(self.not_streamed_events))?;
-        let unexpanded = UnexpandedReason::ALL.map(|reason| (reason.name(), counts.unexpanded.get(reason)));
+        gauge(
+            to,
+            "not_streamed_events",
+            help,
+            known(self.not_streamed_events),
+        )?;
+        let unexpanded =
+            UnexpandedReason::ALL.map(|reason| (reason.name(), counts.unexpanded.get(reason)));
         let help = "Payloads that could not be expanded and were published as a string.";
         counters(to, ("unexpanded_payloads", "reason"), help, unexpanded)?;
         let latency = counts.latency;
@@ -250,10 +377,24 @@ impl Scrape {
     fn kafka(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
         let topics = &self.snapshot.topics;
         let kafka = self.snapshot.kafka;
-        let there = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.current)));
-        gauges(to, ("topic_partitions", "topic"), "Current number of partitions of the topic.", there)?;
-        let placed = topics.iter().map(|(topic, p)| (topic.as_str(), f64::from(p.used)));
-        gauges(to, ("topic_placed_partitions", "topic"), "Number of the topic's partitions that the partitioner uses.", placed)?;
+        let there = topics
+            .iter()
+            .map(|(topic, p)| (topic.as_str(), f64::from(p.current)));
+        gauges(
+            to,
+            ("topic_partitions", "topic"),
+            "Current number of partitions of the topic.",
+            there,
+        )?;
+        let placed = topics
+            .iter()
+            .map(|(topic, p)| (topic.as_str(), f64::from(p.used)));
+        gauges(
+            to,
+            ("topic_placed_partitions", "topic"),
+            "Number of the topic's partitions that the partitioner uses.",
+            placed,
+        )?;
         let lost = self.snapshot.lost_topics as f64;
         gauge(
             to,
@@ -262,11 +403,31 @@ impl Scrape {
             lost,
         )?;
         let queue = kafka.queue_messages as f64;
-        gauge(to, "kafka_queue_messages", "Messages in librdkafka's queues.", queue)?;
-        counter(to, "kafka_request_errors", "Kafka requests that failed or timed out.", kafka.request_errors)?;
-        counter(to, "kafka_retries", "Kafka requests that were retried.", kafka.retries)?;
+        gauge(
+            to,
+            "kafka_queue_messages",
+            "Messages in librdkafka's queues.",
+            queue,
+        )?;
+        counter(
+            to,
+            "kafka_request_errors",
+            "Kafka requests that failed or timed out.",
+            kafka.request_errors,
+        )?;
+        counter(
+            to,
+            "kafka_retries",
+            "Kafka requests that were retried.",
+            kafka.retries,
+        )?;
         let round_trip = kafka.round_trip_micros as f64 / 1e6;
-        gauge(to, "kafka_round_trip_seconds", "Mean round-trip time to the slowest broker.", round_trip)
+        gauge(
+            to,
+            "kafka_round_trip_seconds",
+            "Mean round-trip time to the slowest broker.",
+            round_trip,
+        )
     }
 }
 
@@ -277,12 +438,25 @@ mod tests {
 
     #[test]
     fn every_metric_is_present_and_not_negative_before_the_first_sample() {
-        let text = text(SharedStatus::new().snapshot(), &SamplerState::default(), None);
-        for line in ["slot_lag_seconds NaN", "slot_sampled_timestamp_seconds 0.0", "events_published_total 0"]
-        {
-            assert!(text.contains(&format!("\noutbox_tailer_{line}\n")), "{line}: {text}");
+        let text = text(
+            SharedStatus::new().snapshot(),
+            &SamplerState::default(),
+            None,
+        );
+        for line in [
+            "slot_lag_seconds NaN",
+            "slot_sampled_timestamp_seconds 0.0",
+            "events_published_total 0",
+        ] {
+            assert!(
+                text.contains(&format!("\noutbox_tailer_{line}\n")),
+                "{line}: {text}"
+            );
         }
-        assert!(text.contains("outbox_tailer_state{state=\"starting\"} 1"), "{text}");
+        assert!(
+            text.contains("outbox_tailer_state{state=\"starting\"} 1"),
+            "{text}"
+        );
         assert!(!text.contains(" -"), "{text}");
     }
 }

@@ -77,7 +77,10 @@ impl SamplerState {
         let slot = sample.slot.as_ref()?;
         // Events that another client has consumed from the slot were not published, so use the
         // position row instead.
-        let ours = sample.row.as_ref().filter(|_| sample.foreign_consumer().is_some());
+        let ours = sample
+            .row
+            .as_ref()
+            .filter(|_| sample.foreign_consumer().is_some());
         let confirmed = ours.map_or(slot.confirmed, |row| Some(row.confirmed))?;
         if snapshot.state == WorkerState::Standby && sample.may_be_idle() {
             return None; // only the streaming worker knows whether that WAL contains events
@@ -89,15 +92,30 @@ impl SamplerState {
         let lag = self.wal_history.since(confirmed.max(acknowledged), now);
         let lag = lag.or_else(|| now.duration_since(self.wal_history.oldest_time()?).ok())?;
         let unseen = now.duration_since(sample.at).unwrap_or_default();
-        let unseen = if snapshot.state.is_ready() || unseen < STALE_AFTER { Duration::ZERO } else { unseen };
-        Some(lag.max(unseen).max(Duration::from_secs_f64(snapshot.oldest_seconds())))
+        let unseen = if snapshot.state.is_ready() || unseen < STALE_AFTER {
+            Duration::ZERO
+        } else {
+            unseen
+        };
+        Some(
+            lag.max(unseen)
+                .max(Duration::from_secs_f64(snapshot.oldest_seconds())),
+        )
     }
 
     /// Returns the values derived from the latest sample, for the metrics and `/status.json`.
-    pub(crate) fn slot_metrics(&self, snapshot: &StatusSnapshot, budget_bytes: Option<u64>) -> Option<SlotMetrics> {
+    pub(crate) fn slot_metrics(
+        &self,
+        snapshot: &StatusSnapshot,
+        budget_bytes: Option<u64>,
+    ) -> Option<SlotMetrics> {
         let sample = self.sample.as_ref()?;
-        let is_growing = self.trend(|point| point.retained_bytes).is_some_and(|rate| rate > 0.0);
-        let until_lost = self.until_lost(budget_bytes).filter(|left| is_growing || left.is_zero());
+        let is_growing = self
+            .trend(|point| point.retained_bytes)
+            .is_some_and(|rate| rate > 0.0);
+        let until_lost = self
+            .until_lost(budget_bytes)
+            .filter(|left| is_growing || left.is_zero());
         Some(SlotMetrics {
             age_seconds: sample.at.elapsed().unwrap_or_default().as_secs_f64(),
             wal_status: sample.wal_status().map(str::to_owned),
@@ -114,8 +132,14 @@ impl SamplerState {
 
     /// Returns the rate at which a byte count has changed over the last two minutes, if it has changed steadily.
     fn trend(&self, bytes: fn(&HistoryPoint) -> Option<u64>) -> Option<f64> {
-        let recent = self.history.range(self.history.len().saturating_sub(GROWTH_SAMPLES)..);
-        steady_rate(&recent.map(|point| Some((point.at, bytes(point)?))).collect::<Option<Vec<_>>>()?)
+        let recent = self
+            .history
+            .range(self.history.len().saturating_sub(GROWTH_SAMPLES)..);
+        steady_rate(
+            &recent
+                .map(|point| Some((point.at, bytes(point)?)))
+                .collect::<Option<Vec<_>>>()?,
+        )
     }
 
     /// Estimates the time until the headroom is used up from the recent growth of retained WAL,
@@ -124,25 +148,46 @@ impl SamplerState {
         let headroom = self.sample.as_ref()?.headroom_bytes(budget_bytes);
         let first = self.retained.front()?;
         let last = self.retained.back()?;
-        let within = last.0.duration_since(first.0).unwrap_or_default().max(Duration::from_secs(1));
-        until_lost(headroom, last.1.cast_signed() - first.1.cast_signed(), within)
+        let within = last
+            .0
+            .duration_since(first.0)
+            .unwrap_or_default()
+            .max(Duration::from_secs(1));
+        until_lost(
+            headroom,
+            last.1.cast_signed() - first.1.cast_signed(),
+            within,
+        )
     }
 
     /// Returns the latencies of the last five minutes, and the length of the period that they
     /// actually cover.
     pub(crate) fn recent_latency(&self, snapshot: &StatusSnapshot) -> (LatencyHistogram, Duration) {
-        let (since, before) =
-            self.latencies.front().copied().unwrap_or((SystemTime::now(), LatencyHistogram::default()));
-        (snapshot.counts().latency - before, SystemTime::now().duration_since(since).unwrap_or_default())
+        let (since, before) = self
+            .latencies
+            .front()
+            .copied()
+            .unwrap_or((SystemTime::now(), LatencyHistogram::default()));
+        (
+            snapshot.counts().latency - before,
+            SystemTime::now().duration_since(since).unwrap_or_default(),
+        )
     }
 
     fn record(&mut self, sample: SlotSample, snapshot: &StatusSnapshot) {
         if let (true, Some(row)) = (self.wal_history.is_empty(), &sample.row) {
             // Seed the history from the position row of the previous process. If that process was
             // behind, the row's update time is too recent, so use the commit time.
-            let idle = sample.unconfirmed_bytes().is_none_or(|bytes| bytes < IDLE_BYTES);
-            let then = if idle { row.updated_at } else { row.committed_at.unwrap_or(row.updated_at) };
-            self.wal_history.record(then.min(sample.at), row.confirmed.min(sample.wal_end));
+            let idle = sample
+                .unconfirmed_bytes()
+                .is_none_or(|bytes| bytes < IDLE_BYTES);
+            let then = if idle {
+                row.updated_at
+            } else {
+                row.committed_at.unwrap_or(row.updated_at)
+            };
+            self.wal_history
+                .record(then.min(sample.at), row.confirmed.min(sample.wal_end));
         }
         self.wal_history.record(sample.at, sample.wal_end);
         if let Some(retained) = sample.retained_bytes() {
@@ -156,10 +201,19 @@ impl SamplerState {
     }
 
     fn add_chart_point(&mut self, snapshot: &StatusSnapshot) {
-        let (Some(sample), counts) = (&self.sample, snapshot.counts()) else { return };
+        let (Some(sample), counts) = (&self.sample, snapshot.counts()) else {
+            return;
+        };
         let latency = counts.latency - self.counted.0;
-        let at = sample.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-        let seconds = self.history.back().map_or(INTERVAL.as_secs_f64(), |last| (at - last.at).max(0.1));
+        let at = sample
+            .at
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs_f64();
+        let seconds = self
+            .history
+            .back()
+            .map_or(INTERVAL.as_secs_f64(), |last| (at - last.at).max(0.1));
         let point = HistoryPoint {
             at,
             lag_seconds: self.lag(snapshot).map(|lag| lag.as_secs_f64()),
@@ -226,7 +280,10 @@ impl Sampler {
             was_silent = silence.is_some();
             if let Some(sql) = session.as_ref().filter(|_| Instant::now() >= next_count) {
                 let began = Instant::now();
-                let count = timeout(ANSWER_TIMEOUT, not_streamed::count(&sql.client, &config.postgres.slot));
+                let count = timeout(
+                    ANSWER_TIMEOUT,
+                    not_streamed::count(&sql.client, &config.postgres.slot),
+                );
                 if let Ok(Ok(count)) = count.await {
                     self.state().not_streamed = Some(count);
                 }
@@ -242,14 +299,22 @@ impl Sampler {
         loop {
             let findings = inspect::postgres::for_worker(&config).await;
             // Recheck sooner while there are findings, because an operator may be fixing them.
-            let pause = if findings.is_empty() { FINDINGS_INTERVAL } else { FINDINGS_INTERVAL / 10 };
+            let pause = if findings.is_empty() {
+                FINDINGS_INTERVAL
+            } else {
+                FINDINGS_INTERVAL / 10
+            };
             self.state().findings = findings;
             sleep(pause).await;
         }
     }
 }
 
-async fn take_sample(config: &Config, session: &mut Option<SqlSession>, failures: u64) -> Result<SlotSample> {
+async fn take_sample(
+    config: &Config,
+    session: &mut Option<SqlSession>,
+    failures: u64,
+) -> Result<SlotSample> {
     let asked = async {
         let sql = match session.take() {
             Some(sql) => sql,
@@ -257,7 +322,9 @@ async fn take_sample(config: &Config, session: &mut Option<SqlSession>, failures
                 let mut settings = config.postgres.clone();
                 // Divide the timeout, so that one unreachable host leaves time for the others.
                 // Every other failure, allow the full timeout in case the network is slow.
-                let hosts = u32::try_from(settings.url.get_hosts().len()).unwrap_or(u32::MAX).max(1);
+                let hosts = u32::try_from(settings.url.get_hosts().len())
+                    .unwrap_or(u32::MAX)
+                    .max(1);
                 let hosts = if failures % 2 == 1 { 1 } else { hosts };
                 settings.connect_timeout = settings.connect_timeout.min(CONNECT_TIMEOUT / hosts);
                 postgres::connect(&settings).await?
@@ -267,7 +334,8 @@ async fn take_sample(config: &Config, session: &mut Option<SqlSession>, failures
         *session = Some(sql);
         Ok(sample)
     };
-    let silent = |_| Error::transient("timed out while querying the replication slot in PostgreSQL");
+    let silent =
+        |_| Error::transient("timed out while querying the replication slot in PostgreSQL");
     timeout(ANSWER_TIMEOUT, asked).await.map_err(silent)?
 }
 
@@ -282,9 +350,16 @@ mod tests {
         let mut latency = LatencyHistogram::default();
         (0..1000).for_each(|_| latency.record(20_000_000)); // a backlog, hours ago
         let mut seen = SamplerState::default();
-        seen.latencies.push_back((SystemTime::now() - Duration::from_secs(300), latency));
+        seen.latencies
+            .push_back((SystemTime::now() - Duration::from_secs(300), latency));
         (0..10).for_each(|_| latency.record(1_500));
-        shared_status.set_progress(StreamProgress { counts: EventCounts { latency, ..EventCounts::default() }, ..StreamProgress::default() });
+        shared_status.set_progress(StreamProgress {
+            counts: EventCounts {
+                latency,
+                ..EventCounts::default()
+            },
+            ..StreamProgress::default()
+        });
         let (recent, within) = seen.recent_latency(&shared_status.snapshot());
         assert_eq!((recent.count(), within.as_secs()), (10, 300));
         assert!(recent.quantile_ms(0.99).unwrap() <= 2.0);
@@ -301,7 +376,10 @@ mod tests {
             sample.wal_end = (1_000_000 + 1000 * seconds).into();
             seen.record(sample, &snapshot);
             let figures = seen.slot_metrics(&snapshot, Some(760_000)).unwrap();
-            estimates.push((figures.seconds_until_lost, figures.unconfirmed_bytes_per_second));
+            estimates.push((
+                figures.seconds_until_lost,
+                figures.unconfirmed_bytes_per_second,
+            ));
         }
         assert_eq!(estimates.pop(), Some((Some(100.0), Some(1000.0))));
         assert_eq!(estimates, [(None, None); 12]);

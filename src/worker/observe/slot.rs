@@ -67,15 +67,20 @@ FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot
 /// Takes a sample of the slot, which needs only the worker's privileges. An unreadable position row
 /// is treated as absent.
 pub(crate) async fn read(client: &Client, name: &str) -> Result<SlotSample> {
-    let found =
-        client.query_one(SLOT_SQL, &[&name]).await.map_err(|e| sql_error("could not read the replication slot", e))?;
+    let found = client
+        .query_one(SLOT_SQL, &[&name])
+        .await
+        .map_err(|e| sql_error("could not read the replication slot", e))?;
     let (at, server_time) = (SystemTime::now(), found.get::<_, SystemTime>(1));
     let by_our_clock = |time: SystemTime| match server_time.duration_since(time) {
         Ok(ago) => at - ago,
         Err(ahead) => at + ahead.duration(),
     };
     let locked = |e| sql_error("could not set lock_timeout", e);
-    client.batch_execute(ROW_LOCK_TIMEOUT).await.map_err(locked)?;
+    client
+        .batch_execute(ROW_LOCK_TIMEOUT)
+        .await
+        .map_err(locked)?;
     let row = position::read_view(client, name, by_our_clock).await;
     let seconds = |n: Option<f64>| n.and_then(|n| Duration::try_from_secs_f64(n.max(0.0)).ok());
     let slot = found.get::<_, bool>(2).then(|| SampledSlot {
@@ -104,7 +109,9 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<SlotSample> {
 /// LSN. Returns `false` if the ownership cannot be read.
 async fn pollers_deliver(client: &Client, slot: &str) -> bool {
     let ownership = Ownership::read(client, slot).await.ok().flatten();
-    ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Returned || ownership.cutover_lsn.is_none())
+    ownership.is_some_and(|ownership| {
+        ownership.phase == OwnershipPhase::Returned || ownership.cutover_lsn.is_none()
+    })
 }
 
 impl SlotSample {
@@ -124,7 +131,9 @@ impl SlotSample {
     }
 
     pub(crate) fn is_active(&self) -> bool {
-        self.slot.as_ref().is_some_and(|slot| slot.active_pid.is_some())
+        self.slot
+            .as_ref()
+            .is_some_and(|slot| slot.active_pid.is_some())
     }
 
     /// Returns the bytes of WAL after the slot's `confirmed_flush_lsn`, or `None` if there is no
@@ -162,7 +171,11 @@ impl SlotSample {
     /// active or has no timeout.
     pub(crate) fn until_idle_timeout(&self) -> Option<Duration> {
         let inactive = self.slot.as_ref()?.inactive?;
-        if self.is_active() { None } else { Some(self.idle_timeout?.saturating_sub(inactive)) }
+        if self.is_active() {
+            None
+        } else {
+            Some(self.idle_timeout?.saturating_sub(inactive))
+        }
     }
 
     /// Returns the `application_name` of the client that is using the slot, if that client is not a
@@ -177,17 +190,25 @@ impl SlotSample {
     pub(crate) fn may_be_idle(&self) -> bool {
         self.is_active()
             && self.foreign_consumer().is_none()
-            && self.unconfirmed_bytes().is_some_and(|bytes| bytes < IDLE_BYTES)
+            && self
+                .unconfirmed_bytes()
+                .is_some_and(|bytes| bytes < IDLE_BYTES)
     }
 
     /// Estimates the lag from this sample alone, as the time since the position row was last
     /// updated.
     pub(crate) fn estimated_lag(&self) -> Option<Duration> {
         // Events that another client has confirmed were not published, so they still count as lag.
-        if (self.unconfirmed_bytes()? == 0 && self.foreign_consumer().is_none()) || self.may_be_idle() {
+        if (self.unconfirmed_bytes()? == 0 && self.foreign_consumer().is_none())
+            || self.may_be_idle()
+        {
             return Some(Duration::ZERO);
         }
-        Some(self.at.duration_since(self.row.as_ref()?.updated_at).unwrap_or_default())
+        Some(
+            self.at
+                .duration_since(self.row.as_ref()?.updated_at)
+                .unwrap_or_default(),
+        )
     }
 }
 
@@ -201,7 +222,11 @@ impl WalHistory {
     /// Records that the WAL ended at `wal_end` at time `at`.
     pub(crate) fn record(&mut self, at: SystemTime, wal_end: Lsn) {
         let wal_end = u64::from(wal_end);
-        if self.samples.back().is_some_and(|(last, end)| *last > at || *end > wal_end) {
+        if self
+            .samples
+            .back()
+            .is_some_and(|(last, end)| *last > at || *end > wal_end)
+        {
             self.samples.clear(); // the clock was set back, or a failover started a new timeline
         }
         self.samples.push_back((at, wal_end));
@@ -220,7 +245,9 @@ impl WalHistory {
     pub(crate) fn since(&self, position: Lsn, now: SystemTime) -> Option<Duration> {
         let position = u64::from(position);
         let next = self.samples.iter().position(|(_, end)| *end > position);
-        let Some(next) = next else { return Some(Duration::ZERO) };
+        let Some(next) = next else {
+            return Some(Duration::ZERO);
+        };
         let (from, start) = self.samples.get(next.checked_sub(1)?)?;
         let (to, end) = self.samples.get(next)?;
         let part = (position - start) as f64 / (end - start) as f64;
@@ -250,7 +277,11 @@ pub(crate) fn until_lost(
         return Some(Duration::ZERO);
     }
     let rate = grown_bytes as f64 / within.as_secs_f64();
-    if rate > 0.0 { Duration::try_from_secs_f64(headroom as f64 / rate).ok() } else { None }
+    if rate > 0.0 {
+        Duration::try_from_secs_f64(headroom as f64 / rate).ok()
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -335,9 +366,15 @@ pub(super) mod tests {
         sample.slot.as_mut().unwrap().safe_wal_bytes = Some(-5);
         assert_eq!(sample.headroom_bytes(None), Some(0), "never negative");
         sample.slot = None;
-        assert_eq!((sample.headroom_bytes(None), sample.wal_status()), (Some(0), Some("missing")));
+        assert_eq!(
+            (sample.headroom_bytes(None), sample.wal_status()),
+            (Some(0), Some("missing"))
+        );
         sample.pollers_deliver = true;
-        assert_eq!((sample.headroom_bytes(Some(700_000)), sample.wal_status()), (None, None));
+        assert_eq!(
+            (sample.headroom_bytes(Some(700_000)), sample.wal_status()),
+            (None, None)
+        );
     }
 
     #[test]
@@ -345,7 +382,10 @@ pub(super) mod tests {
         let minute = Duration::from_secs(60);
         assert_eq!(until_lost(None, 5, minute), None);
         assert_eq!(until_lost(Some(100), -5, minute), None);
-        assert_eq!(until_lost(Some(100), 50, minute), Some(Duration::from_secs(120)));
+        assert_eq!(
+            until_lost(Some(100), 50, minute),
+            Some(Duration::from_secs(120))
+        );
         assert_eq!(until_lost(Some(0), 0, minute), Some(Duration::ZERO));
     }
 

@@ -9,19 +9,19 @@ use tokio_postgres::types::{Json, ToSql};
 
 use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::core::Lsn;
-use crate::core::quarantine::{QuarantinedEvent, Disposition};
-use crate::core::session_state::Advance;
 use crate::core::pgoutput::texts;
+use crate::core::quarantine::{Disposition, QuarantinedEvent};
+use crate::core::session_state::Advance;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::postgres::time::system_time;
-use crate::state::quarantine;
 use crate::state::parked;
 use crate::state::position::{HAS_EPOCH_SQL, accept_leaves};
 use crate::state::problem::StartProblem;
+use crate::state::quarantine;
 use crate::state::refusal::publication_refusal;
 use crate::state::watermark;
-use crate::worker::position_writer::{AdvanceError, WriterEvent, AdvanceRequest, PositionStore};
+use crate::worker::position_writer::{AdvanceError, AdvanceRequest, PositionStore, WriterEvent};
 
 /// The position row and the current publication definition, as one statement read them.
 struct ObservedRow {
@@ -34,19 +34,28 @@ struct ObservedRow {
 impl PositionStore {
     pub(super) async fn advance(&mut self, request: AdvanceRequest) -> Result<WriterEvent> {
         match self.try_advance(&request).await {
-            Err(AdvanceError::Sql(e)) if is_busy(&e) => {
-                Ok(WriterEvent::Busy(sql_error("the position row is locked", e).line()))
-            }
+            Err(AdvanceError::Sql(e)) if is_busy(&e) => Ok(WriterEvent::Busy(
+                sql_error("the position row is locked", e).line(),
+            )),
             moved => moved.map_err(|e| e.during("could not update the position row")),
         }
     }
 
     /// Stages the quarantined events that are not staged yet.
-    pub(super) async fn stage(&mut self, quarantine: &[Arc<QuarantinedEvent>]) -> Result<(), AdvanceError> {
-        let mut rest = &quarantine[quarantine.partition_point(|quarantined| Some(quarantined.place) <= self.last_staged)..];
+    pub(super) async fn stage(
+        &mut self,
+        quarantine: &[Arc<QuarantinedEvent>],
+    ) -> Result<(), AdvanceError> {
+        let mut rest = &quarantine[quarantine
+            .partition_point(|quarantined| Some(quarantined.place) <= self.last_staged)..];
         while !rest.is_empty() {
-            let count =
-                self.query_in_time(quarantine::insert_batch(&self.sql.client, &self.staging_name, rest)).await?;
+            let count = self
+                .query_in_time(quarantine::insert_batch(
+                    &self.sql.client,
+                    &self.staging_name,
+                    rest,
+                ))
+                .await?;
             self.last_staged = Some(rest[count - 1].place);
             rest = &rest[count..];
         }
@@ -54,9 +63,15 @@ impl PositionStore {
     }
 
     async fn try_advance(&mut self, request: &AdvanceRequest) -> Result<WriterEvent, AdvanceError> {
-        let Advance { position, if_awaited } = request.advance;
+        let Advance {
+            position,
+            if_awaited,
+        } = request.advance;
         if if_awaited && !self.is_awaited(position.lsn).await? {
-            return Ok(WriterEvent::Committed { lsn: self.confirmed, wal_end: self.wal_end });
+            return Ok(WriterEvent::Committed {
+                lsn: self.confirmed,
+                wal_end: self.wal_end,
+            });
         }
         self.stage(&request.quarantined).await?;
         for _ in 0..3 {
@@ -69,7 +84,10 @@ impl PositionStore {
             }
             // The commit time belongs to the requested position, so an earlier LSN does not store
             // it.
-            let committed_at = position.commit_time_micros.filter(|_| lsn == position.lsn).map(system_time);
+            let committed_at = position
+                .commit_time_micros
+                .filter(|_| lsn == position.lsn)
+                .map(system_time);
             let mut parameters: Vec<&(dyn ToSql + Sync)> = vec![
                 &self.publication,
                 &self.schemas,
@@ -86,7 +104,9 @@ impl PositionStore {
                     self.advance_with_quarantine.as_ref().ok_or_else(|| Error::bug("cannot quarantine events, because table outbox_tailer.set_aside does not exist"))?;
                 parameters.push(&self.staging_name);
             }
-            let row = self.query_in_time(self.sql.client.query_one(statement, &parameters)).await?;
+            let row = self
+                .query_in_time(self.sql.client.query_one(statement, &parameters))
+                .await?;
             let found = self.observe(&row)?;
             if row.get(6) {
                 request
@@ -96,11 +116,17 @@ impl PositionStore {
                     .for_each(|quarantined| log_quarantined(quarantined));
                 self.confirmed = lsn;
                 self.written = Instant::now();
-                return Ok(WriterEvent::Committed { lsn, wal_end: self.wal_end });
+                return Ok(WriterEvent::Committed {
+                    lsn,
+                    wal_end: self.wal_end,
+                });
             }
             self.diagnose(found).await?;
         }
-        Ok(WriterEvent::Busy("the publication definition changed during each attempt to update the position row".to_owned()))
+        Ok(WriterEvent::Busy(
+            "the publication definition changed during each attempt to update the position row"
+                .to_owned(),
+        ))
     }
 
     /// Fails if the position row or the publication has changed. It writes only to record new table
@@ -108,7 +134,9 @@ impl PositionStore {
     pub(super) async fn check(&mut self) -> Result<()> {
         match self.try_check().await {
             // If the catalogs are locked, the next periodic check tries again.
-            Err(AdvanceError::Sql(e)) if !is_busy(&e) => Err(sql_error("could not check the publication for changes", e)),
+            Err(AdvanceError::Sql(e)) if !is_busy(&e) => {
+                Err(sql_error("could not check the publication for changes", e))
+            }
             Err(AdvanceError::Other(e)) => Err(e),
             _ => Ok(()),
         }
@@ -120,7 +148,9 @@ impl PositionStore {
         }
         let parameters: [&(dyn ToSql + Sync); 4] =
             [&self.publication, &self.schemas, &self.tables, &self.slot];
-        let row = self.query_in_time(self.sql.client.query_one(&self.check, &parameters)).await?;
+        let row = self
+            .query_in_time(self.sql.client.query_one(&self.check, &parameters))
+            .await?;
         let found = self.observe(&row)?;
         self.diagnose(found).await
     }
@@ -130,21 +160,35 @@ impl PositionStore {
         self.wal_end = row.get(5);
         let Json(now) = row.try_get(0)?;
         let accepted: Option<Json<Descriptor>> = row.try_get(3)?;
-        Ok(ObservedRow { now, epoch: row.get(1), confirmed: row.get(2), accepted: accepted.map(|Json(d)| d) })
+        Ok(ObservedRow {
+            now,
+            epoch: row.get(1),
+            confirmed: row.get(2),
+            accepted: accepted.map(|Json(d)| d),
+        })
     }
 
     /// Returns whether an operator has asked to retry or skip parked events.
     pub(super) async fn has_parked_request(&self) -> Result<bool> {
-        self.in_time(parked::has_request(&self.sql.client, &self.slot)).await?
+        self.in_time(parked::has_request(&self.sql.client, &self.slot))
+            .await?
     }
 
     /// Fails if another worker or a command has taken over the position row.
     pub(super) async fn check_epoch(&self) -> Result<()> {
-        match self.query_in_time(self.sql.client.query_one(HAS_EPOCH_SQL, &[&self.slot, &self.epoch])).await {
+        match self
+            .query_in_time(
+                self.sql
+                    .client
+                    .query_one(HAS_EPOCH_SQL, &[&self.slot, &self.epoch]),
+            )
+            .await
+        {
             Ok(row) if row.get(0) => Ok(()),
-            Ok(_) => {
-                Err(Error::transient(format!("another worker or a command has taken over the position of replication slot {}", self.slot)))
-            }
+            Ok(_) => Err(Error::transient(format!(
+                "another worker or a command has taken over the position of replication slot {}",
+                self.slot
+            ))),
             Err(AdvanceError::Sql(e)) => Err(sql_error("could not read the position row", e)),
             Err(AdvanceError::Other(e)) => Err(e),
         }
@@ -154,18 +198,24 @@ impl PositionStore {
     ///
     /// Streaming does not depend on watermarks, so a failure is logged once and retried later.
     pub(super) async fn record_watermark(&mut self, reached: Lsn) {
-        let due = |(lsn, at): (Lsn, Instant)| lsn <= reached && at.elapsed() >= self.watermark_interval;
+        let due =
+            |(lsn, at): (Lsn, Instant)| lsn <= reached && at.elapsed() >= self.watermark_interval;
         if !self.watermark.is_none_or(due) {
             return;
         }
         let asked = Instant::now();
-        let taken = self.query_in_time(watermark::take(&self.sql.client, &self.slot)).await;
+        let taken = self
+            .query_in_time(watermark::take(&self.sql.client, &self.slot))
+            .await;
         let lsn = match taken {
             Ok(lsn) => lsn,
             Err(e) => {
                 let error = e.during("could not record a watermark");
                 if !std::mem::replace(&mut self.has_watermark_warning, true) {
-                    tracing::warn!("`outbox-tailer prune` will find nothing to delete: {}", error.line());
+                    tracing::warn!(
+                        "`outbox-tailer prune` will find nothing to delete: {}",
+                        error.line()
+                    );
                 }
                 Lsn::from(0)
             }
@@ -176,11 +226,19 @@ impl PositionStore {
     /// Fails with the reason why the position must not move. `Ok` means that the caller can try
     /// again.
     async fn diagnose(&mut self, found: ObservedRow) -> Result<(), AdvanceError> {
-        let ObservedRow { now, epoch, confirmed, accepted } = found;
+        let ObservedRow {
+            now,
+            epoch,
+            confirmed,
+            accepted,
+        } = found;
         let (Some(epoch), Some(confirmed), Some(accepted)) = (epoch, confirmed, accepted) else {
-            return Err(StartProblem::Gap(format!("the position row of replication slot {} was deleted", self.slot))
-                .error()
-                .into());
+            return Err(StartProblem::Gap(format!(
+                "the position row of replication slot {} was deleted",
+                self.slot
+            ))
+            .error()
+            .into());
         };
         if epoch != self.epoch {
             return Err(Error::transient(format!(
@@ -213,8 +271,12 @@ impl PositionStore {
 fn log_quarantined(quarantined: &QuarantinedEvent) {
     let Some(why) = &quarantined.why else { return };
     let then = match quarantined.way {
-        Disposition::Parked if quarantined.key.is_none() => "it was parked; see `outbox-tailer parked`",
-        Disposition::Parked => "it was parked, and later events with the same key are parked behind it; see `outbox-tailer parked`",
+        Disposition::Parked if quarantined.key.is_none() => {
+            "it was parked; see `outbox-tailer parked`"
+        }
+        Disposition::Parked => {
+            "it was parked, and later events with the same key are parked behind it; see `outbox-tailer parked`"
+        }
         Disposition::DeadLetter => "it was sent to the dead-letter topic",
     };
     let key = quarantined.key.as_deref().map(texts::display);
@@ -227,6 +289,10 @@ fn log_quarantined(quarantined: &QuarantinedEvent) {
 }
 
 fn is_busy(e: &tokio_postgres::Error) -> bool {
-    let busy = [SqlState::LOCK_NOT_AVAILABLE, SqlState::QUERY_CANCELED, SqlState::T_R_DEADLOCK_DETECTED];
+    let busy = [
+        SqlState::LOCK_NOT_AVAILABLE,
+        SqlState::QUERY_CANCELED,
+        SqlState::T_R_DEADLOCK_DETECTED,
+    ];
     e.code().is_some_and(|code| busy.contains(code))
 }

@@ -17,7 +17,8 @@ const RUNNING_SQL: &str = "SELECT coalesce(array_agg('COMMIT ' || transactionid)
      WHERE locktype = 'transactionid' AND mode = 'ExclusiveLock' AND granted AND pid IS DISTINCT FROM pg_backend_pid()";
 /// Creates a temporary copy of the slot, which the server drops if the session or one of its
 /// statements fails.
-const COPY_SQL: &str = "SELECT slot_name::text FROM pg_copy_logical_replication_slot($1::text::name,
+const COPY_SQL: &str =
+    "SELECT slot_name::text FROM pg_copy_logical_replication_slot($1::text::name,
      ('outbox_tailer_look_' || pg_backend_pid())::name, true, 'test_decoding')";
 /// Finds the first commit of the listed transactions, whether it changed the publication or a
 /// partition (by `xmax` of the replaced catalog rows), and whether it inserted rows.
@@ -54,7 +55,9 @@ pub(crate) async fn first_invisible(
 ) -> Result<Option<InvisibleCommit>, Error> {
     let running: Vec<String> = client.query_one(RUNNING_SQL, &[]).await?.get(0);
     let copy: String = client.query_one(COPY_SQL, &[&slot]).await?.get(0);
-    let first = client.query_opt(FIRST_SQL, &[&copy, &to, &from, &running]).await;
+    let first = client
+        .query_opt(FIRST_SQL, &[&copy, &to, &from, &running])
+        .await;
     client.execute("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1::text::name", &[&copy]).await?;
     let invisible = |row: tokio_postgres::Row| InvisibleCommit {
         end: row.get(0),

@@ -58,7 +58,13 @@ impl NoteWriter {
             stored_blocked: None,
             failed_at: None,
         };
-        (writer, SessionNotes { lost: lost_receiver, blocked: blocked_sender })
+        (
+            writer,
+            SessionNotes {
+                lost: lost_receiver,
+                blocked: blocked_sender,
+            },
+        )
     }
 
     /// Stores new offsets and losses. Call this before the position moves, so that every topic
@@ -104,7 +110,9 @@ impl NoteWriter {
     /// Logs the first of a series of failures. The stream does not depend on the notes.
     fn failed(&mut self, why: &str) {
         if self.failed_at.replace(Instant::now()).is_none() {
-            tracing::warn!("`status`, `prune` and `skip` might miss a lost topic or a blocked event: {why}");
+            tracing::warn!(
+                "`status`, `prune` and `skip` might miss a lost topic or a blocked event: {why}"
+            );
         }
     }
 
@@ -112,7 +120,9 @@ impl NoteWriter {
         let new = self.offsets.unstored();
         let stored = lost_topics::store(client, slot, &new).await;
         for topic in new.lost.keys() {
-            let is_new = self.lost.send_if_modified(|lost| lost.insert(topic.clone()));
+            let is_new = self
+                .lost
+                .send_if_modified(|lost| lost.insert(topic.clone()));
             if is_new || stored.is_ok() {
                 tracing::error!(topic, "{}", lost_topics::describe(&self.tables, topic));
             }
@@ -127,8 +137,10 @@ impl NoteWriter {
             return Ok(());
         }
         let recorded = NoteKind::Lost.read(client, slot).await;
-        let recorded = recorded.map_err(|e| sql_error("could not read the list of topics that have lost events", e))?;
-        self.lost.send_modify(|lost| lost.retain(|topic| recorded.contains_key(topic)));
+        let recorded = recorded
+            .map_err(|e| sql_error("could not read the list of topics that have lost events", e))?;
+        self.lost
+            .send_modify(|lost| lost.retain(|topic| recorded.contains_key(topic)));
         Ok(())
     }
 

@@ -21,11 +21,15 @@ impl PositionStore {
     /// Returns whether a publication change is written but not visible yet.
     pub(super) async fn is_changing(&mut self) -> Result<bool, AdvanceError> {
         let described: [&(dyn ToSql + Sync); 3] = [&self.publication, &self.schemas, &self.tables];
-        let is_changing: bool =
-            self.query_in_time(self.sql.client.query_one(&self.in_flight, &described)).await?.get(0);
+        let is_changing: bool = self
+            .query_in_time(self.sql.client.query_one(&self.in_flight, &described))
+            .await?
+            .get(0);
         if is_changing && !self.is_synchronous_standby {
             let names = "SELECT current_setting('synchronous_standby_names')";
-            let row = self.query_in_time(self.sql.client.query_one(names, &[])).await?;
+            let row = self
+                .query_in_time(self.sql.client.query_one(names, &[]))
+                .await?;
             self.note_standby(row.get(0));
         }
         if !is_changing {
@@ -39,19 +43,28 @@ impl PositionStore {
     ///
     /// Waiting for the change could deadlock, because its commit might wait for this worker as a
     /// synchronous standby.
-    pub(super) async fn safe_lsn_during_change(&mut self, lsn: Lsn) -> Result<Result<Lsn, String>, AdvanceError> {
+    pub(super) async fn safe_lsn_during_change(
+        &mut self,
+        lsn: Lsn,
+    ) -> Result<Result<Lsn, String>, AdvanceError> {
         let now = Instant::now();
         let (since, due) = *self.change.get_or_insert((now, now + WAL_SEARCH_INTERVAL));
-        let why = format!("a transaction that changes publication {} is still in progress", self.publication);
+        let why = format!(
+            "a transaction that changes publication {} is still in progress",
+            self.publication
+        );
         if !self.is_synchronous_standby || now < due {
             return Ok(Err(why));
         }
         if let Some(xid) = &self.held_at
-            && self.query_in_time(invisible_commit::is_running(&self.sql.client, xid)).await?
+            && self
+                .query_in_time(invisible_commit::is_running(&self.sql.client, xid))
+                .await?
         {
             return Ok(Err(why));
         }
-        let looked = invisible_commit::first_invisible(&self.sql.client, &self.slot, self.confirmed, lsn);
+        let looked =
+            invisible_commit::first_invisible(&self.sql.client, &self.slot, self.confirmed, lsn);
         match self.query_in_time(looked).await {
             Ok(Some(first)) if first.is_change && first.writes => {
                 let what = format!(

@@ -1,14 +1,17 @@
 //! Tracks the commits that wait for this worker because PostgreSQL treats it as a synchronous
 //! standby.
 
-use crate::catalog::synchronous_standby::{SYNC_STANDBY_WARNING, WAITING_SQL, WaitingCommits, SyncCommitTracker, matches_worker};
+use crate::catalog::synchronous_standby::{
+    SYNC_STANDBY_WARNING, SyncCommitTracker, WAITING_SQL, WaitingCommits, matches_worker,
+};
 use crate::core::Lsn;
 use crate::error::Result;
 use crate::worker::position_writer::{AdvanceError, PositionStore};
 
 impl PositionStore {
     pub(super) fn note_standby(&mut self, names: &str) {
-        let was_standby = std::mem::replace(&mut self.is_synchronous_standby, matches_worker(names));
+        let was_standby =
+            std::mem::replace(&mut self.is_synchronous_standby, matches_worker(names));
         if self.is_synchronous_standby && !was_standby {
             tracing::warn!("{SYNC_STANDBY_WARNING}");
         }
@@ -36,7 +39,12 @@ impl PositionStore {
     }
 
     async fn read_waiters(&self) -> Result<WaitingCommits, AdvanceError> {
-        let row = self.query_in_time(self.sql.client.query_one(WAITING_SQL, &[])).await?;
-        Ok(WaitingCommits { wal_end: row.get(0), sessions: row.get(1) })
+        let row = self
+            .query_in_time(self.sql.client.query_one(WAITING_SQL, &[]))
+            .await?;
+        Ok(WaitingCommits {
+            wal_end: row.get(0),
+            sessions: row.get(1),
+        })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::{SessionStats, Session};
+use super::{Session, SessionStats};
 use crate::core::Diagnostic;
 use crate::core::progress::Seq;
 use crate::core::router::{Record, Unpublishable};
@@ -32,7 +32,11 @@ struct Sent {
 impl Unacknowledged {
     /// Adds an event. Sequence numbers increase, with gaps: commits have them, too.
     pub(crate) fn push(&mut self, seq: Seq, record: &Record<'_>) {
-        let id = record.headers.first().and_then(|(_, value)| *value).unwrap_or_default();
+        let id = record
+            .headers
+            .first()
+            .and_then(|(_, value)| *value)
+            .unwrap_or_default();
         let key = &record.key[..record.key.len().min(KEY_BYTES)];
         self.bytes.extend(id);
         self.bytes.extend(key);
@@ -41,15 +45,24 @@ impl Unacknowledged {
             self.first = seq;
         }
         while self.first + (self.events.len() as Seq) < seq {
-            self.events.push_back(Sent { id_len: 0, key_len: None, is_acknowledged: true });
+            self.events.push_back(Sent {
+                id_len: 0,
+                key_len: None,
+                is_acknowledged: true,
+            });
         }
-        self.events.push_back(Sent { id_len: id.len(), key_len, is_acknowledged: false });
+        self.events.push_back(Sent {
+            id_len: id.len(),
+            key_len,
+            is_acknowledged: false,
+        });
     }
 
     pub(crate) fn acknowledged(&mut self, seq: Seq) {
         self.events[(seq - self.first) as usize].is_acknowledged = true;
         while let Some(first) = self.events.front().filter(|first| first.is_acknowledged) {
-            self.bytes.drain(..first.id_len + first.key_len.unwrap_or(0));
+            self.bytes
+                .drain(..first.id_len + first.key_len.unwrap_or(0));
             self.events.pop_front();
             self.first += 1;
         }
@@ -57,29 +70,57 @@ impl Unacknowledged {
 
     /// Returns the sequence number, id header and key of the oldest event.
     fn oldest(&self) -> Option<(Seq, String, Option<String>)> {
-        let Sent { id_len, key_len, .. } = *self.events.front()?;
+        let Sent {
+            id_len, key_len, ..
+        } = *self.events.front()?;
         let text = |from: usize, len: usize| {
-            String::from_utf8_lossy(&self.bytes.range(from..from + len).copied().collect::<Vec<u8>>())
-                .into_owned()
+            String::from_utf8_lossy(
+                &self
+                    .bytes
+                    .range(from..from + len)
+                    .copied()
+                    .collect::<Vec<u8>>(),
+            )
+            .into_owned()
         };
-        Some((self.first, text(0, id_len), key_len.map(|len| text(id_len, len))))
+        Some((
+            self.first,
+            text(0, id_len),
+            key_len.map(|len| text(id_len, len)),
+        ))
     }
 }
 
 impl Session {
     pub(super) fn oldest_unacknowledged(&self, stats: &SessionStats) -> Option<BlockedEvent> {
         let (seq, id, key) = stats.unacknowledged.oldest()?;
-        let event = self.state.relay.driver.poison(seq, &id, key, Unpublishable::Refused(String::new()))?;
-        Some(BlockedEvent::new(&event, Some(self.state.progress().in_flight(seq)?.bytes)))
+        let event =
+            self.state
+                .relay
+                .driver
+                .poison(seq, &id, key, Unpublishable::Refused(String::new()))?;
+        Some(BlockedEvent::new(
+            &event,
+            Some(self.state.progress().in_flight(seq)?.bytes),
+        ))
     }
 
     /// Updates the event that an operator may skip: one that Kafka does not acknowledge, or one that waits for its topic.
     pub(super) fn watch_blocked(&self, stats: &SessionStats) {
-        let unacknowledged = stats.stuck.then(|| self.oldest_unacknowledged(stats)).flatten();
-        let without_topic = || self.topic_resolver.wait_reason().and_then(|_| self.state.relay.event_without_topic());
+        let unacknowledged = stats
+            .stuck
+            .then(|| self.oldest_unacknowledged(stats))
+            .flatten();
+        let without_topic = || {
+            self.topic_resolver
+                .wait_reason()
+                .and_then(|_| self.state.relay.event_without_topic())
+        };
         let blocked = unacknowledged.or_else(|| Some(BlockedEvent::new(&*without_topic()?, None)));
         if *self.notes.blocked.borrow() != blocked {
-            blocked.iter().for_each(|event| tracing::info!("{}", event.describe()));
+            blocked
+                .iter()
+                .for_each(|event| tracing::info!("{}", event.describe()));
             self.notes.blocked.send_replace(blocked);
         }
     }
@@ -114,9 +155,15 @@ mod tests {
             events.push(seq, &record);
         }
         events.acknowledged(9);
-        assert_eq!(events.oldest(), Some((7, "a".to_owned(), Some("k".to_owned()))));
+        assert_eq!(
+            events.oldest(),
+            Some((7, "a".to_owned(), Some("k".to_owned())))
+        );
         events.acknowledged(7);
-        assert_eq!(events.oldest(), Some((12, "ccc".to_owned(), Some(String::new()))));
+        assert_eq!(
+            events.oldest(),
+            Some((12, "ccc".to_owned(), Some(String::new())))
+        );
         events.acknowledged(12);
         assert!(events.oldest().is_none() && events.bytes.is_empty());
     }

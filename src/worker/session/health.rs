@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{SessionStats, Session};
+use super::{Session, SessionStats};
 use crate::core::session_state::SessionTimeout;
 use crate::error::{Error, Result};
 use crate::kafka::KafkaHealth;
@@ -26,7 +26,9 @@ impl Session {
         self.shared_status.set_progress(StreamProgress {
             received: self.state.received(),
             published: relay.published(),
-            acknowledged: progress.confirmable().map_or(self.state.flush.position(), |position| position.lsn),
+            acknowledged: progress
+                .confirmable()
+                .map_or(self.state.flush.position(), |position| position.lsn),
             confirmed: self.state.flush.confirmed_flush_lsn(),
             in_flight_events: progress.in_flight_events(),
             in_flight_bytes: progress.in_flight_bytes(),
@@ -44,19 +46,42 @@ impl Session {
         }
         let kafka = self.kafka.borrow();
         if let Some(why) = self.topic_resolver.wait_reason() {
-            self.shared_status.set_state(WorkerState::Blocked, self.with_blocked(&why));
+            self.shared_status
+                .set_state(WorkerState::Blocked, self.with_blocked(&why));
         } else if let Some(why) = &kafka.fault {
-            self.shared_status.set_state(WorkerState::Blocked, self.with_blocked(why));
+            self.shared_status
+                .set_state(WorkerState::Blocked, self.with_blocked(why));
         } else if let Some(why) = self.rejection.as_ref().filter(|_| !stats.stuck) {
-            self.shared_status.set_state(WorkerState::Blocked, why.clone());
+            self.shared_status
+                .set_state(WorkerState::Blocked, why.clone());
         } else if stats.stuck {
-            let text = format!("Kafka has not acknowledged the oldest event{}", likely_cause(&kafka));
-            self.shared_status.set_state(WorkerState::Blocked, self.with_blocked(&text));
-        } else if stats.stalled.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER) {
-            let busy = stats.busy.as_ref().map(|why| format!("the position row cannot be updated: {why}"));
-            self.shared_status.set_state(WorkerState::Blocked, busy.as_deref().unwrap_or(WITNESS_STALLED));
+            let text = format!(
+                "Kafka has not acknowledged the oldest event{}",
+                likely_cause(&kafka)
+            );
+            self.shared_status
+                .set_state(WorkerState::Blocked, self.with_blocked(&text));
+        } else if stats
+            .stalled
+            .is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER)
+        {
+            let busy = stats
+                .busy
+                .as_ref()
+                .map(|why| format!("the position row cannot be updated: {why}"));
+            self.shared_status.set_state(
+                WorkerState::Blocked,
+                busy.as_deref().unwrap_or(WITNESS_STALLED),
+            );
         } else {
-            self.shared_status.set_state(if behind { WorkerState::CatchingUp } else { WorkerState::Streaming }, "");
+            self.shared_status.set_state(
+                if behind {
+                    WorkerState::CatchingUp
+                } else {
+                    WorkerState::Streaming
+                },
+                "",
+            );
         }
     }
 
@@ -90,8 +115,10 @@ impl Session {
         }
         stats.shown = 0;
         self.log_unexpanded();
-        self.shared_status.set_lost_topics(self.notes.lost.borrow().len());
-        self.shared_status.set_kafka_metrics(self.producer.statistics());
+        self.shared_status
+            .set_lost_topics(self.notes.lost.borrow().len());
+        self.shared_status
+            .set_kafka_metrics(self.producer.statistics());
         for (topic, partitions) in &self.kafka.borrow().partitions {
             self.shared_status.set_partition_count(topic, *partitions);
         }
@@ -124,7 +151,9 @@ impl Session {
         };
         let is_held_up = stats.busy.is_none()
             && confirmed < persisted
-            && stats.stalled.is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER);
+            && stats
+                .stalled
+                .is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER);
         if is_held_up && !stats.stall_logged {
             tracing::warn!(
                 ready = false,
@@ -159,7 +188,8 @@ impl Session {
             stats.stuck_logged = false;
             tracing::info!(ready = answers, "Kafka acknowledges events again");
         }
-        if is_stuck && !stats.stuck_logged && answers && now - stats.reachable_since >= STUCK_AFTER {
+        if is_stuck && !stats.stuck_logged && answers && now - stats.reachable_since >= STUCK_AFTER
+        {
             stats.stuck_logged = true;
             tracing::warn!(
                 ready = false,

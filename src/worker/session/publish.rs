@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
-use super::{SessionStats, Session};
+use super::{Session, SessionStats};
 use crate::config::stream_error;
 use crate::core::driver::{DeliveryFault, IgnoreReason, Outcome, Report};
 use crate::core::progress::Seq;
@@ -17,7 +17,7 @@ use crate::postgres::replication::StreamMessage;
 use crate::postgres::time::postgres_micros;
 use crate::state::refusal::publication_refusal;
 use crate::worker::new_topic::TopicResolution;
-use crate::worker::observe::{RecentEvent, PartitionCounts};
+use crate::worker::observe::{PartitionCounts, RecentEvent};
 
 /// The maximum number of events added to the status page between two ticks.
 const SHOWN_EVENTS: usize = 20;
@@ -32,7 +32,11 @@ const DISPATCH_DELAY_MAX: Duration = Duration::from_millis(100);
 
 impl Session {
     /// Publishes the buffered events. Returns whether more are left for the next turn.
-    pub(super) async fn publish(&mut self, stats: &mut SessionStats, reports: &mut Vec<Report>) -> Result<bool> {
+    pub(super) async fn publish(
+        &mut self,
+        stats: &mut SessionStats,
+        reports: &mut Vec<Report>,
+    ) -> Result<bool> {
         let published = self.publish_buffered(stats).await;
         // Each dispatch costs a round trip to librdkafka's main thread, so it waits until no more can be decoded.
         let now = stats.now();
@@ -49,7 +53,9 @@ impl Session {
                 return Ok(more);
             }
             // The events in flight before the refusal can still be delivered and confirmed.
-            Err(error) if matches!(error.kind, ErrorKind::Refusal(_)) || is_untranslatable(&error) => {
+            Err(error)
+                if matches!(error.kind, ErrorKind::Refusal(_)) || is_untranslatable(&error) =>
+            {
                 self.state.end(stats.now(), true);
                 self.refuse(stats, error);
             }
@@ -61,12 +67,24 @@ impl Session {
     }
 
     /// Passes the topic resolver's result to the router, so that the waiting event can continue.
-    pub(super) fn on_topics_resolved(&mut self, stats: &mut SessionStats, resolution: Result<TopicResolution>) -> Result<()> {
+    pub(super) fn on_topics_resolved(
+        &mut self,
+        stats: &mut SessionStats,
+        resolution: Result<TopicResolution>,
+    ) -> Result<()> {
         match resolution {
-            Ok(TopicResolution::Rejected { topic, why }) => self.state.relay.driver.router.reject_topic(topic, why),
+            Ok(TopicResolution::Rejected { topic, why }) => {
+                self.state.relay.driver.router.reject_topic(topic, why)
+            }
             Ok(TopicResolution::Topics(topics)) => {
                 for (topic, there) in topics {
-                    self.shared_status.add_topic(&topic.name, PartitionCounts { current: there, used: topic.partitions });
+                    self.shared_status.add_topic(
+                        &topic.name,
+                        PartitionCounts {
+                            current: there,
+                            used: topic.partitions,
+                        },
+                    );
                     self.producer.add_topic(&topic);
                     self.state.relay.driver.router.add_topic(topic);
                 }
@@ -92,14 +110,20 @@ impl Session {
             let outcome = if self.state.relay.waiting_for().is_some() {
                 self.state.relay.resume(now)
             } else {
-                let Some(received) = self.stream.take()? else { return Ok(false) };
-                let Some((lsn, data)) = self.wal_data(stats, received)? else { continue };
+                let Some(received) = self.stream.take()? else {
+                    return Ok(false);
+                };
+                let Some((lsn, data)) = self.wal_data(stats, received)? else {
+                    continue;
+                };
                 message = match &self.encoding {
                     Some(encoding) => encoding.utf8(data).await?,
                     None => data,
                 };
                 let read = self.state.read(lsn, &message, now);
-                let Some(outcome) = read.map_err(|e| stream_error(&self.tables, e))? else { continue };
+                let Some(outcome) = read.map_err(|e| stream_error(&self.tables, e))? else {
+                    continue;
+                };
                 outcome
             };
             match outcome {
@@ -116,7 +140,9 @@ impl Session {
                     tracing::warn!(%place, "event skipped at an operator's request");
                 }
                 Outcome::NeedsTopic(topic) => self.topic_resolver.request(topic)?,
-                Outcome::Unpublishable(poison) => return Err(from_relay_error(RelayError::Poison(poison))),
+                Outcome::Unpublishable(poison) => {
+                    return Err(from_relay_error(RelayError::Poison(poison)));
+                }
                 Outcome::Parked(_) | Outcome::Ignored(_) | Outcome::Blocked { .. } => {}
             }
         }
@@ -124,14 +150,28 @@ impl Session {
     }
 
     /// Returns the LSN and payload of an XLogData message, and handles any other message itself.
-    fn wal_data(&mut self, stats: &mut SessionStats, received: StreamMessage) -> Result<Option<(Lsn, Bytes)>> {
+    fn wal_data(
+        &mut self,
+        stats: &mut SessionStats,
+        received: StreamMessage,
+    ) -> Result<Option<(Lsn, Bytes)>> {
         match received {
             StreamMessage::Wal { lsn, data } => return Ok(Some((lsn, data))),
-            StreamMessage::Keepalive { wal_end, reply_requested } => {
-                self.state.keepalive(wal_end, reply_requested).map_err(from_relay_error)?;
+            StreamMessage::Keepalive {
+                wal_end,
+                reply_requested,
+            } => {
+                self.state
+                    .keepalive(wal_end, reply_requested)
+                    .map_err(from_relay_error)?;
             }
-            StreamMessage::Notice { rows_skipped: true, text } => {
-                return Err(publication_refusal(&format!("PostgreSQL is omitting rows from the replication stream: {text}")));
+            StreamMessage::Notice {
+                rows_skipped: true,
+                text,
+            } => {
+                return Err(publication_refusal(&format!(
+                    "PostgreSQL is omitting rows from the replication stream: {text}"
+                )));
             }
             StreamMessage::Notice { text, .. } => stats.log_notice(&text),
         }
@@ -139,11 +179,22 @@ impl Session {
     }
 
     /// Counts an event that was passed to the producer, and shows it on the status page.
-    fn record_published(&mut self, stats: &mut SessionStats, seq: Seq, shown: Option<(String, String)>) {
+    fn record_published(
+        &mut self,
+        stats: &mut SessionStats,
+        seq: Seq,
+        shown: Option<(String, String)>,
+    ) {
         stats.counts.published += 1;
-        let Some(event) = self.state.progress().in_flight(seq) else { return };
+        let Some(event) = self.state.progress().in_flight(seq) else {
+            return;
+        };
         stats.last_sent = Some(event.place);
-        if self.suspects_until.take_if(|last| event.place >= *last).is_some() {
+        if self
+            .suspects_until
+            .take_if(|last| event.place >= *last)
+            .is_some()
+        {
             self.state.relay.driver.window.resume_batching();
         }
         if stats.published.is_some_and(|last| event.place <= last) {
@@ -154,7 +205,12 @@ impl Session {
         if let Some((id, key)) = shown {
             stats.shown += 1;
             let table = self.state.relay.driver.router.table_name(event.table);
-            self.shared_status.record_published(RecentEvent { at: SystemTime::now(), table, id, key });
+            self.shared_status.record_published(RecentEvent {
+                at: SystemTime::now(),
+                table,
+                id,
+                key,
+            });
         }
     }
 
@@ -170,7 +226,10 @@ impl Session {
             });
             for event in acked {
                 stats.counts.acknowledged += 1;
-                stats.counts.latency.record(clock - event.commit_time_micros);
+                stats
+                    .counts
+                    .latency
+                    .record(clock - event.commit_time_micros);
             }
         }
         for report in reports.drain(..) {
@@ -184,7 +243,9 @@ impl Session {
             stats.unacknowledged.acknowledged(seq);
         }
         if let Err(fault) = self.state.report(report, now) {
-            if let (DeliveryFault::Batch(_), Some((topic, limit))) = (&fault, self.producer.rejected_size()) {
+            if let (DeliveryFault::Batch(_), Some((topic, limit))) =
+                (&fault, self.producer.rejected_size())
+            {
                 let rejected = limit.min(self.state.progress().in_flight_bytes());
                 stats.batch_limit = Some((topic.to_owned(), rejected / 2));
             }
@@ -217,9 +278,16 @@ fn shortened(mut text: String) -> String {
 fn fault_error(fault: DeliveryFault, producer: &Producer) -> Error {
     match fault {
         DeliveryFault::Event(poison) => from_relay_error(RelayError::Poison(poison)),
-        DeliveryFault::ToSetAside(poison) => Error::transient(format!("{}; restarting the stream to apply on_poison to it", RelayError::Poison(poison))),
-        DeliveryFault::Batch(reason) => Error::transient(format!("the broker rejected a record batch: {reason}")),
+        DeliveryFault::ToSetAside(poison) => Error::transient(format!(
+            "{}; restarting the stream to apply on_poison to it",
+            RelayError::Poison(poison)
+        )),
+        DeliveryFault::Batch(reason) => {
+            Error::transient(format!("the broker rejected a record batch: {reason}"))
+        }
         DeliveryFault::Delivery(why) => Error::transient(producer.diagnose(why)),
-        DeliveryFault::Unknown(seq) => Error::bug(format!("received a delivery report for sequence number {seq}, which is not in flight")),
+        DeliveryFault::Unknown(seq) => Error::bug(format!(
+            "received a delivery report for sequence number {seq}, which is not in flight"
+        )),
     }
 }

@@ -1,10 +1,10 @@
 //! Commits the Kafka transactions of `delivery = "exactly_once"`, each with a witness record.
 
-use super::{SessionStats, Session};
+use super::{Session, SessionStats};
 use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result};
 use crate::kafka::Producer;
-use crate::kafka::transactions::{PendingCommit, CommitOutcome, EncodedWitness};
+use crate::kafka::transactions::{CommitOutcome, EncodedWitness, PendingCommit};
 use crate::kafka::witness::WitnessRecord;
 use crate::postgres::time::postgres_micros;
 
@@ -17,30 +17,47 @@ pub(crate) struct TransactionState {
 
 impl Session {
     pub(super) fn commit(&mut self, checkpoint: Checkpoint) -> Result<()> {
-        let transactions =
-            self.transactions.as_mut().ok_or_else(|| Error::bug("a commit was requested, but Kafka transactions are not in use"))?;
+        let transactions = self.transactions.as_mut().ok_or_else(|| {
+            Error::bug("a commit was requested, but Kafka transactions are not in use")
+        })?;
         let record = WitnessRecord::new(&transactions.slot, checkpoint, true);
-        let value = serde_json::to_vec(&record).map_err(|e| Error::bug("could not serialize the witness record").with_source(e))?;
+        let value = serde_json::to_vec(&record)
+            .map_err(|e| Error::bug("could not serialize the witness record").with_source(e))?;
         let key = WitnessRecord::key(&record.slot, &record.system_identifier);
         let topic = transactions.topic.clone();
-        transactions.commit = Some(self.producer.commit(Some(EncodedWitness { topic, key, value })));
+        transactions.commit =
+            Some(
+                self.producer
+                    .commit(Some(EncodedWitness { topic, key, value })),
+            );
         Ok(())
     }
 
     /// Handles the result of a Kafka commit. On success its events count as acknowledged.
-    pub(super) fn committed(&mut self, stats: &mut SessionStats, done: Result<CommitOutcome>) -> Result<()> {
+    pub(super) fn committed(
+        &mut self,
+        stats: &mut SessionStats,
+        done: Result<CommitOutcome>,
+    ) -> Result<()> {
         if let Some(transactions) = &mut self.transactions {
             transactions.commit = None;
         }
         if done.is_err() {
             // A rejected event is a more useful error than the failure of its transaction.
             self.take_reports(stats, &mut Vec::new());
-            return if stats.result.is_err() { Ok(()) } else { done.map(drop) };
+            return if stats.result.is_err() {
+                Ok(())
+            } else {
+                done.map(drop)
+            };
         }
         let clock = postgres_micros(std::time::SystemTime::now());
         for event in self.state.progress().all_in_flight() {
             stats.counts.acknowledged += 1;
-            stats.counts.latency.record(clock - event.commit_time_micros);
+            stats
+                .counts
+                .latency
+                .record(clock - event.commit_time_micros);
             stats.committed = Some(event.place);
         }
         self.state.committed();
@@ -63,7 +80,10 @@ pub(super) async fn abort(transactions: Option<TransactionState>, producer: &Pro
 
 /// Waits for the result of the commit in progress. Never completes if there is none.
 pub(super) async fn done(transactions: &mut Option<TransactionState>) -> Result<CommitOutcome> {
-    match transactions.as_mut().and_then(|transactions| transactions.commit.as_mut()) {
+    match transactions
+        .as_mut()
+        .and_then(|transactions| transactions.commit.as_mut())
+    {
         None => std::future::pending().await,
         Some(commit) => commit.done().await,
     }

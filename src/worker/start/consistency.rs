@@ -35,7 +35,14 @@ pub(crate) async fn verify(
             shared_status.set_state(WorkerState::Blocked, &text);
         }
     };
-    match (ConsistentPointSearch { stream: &mut stream, client, config }).verify(check, warn).await? {
+    match (ConsistentPointSearch {
+        stream: &mut stream,
+        client,
+        config,
+    })
+    .verify(check, warn)
+    .await?
+    {
         None => Ok(stream),
         Some(gap) => {
             release(stream, client, config, &config.postgres.slot).await?;

@@ -59,35 +59,75 @@ impl Event {
     }
 
     pub fn insert_statement(&self) -> String {
-        let Event { id, revision, event_type, .. } = self;
-        let key = self.key.as_ref().map_or("NULL".to_owned(), |key| format!("'{key}'"));
+        let Event {
+            id,
+            revision,
+            event_type,
+            ..
+        } = self;
+        let key = self
+            .key
+            .as_ref()
+            .map_or("NULL".to_owned(), |key| format!("'{key}'"));
         let payload = match self.kind {
             EventKind::NotUtf8 => r"convert_from('\x6381', 'WIN1252')".to_owned(),
             _ => format!("'{}'", self.payload),
         };
-        format!("INSERT INTO outbox_event VALUES ('{id}', {key}, {revision}, '{event_type}', {payload});")
+        format!(
+            "INSERT INTO outbox_event VALUES ('{id}', {key}, {revision}, '{event_type}', {payload});"
+        )
     }
 
     pub fn assert_is_record(&self, record: &Message, options: &Options) {
         let id = &self.id;
-        assert!(!self.kind.is_never_publishable(), "{id} ({:?}) was published", self.kind);
+        assert!(
+            !self.kind.is_never_publishable(),
+            "{id} ({:?}) was published",
+            self.kind
+        );
         // The payload is compact JSON without anything that `expanded` drops.
         let value = match options.payload_format {
             "json" => serde_json::to_string(&self.payload).unwrap(),
             _ => self.payload.clone(),
         };
-        assert!(record.value.as_deref() == Some(value.as_bytes()), "the value of {id} was altered");
+        assert!(
+            record.value.as_deref() == Some(value.as_bytes()),
+            "the value of {id} was altered"
+        );
         assert_eq!(Some(record.key()), self.key, "{id}");
-        assert_eq!(record.header("eventType").as_deref(), Some(self.event_type), "{id}");
-        assert_eq!(record.header("revision"), Some(self.revision.to_string()), "{id}");
+        assert_eq!(
+            record.header("eventType").as_deref(),
+            Some(self.event_type),
+            "{id}"
+        );
+        assert_eq!(
+            record.header("revision"),
+            Some(self.revision.to_string()),
+            "{id}"
+        );
     }
 
     pub fn assert_is_dead_letter(&self, record: &Message) {
         let id = &self.id;
-        assert_ne!(self.kind, EventKind::Ordinary, "{id} is a dead letter: {:?}", record.headers);
+        assert_ne!(
+            self.kind,
+            EventKind::Ordinary,
+            "{id} is a dead letter: {:?}",
+            record.headers
+        );
         assert!(record.header("dead_letter_reason").is_some(), "{id}");
-        let row = if self.kind == EventKind::NotUtf8 { b"c\x81" } else { self.payload.as_bytes() };
-        let value = record.header("dead_letter_kept_in").is_none().then_some(row);
-        assert!(record.value.as_deref() == value, "the dead letter of {id} was altered");
+        let row = if self.kind == EventKind::NotUtf8 {
+            b"c\x81"
+        } else {
+            self.payload.as_bytes()
+        };
+        let value = record
+            .header("dead_letter_kept_in")
+            .is_none()
+            .then_some(row);
+        assert!(
+            record.value.as_deref() == value,
+            "the dead letter of {id} was altered"
+        );
     }
 }

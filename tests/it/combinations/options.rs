@@ -47,16 +47,33 @@ fn pairs(row: Row) -> impl Iterator<Item = Pair> {
 pub fn covering_set(rng: &mut Rng) -> Vec<Options> {
     const CANDIDATES: usize = 500;
     const MOST_ROWS: usize = 20;
-    let all: usize = option_pairs().map(|(first, second)| VALUES[first].len() * VALUES[second].len()).sum();
+    let all: usize = option_pairs()
+        .map(|(first, second)| VALUES[first].len() * VALUES[second].len())
+        .sum();
     let mut covered = BTreeSet::new();
     let mut set = Vec::new();
     while covered.len() < all {
-        assert!(set.len() < MOST_ROWS, "{} of {all} pairs are covered", covered.len());
-        let candidates = (0..CANDIDATES).map(|_| VALUES.map(|values| values[rng.usize(..values.len())]));
-        let row = candidates.max_by_key(|row| pairs(*row).filter(|pair| !covered.contains(pair)).count());
+        assert!(
+            set.len() < MOST_ROWS,
+            "{} of {all} pairs are covered",
+            covered.len()
+        );
+        let candidates =
+            (0..CANDIDATES).map(|_| VALUES.map(|values| values[rng.usize(..values.len())]));
+        let row =
+            candidates.max_by_key(|row| pairs(*row).filter(|pair| !covered.contains(pair)).count());
         let row = row.expect("there are candidates");
         covered.extend(pairs(row));
-        let [delivery, on_poison, topic_suffix, payload_format, encoding, compression, window, limit] = row;
+        let [
+            delivery,
+            on_poison,
+            topic_suffix,
+            payload_format,
+            encoding,
+            compression,
+            window,
+            limit,
+        ] = row;
         set.push(Options {
             delivery,
             on_poison,

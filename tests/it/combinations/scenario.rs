@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::events::{Event, EventKind, TABLE, TYPES};
 use super::options::Options;
-use crate::support::test_env::TestEnv;
 use crate::support::oracle::{self, Committed, Message, Reader, Topic};
+use crate::support::test_env::TestEnv;
 use crate::support::worker::{self, CommandOutput, Worker};
 use crate::support::{eventually, poll, servers};
 
@@ -30,7 +30,13 @@ enum Step {
     LoseSlot,
 }
 
-const STEPS: [Step; 5] = [Step::Kill, Step::Restart, Step::RaiseLimit, Step::Backfill, Step::LoseSlot];
+const STEPS: [Step; 5] = [
+    Step::Kill,
+    Step::Restart,
+    Step::RaiseLimit,
+    Step::Backfill,
+    Step::LoseSlot,
+];
 const PARKING_STEPS: [Step; 3] = [Step::Retry, Step::KillDuringRetry, Step::GiveUp];
 
 pub struct Scenario {
@@ -71,9 +77,21 @@ impl Scenario {
     }
 
     fn start(options: Options, rng: Rng) -> Self {
-        let Options { delivery, on_poison, topic_suffix, payload_format, encoding, compression, .. } =
-            options;
-        let mut env = TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), "", &[]);
+        let Options {
+            delivery,
+            on_poison,
+            topic_suffix,
+            payload_format,
+            encoding,
+            compression,
+            ..
+        } = options;
+        let mut env = TestEnv::with(
+            servers::short_transaction_postgres(),
+            servers::shared_kafka(),
+            "",
+            &[],
+        );
         let name = format!("{}_events", env.database);
         env.sql(&format!(
             "CREATE DATABASE {name} ENCODING '{encoding}' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'"
@@ -97,7 +115,8 @@ impl Scenario {
         let names = BTreeSet::from(TYPES.map(|event_type| topic_name(&env, &options, event_type)));
         let limit = options.limit_bytes.to_string();
         let settings = [("max.message.bytes", limit.as_str())];
-        let mut topics = Topic::create_all(&env.brokers, &Vec::from_iter(names), PARTITIONS, &settings);
+        let mut topics =
+            Topic::create_all(&env.brokers, &Vec::from_iter(names), PARTITIONS, &settings);
         topics.push(Topic::create(&env.brokers, &format!("{name}-dead"), 1, &[]));
         env.run_ok(&["init", "--wait", "100"]);
         let mut worker = Worker::start(&env.config, &[]);
@@ -119,15 +138,24 @@ impl Scenario {
 
     /// Commits some transactions with ordinary events and one unusual event.
     fn write(&mut self) {
-        let mut unusual =
-            vec![EventKind::NearLimit, EventKind::NearLimit, EventKind::TooLarge, EventKind::TooLarge, EventKind::NullKey];
+        let mut unusual = vec![
+            EventKind::NearLimit,
+            EventKind::NearLimit,
+            EventKind::TooLarge,
+            EventKind::TooLarge,
+            EventKind::NullKey,
+        ];
         if self.options.encoding == "WIN1252" {
             unusual.push(EventKind::NotUtf8);
         }
         let mut kinds = vec![EventKind::Ordinary; self.rng.usize(4..16)];
         let at = self.rng.usize(..kinds.len());
         kinds[at] = self.rng.choice(unusual).unwrap();
-        self.history.push(format!("e{} is {:?}", self.events.len() + at + 1, kinds[at]));
+        self.history.push(format!(
+            "e{} is {:?}",
+            self.events.len() + at + 1,
+            kinds[at]
+        ));
         for transaction in kinds.chunks(self.rng.usize(1..16)) {
             let mut statements = String::new();
             for kind in transaction {
@@ -157,7 +185,8 @@ impl Scenario {
             Step::KillDuringRetry => {
                 self.settle();
                 let sessions = self.worker.logged("session ended").len();
-                let mut retry = worker::spawn(&self.env.config, &["parked", "--retry", "--wait", "100"]);
+                let mut retry =
+                    worker::spawn(&self.env.config, &["parked", "--retry", "--wait", "100"]);
                 eventually("the retry begins", || {
                     let has_begun = self.worker.logged("session ended").len() > sessions;
                     (has_begun || retry.try_wait().unwrap().is_some()).then_some(())
@@ -190,8 +219,17 @@ impl Scenario {
     /// Returns the id in the `skip` or `--skip` that a command suggests.
     fn suggested_skip(&self, ended: &CommandOutput) -> Option<String> {
         let text = format!("{}{}", ended.stdout, ended.stderr);
-        let digits = |rest: &str| rest.chars().take_while(char::is_ascii_digit).collect::<String>();
-        let number = text.split("skip e").skip(1).map(digits).filter(|number| !number.is_empty()).last()?;
+        let digits = |rest: &str| {
+            rest.chars()
+                .take_while(char::is_ascii_digit)
+                .collect::<String>()
+        };
+        let number = text
+            .split("skip e")
+            .skip(1)
+            .map(digits)
+            .filter(|number| !number.is_empty())
+            .last()?;
         let id = format!("e{number}");
         assert_ne!(self.event(&id).kind, EventKind::Ordinary, "{text}");
         assert_eq!(self.options.on_poison, "stop", "{text}");
@@ -211,19 +249,36 @@ impl Scenario {
                 accounted.extend(reader.messages.iter().map(Message::id));
             }
             if self.options.on_poison == "park_key" {
-                let sql =
-                    "SELECT event_id FROM outbox_tailer.set_aside WHERE way = 'parked' AND wanted IS NULL";
-                accounted.extend(self.env.client.query(sql, &[]).unwrap().iter().map(|row| row.get(0)));
+                let sql = "SELECT event_id FROM outbox_tailer.set_aside WHERE way = 'parked' AND wanted IS NULL";
+                accounted.extend(
+                    self.env
+                        .client
+                        .query(sql, &[])
+                        .unwrap()
+                        .iter()
+                        .map(|row| row.get(0)),
+                );
             }
-            let missing = self.events.iter().filter(|event| !accounted.contains(&event.id));
-            let missing: Vec<_> = missing.map(|event| (event.id.clone(), event.kind)).collect();
+            let missing = self
+                .events
+                .iter()
+                .filter(|event| !accounted.contains(&event.id));
+            let missing: Vec<_> = missing
+                .map(|event| (event.id.clone(), event.kind))
+                .collect();
             if missing.is_empty() {
                 return;
             }
             assert!(self.worker.try_wait().is_none(), "the worker has ended");
             let status = || self.env.run(&["status"]).stdout;
-            assert!(began.elapsed() < SETTLE_TIMEOUT, "not accounted for: {missing:?}\n{}", status());
-            if self.env.value("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
+            assert!(
+                began.elapsed() < SETTLE_TIMEOUT,
+                "not accounted for: {missing:?}\n{}",
+                status()
+            );
+            if self
+                .env
+                .value("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
                 && let Some(id) = self.suggested_skip(&self.env.run(&["status"]))
                 && !accounted.contains(&id)
             {
@@ -237,7 +292,9 @@ impl Scenario {
     /// Returns the ids of the events that are parked for a reason of their own, not behind another.
     fn blockers(&self) -> Vec<String> {
         let listed = self.env.run_ok(&["parked", "--json"]).stdout;
-        let listed = listed.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let listed = listed
+            .lines()
+            .map(|line| serde_json::from_str::<Value>(line).unwrap());
         let blockers = listed.filter(|event| event["why"].is_string());
         let id = |event: Value| {
             let id = event["event_id"].as_str().unwrap();
@@ -249,8 +306,13 @@ impl Scenario {
 
     /// Runs `parked`, which exits with 3 if events stay parked.
     fn ask_worker(&self, arguments: &[&str]) {
-        let ended = self.env.run(&[&["parked", "--wait", "100"], arguments].concat());
-        assert!(matches!(ended.code, Some(0 | 3)), "{arguments:?}: {ended:#?}");
+        let ended = self
+            .env
+            .run(&[&["parked", "--wait", "100"], arguments].concat());
+        assert!(
+            matches!(ended.code, Some(0 | 3)),
+            "{arguments:?}: {ended:#?}"
+        );
     }
 
     fn give_up_first(&mut self) -> Option<String> {
@@ -264,7 +326,9 @@ impl Scenario {
         self.settle();
         self.worker.stop();
         let limit = (self.options.limit_bytes * 4).to_string();
-        self.topics[..self.topics.len() - 1].iter().for_each(|topic| topic.set("max.message.bytes", &limit));
+        self.topics[..self.topics.len() - 1]
+            .iter()
+            .for_each(|topic| topic.set("max.message.bytes", &limit));
         self.is_limit_raised = true;
         self.start_worker();
         self.worker.wait_until_streaming();
@@ -272,13 +336,24 @@ impl Scenario {
 
     fn backfill(&mut self) {
         self.settle();
-        let key = self.events.iter().rev().find_map(|event| event.key.clone()).unwrap();
-        let streamed = self.readers[..self.readers.len() - 1].iter().flat_map(|reader| &reader.messages);
-        let ids: Vec<_> = streamed.filter(|record| record.key() == key).map(Message::id).collect();
+        let key = self
+            .events
+            .iter()
+            .rev()
+            .find_map(|event| event.key.clone())
+            .unwrap();
+        let streamed = self.readers[..self.readers.len() - 1]
+            .iter()
+            .flat_map(|reader| &reader.messages);
+        let ids: Vec<_> = streamed
+            .filter(|record| record.key() == key)
+            .map(Message::id)
+            .collect();
         let ended = self.env.run_retrying_timeouts(&["backfill", "--key", &key]);
         // The header that a backfill adds can take an event above the limit.
-        let is_near_limit =
-            |id: &String| self.event(id).kind == EventKind::NearLimit && ended.stderr.contains(&format!("{id} "));
+        let is_near_limit = |id: &String| {
+            self.event(id).kind == EventKind::NearLimit && ended.stderr.contains(&format!("{id} "))
+        };
         if ended.code == Some(3) && !self.is_limit_raised && ids.iter().any(is_near_limit) {
             return;
         }
@@ -289,7 +364,9 @@ impl Scenario {
     fn lose_slot(&mut self) {
         self.worker.kill();
         let drop_slot = format!("SELECT pg_drop_replication_slot('{}')", self.env.slot);
-        eventually("the slot is dropped", || self.env.client.batch_execute(&drop_slot).ok());
+        eventually("the slot is dropped", || {
+            self.env.client.batch_execute(&drop_slot).ok()
+        });
         self.write();
         let mut skips: Vec<String> = Vec::new();
         loop {
@@ -299,7 +376,9 @@ impl Scenario {
             if ended.code == Some(0) {
                 break;
             }
-            let id = self.suggested_skip(&ended).filter(|id| ended.code == Some(3) && !skips.contains(id));
+            let id = self
+                .suggested_skip(&ended)
+                .filter(|id| ended.code == Some(3) && !skips.contains(id));
             skips.push(id.unwrap_or_else(|| panic!("{arguments:?}: {ended:#?}")));
         }
         self.skipped.extend(skips);
@@ -314,12 +393,21 @@ impl Scenario {
         if self.options.on_poison == "park_key" {
             self.ask_worker(&["--retry"]);
             while let Some(id) = self.give_up_first() {
-                assert!(self.event(&id).kind.is_never_publishable(), "{id} stayed parked");
+                assert!(
+                    self.event(&id).kind.is_never_publishable(),
+                    "{id} stayed parked"
+                );
             }
             assert_eq!(self.env.run_ok(&["parked", "--json"]).stdout, "");
             self.settle();
         }
-        eventually("`status` is FINE", || self.env.run(&["status"]).stdout.starts_with("FINE").then_some(()));
+        eventually("`status` is FINE", || {
+            self.env
+                .run(&["status"])
+                .stdout
+                .starts_with("FINE")
+                .then_some(())
+        });
         self.worker.stop();
     }
 
@@ -330,16 +418,21 @@ impl Scenario {
         for record in dead_letter_topic.read() {
             let id = record.id();
             self.event(&id).assert_is_dead_letter(&record);
-            assert!(dead_letters.insert(id.clone()) || !is_exactly_once, "{id} has two dead letters");
+            assert!(
+                dead_letters.insert(id.clone()) || !is_exactly_once,
+                "{id} has two dead letters"
+            );
         }
         let mut backfilled = HashSet::new();
         for topic in topics {
             let records = topic.read();
-            records
-                .iter()
-                .for_each(|record| self.event(&record.id()).assert_is_record(record, &self.options));
-            let (copies, streamed): (Vec<_>, Vec<_>) =
-                records.into_iter().partition(|record| record.header("backfill").is_some());
+            records.iter().for_each(|record| {
+                self.event(&record.id())
+                    .assert_is_record(record, &self.options)
+            });
+            let (copies, streamed): (Vec<_>, Vec<_>) = records
+                .into_iter()
+                .partition(|record| record.header("backfill").is_some());
             let expected = self.events.iter().filter(|event| {
                 topic_name(&self.env, &self.options, event.event_type) == topic.name
                     && !self.skipped.contains(&event.id)
@@ -350,9 +443,15 @@ impl Scenario {
                 id: event.id.clone(),
                 end_lsn: 0,
             };
-            let committed = Committed { events: expected.map(as_committed).collect() };
+            let committed = Committed {
+                events: expected.map(as_committed).collect(),
+            };
             let duplicates = oracle::check(&committed, &streamed).duplicates;
-            assert!(duplicates == 0 || !is_exactly_once, "{} has {duplicates} duplicates", topic.name);
+            assert!(
+                duplicates == 0 || !is_exactly_once,
+                "{} has {duplicates} duplicates",
+                topic.name
+            );
             oracle::check_so_far(&committed, &copies);
             backfilled.extend(copies.iter().map(Message::id));
         }
@@ -367,13 +466,26 @@ impl Scenario {
 impl Drop for Scenario {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{:?} failed after: {}", self.options, self.history.join(", "));
+            eprintln!(
+                "{:?} failed after: {}",
+                self.options,
+                self.history.join(", ")
+            );
         }
         self.topics.iter().for_each(Topic::delete);
-        Topic::at(&self.env.brokers, &format!("{}-witness", self.env.database), 1).delete();
+        Topic::at(
+            &self.env.brokers,
+            &format!("{}-witness", self.env.database),
+            1,
+        )
+        .delete();
     }
 }
 
 fn topic_name(env: &TestEnv, options: &Options, event_type: &str) -> String {
-    format!("{}{}", env.database, options.topic_suffix.replace("{event_type}", event_type))
+    format!(
+        "{}{}",
+        env.database,
+        options.topic_suffix.replace("{event_type}", event_type)
+    )
 }

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use super::{TOO_LARGE, id, pay, shop, stored, surface};
-use crate::support::test_env::{TestEnv, OUTBOX};
 use crate::support::eventually;
 use crate::support::servers::ROOT;
+use crate::support::test_env::{OUTBOX, TestEnv};
 
 fn file(name: &str) -> PathBuf {
     PathBuf::from(ROOT).join("tests/compat/f51eefd").join(name)
@@ -28,8 +28,17 @@ fn parking_shop(tables: &str) -> TestEnv {
 }
 
 fn parked_ids(env: &TestEnv) -> Vec<String> {
-    let id = |line| serde_json::from_str::<Value>(line).unwrap()["event_id"].as_str().unwrap().to_owned();
-    env.run_ok(&["parked", "--json"]).stdout.lines().map(id).collect()
+    let id = |line| {
+        serde_json::from_str::<Value>(line).unwrap()["event_id"]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    };
+    env.run_ok(&["parked", "--json"])
+        .stdout
+        .lines()
+        .map(id)
+        .collect()
 }
 
 /// Writes the fixture: order 2 has two parked events, and all others are published.
@@ -43,7 +52,9 @@ fn record() {
     pay(&mut env, 2, 3, 10);
     let last = pay(&mut env, 1, 2, 10);
     env.topic.wait_for([&last]);
-    eventually("two events are parked", || (parked_ids(&env).len() == 2).then_some(()));
+    eventually("two events are parked", || {
+        (parked_ids(&env).len() == 2).then_some(())
+    });
     worker.stop();
     stored::save_database(&mut env, file);
     stored::save_rows(&mut env, file);
@@ -58,10 +69,17 @@ fn events_that_f51eefd_parked_are_listed_and_delivered_once() {
     }
     let mut env = parking_shop("");
     stored::restore(&mut env, file, |_| {});
-    assert_eq!(env.value::<i32>("SELECT max(version)::integer FROM outbox_tailer.schema_version"), 3);
+    assert_eq!(
+        env.value::<i32>("SELECT max(version)::integer FROM outbox_tailer.schema_version"),
+        3
+    );
     let witness: Value = serde_json::from_str(&stored::record(&env)).unwrap();
     assert_eq!(witness["in_transaction"], true, "{witness}");
-    assert_eq!(witness["published"]["event_id"], id(&mut env, 1, 2), "{witness}");
+    assert_eq!(
+        witness["published"]["event_id"],
+        id(&mut env, 1, 2),
+        "{witness}"
+    );
     let mut parked = vec![id(&mut env, 2, 2), id(&mut env, 2, 3)];
     assert_eq!(parked_ids(&env), parked);
 
@@ -69,10 +87,14 @@ fn events_that_f51eefd_parked_are_listed_and_delivered_once() {
     let other = pay(&mut env, 1, 3, 10);
     let mut worker = env.start_streaming();
     env.topic.wait_for([&other]);
-    eventually("the new event waits behind the old ones", || (parked_ids(&env) == parked).then_some(()));
+    eventually("the new event waits behind the old ones", || {
+        (parked_ids(&env) == parked).then_some(())
+    });
     env.topic.set("max.message.bytes", "1000000");
     // The broker may apply the new limit a moment after it was set.
-    eventually("the retry succeeds", || (env.run(&["parked", "--retry"]).code == Some(0)).then_some(()));
+    eventually("the retry succeeds", || {
+        (env.run(&["parked", "--retry"]).code == Some(0)).then_some(())
+    });
     env.topic.wait_for(&parked);
     worker.stop();
 
@@ -82,7 +104,10 @@ fn events_that_f51eefd_parked_are_listed_and_delivered_once() {
         assert_eq!(of_key.map(|record| record.id()).collect::<Vec<_>>(), ids);
     }
     for record in records {
-        let payload = format!("SELECT payload::text FROM outbox_event WHERE event_id = '{}'", record.id());
+        let payload = format!(
+            "SELECT payload::text FROM outbox_event WHERE event_id = '{}'",
+            record.id()
+        );
         assert_eq!(record.value(), env.value::<String>(&payload));
     }
     stored::remove_witness(&env);

@@ -12,9 +12,9 @@ use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
-use crate::support::test_env::TestEnv;
 use crate::support::oracle::{self, Topic};
 use crate::support::servers::Postgres;
+use crate::support::test_env::TestEnv;
 
 pub fn witness_topic(env: &TestEnv) -> String {
     format!("{}.witness", env.topic.name)
@@ -30,7 +30,11 @@ pub fn remove_witness(env: &TestEnv) {
 
 /// Returns the raw value of the last witness record.
 pub fn record(env: &TestEnv) -> String {
-    witness(env).read().last().expect("the witness has a record").value()
+    witness(env)
+        .read()
+        .last()
+        .expect("the witness has a record")
+        .value()
 }
 
 /// Returns the name of each placeholder, with its value on the test's servers.
@@ -39,15 +43,29 @@ fn placeholders(env: &mut TestEnv) -> Vec<(String, String)> {
                 WHERE relkind IN ('r', 'p') AND relnamespace = 'public'::regnamespace
                 UNION ALL SELECT 'OID of the publication', oid::text FROM pg_publication
                 UNION ALL SELECT 'OID of the membership of ' || prrelid::regclass, oid::text FROM pg_publication_rel";
-    let mut all: Vec<(String, String)> =
-        env.client.query(oids, &[]).unwrap().iter().map(|row| (row.get(0), row.get(1))).collect();
+    let mut all: Vec<(String, String)> = env
+        .client
+        .query(oids, &[])
+        .unwrap()
+        .iter()
+        .map(|row| (row.get(0), row.get(1)))
+        .collect();
     // A parked event holds pgoutput's messages, which `pg_dump` prints in hexadecimal.
     let oid: u32 = env.value("SELECT 'outbox_event'::regclass::oid");
-    all.push(("hexadecimal OID of outbox_event".to_owned(), format!("{oid:08x}")));
+    all.push((
+        "hexadecimal OID of outbox_event".to_owned(),
+        format!("{oid:08x}"),
+    ));
     let consumer: BaseConsumer = oracle::consumer(&env.brokers);
-    let cluster = consumer.client().fetch_cluster_id(Duration::from_secs(30)).expect("a cluster id");
+    let cluster = consumer
+        .client()
+        .fetch_cluster_id(Duration::from_secs(30))
+        .expect("a cluster id");
     let system = env.value("SELECT system_identifier::text FROM pg_control_system()");
-    all.extend([("Kafka cluster".to_owned(), cluster), ("system identifier".to_owned(), system)]);
+    all.extend([
+        ("Kafka cluster".to_owned(), cluster),
+        ("system identifier".to_owned(), system),
+    ]);
     all.push(("name".to_owned(), env.database.clone()));
     all
 }
@@ -71,10 +89,14 @@ fn without_transactions(text: &str) -> String {
     });
     let is_snapshot = |token: &str| {
         token.starts_with(|c: char| c.is_ascii_digit())
-            && token.chars().all(|c| c.is_ascii_digit() || matches!(c, ':' | ','))
+            && token
+                .chars()
+                .all(|c| c.is_ascii_digit() || matches!(c, ':' | ','))
             && token.matches(':').count() == 2
     };
-    in_quotes(&text, |token| is_snapshot(token).then(|| "{snapshot}".to_owned()))
+    in_quotes(&text, |token| {
+        is_snapshot(token).then(|| "{snapshot}".to_owned())
+    })
 }
 
 fn dump(env: &TestEnv, options: &[&str]) -> String {
@@ -83,16 +105,26 @@ fn dump(env: &TestEnv, options: &[&str]) -> String {
         .args(["-d", &env.postgres.url(&env.database)])
         .output()
         .unwrap();
-    assert!(dumped.status.success(), "{}", String::from_utf8_lossy(&dumped.stderr));
+    assert!(
+        dumped.status.success(),
+        "{}",
+        String::from_utf8_lossy(&dumped.stderr)
+    );
     let text = String::from_utf8(dumped.stdout).unwrap();
     let is_statement =
         |line: &&str| !line.is_empty() && !["--", "\\", "SET "].iter().any(|p| line.starts_with(p));
-    text.lines().filter(is_statement).flat_map(|line| [line, "\n"]).collect()
+    text.lines()
+        .filter(is_statement)
+        .flat_map(|line| [line, "\n"])
+        .collect()
 }
 
 /// Dumps schema `outbox_tailer` without its rows.
 pub fn schema(env: &TestEnv) -> Vec<String> {
-    dump(env, &["--schema-only", "--schema=outbox_tailer"]).lines().map(str::to_owned).collect()
+    dump(env, &["--schema-only", "--schema=outbox_tailer"])
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 const DATABASE: &str = "database.sql";
@@ -106,9 +138,14 @@ const POSITION_PREFIX: &str = "-- position ";
 type Fixture = fn(&str) -> PathBuf;
 
 fn save(env: &mut TestEnv, file: Fixture, name: &str, text: String) {
-    let replace =
-        |text: String, (written, value): (String, String)| text.replace(&value, &format!("{{{written}}}"));
-    std::fs::write(file(name), placeholders(env).into_iter().fold(text, replace)).unwrap();
+    let replace = |text: String, (written, value): (String, String)| {
+        text.replace(&value, &format!("{{{written}}}"))
+    };
+    std::fs::write(
+        file(name),
+        placeholders(env).into_iter().fold(text, replace),
+    )
+    .unwrap();
 }
 
 /// Saves the database without the worker's own rows. Call it when all events are delivered.
@@ -119,9 +156,17 @@ pub fn save_database(env: &mut TestEnv, file: Fixture) {
 
 /// Saves the worker's own rows and the witness record.
 pub fn save_rows(env: &mut TestEnv, file: Fixture) {
-    let rows = without_transactions(&dump(env, &["--inserts", "--data-only", "--schema=outbox_tailer"]));
+    let rows = without_transactions(&dump(
+        env,
+        &["--inserts", "--data-only", "--schema=outbox_tailer"],
+    ));
     let (_, position) = env.positions();
-    save(env, file, ROWS, format!("{POSITION_PREFIX}{}\n{rows}", PgLsn::from(position)));
+    save(
+        env,
+        file,
+        ROWS,
+        format!("{POSITION_PREFIX}{}\n{rows}", PgLsn::from(position)),
+    );
     let record = record(env);
     save(env, file, WITNESS, record);
 }
@@ -132,35 +177,64 @@ pub fn restore(env: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
     let read = |name: &str| std::fs::read_to_string(file(name)).unwrap();
     // One query string is one transaction, so all catalog rows get the same `xmin`.
     let database = read(DATABASE).replace("{name}", &env.database);
-    env.connect().batch_execute(&database).unwrap_or_else(|e| panic!("{DATABASE}: {e:?}"));
+    env.connect()
+        .batch_execute(&database)
+        .unwrap_or_else(|e| panic!("{DATABASE}: {e:?}"));
     let slot = format!(
         "SELECT lsn FROM pg_create_logical_replication_slot('{}', 'pgoutput', failover => true)",
         env.slot
     );
     let begins: PgLsn = env.value(&slot);
     let mut names = placeholders(env);
-    names.push(("transaction".to_owned(), env.value("SELECT xmin::text FROM pg_publication")));
-    names.push(("snapshot".to_owned(), env.value("SELECT pg_current_snapshot()::text")));
+    names.push((
+        "transaction".to_owned(),
+        env.value("SELECT xmin::text FROM pg_publication"),
+    ));
+    names.push((
+        "snapshot".to_owned(),
+        env.value("SELECT pg_current_snapshot()::text"),
+    ));
 
     let rows = read(ROWS);
-    let place = rows.lines().find_map(|line| line.strip_prefix(POSITION_PREFIX)).expect("a position");
+    let place = rows
+        .lines()
+        .find_map(|line| line.strip_prefix(POSITION_PREFIX))
+        .expect("a position");
     let moved = u64::from(begins).wrapping_sub(place.parse::<PgLsn>().unwrap().into());
     let here = |text: String| {
-        let text =
-            names.iter().fold(text, |text, (written, value)| text.replace(&format!("{{{written}}}"), value));
+        let text = names.iter().fold(text, |text, (written, value)| {
+            text.replace(&format!("{{{written}}}"), value)
+        });
         in_quotes(&text, |token| {
             let lsn: u64 = token.parse::<PgLsn>().ok()?.into();
             Some(PgLsn::from(lsn.wrapping_add(moved)).to_string())
         })
     };
-    env.connect().batch_execute(&here(rows.clone())).unwrap_or_else(|e| panic!("{ROWS}: {e:?}"));
+    env.connect()
+        .batch_execute(&here(rows.clone()))
+        .unwrap_or_else(|e| panic!("{ROWS}: {e:?}"));
     since(env);
 
-    let topic = Topic::create(&env.brokers, &witness_topic(env), 1, &[("cleanup.policy", "compact")]);
+    let topic = Topic::create(
+        &env.brokers,
+        &witness_topic(env),
+        1,
+        &[("cleanup.policy", "compact")],
+    );
     let system = env.value::<String>("SELECT system_identifier::text FROM pg_control_system()");
     let key = format!("{system}/{}", env.slot);
     let record = here(read(WITNESS));
-    let producer: BaseProducer = ClientConfig::new().set("bootstrap.servers", &env.brokers).create().unwrap();
-    producer.send(BaseRecord::to(&topic.name).partition(0).key(&key).payload(&record)).unwrap();
+    let producer: BaseProducer = ClientConfig::new()
+        .set("bootstrap.servers", &env.brokers)
+        .create()
+        .unwrap();
+    producer
+        .send(
+            BaseRecord::to(&topic.name)
+                .partition(0)
+                .key(&key)
+                .payload(&record),
+        )
+        .unwrap();
     producer.flush(Duration::from_secs(30)).unwrap();
 }

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::support::test_env::TestEnv;
 use crate::support::servers::ROOT;
+use crate::support::test_env::TestEnv;
 use crate::support::worker::Worker;
 
 /// Returns whether the released program is running and the expected files are being written.
@@ -19,7 +19,9 @@ pub fn is_recording() -> bool {
 /// `OUTBOX_COMPAT_FOLDER` is set.
 pub fn file(name: &str) -> PathBuf {
     let folder = std::env::var_os("OUTBOX_COMPAT_FOLDER").map(PathBuf::from);
-    folder.unwrap_or_else(|| PathBuf::from(ROOT).join("tests/compat/released/recorded")).join(name)
+    folder
+        .unwrap_or_else(|| PathBuf::from(ROOT).join("tests/compat/released/recorded"))
+        .join(name)
 }
 
 /// Returns the recorded text. When recording, it first writes `now`.
@@ -39,7 +41,10 @@ pub fn expect(name: &str, lines: &[String]) {
     let now = text(lines);
     let before = recorded(name, &now);
     let without = |text: &str, other: &str| -> Vec<String> {
-        text.lines().filter(|line| !other.lines().any(|l| l == *line)).map(str::to_owned).collect()
+        text.lines()
+            .filter(|line| !other.lines().any(|l| l == *line))
+            .map(str::to_owned)
+            .collect()
     };
     let gone = without(&before, &now);
     let new = without(&now, &before);
@@ -52,7 +57,10 @@ pub fn expect(name: &str, lines: &[String]) {
 /// Asserts that every recorded line is still present. New lines are allowed.
 pub fn expect_at_least(name: &str, lines: &BTreeSet<String>) {
     let before = recorded(name, &text(lines));
-    let gone: Vec<&str> = before.lines().filter(|line| !lines.contains(*line)).collect();
+    let gone: Vec<&str> = before
+        .lines()
+        .filter(|line| !lines.contains(*line))
+        .collect();
     assert!(gone.is_empty(), "{name}: only the release has {gone:#?}");
 }
 
@@ -70,28 +78,45 @@ pub struct Observations {
 impl Observations {
     pub fn run_command(&mut self, env: &TestEnv, arguments: &[&str]) {
         let ended = env.run(arguments);
-        self.codes.push(format!("{} {}", ended.code.expect("an exit code"), arguments.join(" ")));
+        self.codes.push(format!(
+            "{} {}",
+            ended.code.expect("an exit code"),
+            arguments.join(" ")
+        ));
         let mut found = BTreeSet::new();
         let documents = serde_json::Deserializer::from_str(&ended.stdout).into_iter::<Value>();
         for document in documents.map_while(Result::ok) {
             keys(arguments[0], &document, &mut found);
             // The names of findings are stable.
             let findings = document["findings"].as_array().into_iter().flatten();
-            found.extend(findings.map(|finding| format!("{} finds {}", arguments[0], finding["name"])));
+            found.extend(
+                findings.map(|finding| format!("{} finds {}", arguments[0], finding["name"])),
+            );
         }
-        self.documents.extend(found.iter().map(|line| line.replace(&env.topic.name, "{name}")));
+        self.documents.extend(
+            found
+                .iter()
+                .map(|line| line.replace(&env.topic.name, "{name}")),
+        );
     }
 
     pub fn query_endpoints(&mut self, worker: &mut Worker, state: &str) {
-        for path in
-            ["/", "/healthz", "/readyz", "/readyz?standby=ok", "/metrics", "/status.json", "/elsewhere"]
-        {
+        for path in [
+            "/",
+            "/healthz",
+            "/readyz",
+            "/readyz?standby=ok",
+            "/metrics",
+            "/status.json",
+            "/elsewhere",
+        ] {
             let (status, _) = worker.get(path);
             self.routes.push(format!("{state}: {status} {path}"));
         }
         let document = serde_json::from_str(&worker.get("/status.json").1).unwrap();
         keys("/status.json", &document, &mut self.documents);
-        self.metrics.extend(worker.get("/metrics").1.lines().filter_map(metric));
+        self.metrics
+            .extend(worker.get("/metrics").1.lines().filter_map(metric));
     }
 }
 
@@ -99,12 +124,16 @@ impl Observations {
 pub fn keys(at: &str, value: &Value, all: &mut BTreeSet<String>) {
     let type_name = match value {
         Value::Object(members) => {
-            members.iter().for_each(|(key, value)| keys(&format!("{at} {key}"), value, all));
+            members
+                .iter()
+                .for_each(|(key, value)| keys(&format!("{at} {key}"), value, all));
             return;
         }
         Value::Array(members) => {
             all.insert(format!("{at}: list"));
-            members.iter().for_each(|value| keys(&format!("{at} []"), value, all));
+            members
+                .iter()
+                .for_each(|value| keys(&format!("{at} []"), value, all));
             return;
         }
         Value::Null => "",
@@ -125,7 +154,9 @@ fn metric(line: &str) -> Option<String> {
     let mut parts = name.split('"');
     let mut shown = parts.next()?.to_owned();
     while let (Some(value), Some(next)) = (parts.next(), parts.next()) {
-        let differs = ["version=", "topic=", "le="].iter().any(|label| shown.ends_with(label));
+        let differs = ["version=", "topic=", "le="]
+            .iter()
+            .any(|label| shown.ends_with(label));
         shown += &format!("\"{}\"{next}", if differs { "" } else { value });
     }
     Some(shown)
@@ -143,11 +174,18 @@ pub fn messages(env: &TestEnv, since: &[i64]) -> Vec<String> {
         None => "NULL".to_owned(),
     };
     let line = |message: &crate::support::oracle::Message| {
-        let headers: Vec<String> =
-            message.headers.iter().map(|(name, value)| format!("{name}={}", shown(value))).collect();
+        let headers: Vec<String> = message
+            .headers
+            .iter()
+            .map(|(name, value)| format!("{name}={}", shown(value)))
+            .collect();
         let key = shown(&message.key);
         let value = shown(&message.value);
-        format!("partition {} key {key} headers {} value {value}", message.partition, headers.join(" "))
+        format!(
+            "partition {} key {key} headers {} value {value}",
+            message.partition,
+            headers.join(" ")
+        )
     };
     all.iter().map(line).collect()
 }
@@ -155,10 +193,14 @@ pub fn messages(env: &TestEnv, since: &[i64]) -> Vec<String> {
 /// Returns `command --option <>` for each option of every command, and its default.
 pub fn flags(help: impl Fn(&[&str]) -> String) -> BTreeSet<String> {
     let overview = help(&["--help"]);
-    let commands = overview.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let commands = overview
+        .lines()
+        .skip_while(|line| *line != "Commands:")
+        .skip(1);
     let commands = commands.take_while(|line| !line.is_empty());
-    let names =
-        commands.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next());
+    let names = commands
+        .filter(|line| !line.starts_with("   "))
+        .filter_map(|line| line.split_whitespace().next());
     let mut all = BTreeSet::new();
     for command in names.filter(|name| *name != "help") {
         let text = help(&[command, "--help"]);
@@ -168,7 +210,9 @@ pub fn flags(help: impl Fn(&[&str]) -> String) -> BTreeSet<String> {
         for line in text.lines().map(str::trim) {
             if line.starts_with("-") && !line.starts_with("- ") || line.starts_with('<') {
                 let (typed, meaning) = line.split_once("  ").unwrap_or((line, ""));
-                let given = typed.split('<').map(|part| part.split_once('>').map_or(part, |(_, rest)| rest));
+                let given = typed
+                    .split('<')
+                    .map(|part| part.split_once('>').map_or(part, |(_, rest)| rest));
                 let option = format!("{command} {}", given.collect::<Vec<_>>().join("<>"));
                 options.push((option, meaning.to_owned()));
             } else if let Some((_, meaning)) = options.last_mut() {
@@ -176,7 +220,10 @@ pub fn flags(help: impl Fn(&[&str]) -> String) -> BTreeSet<String> {
             }
         }
         for (option, meaning) in options {
-            let defaults = meaning.split("[default: ").skip(1).filter_map(|rest| rest.split(']').next());
+            let defaults = meaning
+                .split("[default: ")
+                .skip(1)
+                .filter_map(|rest| rest.split(']').next());
             all.extend(defaults.map(|default| format!("{option} [default: {default}]")));
             all.insert(option);
         }

@@ -1,8 +1,8 @@
 //! A cutover never breaks the application's INSERTs, and its dry run fails wherever the real run
 //! would.
 
-use crate::support::test_env::TestEnv;
 use crate::support::servers;
+use crate::support::test_env::TestEnv;
 
 const TABLE: &str =
     "CREATE TABLE outbox_event (event_id bigint GENERATED ALWAYS AS IDENTITY, order_id bigint NOT NULL,
@@ -12,22 +12,34 @@ const INSERT: &str = "INSERT INTO outbox_event (order_id) VALUES (1)";
 const FLAG: &[&str] = &["cutover", "--flag", "sent", "--drain", "--wait", "60"];
 
 fn env() -> TestEnv {
-    TestEnv::with(servers::short_transaction_postgres(), servers::shared_kafka(), TABLE, &[])
+    TestEnv::with(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+        TABLE,
+        &[],
+    )
 }
 
 /// Replaces the table. `rest` follows its column list.
 fn recreate(env: &mut TestEnv, rest: &str) {
-    env.sql(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public; {TABLE} {rest}"));
+    env.sql(&format!(
+        "DROP SCHEMA public CASCADE; CREATE SCHEMA public; {TABLE} {rest}"
+    ));
 }
 
 /// Asserts that the dry run and the real run both refuse, and that neither changes anything.
 fn both_refuse(env: &mut TestEnv, arguments: &[&str], expected: &str) {
-    let rows = "SELECT coalesce(string_agg(r::text, ',' ORDER BY event_id), '') FROM outbox_event r";
+    let rows =
+        "SELECT coalesce(string_agg(r::text, ',' ORDER BY event_id), '') FROM outbox_event r";
     let before: String = env.value(rows);
     env.assert_usage_error(&[arguments, &["--dry-run"]].concat(), &[expected]);
     env.assert_usage_error(arguments, &[expected]);
     assert_eq!(env.value::<String>(rows), before);
-    assert!(!env.value::<bool>("SELECT EXISTS (SELECT FROM pg_trigger WHERE tgname = '~outbox_tailer')"));
+    assert!(
+        !env.value::<bool>(
+            "SELECT EXISTS (SELECT FROM pg_trigger WHERE tgname = '~outbox_tailer')"
+        )
+    );
 }
 
 #[apply(test)]
@@ -39,17 +51,30 @@ fn a_flag_that_would_make_inserts_fail_is_refused() {
              CREATE TABLE done PARTITION OF {parent} FOR VALUES IN (true)"
         )
     };
-    let below = "PARTITION BY RANGE (order_id); CREATE TABLE part PARTITION OF outbox_event DEFAULT";
+    let below =
+        "PARTITION BY RANGE (order_id); CREATE TABLE part PARTITION OF outbox_event DEFAULT";
     let statuses = "; CREATE TABLE status (sent boolean PRIMARY KEY); INSERT INTO status VALUES (false);
                     ALTER TABLE outbox_event ADD FOREIGN KEY (sent) REFERENCES status DEFERRABLE INITIALLY DEFERRED";
     let after = "; CREATE TABLE queue (sent boolean CHECK (NOT sent)); ALTER TABLE outbox_event ADD PRIMARY KEY (event_id);
                  CREATE FUNCTION enqueue() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO queue VALUES (NEW.sent); RETURN NULL; END';
                  CREATE TRIGGER enqueue AFTER INSERT ON outbox_event FOR EACH ROW EXECUTE FUNCTION enqueue()";
     for (rest, expected) in [
-        (&*format!("{below} {}", by("sent", "part")), "partition key of public.part"),
-        (&by("(sent IS TRUE)", "outbox_event"), "partition key of public.outbox_event"),
-        ("; CREATE UNIQUE INDEX once ON outbox_event (order_id) WHERE sent", "unique index public.once"),
-        ("; ALTER TABLE outbox_event ADD EXCLUDE (order_id WITH =) WHERE (sent)", "exclusion constraint"),
+        (
+            &*format!("{below} {}", by("sent", "part")),
+            "partition key of public.part",
+        ),
+        (
+            &by("(sent IS TRUE)", "outbox_event"),
+            "partition key of public.outbox_event",
+        ),
+        (
+            "; CREATE UNIQUE INDEX once ON outbox_event (order_id) WHERE sent",
+            "unique index public.once",
+        ),
+        (
+            "; ALTER TABLE outbox_event ADD EXCLUDE (order_id WITH =) WHERE (sent)",
+            "exclusion constraint",
+        ),
         (
             "; ALTER TABLE outbox_event ENABLE ROW LEVEL SECURITY; CREATE POLICY new ON outbox_event FOR INSERT WITH CHECK (NOT sent)",
             "row security policy new",
@@ -72,8 +97,19 @@ fn a_flag_that_would_make_inserts_fail_is_refused() {
     }
     recreate(&mut env, statuses);
     both_refuse(&mut env, FLAG, "try again while an event is pending");
-    recreate(&mut env, "; ALTER TABLE outbox_event ADD status varchar(4) DEFAULT 'NEW'");
-    let too_long = ["cutover", "--flag", "status", "--pending", "NEW", "--delivered", "DELIVERED"];
+    recreate(
+        &mut env,
+        "; ALTER TABLE outbox_event ADD status varchar(4) DEFAULT 'NEW'",
+    );
+    let too_long = [
+        "cutover",
+        "--flag",
+        "status",
+        "--pending",
+        "NEW",
+        "--delivered",
+        "DELIVERED",
+    ];
     both_refuse(&mut env, &too_long, "value too long");
 
     // The same objects are accepted if they allow the flag, and the trial leaves no event behind.
@@ -89,14 +125,22 @@ fn a_flag_that_would_make_inserts_fail_is_refused() {
     env.run_ok(&[FLAG, &["--dry-run"]].concat());
     env.run_ok(FLAG);
     env.sql(INSERT);
-    assert_eq!((env.topic.count(), env.value::<i64>("SELECT count(*) FROM queue")), (1, 2));
+    assert_eq!(
+        (
+            env.topic.count(),
+            env.value::<i64>("SELECT count(*) FROM queue")
+        ),
+        (1, 2)
+    );
 }
 
 #[apply(test)]
 fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
     let mut env = env();
     // Two events of one key, and no column that gives their order.
-    env.sql("ALTER TABLE outbox_event ALTER event_id DROP IDENTITY, DROP revision, ADD revision bigint");
+    env.sql(
+        "ALTER TABLE outbox_event ALTER event_id DROP IDENTITY, DROP revision, ADD revision bigint",
+    );
     env.sql("INSERT INTO outbox_event (event_id, order_id) VALUES (1, 1), (2, 1)");
     let topic = env.topic.name.clone();
     let outbox = |more: &str| {
@@ -128,9 +172,15 @@ fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
     for arguments in [FLAG, &after_id] {
         for dry_run in [&["--dry-run"][..], &[]] {
             let output = env.run_retrying_timeouts(&[arguments, dry_run].concat());
-            assert_eq!(output.code, Some(3), "{arguments:?} {dry_run:?}: {output:#?}");
+            assert_eq!(
+                output.code,
+                Some(3),
+                "{arguments:?} {dry_run:?}: {output:#?}"
+            );
             assert!(
-                output.line().contains("event 3 of public.outbox_event cannot be published"),
+                output
+                    .line()
+                    .contains("event 3 of public.outbox_event cannot be published"),
                 "{}",
                 output.line()
             );
@@ -146,5 +196,9 @@ fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
     ));
     env.log_in_as(&role);
     both_refuse(&mut env, FLAG, "ownership of table public.outbox_event");
-    both_refuse(&mut env, &after_id, "ownership of table public.outbox_event");
+    both_refuse(
+        &mut env,
+        &after_id,
+        "ownership of table public.outbox_event",
+    );
 }

@@ -76,7 +76,12 @@ pub struct Row {
 /// Returns a random option for each connector. Each option occurs at least once, unless there are
 /// more options than connectors.
 fn deal<T: Copy>(random: &mut Rng, options: &[T]) -> Vec<T> {
-    let mut dealt: Vec<T> = options.iter().copied().cycle().take(COUNT.max(options.len())).collect();
+    let mut dealt: Vec<T> = options
+        .iter()
+        .copied()
+        .cycle()
+        .take(COUNT.max(options.len()))
+        .collect();
     random.shuffle(&mut dealt);
     dealt
 }
@@ -113,17 +118,42 @@ pub fn connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
             (Value::JsonSchema, false),
             (Value::JsonSchema, true),
             (Value::Bytes(BYTES), false),
-            (Value::Bytes("io.debezium.converters.BinaryDataConverter"), false),
+            (
+                Value::Bytes("io.debezium.converters.BinaryDataConverter"),
+                false,
+            ),
             (Value::Unset, false),
             (Value::Unset, true),
         ],
     );
-    let keys = [None, None, Some(STRING), Some(STRING), Some(STRING), Some(JSON), Some(JSON), Some(JSON)];
-    let keys = deal(random, &[&keys[..], &[Some(BYTES), Some(BYTES), Some(INTEGER), Some(LONG)]].concat());
+    let keys = [
+        None,
+        None,
+        Some(STRING),
+        Some(STRING),
+        Some(STRING),
+        Some(JSON),
+        Some(JSON),
+        Some(JSON),
+    ];
+    let keys = deal(
+        random,
+        &[
+            &keys[..],
+            &[Some(BYTES), Some(BYTES), Some(INTEGER), Some(LONG)],
+        ]
+        .concat(),
+    );
     let key_kinds = deal(random, &["text", "varchar(60)", "uuid", "int", "bigint"]);
-    let headers = deal(random, &[None, None, None, Some(STRING), Some(JSON), Some(JSON)]);
+    let headers = deal(
+        random,
+        &[None, None, None, Some(STRING), Some(JSON), Some(JSON)],
+    );
     let topics = deal(random, &[0, 1, 2, 3, 4, 5]);
-    let times = deal(random, &[None, None, Some("timestamp(3)"), Some("timestamp")]);
+    let times = deal(
+        random,
+        &[None, None, Some("timestamp(3)"), Some("timestamp")],
+    );
     let precisions = deal(
         random,
         &[
@@ -136,19 +166,45 @@ pub fn connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
             Some("nanoseconds"),
         ],
     );
-    let decimals = deal(random, &[None, None, Some("string"), Some("double"), Some("precise")]);
-    let kept = deal(random, &[FileFormat::Json, FileFormat::Request, FileFormat::Properties]);
+    let decimals = deal(
+        random,
+        &[None, None, Some("string"), Some("double"), Some("precise")],
+    );
+    let kept = deal(
+        random,
+        &[
+            FileFormat::Json,
+            FileFormat::Request,
+            FileFormat::Properties,
+        ],
+    );
     let rare = |random: &mut Rng| deal(random, &[true, false, false, false]);
-    let twice =
-        deal(random, &[true, false, false, false, false, false, false, false, false, false, false, false]);
-    let [envelopes, partitions, missing, tombstones, several, renamed, constants] =
-        [(); 7].map(|()| rare(random));
+    let twice = deal(
+        random,
+        &[
+            true, false, false, false, false, false, false, false, false, false, false, false,
+        ],
+    );
+    let [
+        envelopes,
+        partitions,
+        missing,
+        tombstones,
+        several,
+        renamed,
+        constants,
+    ] = [(); 7].map(|()| rare(random));
     let mut others = ExtraColumnTypes::new(random);
     (0..COUNT)
         .map(|at| {
             let name = format!("{run}x{at:02}");
             let (value, expanded) = values[at];
-            let mut new = ConnectorBuilder { random, name: &name, settings: BTreeMap::new(), columns: Vec::new() };
+            let mut new = ConnectorBuilder {
+                random,
+                name: &name,
+                settings: BTreeMap::new(),
+                columns: Vec::new(),
+            };
             new.basics(port);
             new.value(value, expanded, tombstones[at]);
             new.columns(renamed[at], value, keys[at], key_kinds[at]);
@@ -162,9 +218,17 @@ pub fn connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
             let envelope = envelopes[at] && !matches!(value, Value::Bytes(_));
             let mut placed: Vec<String> = (0..7)
                 .map(|_| {
-                    let place = if envelope && new.random.bool() { "envelope" } else { "header" };
+                    let place = if envelope && new.random.bool() {
+                        "envelope"
+                    } else {
+                        "header"
+                    };
                     // For some types, StringConverter writes only a memory address.
-                    let in_java = if place == "header" { java(headers[at]) } else { value == Value::Text };
+                    let in_java = if place == "header" {
+                        java(headers[at])
+                    } else {
+                        value == Value::Text
+                    };
                     new.other(others.next(in_java), place)
                 })
                 .collect();
@@ -180,7 +244,10 @@ pub fn connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
                 placed.push(format!("{}:header:id", new.columns[0].name));
             }
             new.random.shuffle(&mut placed);
-            new.set(&format!("{ROUTER}table.fields.additional.placement"), &placed.join(","));
+            new.set(
+                &format!("{ROUTER}table.fields.additional.placement"),
+                &placed.join(","),
+            );
             if constants[at] {
                 new.constant();
             }
@@ -262,13 +329,21 @@ impl ConnectorBuilder<'_> {
     }
 
     fn column(&mut self, name: &str, kind: &'static str, more: &'static str, role: Role) {
-        self.columns.push(Column { name: name.to_owned(), kind, more, role });
+        self.columns.push(Column {
+            name: name.to_owned(),
+            kind,
+            more,
+            role,
+        });
     }
 
     fn basics(&mut self, port: u16) {
         let name = self.name;
         for (setting, value) in [
-            ("connector.class", "io.debezium.connector.postgresql.PostgresConnector"),
+            (
+                "connector.class",
+                "io.debezium.connector.postgresql.PostgresConnector",
+            ),
             ("tasks.max", "1"),
             ("database.hostname", "127.0.0.1"),
             ("database.port", &port.to_string()),
@@ -286,7 +361,10 @@ impl ConnectorBuilder<'_> {
             ("topic.creation.default.partitions", &PARTITIONS.to_string()),
             ("topic.creation.default.replication.factor", "1"),
             ("transforms", "outbox"),
-            ("transforms.outbox.type", "io.debezium.transforms.outbox.EventRouter"),
+            (
+                "transforms.outbox.type",
+                "io.debezium.transforms.outbox.EventRouter",
+            ),
         ] {
             self.set(setting, value);
         }
@@ -339,7 +417,11 @@ impl ConnectorBuilder<'_> {
 
     /// Adds the id, key and payload columns.
     fn columns(&mut self, renamed: bool, value: Value, key: Option<&str>, key_kind: &'static str) {
-        let names = if renamed { ["event_id", "customer", "body"] } else { ["id", "aggregateid", "payload"] };
+        let names = if renamed {
+            ["event_id", "customer", "body"]
+        } else {
+            ["id", "aggregateid", "payload"]
+        };
         if renamed {
             for (field, name) in ["id", "key", "payload"].into_iter().zip(names) {
                 self.set(&format!("{ROUTER}table.field.event.{field}"), name);
@@ -404,13 +486,17 @@ impl ConnectorBuilder<'_> {
 
     fn time(&mut self, column: Option<&'static str>, precision: Option<&str>) {
         // The router accepts only Debezium's own temporal types as a timestamp.
-        let precision = precision.filter(|mode| column.is_none() || !["connect", "isostring"].contains(mode));
+        let precision =
+            precision.filter(|mode| column.is_none() || !["connect", "isostring"].contains(mode));
         if let Some(precision) = precision {
             self.set("time.precision.mode", precision);
         }
         if let Some(kind) = column {
             self.column("created_at", kind, "", Role::Time);
-            self.set(&format!("{ROUTER}table.field.event.timestamp"), "created_at");
+            self.set(
+                &format!("{ROUTER}table.field.event.timestamp"),
+                "created_at",
+            );
         }
     }
 
@@ -418,9 +504,10 @@ impl ConnectorBuilder<'_> {
     fn other(&mut self, kind: &'static str, place: &str) -> String {
         let name = format!("c{}", self.columns.len());
         let more = match kind {
-            "text" | "varchar(200)" => {
-                pick(self.random, &["", "DEFAULT 'none'", "DEFAULT ''", r"DEFAULT E'l1\nl2''q'"])
-            }
+            "text" | "varchar(200)" => pick(
+                self.random,
+                &["", "DEFAULT 'none'", "DEFAULT ''", r"DEFAULT E'l1\nl2''q'"],
+            ),
             "note" => pick(self.random, &["", "DEFAULT 'some'"]),
             "int" | "bigint" | "numeric" | "numeric(12,2)" | "amount" => {
                 pick(self.random, &["", "DEFAULT 7"])
@@ -430,13 +517,20 @@ impl ConnectorBuilder<'_> {
             _ => "",
         };
         self.column(&name, kind, more, Role::Other);
-        let alias = if self.random.bool() { format!(":{name}-Alias") } else { String::new() };
+        let alias = if self.random.bool() {
+            format!(":{name}-Alias")
+        } else {
+            String::new()
+        };
         format!("{name}:{place}{alias}")
     }
 
     fn constant(&mut self) {
         self.set("transforms", "outbox,source");
-        self.set("transforms.source.type", "org.apache.kafka.connect.transforms.InsertHeader");
+        self.set(
+            "transforms.source.type",
+            "org.apache.kafka.connect.transforms.InsertHeader",
+        );
         self.set("transforms.source.header", "source");
         let literal = pick(self.random, &["shop", "42", "1.50", "true", "2024-01-01"]);
         self.set("transforms.source.value.literal", literal);
@@ -445,13 +539,21 @@ impl ConnectorBuilder<'_> {
     /// Adds a separate router for the second table, which differs only in its topic.
     fn second_router(&mut self) {
         let own = |(name, value): (&String, &String)| {
-            Some((format!("transforms.returns.{}", name.strip_prefix(ROUTER)?), value.clone()))
+            Some((
+                format!("transforms.returns.{}", name.strip_prefix(ROUTER)?),
+                value.clone(),
+            ))
         };
         let settings: Vec<(String, String)> = self.settings.iter().filter_map(own).collect();
         self.settings.extend(settings);
-        let replacement = self.settings.get(&format!("{ROUTER}route.topic.replacement"));
+        let replacement = self
+            .settings
+            .get(&format!("{ROUTER}route.topic.replacement"));
         let replacement = replacement.map_or("outbox.event.${routedByValue}", String::as_str);
-        self.set("transforms.returns.route.topic.replacement", &format!("back.{replacement}"));
+        self.set(
+            "transforms.returns.route.topic.replacement",
+            &format!("back.{replacement}"),
+        );
         let transforms = self.settings["transforms"].replace("outbox", "outbox,returns");
         self.set("transforms", &transforms);
         self.set("predicates", "returned");
@@ -459,26 +561,50 @@ impl ConnectorBuilder<'_> {
             "predicates.returned.type",
             "org.apache.kafka.connect.transforms.predicates.TopicNameMatches",
         );
-        self.set("predicates.returned.pattern", &format!(r"{}\.public\.returns", self.name));
-        for (option, value) in
-            [("outbox.predicate", "returned"), ("outbox.negate", "true"), ("returns.predicate", "returned")]
-        {
+        self.set(
+            "predicates.returned.pattern",
+            &format!(r"{}\.public\.returns", self.name),
+        );
+        for (option, value) in [
+            ("outbox.predicate", "returned"),
+            ("outbox.negate", "true"),
+            ("returns.predicate", "returned"),
+        ] {
             self.set(&format!("transforms.{option}"), value);
         }
     }
 
     fn tables(mut self, kept: FileFormat, several: bool) -> Connector {
-        let names: &[&str] = if several { &["outbox", "returns"] } else { &["outbox"] };
+        let names: &[&str] = if several {
+            &["outbox", "returns"]
+        } else {
+            &["outbox"]
+        };
         if several && self.random.bool() {
             self.second_router();
         }
         let list: Vec<String> = names.iter().map(|name| format!("public.{name}")).collect();
         self.set("table.include.list", &list.join(","));
-        let ConnectorBuilder { name, settings, columns, .. } = self;
-        let again = |column: &Column| Column { name: column.name.clone(), ..*column };
-        let table =
-            |name: &&str| Table { name: (*name).to_owned(), columns: columns.iter().map(again).collect() };
-        Connector { name: name.to_owned(), settings, tables: names.iter().map(table).collect(), kept }
+        let ConnectorBuilder {
+            name,
+            settings,
+            columns,
+            ..
+        } = self;
+        let again = |column: &Column| Column {
+            name: column.name.clone(),
+            ..*column
+        };
+        let table = |name: &&str| Table {
+            name: (*name).to_owned(),
+            columns: columns.iter().map(again).collect(),
+        };
+        Connector {
+            name: name.to_owned(),
+            settings,
+            tables: names.iter().map(table).collect(),
+            kept,
+        }
     }
 }
 
@@ -487,9 +613,10 @@ impl Connector {
     pub fn file(&self) -> (String, &'static str) {
         let mut settings = self.settings.clone();
         match self.kept {
-            FileFormat::Request => {
-                (serde_json::json!({ "name": self.name, "config": settings }).to_string(), "json")
-            }
+            FileFormat::Request => (
+                serde_json::json!({ "name": self.name, "config": settings }).to_string(),
+                "json",
+            ),
             FileFormat::Json => {
                 settings.insert("name".to_owned(), self.name.clone());
                 (serde_json::to_string_pretty(&settings).unwrap(), "json")
@@ -507,9 +634,16 @@ impl Connector {
 
 impl Table {
     pub fn create(&self) -> String {
-        let columns =
-            self.columns.iter().map(|Column { name, kind, more, .. }| format!("{name} {kind} {more}"));
-        format!("CREATE TABLE {} (\n  {}\n)", self.name, columns.collect::<Vec<_>>().join(",\n  "))
+        let columns = self.columns.iter().map(
+            |Column {
+                 name, kind, more, ..
+             }| format!("{name} {kind} {more}"),
+        );
+        format!(
+            "CREATE TABLE {} (\n  {}\n)",
+            self.name,
+            columns.collect::<Vec<_>>().join(",\n  ")
+        )
     }
 
     /// Generates a row. If `last` is true, both Debezium and the worker can publish it.
@@ -518,14 +652,19 @@ impl Table {
         let mut has_time = false;
         let mut has_partition = false;
         let values = self.columns.iter().map(|column| {
-            let value =
-                if last { column.plain(connector, number) } else { column.value(random, connector, number) };
+            let value = if last {
+                column.plain(connector, number)
+            } else {
+                column.value(random, connector, number)
+            };
             if column.role == Role::Id {
                 id = value.clone().unwrap_or_default();
             }
             has_time |= column.role == Role::Time && value.is_some();
             has_partition |= column.role == Role::Partition && value.is_some();
-            value.map_or("NULL".to_owned(), |value| format!("'{}'", value.replace('\'', "''")))
+            value.map_or("NULL".to_owned(), |value| {
+                format!("'{}'", value.replace('\'', "''"))
+            })
         });
         let values: Vec<String> = values.collect();
         Row {
@@ -544,14 +683,26 @@ impl Column {
         match self.role {
             Role::Id => Some(self.id(number)),
             Role::Topic if is_null(random, 2) => None,
-            Role::Topic => Some(format!("{connector}.{}", pick(random, &["Order", "customer", "Line_item"]))),
+            Role::Topic => Some(format!(
+                "{connector}.{}",
+                pick(random, &["Order", "customer", "Line_item"])
+            )),
             Role::Key { may_be_null: true } if random.u8(..100) < 15 => None,
             // Use few seeds, so that keys recur.
-            Role::Key { .. } => Some(values::value(&mut Rng::with_seed(random.u64(..6)), self.kind)),
+            Role::Key { .. } => Some(values::value(
+                &mut Rng::with_seed(random.u64(..6)),
+                self.kind,
+            )),
             Role::Payload if is_null(random, 8) => None,
-            Role::Payload if self.kind != "bytea" && random.u8(..4) > 0 => Some(values::json(random)),
+            Role::Payload if self.kind != "bytea" && random.u8(..4) > 0 => {
+                Some(values::json(random))
+            }
             Role::Time => {
-                let times = ["2025-03-01 08:00:00", "2025-03-01 08:00:00.123999", "1970-01-01 00:00:00.001"];
+                let times = [
+                    "2025-03-01 08:00:00",
+                    "2025-03-01 08:00:00.123999",
+                    "1970-01-01 00:00:00.001",
+                ];
                 (random.u8(..8) > 0).then(|| pick(random, &times).to_owned())
             }
             Role::Partition => (random.u8(..8) > 0).then(|| random.i32(0..PARTITIONS).to_string()),

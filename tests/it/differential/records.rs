@@ -24,10 +24,17 @@ pub fn read(brokers: &str, run: &str, known: &[Record]) -> Vec<Record> {
     let limit = Duration::from_secs(10);
     let mut ends = TopicPartitionList::new();
     let mut next = BTreeMap::new();
-    let metadata = eventually("Kafka answers", || consumer.fetch_metadata(None, limit).ok());
-    for topic in metadata.topics().iter().filter(|topic| topic.name().contains(run)) {
+    let metadata = eventually("Kafka answers", || {
+        consumer.fetch_metadata(None, limit).ok()
+    });
+    for topic in metadata
+        .topics()
+        .iter()
+        .filter(|topic| topic.name().contains(run))
+    {
         for partition in topic.partitions() {
-            ends.add_partition_offset(topic.name(), partition.id(), Offset::End).unwrap();
+            ends.add_partition_offset(topic.name(), partition.id(), Offset::End)
+                .unwrap();
             next.insert((topic.name().to_owned(), partition.id()), 0);
         }
     }
@@ -39,19 +46,27 @@ pub fn read(brokers: &str, run: &str, known: &[Record]) -> Vec<Record> {
         *next = (message.offset + 1).max(*next);
     }
     let ends = eventually("the partitions have leaders", || {
-        let found = consumer.offsets_for_times(ends.clone(), limit).ok()?.to_topic_map();
-        found.values().all(|end| end.to_raw().is_some_and(|end| end >= 0)).then_some(found)
+        let found = consumer
+            .offsets_for_times(ends.clone(), limit)
+            .ok()?
+            .to_topic_map();
+        found
+            .values()
+            .all(|end| end.to_raw().is_some_and(|end| end >= 0))
+            .then_some(found)
     });
     let mut from = TopicPartitionList::new();
     next.retain(|place, next| ends[place].to_raw() > Some(*next));
     for ((topic, partition), next) in &next {
-        from.add_partition_offset(topic, *partition, Offset::Offset(*next)).unwrap();
+        from.add_partition_offset(topic, *partition, Offset::Offset(*next))
+            .unwrap();
     }
     consumer.assign(&from).unwrap();
     let mut records = Vec::new();
     eventually("the topics are read", || {
-        if let Some(Ok(message)) =
-            (!next.is_empty()).then(|| consumer.poll(Duration::from_millis(100))).flatten()
+        if let Some(Ok(message)) = (!next.is_empty())
+            .then(|| consumer.poll(Duration::from_millis(100)))
+            .flatten()
         {
             let record = Record {
                 topic: rdkafka::Message::topic(&message).to_owned(),
@@ -85,7 +100,12 @@ pub enum Difference {
 impl Record {
     /// Returns the event id as stored in its column, whichever converter wrote it.
     pub fn id(&self) -> String {
-        let id = self.message.headers.iter().find(|(name, _)| name == "id").and_then(|(_, id)| id.as_deref());
+        let id = self
+            .message
+            .headers
+            .iter()
+            .find(|(name, _)| name == "id")
+            .and_then(|(_, id)| id.as_deref());
         let id = id.unwrap_or_default();
         match serde_json::from_slice(id) {
             Ok(Value::String(id)) => id,
@@ -98,18 +118,34 @@ impl Record {
     }
 
     /// Returns the parts in which the two records differ.
-    pub fn differences(&self, ours: Option<&Record>, connector: &Connector, row: &Row) -> Vec<Difference> {
-        let Some(ours) = ours else { return vec![Difference::Part("record")] };
+    pub fn differences(
+        &self,
+        ours: Option<&Record>,
+        connector: &Connector,
+        row: &Row,
+    ) -> Vec<Difference> {
+        let Some(ours) = ours else {
+            return vec![Difference::Part("record")];
+        };
         let their = &self.message;
         let our = &ours.message;
         let parts = [
             ("topic", self.topic == ours.topic),
-            ("partition", their.partition == our.partition || (their.key.is_none() && !row.has_partition)),
+            (
+                "partition",
+                their.partition == our.partition || (their.key.is_none() && !row.has_partition),
+            ),
             ("key", their.key == our.key),
             ("headers", headers(their) == headers(our)),
-            ("time", their.timestamp_ms == our.timestamp_ms || !row.has_time),
+            (
+                "time",
+                their.timestamp_ms == our.timestamp_ms || !row.has_time,
+            ),
         ];
-        let differ = parts.into_iter().filter(|(_, same)| !same).map(|(part, _)| Difference::Part(part));
+        let differ = parts
+            .into_iter()
+            .filter(|(_, same)| !same)
+            .map(|(part, _)| Difference::Part(part));
         differ.chain(value(their, our, connector)).collect()
     }
 }
@@ -131,16 +167,27 @@ fn value(their: &Message, our: &Message, connector: &Connector) -> Option<Differ
 
 /// Returns the headers, without Debezium's context headers.
 fn headers(message: &Message) -> Vec<&(String, Option<Vec<u8>>)> {
-    message.headers.iter().filter(|(name, _)| !name.starts_with("__debezium.context.")).collect()
+    message
+        .headers
+        .iter()
+        .filter(|(name, _)| !name.starts_with("__debezium.context."))
+        .collect()
 }
 
 /// Returns the value without the variable part of the envelope's schema name.
 fn without_name(message: &Message, connector: &Connector) -> Vec<u8> {
     let value = message.value.clone().unwrap_or_default();
     let begin = format!("\"name\":\"{}.public.", connector.name);
-    let place = value.windows(begin.len()).rposition(|part| part == begin.as_bytes());
-    let Some(at) = place.map(|at| at + begin.len()) else { return value };
-    let end = value[at..].iter().position(|byte| *byte == b'"').unwrap_or_default();
+    let place = value
+        .windows(begin.len())
+        .rposition(|part| part == begin.as_bytes());
+    let Some(at) = place.map(|at| at + begin.len()) else {
+        return value;
+    };
+    let end = value[at..]
+        .iter()
+        .position(|byte| *byte == b'"')
+        .unwrap_or_default();
     [&value[..at], &value[at + end..]].concat()
 }
 
@@ -152,9 +199,9 @@ fn sorted(mut bytes: Vec<u8>) -> Vec<u8> {
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |bytes: &Option<Vec<u8>>| {
-            bytes
-                .as_deref()
-                .map_or("none".to_owned(), |bytes| format!("{:.1500}", bytes.escape_ascii().to_string()))
+            bytes.as_deref().map_or("none".to_owned(), |bytes| {
+                format!("{:.1500}", bytes.escape_ascii().to_string())
+            })
         };
         let Record { topic, message } = self;
         write!(
@@ -164,7 +211,9 @@ impl fmt::Display for Record {
             text(&message.key),
             text(&message.value)
         )?;
-        headers(message).iter().try_for_each(|(name, value)| write!(f, " {name}={}", text(value)))?;
+        headers(message)
+            .iter()
+            .try_for_each(|(name, value)| write!(f, " {name}={}", text(value)))?;
         write!(f, " time {:?}", message.timestamp_ms)
     }
 }
@@ -179,10 +228,16 @@ pub struct RecordIndex<'a> {
 impl<'a> RecordIndex<'a> {
     pub fn new(connector: &Connector, all: &'a [Record]) -> Self {
         let (mut records, mut order) = (HashMap::new(), BTreeMap::<_, Vec<String>>::new());
-        for record in all.iter().filter(|record| record.topic.contains(&connector.name)) {
+        for record in all
+            .iter()
+            .filter(|record| record.topic.contains(&connector.name))
+        {
             let id = record.id();
             if records.insert(id.clone(), record).is_none() && record.message.key.is_some() {
-                order.entry((record.topic.as_str(), record.message.partition)).or_default().push(id);
+                order
+                    .entry((record.topic.as_str(), record.message.partition))
+                    .or_default()
+                    .push(id);
             }
         }
         RecordIndex { records, order }
@@ -194,13 +249,20 @@ impl<'a> RecordIndex<'a> {
 
     /// Returns a partition in which the records common to both indexes are in a different order.
     pub fn other_order(&self, other: &RecordIndex<'_>) -> Option<String> {
-        let both: HashSet<&String> =
-            self.records.keys().filter(|id| other.records.contains_key(*id)).collect();
-        let common = |ids: &[String]| ids.iter().filter(|id| both.contains(id)).cloned().collect::<Vec<_>>();
-        let differs = self
-            .order
-            .iter()
-            .find(|(place, ids)| common(ids) != common(other.order.get(*place).map_or(&[], Vec::as_slice)));
+        let both: HashSet<&String> = self
+            .records
+            .keys()
+            .filter(|id| other.records.contains_key(*id))
+            .collect();
+        let common = |ids: &[String]| {
+            ids.iter()
+                .filter(|id| both.contains(id))
+                .cloned()
+                .collect::<Vec<_>>()
+        };
+        let differs = self.order.iter().find(|(place, ids)| {
+            common(ids) != common(other.order.get(*place).map_or(&[], Vec::as_slice))
+        });
         differs.map(|((topic, partition), _)| format!("{topic}/{partition}"))
     }
 }

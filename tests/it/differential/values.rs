@@ -53,25 +53,69 @@ pub fn value(random: &mut Rng, kind: &str) -> String {
         }
         "smallint" => of(random, &["0", "-32768", "32767"]),
         "int" => of(random, &["0", "-1", "42", "2147483647", "-2147483648"]),
-        "bigint" => {
-            of(random, &["0", "-1", "9007199254740993", "9223372036854775807", "-9223372036854775808"])
-        }
+        "bigint" => of(
+            random,
+            &[
+                "0",
+                "-1",
+                "9007199254740993",
+                "9223372036854775807",
+                "-9223372036854775808",
+            ],
+        ),
         "numeric" if kind == "numeric" => of(
             random,
-            &["0", "1.10", "-0.001", "100", "1e20", "123456789012345678901234567890.5", "0.00000012", "NaN"],
+            &[
+                "0",
+                "1.10",
+                "-0.001",
+                "100",
+                "1e20",
+                "123456789012345678901234567890.5",
+                "0.00000012",
+                "NaN",
+            ],
         ),
-        "numeric" | "amount" => of(random, &["0", "1.10", "-0.01", "99999999.99", "-12345.6", "100"]),
-        "real" => of(random, &["0", "1.1", "-0", "1e-10", "3.4e38", "16777216", "NaN", "Infinity"]),
+        "numeric" | "amount" => of(
+            random,
+            &["0", "1.10", "-0.01", "99999999.99", "-12345.6", "100"],
+        ),
+        "real" => of(
+            random,
+            &[
+                "0", "1.1", "-0", "1e-10", "3.4e38", "16777216", "NaN", "Infinity",
+            ],
+        ),
         "double precision" => of(
             random,
-            &["0", "0.1", "-0", "1e-7", "1e21", "123456789.125", "1.7976931348623157e308", "-Infinity"],
+            &[
+                "0",
+                "0.1",
+                "-0",
+                "1e-7",
+                "1e21",
+                "123456789.125",
+                "1.7976931348623157e308",
+                "-Infinity",
+            ],
         ),
         "bool" => of(random, &["true", "false"]),
         "date" => of(
             random,
-            &["2025-03-01", "1969-12-31", "0001-01-01", "2024-02-29", "9999-12-31", "infinity", "-infinity"],
+            &[
+                "2025-03-01",
+                "1969-12-31",
+                "0001-01-01",
+                "2024-02-29",
+                "9999-12-31",
+                "infinity",
+                "-infinity",
+            ],
         ),
-        "time" | "timetz" => of(random, &["00:00:00", "23:59:59.999999", "08:30:00.120", "12:00:00"]),
+        "time" | "timetz" => of(
+            random,
+            &["00:00:00", "23:59:59.999999", "08:30:00.120", "12:00:00"],
+        ),
         "timestamp" | "timestamptz" => of(
             random,
             &[
@@ -85,9 +129,15 @@ pub fn value(random: &mut Rng, kind: &str) -> String {
                 "-infinity",
             ],
         ),
-        "interval" => of(random, &["1 day", "-00:00:01.5", "1 year 2 months 3 days", "36:00:00"]),
+        "interval" => of(
+            random,
+            &["1 day", "-00:00:01.5", "1 year 2 months 3 days", "36:00:00"],
+        ),
         "inet" => of(random, &["10.0.0.1", "10.0.0.0/8", "::1"]),
-        "text[]" => of(random, &["{}", "{a,NULL,\"b \\\"c\\\"\"}", "{\"\",null,\"null\"}"]),
+        "text[]" => of(
+            random,
+            &["{}", "{a,NULL,\"b \\\"c\\\"\"}", "{\"\",null,\"null\"}"],
+        ),
         "int[]" => of(random, &["{}", "{1,-2,NULL}"]),
         _ => panic!("no values of {kind}"),
     }
@@ -95,7 +145,14 @@ pub fn value(random: &mut Rng, kind: &str) -> String {
 
 pub fn uuid(random: &mut Rng) -> String {
     let hex = format!("{:032x}", random.u128(..));
-    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
+    [
+        &hex[..8],
+        &hex[8..12],
+        &hex[12..16],
+        &hex[16..20],
+        &hex[20..],
+    ]
+    .join("-")
 }
 
 /// Returns a random JSON payload, which is usually an object.
@@ -109,7 +166,9 @@ pub fn json(random: &mut Rng) -> String {
     }
 }
 
-const NAMES: &[&str] = &["id", "a", "B", "größe", "a b", "x.y", "tags", "price", "a\\\"b", "\\u0061"];
+const NAMES: &[&str] = &[
+    "id", "a", "B", "größe", "a b", "x.y", "tags", "price", "a\\\"b", "\\u0061",
+];
 
 fn object(random: &mut Rng, depth: u32) -> String {
     let members = (0..random.usize(..6)).map(|_| {
@@ -139,18 +198,32 @@ fn array(random: &mut Rng, depth: u32) -> String {
         // between runs.
         7..10 => {
             let number = random.i32(..);
-            let last = if random.bool() { format!(", \"name\": {}", string(random)) } else { String::new() };
+            let last = if random.bool() {
+                format!(", \"name\": {}", string(random))
+            } else {
+                String::new()
+            };
             format!("{{\"n\": {number}{last}}}")
         }
         10 if depth > 0 => array(random, depth - 1),
         _ => any(random, depth),
     };
-    format!("[{}]", (0..count).map(|_| element(random)).collect::<Vec<_>>().join(","))
+    format!(
+        "[{}]",
+        (0..count)
+            .map(|_| element(random))
+            .collect::<Vec<_>>()
+            .join(",")
+    )
 }
 
 fn string(random: &mut Rng) -> String {
     match random.u8(..4) {
-        0 => pick(random, &[r#""\u00e9\/\n""#, r#""\ud83d\ude00""#, r#""\u001f""#]).to_owned(),
+        0 => pick(
+            random,
+            &[r#""\u00e9\/\n""#, r#""\ud83d\ude00""#, r#""\u001f""#],
+        )
+        .to_owned(),
         _ => serde_json::Value::from(pick(random, TEXTS)).to_string(),
     }
 }

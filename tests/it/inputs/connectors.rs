@@ -22,9 +22,18 @@ fn adopt(connector: impl AsRef<[u8]>, connect_worker: Option<&str>) -> CommandOu
     let folder = servers::folder("connector");
     let files = [folder.join("connector"), folder.join("worker")];
     std::fs::write(&files[0], connector).unwrap();
-    let mut arguments = vec!["--brokers", "127.0.0.1:1", "adopt", files[0].to_str().unwrap()];
+    let mut arguments = vec![
+        "--brokers",
+        "127.0.0.1:1",
+        "adopt",
+        files[0].to_str().unwrap(),
+    ];
     if let Some(text) = connect_worker {
-        std::fs::write(&files[1], format!("key.converter=a.StringConverter\r{text}\r")).unwrap();
+        std::fs::write(
+            &files[1],
+            format!("key.converter=a.StringConverter\r{text}\r"),
+        )
+        .unwrap();
         arguments.extend(["--worker", files[1].to_str().unwrap()]);
     }
     worker::run_in(&[], &arguments)
@@ -34,8 +43,10 @@ fn adopt(connector: impl AsRef<[u8]>, connect_worker: Option<&str>) -> CommandOu
 fn with(more: &str, connect_worker: Option<&str>) -> (String, Vec<String>) {
     let output = adopt(format!("{PROPERTIES}{more}\n"), connect_worker);
     assert_eq!(output.code, Some(0), "{more}: {output:#?}");
-    let marked =
-        output.stdout.lines().filter_map(|line| Some(line.strip_prefix("! ")?.split_once(':')?.0.to_owned()));
+    let marked = output
+        .stdout
+        .lines()
+        .filter_map(|line| Some(line.strip_prefix("! ")?.split_once(':')?.0.to_owned()));
     let marked = marked.collect();
     (output.stdout, marked)
 }
@@ -46,15 +57,24 @@ fn a_topic_replacement_is_trimmed_as_by_debezium_and_marked_if_it_is_invalid() {
     let router = "transforms=o,r\ntransforms.r.type=org.apache.kafka.connect.transforms.RegexRouter\n\
                   transforms.r.regex=outbox.(.*) \ntransforms.r.replacement=$1 ";
     for (more, written) in [
-        (&*format!("{name}=events.${{routedByValue}} "), "topic = \"events.{aggregatetype}\"\n"),
+        (
+            &*format!("{name}=events.${{routedByValue}} "),
+            "topic = \"events.{aggregatetype}\"\n",
+        ),
         (&format!("{name}=orders\t"), "topic = \"orders\"\n"),
-        (router, "topic_regex = \"outbox.(.*)\"\ntopic_replacement = \"$1\"\n"),
+        (
+            router,
+            "topic_regex = \"outbox.(.*)\"\ntopic_replacement = \"$1\"\n",
+        ),
         ("slot.name=shop ", "slot = \"shop\"\n"),
     ] {
         let (output, marked) = with(more, None);
         assert!(output.contains(written) && marked.is_empty(), "{output}");
     }
-    assert_eq!(with(&format!("{name}=events.${{routedByValue}}\u{a0}"), None).1, [name]);
+    assert_eq!(
+        with(&format!("{name}=events.${{routedByValue}}\u{a0}"), None).1,
+        [name]
+    );
     assert_eq!(with(&format!("{name}=\"orders\""), None).1, [name]);
 }
 
@@ -89,17 +109,30 @@ fn a_file_that_only_registers_a_connector_is_named() {
             format!("#!/bin/sh\ncurl -X PUT $URL -d '{{\n\"connector.class\": \"{class}\"\n}}'"),
             "a curl command",
         ),
-        ("docker exec connect curl -d @connector.json $URL".to_owned(), "a curl command"),
         (
-            format!("resource \"kafka_connector\" \"shop\" {{\n\"connector.class\" = \"{class}\"\n}}"),
+            "docker exec connect curl -d @connector.json $URL".to_owned(),
+            "a curl command",
+        ),
+        (
+            format!(
+                "resource \"kafka_connector\" \"shop\" {{\n\"connector.class\" = \"{class}\"\n}}"
+            ),
             "Terraform",
         ),
     ] {
         let output = adopt(&text, None);
         assert_eq!(output.code, Some(2), "{text}");
-        assert!(output.line().contains(expected) && output.line().contains("GET /connectors/"), "{}", output.line());
+        assert!(
+            output.line().contains(expected) && output.line().contains("GET /connectors/"),
+            "{}",
+            output.line()
+        );
     }
-    assert!(with("# curl -d @this $URL\nsnapshot.note=curl it", None).0.contains("[[outbox]]"));
+    assert!(
+        with("# curl -d @this $URL\nsnapshot.note=curl it", None)
+            .0
+            .contains("[[outbox]]")
+    );
 }
 
 #[apply(test)]
@@ -114,7 +147,10 @@ fn exactly_once_delivery_is_kept() {
     ] {
         let (output, marked) = with(more, connect_worker);
         assert_eq!(
-            (output.contains("\ndelivery = \"exactly_once\"\n"), marked.len()),
+            (
+                output.contains("\ndelivery = \"exactly_once\"\n"),
+                marked.len()
+            ),
             (is_kept, differences),
             "{output}"
         );
@@ -134,16 +170,29 @@ fn a_setting_is_a_difference_if_its_value_changes_what_is_published() {
         ("flush.lsn.source", "false", "true"),
     ] {
         assert_eq!(with(&format!("{name}={differs}"), None).1, [name]);
-        assert_eq!(with(&format!("{name}={harmless}"), None).1, [""; 0], "{name}");
+        assert_eq!(
+            with(&format!("{name}={harmless}"), None).1,
+            [""; 0],
+            "{name}"
+        );
     }
-    assert_eq!(with("schema.exclude.list=public", None).1, ["table.include.list"]);
+    assert_eq!(
+        with("schema.exclude.list=public", None).1,
+        ["table.include.list"]
+    );
 }
 
 #[apply(test)]
 fn adopt_suggests_new_topics_if_the_connector_does_not_create_topics() {
     let (output, _) = with("", None);
-    assert!(output.contains("auto.create.topics.enable), add [kafka.new_topics]"), "{output}");
+    assert!(
+        output.contains("auto.create.topics.enable), add [kafka.new_topics]"),
+        "{output}"
+    );
     assert!(output.contains("\n# [kafka.new_topics]\n"), "{output}");
     let (output, _) = with("topic.creation.default.partitions=3", None);
-    assert!(output.contains("\n[kafka.new_topics]\n") && !output.contains("auto.create"), "{output}");
+    assert!(
+        output.contains("\n[kafka.new_topics]\n") && !output.contains("auto.create"),
+        "{output}"
+    );
 }

@@ -28,16 +28,20 @@ fn every_file_has_a_size_limit() {
     let outbox = "[[outbox]]\ntable = 'o'\ntopic = 't'";
     for file in [large, "/dev/zero"] {
         let mut errors = Vec::new();
-        for arguments in
-            [&["--config", file, "init"][..], &["adopt", file], &["adopt", connector, "--worker", file]]
-        {
+        for arguments in [
+            &["--config", file, "init"][..],
+            &["adopt", file],
+            &["adopt", connector, "--worker", file],
+        ] {
             let output = worker::run_in(&[], arguments);
             assert_eq!(output.code, Some(2), "{arguments:?}: {output:#?}");
             errors.push(output.stderr);
         }
-        for keys in
-            ["password_file = 'F'", "tls_ca_file = 'F'", "tls_certificate_file = 'F'\ntls_key_file = 'F'"]
-        {
+        for keys in [
+            "password_file = 'F'",
+            "tls_ca_file = 'F'",
+            "tls_certificate_file = 'F'\ntls_key_file = 'F'",
+        ] {
             errors.push(config_error(&keys.replace('F', file), outbox, &["init"]));
         }
         errors.push(config_error(
@@ -46,7 +50,10 @@ fn every_file_has_a_size_limit() {
             &["init"],
         ));
         for error in errors {
-            assert!(error.contains(file) && error.contains("size limit of 4 MiB"), "{error}");
+            assert!(
+                error.contains(file) && error.contains("size limit of 4 MiB"),
+                "{error}"
+            );
         }
     }
 }
@@ -58,7 +65,10 @@ fn a_topic_template_that_no_event_can_complete_is_rejected_at_start() {
         ("topic = 'events.{kind} '", "U+0020"),
         ("topic = '{kind}\u{a0}v1'", "U+00A0"),
         ("topic = 'events.${kind}'", "'$'"),
-        ("topic = '{kind}'\ntopic_regex = '(.*)'\ntopic_replacement = 'a/$1'", "topic_replacement: \"a/$1\""),
+        (
+            "topic = '{kind}'\ntopic_regex = '(.*)'\ntopic_replacement = 'a/$1'",
+            "topic_replacement: \"a/$1\"",
+        ),
         (&long, "longer than the 249"),
     ] {
         let error = config_error("", &format!("[[outbox]]\ntable = 'o'\n{topic}"), &["init"]);
@@ -76,7 +86,10 @@ fn a_json_null_in_a_spread_column_gives_no_headers() {
          topic = '{}:{{event_type}}'\ntopic_regex = '(.*):.*'\ntopic_replacement = '$1'\n",
         env.topic.name
     );
-    env.exempt(crate::support::test_env::EVENTS, "the events have other headers");
+    env.exempt(
+        crate::support::test_env::EVENTS,
+        "the events have other headers",
+    );
     env.write_config();
     env.init();
     let mut worker = env.start_streaming();
@@ -88,7 +101,12 @@ fn a_json_null_in_a_spread_column_gives_no_headers() {
         assert_eq!(worker.logged("refused: ").first(), None);
         (env.topic.count() == 4).then_some(())
     });
-    let headers: Vec<usize> = env.topic.read().iter().map(|message| message.headers.len()).collect();
+    let headers: Vec<usize> = env
+        .topic
+        .read()
+        .iter()
+        .map(|message| message.headers.len())
+        .collect();
     assert_eq!(headers, [1, 1, 1, 2], "each has its id");
     worker.stop();
 }

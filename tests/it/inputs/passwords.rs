@@ -5,18 +5,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use crate::usage_errors::server_with_passwords;
 use crate::support::test_env::TestEnv;
 use crate::support::users::SecuredKafka;
 use crate::support::{eventually, servers};
+use crate::usage_errors::server_with_passwords;
 
 /// Asserts that `count` grows by less than one a second, after it has reached `from`.
 fn assert_slow(from: usize, more: usize, count: impl Fn() -> usize) {
-    let first = eventually("logins are rejected", || Some(count()).filter(|count| *count >= from));
+    let first = eventually("logins are rejected", || {
+        Some(count()).filter(|count| *count >= from)
+    });
     let began = Instant::now();
-    let last = eventually("logins are retried", || Some(count()).filter(|count| *count >= first + more));
+    let last = eventually("logins are retried", || {
+        Some(count()).filter(|count| *count >= first + more)
+    });
     let seconds = began.elapsed().as_secs_f64();
-    assert!(((last - first) as f64) < seconds, "{} logins in {seconds} s", last - first);
+    assert!(
+        ((last - first) as f64) < seconds,
+        "{} logins in {seconds} s",
+        last - first
+    );
 }
 
 #[apply(test)]
@@ -41,7 +49,11 @@ fn an_empty_password_file_is_mentioned_only_when_a_login_fails() {
     env.log_in_as("app");
     env.assert_usage_error(&["run"], &["password authentication failed", "is empty"]);
     std::fs::write(&file, "wrong").unwrap();
-    assert!(!env.assert_usage_error(&["run"], &["password authentication failed"]).line().contains("empty"));
+    assert!(
+        !env.assert_usage_error(&["run"], &["password authentication failed"])
+            .line()
+            .contains("empty")
+    );
 }
 
 #[apply(test)]
@@ -58,7 +70,12 @@ fn postgres_gets_fewer_than_one_rejected_login_a_second() {
     let mut worker = env.start_streaming();
     env.sql("ALTER ROLE app PASSWORD 'rotated'");
     env.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'");
-    assert_slow(3, 3, || env.postgres.log().matches("password authentication failed").count());
+    assert_slow(3, 3, || {
+        env.postgres
+            .log()
+            .matches("password authentication failed")
+            .count()
+    });
     worker.wait_for_log("password authentication failed");
     env.sql("ALTER ROLE app PASSWORD 'S3cr3t'");
     worker.wait_for_session(2);
@@ -73,8 +90,13 @@ fn counting_proxy(upstream: u16) -> (u16, Arc<AtomicUsize>) {
     std::thread::spawn(move || {
         for near in listener.incoming().map_while(Result::ok) {
             counted.fetch_add(1, Ordering::Relaxed);
-            let Ok(far) = TcpStream::connect(("127.0.0.1", upstream)) else { continue };
-            for (mut from, mut to) in [(near.try_clone().unwrap(), far.try_clone().unwrap()), (far, near)] {
+            let Ok(far) = TcpStream::connect(("127.0.0.1", upstream)) else {
+                continue;
+            };
+            for (mut from, mut to) in [
+                (near.try_clone().unwrap(), far.try_clone().unwrap()),
+                (far, near),
+            ] {
                 std::thread::spawn(move || {
                     let _ = std::io::copy(&mut from, &mut to);
                     let _ = to.shutdown(Shutdown::Both);

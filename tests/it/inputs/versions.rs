@@ -1,7 +1,7 @@
 //! The catalogs of PostgreSQL 19, imitated in one database of an older server.
 
 use crate::check::{findings, names};
-use crate::support::test_env::{TestEnv, EVENTS};
+use crate::support::test_env::{EVENTS, TestEnv};
 
 #[apply(test)]
 fn a_table_in_the_except_list_of_a_publication_is_not_published() {
@@ -41,7 +41,13 @@ fn check_warns_of_a_major_version_that_was_not_tested() {
            'setting,', 'CASE name WHEN ''server_version_num'' THEN ''190000'' ELSE setting END AS setting,'); END $$",
     );
     let found = findings(&env, &[]);
-    let warning = found.iter().find(|found| found["name"] == "untested_version").unwrap();
+    let warning = found
+        .iter()
+        .find(|found| found["name"] == "untested_version")
+        .unwrap();
     assert_eq!(warning["severity"], "warning");
-    assert!(warning["found"].as_str().unwrap().contains("PostgreSQL 19"), "{warning}");
+    assert!(
+        warning["found"].as_str().unwrap().contains("PostgreSQL 19"),
+        "{warning}"
+    );
 }

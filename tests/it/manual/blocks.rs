@@ -28,8 +28,11 @@ pub fn parts(page: &str) -> Vec<PagePart> {
     let mut lines = page.lines();
     while let Some(line) = lines.next() {
         if let Some(language) = line.strip_prefix("```") {
-            let block: Vec<String> =
-                lines.by_ref().take_while(|line| *line != "```").map(str::to_owned).collect();
+            let block: Vec<String> = lines
+                .by_ref()
+                .take_while(|line| *line != "```")
+                .map(str::to_owned)
+                .collect();
             parts.push(match language {
                 "console" => PagePart::Console(steps(&block)),
                 "sql" => PagePart::Sql(block.join("\n")),
@@ -40,7 +43,9 @@ pub fn parts(page: &str) -> Vec<PagePart> {
             });
             text.clear();
         } else if line.starts_with('#') {
-            parts.push(PagePart::Heading(line.trim_start_matches('#').trim().to_owned()));
+            parts.push(PagePart::Heading(
+                line.trim_start_matches('#').trim().to_owned(),
+            ));
             text.clear();
         } else {
             text.push_str(line);
@@ -53,7 +58,10 @@ fn steps(block: &[String]) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for line in block {
         match (line.strip_prefix("$ "), steps.last_mut()) {
-            (Some(command), _) => steps.push(Step { command: command.to_owned(), prints: Vec::new() }),
+            (Some(command), _) => steps.push(Step {
+                command: command.to_owned(),
+                prints: Vec::new(),
+            }),
             (None, Some(step)) => step.prints.push(line.clone()),
             (None, None) => panic!("output {line:?} has no command before it"),
         }
@@ -63,5 +71,8 @@ fn steps(block: &[String]) -> Vec<Step> {
 
 fn file_named(text: &str) -> String {
     let code = text.split('`').skip(1).step_by(2);
-    code.filter(|code| code.ends_with(".toml")).last().unwrap_or(CONFIGURATION).to_owned()
+    code.filter(|code| code.ends_with(".toml"))
+        .last()
+        .unwrap_or(CONFIGURATION)
+        .to_owned()
 }

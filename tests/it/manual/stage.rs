@@ -47,9 +47,15 @@ impl ManualEnv {
             ("localhost:9093", format!("127.0.0.1:{}", kafka.port)),
             ("127.0.0.1:9465", format!("127.0.0.1:{}", free_port())),
             ("127.0.0.1:9464", format!("127.0.0.1:{}", free_port())),
-            ("/etc/outbox-tailer", folder.join("etc").display().to_string()),
+            (
+                "/etc/outbox-tailer",
+                folder.join("etc").display().to_string(),
+            ),
         ];
-        postgres.connect("postgres").batch_execute("CREATE ROLE shop_owner LOGIN").unwrap();
+        postgres
+            .connect("postgres")
+            .batch_execute("CREATE ROLE shop_owner LOGIN")
+            .unwrap();
         fs::create_dir_all(folder.join("etc")).unwrap();
         fs::write(folder.join("etc/postgres"), "secret\n").unwrap();
         fs::write(folder.join("etc/kafka"), "S3cr3t\n").unwrap();
@@ -60,9 +66,20 @@ impl ManualEnv {
             fs::write(&program, script).unwrap();
             fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         }
-        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_outbox-tailer"), folder.join("bin/outbox-tailer"))
-            .unwrap();
-        ManualEnv { postgres, kafka, folder, names, exported: Vec::new(), workers: Vec::new(), mismatches: Vec::new() }
+        std::os::unix::fs::symlink(
+            env!("CARGO_BIN_EXE_outbox-tailer"),
+            folder.join("bin/outbox-tailer"),
+        )
+        .unwrap();
+        ManualEnv {
+            postgres,
+            kafka,
+            folder,
+            names,
+            exported: Vec::new(),
+            workers: Vec::new(),
+            mismatches: Vec::new(),
+        }
     }
 
     pub fn connect(&self) -> Client {
@@ -70,7 +87,9 @@ impl ManualEnv {
     }
 
     pub fn sql(&self, sql: &str) {
-        self.connect().batch_execute(sql).unwrap_or_else(|e| panic!("{sql}: {e:?}"));
+        self.connect()
+            .batch_execute(sql)
+            .unwrap_or_else(|e| panic!("{sql}: {e:?}"));
     }
 
     /// Recreates the database with these tables, and removes the slots and topics of earlier
@@ -80,7 +99,11 @@ impl ManualEnv {
         self.exported.clear();
         let mut server = self.postgres.connect("postgres");
         eventually("the slots are released", || {
-            server.batch_execute("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots").ok()
+            server
+                .batch_execute(
+                    "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots",
+                )
+                .ok()
         });
         let anew = [
             "DROP DATABASE IF EXISTS shop WITH (FORCE)",
@@ -128,7 +151,9 @@ impl ManualEnv {
 
     /// Waits until the worker has parked this many events.
     pub fn wait_for_parked(&self, events: u32) {
-        self.wait_until(&format!("(SELECT count(*) = {events} FROM outbox_tailer.set_aside)"));
+        self.wait_until(&format!(
+            "(SELECT count(*) = {events} FROM outbox_tailer.set_aside)"
+        ));
     }
 
     /// Backdates the watermarks, so that the published events count as more than a week old.
@@ -149,14 +174,23 @@ impl ManualEnv {
     fn wait_until(&self, condition: &str) {
         let mut client = self.connect();
         eventually(condition, || {
-            client.query_one(&format!("SELECT {condition}"), &[]).unwrap().get::<_, bool>(0).then_some(())
+            client
+                .query_one(&format!("SELECT {condition}"), &[])
+                .unwrap()
+                .get::<_, bool>(0)
+                .then_some(())
         });
     }
 
     /// Copies a file, replacing the given strings.
     pub fn copy(&self, from: &str, to: &str, changes: &[(&str, &str)]) {
         let text = self.as_shown(&fs::read_to_string(self.folder.join(from)).unwrap());
-        self.write(to, &changes.iter().fold(text, |text, (was, is)| text.replace(was, is)));
+        self.write(
+            to,
+            &changes
+                .iter()
+                .fold(text, |text, (was, is)| text.replace(was, is)),
+        );
     }
 
     /// Writes a file in the commands' working directory.
@@ -169,11 +203,19 @@ impl ManualEnv {
     }
 
     fn localize(&self, text: &str) -> String {
-        self.names.iter().fold(text.to_owned(), |text, (shown, here)| text.replace(shown, here))
+        self.names
+            .iter()
+            .fold(text.to_owned(), |text, (shown, here)| {
+                text.replace(shown, here)
+            })
     }
 
     fn as_shown(&self, text: &str) -> String {
-        self.names.iter().fold(text.to_owned(), |text, (shown, here)| text.replace(here, shown))
+        self.names
+            .iter()
+            .fold(text.to_owned(), |text, (shown, here)| {
+                text.replace(here, shown)
+            })
     }
 
     fn command(&self, line: &str, output: &str) -> Command {
@@ -181,30 +223,63 @@ impl ManualEnv {
         let line = self.localize(line);
         let programs = Postgres::programs();
         let mut command = Command::new("bash");
-        command.args(["-c", &format!("exec {line}")]).current_dir(&self.folder).env_clear();
-        command.env("PATH", format!("{}/bin:{}:/usr/bin:/bin", self.folder.display(), programs.display()));
+        command
+            .args(["-c", &format!("exec {line}")])
+            .current_dir(&self.folder)
+            .env_clear();
+        command.env(
+            "PATH",
+            format!(
+                "{}/bin:{}:/usr/bin:/bin",
+                self.folder.display(),
+                programs.display()
+            ),
+        );
         for name in ["OUTBOX_DEV_DIR", "HOME", "JAVA_HOME"] {
             command.envs(std::env::var_os(name).map(|value| (name, value)));
         }
         // Short intervals keep the test from waiting for periodic writes.
         for (name, ms) in [("IDLE", 200), ("WATERMARK", 100), ("POSITION", 50)] {
-            command.env(format!("OUTBOX_TAILER_WORKER_{name}_INTERVAL_MS"), ms.to_string());
+            command.env(
+                format!("OUTBOX_TAILER_WORKER_{name}_INTERVAL_MS"),
+                ms.to_string(),
+            );
         }
         if !line.contains("outbox_") {
-            command.env("OUTBOX_TAILER_OBSERVE_LISTEN", self.localize("127.0.0.1:9464"));
+            command.env(
+                "OUTBOX_TAILER_OBSERVE_LISTEN",
+                self.localize("127.0.0.1:9464"),
+            );
         }
-        command.envs(self.exported.iter().map(|(name, value)| (name, self.localize(value))));
-        command.stdin(Stdio::null()).stderr(output.try_clone().unwrap()).stdout(output);
+        command.envs(
+            self.exported
+                .iter()
+                .map(|(name, value)| (name, self.localize(value))),
+        );
+        command
+            .stdin(Stdio::null())
+            .stderr(output.try_clone().unwrap())
+            .stdout(output);
         command
     }
 
     /// Returns the output so far, without progress lines and notices that the pages omit.
     fn printed(&self, output: &str) -> String {
         let text = fs::read_to_string(self.folder.join(output)).unwrap_or_default();
-        let omitted = ["using configuration file outbox-tailer.toml", "The consumer rebalance protocol"];
-        let passing =
-            |line: &&str| !line.starts_with("waiting ") && !omitted.iter().any(|text| line.contains(text));
-        self.as_shown(&text.lines().filter(passing).map(|line| format!("{line}\n")).collect::<String>())
+        let omitted = [
+            "using configuration file outbox-tailer.toml",
+            "The consumer rebalance protocol",
+        ];
+        let passing = |line: &&str| {
+            !line.starts_with("waiting ") && !omitted.iter().any(|text| line.contains(text))
+        };
+        self.as_shown(
+            &text
+                .lines()
+                .filter(passing)
+                .map(|line| format!("{line}\n"))
+                .collect::<String>(),
+        )
     }
 
     /// Runs a setup command that the page does not show.
@@ -216,7 +291,10 @@ impl ManualEnv {
     /// Runs a command from a page, and compares its output with the page.
     pub fn run_and_compare(&mut self, step: &Step, cues: &mut [OutputTrigger<'_>]) {
         let line = &step.command;
-        if let Some((name, value)) = line.strip_prefix("export ").and_then(|set| set.split_once('=')) {
+        if let Some((name, value)) = line
+            .strip_prefix("export ")
+            .and_then(|set| set.split_once('='))
+        {
             return self.exported.push((name.to_owned(), value.to_owned()));
         }
         if let Some(name) = line.strip_prefix("unset ") {
@@ -238,32 +316,48 @@ impl ManualEnv {
         let printed = self.printed("output");
         let lines: Vec<&str> = printed.trim_end().lines().collect();
         if !output_matches(&step.prints, &lines, false) {
-            self.mismatches.push(format!("{line} is shown with {:#?}\nand prints\n{printed}", step.prints));
+            self.mismatches.push(format!(
+                "{line} is shown with {:#?}\nand prints\n{printed}",
+                step.prints
+            ));
         }
         // `check` and `status` report their findings through the exit code.
-        let tells = ["check", "status"].iter().any(|name| line.contains(&format!(" {name}")));
+        let tells = ["check", "status"]
+            .iter()
+            .any(|name| line.contains(&format!(" {name}")));
         assert!(status.success() || tells, "{line}: {status}");
     }
 
     /// Starts a worker, which keeps running during the following steps.
     fn start(&mut self, step: &Step) {
         let output = format!("worker-{}", self.workers.len());
-        self.workers.push(self.command(&step.command, &output).spawn().unwrap());
-        eventually(&format!("{} prints {:#?}", step.command, step.prints), || {
-            let printed = self.printed(&output);
-            output_matches(&step.prints, &printed.lines().collect::<Vec<_>>(), true).then_some(())
-        });
+        self.workers
+            .push(self.command(&step.command, &output).spawn().unwrap());
+        eventually(
+            &format!("{} prints {:#?}", step.command, step.prints),
+            || {
+                let printed = self.printed(&output);
+                output_matches(&step.prints, &printed.lines().collect::<Vec<_>>(), true)
+                    .then_some(())
+            },
+        );
     }
 
     pub fn start_worker(&mut self) {
         let prints = ["...".to_owned(), "TIME  INFO streaming ...".to_owned()].to_vec();
-        self.start(&Step { command: "outbox-tailer run".to_owned(), prints });
+        self.start(&Step {
+            command: "outbox-tailer run".to_owned(),
+            prints,
+        });
     }
 
     /// Stops the workers with SIGINT, as Ctrl-C does.
     pub fn stop(&mut self) {
         for (at, mut worker) in std::mem::take(&mut self.workers).into_iter().enumerate() {
-            let sent = Command::new("kill").args(["-s", "INT", &worker.id().to_string()]).status().unwrap();
+            let sent = Command::new("kill")
+                .args(["-s", "INT", &worker.id().to_string()])
+                .status()
+                .unwrap();
             assert!(sent.success());
             let status = worker.wait().unwrap();
             assert!(

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use super::{drop_slot, recovers};
-use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 const LIST_OFFSETS: i16 = 2;
 
@@ -30,9 +30,17 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
         )
     };
     let postgres = Arc::new(Postgres::start(&["log_statement=all"]));
-    let mut env = TestEnv::with(postgres, kafka, &(0..tables).map(create).collect::<String>(), &[]);
+    let mut env = TestEnv::with(
+        postgres,
+        kafka,
+        &(0..tables).map(create).collect::<String>(),
+        &[],
+    );
     env.exempt(EVENTS, "they are in topics of their own");
-    env.exempt(POSITIONS, "recover creates a slot, and then writes the position");
+    env.exempt(
+        POSITIONS,
+        "recover creates a slot, and then writes the position",
+    );
     let prefix = env.topic.name.clone();
     let names: Vec<String> = (0..topics).map(|n| format!("{prefix}.{n}")).collect();
     Topic::create_all(&env.brokers, &names, 1, &[]);
@@ -65,7 +73,10 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
     let reads = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&reads);
     proxy.set_rule(move |request| {
-        counted.fetch_add(usize::from(request.api_key == LIST_OFFSETS), Ordering::Relaxed);
+        counted.fetch_add(
+            usize::from(request.api_key == LIST_OFFSETS),
+            Ordering::Relaxed,
+        );
         Action::Forward
     });
     env.brokers = proxy.brokers();
@@ -76,7 +87,11 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
     let output = recovers(&env, &[]);
     let time = began.elapsed();
     assert!(output.stdout.contains(&published), "{output:#?}");
-    let work = Work { statements: statements(&env) - before, reads: reads.load(Ordering::Relaxed), time };
+    let work = Work {
+        statements: statements(&env) - before,
+        reads: reads.load(Ordering::Relaxed),
+        time,
+    };
     eprintln!("tables={tables} topics={topics} {work:?}");
     work
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{drop_slot, recovers, stored};
-use crate::refusals::small_limit;
 use crate::quarantine::configure_on_poison;
-use crate::support::test_env::{TestEnv, EVENTS, POSITIONS};
+use crate::refusals::small_limit;
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::{self, Topic};
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 const LZ4: &str = "'compression.type' = 'lz4'";
 const EXACTLY_ONCE: &str = "delivery = 'exactly_once'";
@@ -24,7 +24,10 @@ fn environment(on_poison: &str, properties: &str, kafka: &str) -> (TestEnv, Vec<
     kafka.clone_into(&mut env.settings.kafka);
     configure_on_poison(&mut env, on_poison);
     env.exempt(EVENTS, "some are never published");
-    env.exempt(POSITIONS, "recover creates a slot, and then writes the position");
+    env.exempt(
+        POSITIONS,
+        "recover creates a slot, and then writes the position",
+    );
     env.init();
     drop_slot(&mut env);
     (1..=5).for_each(|key| env.insert(key, 2));
@@ -42,7 +45,8 @@ fn environment(on_poison: &str, properties: &str, kafka: &str) -> (TestEnv, Vec<
 fn report(env: &TestEnv) -> [u64; 4] {
     let output = recovers(env, &["--json"]);
     let report: Value = serde_json::from_str(output.stdout.lines().last().unwrap()).unwrap();
-    ["published", "unpublishable", "parked", "dead_letters"].map(|key| report[key].as_u64().unwrap_or(0))
+    ["published", "unpublishable", "parked", "dead_letters"]
+        .map(|key| report[key].as_u64().unwrap_or(0))
 }
 
 /// Checks that the topic has every row in order, except for the absent ones. Returns the number of duplicates.
@@ -62,7 +66,10 @@ fn check_dead_letters(properties: &str, kafka: &str) {
     let duplicates = check_topic(&mut env, &large);
     assert!(duplicates == 0 || kafka != EXACTLY_ONCE);
     let letters = Topic::at(&env.brokers, &format!("{}.dead", env.topic.name), 1).wait_for_count(3);
-    assert_eq!(letters.iter().map(oracle::Message::id).collect::<Vec<_>>(), large);
+    assert_eq!(
+        letters.iter().map(oracle::Message::id).collect::<Vec<_>>(),
+        large
+    );
     assert_eq!(quarantined_ids(&mut env), large);
     drop_slot(&mut env);
     assert_eq!(report(&env), [0; 4]);
@@ -98,7 +105,10 @@ fn backfill_does_not_apply_on_poison_and_names_the_event_that_the_broker_rejects
     let mut worker = env.start_streaming();
     let output = env.run_retrying_timeouts(&["backfill", "--key", "4"]);
     worker.stop();
-    assert!(output.code == Some(3) && output.stderr.contains(&large[2]), "{output:#?}");
+    assert!(
+        output.code == Some(3) && output.stderr.contains(&large[2]),
+        "{output:#?}"
+    );
     // A Kafka transaction that `backfill` has left open would outlast this wait.
     drop_slot(&mut env);
     let output = env.run_retrying_timeouts(&["recover", "--wait", "15"]);
@@ -112,7 +122,10 @@ fn the_limit_on_parked_events_holds() {
     env.settings.worker = "set_aside_max_events = 5".to_owned();
     env.write_config();
     let output = env.run_retrying_timeouts(&["recover", "--wait", "100"]);
-    assert!(output.code == Some(3) && output.stderr.contains("worker.set_aside_max_events is 5"), "{output:#?}");
+    assert!(
+        output.code == Some(3) && output.stderr.contains("worker.set_aside_max_events is 5"),
+        "{output:#?}"
+    );
     assert!(quarantined_ids(&mut env).is_empty());
 }
 
@@ -120,11 +133,25 @@ fn the_limit_on_parked_events_holds() {
 fn one_run_reports_all_unpublishable_events() {
     let (mut env, large) = environment("stop", "", "");
     let output = env.run_retrying_timeouts(&["recover", "--wait", "100"]);
-    assert!(output.code == Some(3) && output.stderr.contains("3 events cannot be published"), "{output:#?}");
+    assert!(
+        output.code == Some(3) && output.stderr.contains("3 events cannot be published"),
+        "{output:#?}"
+    );
     assert_eq!(env.topic.count(), 6, "nothing follows the first of them");
-    let skips: Vec<&str> = output.stderr.rsplit_once(", add ").unwrap().1.split_whitespace().collect();
+    let skips: Vec<&str> = output
+        .stderr
+        .rsplit_once(", add ")
+        .unwrap()
+        .1
+        .split_whitespace()
+        .collect();
     assert_eq!(
-        skips.iter().skip(1).step_by(2).map(|id| (*id).to_owned()).collect::<HashSet<_>>(),
+        skips
+            .iter()
+            .skip(1)
+            .step_by(2)
+            .map(|id| (*id).to_owned())
+            .collect::<HashSet<_>>(),
         large.iter().cloned().collect()
     );
     recovers(&env, &skips);
@@ -134,7 +161,10 @@ fn one_run_reports_all_unpublishable_events() {
 /// Recovers through a proxy that rejects every batch of more than `records` records as a whole.
 fn check_rejected_batches(code: i16, records: i32, events: i64) {
     let mut env = TestEnv::new();
-    env.exempt(POSITIONS, "recover creates a slot, and then writes the position");
+    env.exempt(
+        POSITIONS,
+        "recover creates a slot, and then writes the position",
+    );
     let proxy = KafkaProxy::start(&env.brokers);
     env.brokers = proxy.brokers();
     env.write_config();
@@ -148,7 +178,10 @@ fn check_rejected_batches(code: i16, records: i32, events: i64) {
     });
     proxy.set_round_trip(Duration::from_millis(10)); // lets batches grow
     let output = recovers(&env, &["--log", "info"]);
-    assert!(output.stderr.contains("resending with a new producer"), "{output:#?}");
+    assert!(
+        output.stderr.contains("resending with a new producer"),
+        "{output:#?}"
+    );
     check_topic(&mut env, &[]);
 }
 

@@ -8,11 +8,15 @@ use super::servers::{self, ROOT};
 /// Downloads Connect (`libs`) and Debezium (`plugins`) and returns their directory, or the reason
 /// why they are unavailable.
 pub fn fetch() -> Result<PathBuf, String> {
-    let output = Command::new(format!("{ROOT}/scripts/connect.sh")).arg("fetch").output();
+    let output = Command::new(format!("{ROOT}/scripts/connect.sh"))
+        .arg("fetch")
+        .output();
     let output = output.map_err(|e| e.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     let fetched = text(&output.stdout).lines().last().map(PathBuf::from);
-    fetched.filter(|_| output.status.success()).ok_or_else(|| text(&output.stderr))
+    fetched
+        .filter(|_| output.status.success())
+        .ok_or_else(|| text(&output.stderr))
 }
 
 /// The settings for one Kafka Connect process, which runs in its own directory.
@@ -31,7 +35,12 @@ impl Connect<'_> {
     /// Writes the Connect worker's configuration, and returns the command that starts it with the
     /// connectors.
     pub fn command(&self) -> Command {
-        let Connect { fetched, folder, brokers, .. } = self;
+        let Connect {
+            fetched,
+            folder,
+            brokers,
+            ..
+        } = self;
         let worker = format!(
             "bootstrap.servers={brokers}
 offset.storage.file.filename={folder}/offsets

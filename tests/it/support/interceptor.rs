@@ -30,7 +30,10 @@ impl Interceptor {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         std::thread::spawn(move || runtime.block_on(self.serve(listener)));
         port
     }
@@ -39,7 +42,9 @@ impl Interceptor {
         let listener = TcpListener::from_std(listener).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(self.ca_certificate.as_bytes()).unwrap()).unwrap();
+        roots
+            .add(CertificateDer::from_pem_slice(self.ca_certificate.as_bytes()).unwrap())
+            .unwrap();
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -57,7 +62,9 @@ impl Interceptor {
         let connector = TlsConnector::from(Arc::new(client));
         for number in 0.. {
             let (mut near, _) = listener.accept().await.unwrap();
-            let mut far = TcpStream::connect(("127.0.0.1", self.server_port)).await.unwrap();
+            let mut far = TcpStream::connect(("127.0.0.1", self.server_port))
+                .await
+                .unwrap();
             let acceptor = acceptor.clone();
             let connector = connector.clone();
             let intercepted = self.connection.is_none_or(|n| n == number);

@@ -84,7 +84,10 @@ impl KafkaProxy {
     pub fn start(brokers: &str) -> Self {
         let port = |broker: &str| broker.rsplit_once(':').unwrap().1.parse().unwrap();
         let shared = Arc::new(Shared {
-            ports: brokers.split(',').map(|broker| (port(broker), free_port())).collect(),
+            ports: brokers
+                .split(',')
+                .map(|broker| (port(broker), free_port()))
+                .collect(),
             rule: RwLock::new(Arc::new(|_: &Request| Action::Forward)),
             round_trip_micros: AtomicU64::new(0),
             overlaps: AtomicU64::new(0),
@@ -107,7 +110,12 @@ impl KafkaProxy {
 
     /// Returns the bootstrap list for clients.
     pub fn brokers(&self) -> String {
-        self.0.ports.iter().map(|(_, own)| format!("127.0.0.1:{own}")).collect::<Vec<_>>().join(",")
+        self.0
+            .ports
+            .iter()
+            .map(|(_, own)| format!("127.0.0.1:{own}"))
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// Replaces the rule that decides what happens to each request.
@@ -117,7 +125,9 @@ impl KafkaProxy {
 
     /// Adds network latency: requests on one connection wait at the same time, not one after the other.
     pub fn set_round_trip(&self, time: Duration) {
-        self.0.round_trip_micros.store(time.as_micros().try_into().unwrap(), Ordering::Relaxed);
+        self.0
+            .round_trip_micros
+            .store(time.as_micros().try_into().unwrap(), Ordering::Relaxed);
     }
 
     /// Returns how often a batch arrived while an earlier one for its partition was unanswered on the same connection.
@@ -139,7 +149,10 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
         while let Ok(frame) = read_frame(&mut reader) {
             let request = parse(&frame);
             if let Some(batch) = &request.batch
-                && !pending.lock().unwrap().insert((batch.topic.clone(), batch.partition))
+                && !pending
+                    .lock()
+                    .unwrap()
+                    .insert((batch.topic.clone(), batch.partition))
             {
                 counter.overlaps.fetch_add(1, Ordering::Relaxed);
             }
@@ -152,8 +165,18 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
         let due = at + Duration::from_micros(shared.round_trip_micros.load(Ordering::Relaxed));
         thread::sleep(due.saturating_duration_since(Instant::now())); // simulated latency
         let rule = Arc::clone(&shared.rule.read().unwrap());
-        let mut forward = || broker.write_all(&frame).and_then(|()| read_frame(&mut broker));
-        let failure = |code| error_response(&frame, request.batch.as_ref().expect("a Produce request"), code);
+        let mut forward = || {
+            broker
+                .write_all(&frame)
+                .and_then(|()| read_frame(&mut broker))
+        };
+        let failure = |code| {
+            error_response(
+                &frame,
+                request.batch.as_ref().expect("a Produce request"),
+                code,
+            )
+        };
         let mut response = match rule(&request) {
             Action::Forward => forward()?,
             Action::Reject(code) => failure(code),
@@ -169,7 +192,10 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
             replace_addresses(&mut response, &shared.ports);
         }
         if let Some(batch) = request.batch {
-            unanswered.lock().unwrap().remove(&(batch.topic, batch.partition));
+            unanswered
+                .lock()
+                .unwrap()
+                .remove(&(batch.topic, batch.partition));
         }
         client.write_all(&response)?;
     }
@@ -192,7 +218,10 @@ fn replace_addresses(response: &mut [u8], ports: &[(u16, u16)]) {
     for at in 0..response.len().saturating_sub(HOST.len() + 1) {
         if response[at..].starts_with(HOST) {
             let port = &mut response[at + HOST.len()..][..2];
-            if let Some((_, own)) = ports.iter().find(|(broker, _)| broker.to_be_bytes() == *port) {
+            if let Some((_, own)) = ports
+                .iter()
+                .find(|(broker, _)| broker.to_be_bytes() == *port)
+            {
                 port.copy_from_slice(&own.to_be_bytes());
             }
         }
@@ -226,9 +255,15 @@ fn parse(frame: &[u8]) -> Request {
     let api_key = i16::from_be_bytes(fields.array());
     let version = i16::from_be_bytes(fields.array());
     if api_key != PRODUCE {
-        return Request { api_key, batch: None };
+        return Request {
+            api_key,
+            batch: None,
+        };
     }
-    assert!((9..=12).contains(&version), "Produce version {version} has another format");
+    assert!(
+        (9..=12).contains(&version),
+        "Produce version {version} has another format"
+    );
     fields.bytes(4); // correlation id
     let client_id = i16::from_be_bytes(fields.array());
     fields.bytes(client_id.max(0) as usize + 1); // and no tagged fields
@@ -242,11 +277,23 @@ fn parse(frame: &[u8]) -> Request {
     let producer_epoch = i16::from_be_bytes(header.array());
     header.bytes(4); // base sequence
     let records = i32::from_be_bytes(header.array());
-    Request { api_key, batch: Some(Batch { topic, partition, producer_id, producer_epoch, records }) }
+    Request {
+        api_key,
+        batch: Some(Batch {
+            topic,
+            partition,
+            producer_id,
+            producer_epoch,
+            records,
+        }),
+    }
 }
 
 fn error_response(request: &[u8], batch: &Batch, code: i16) -> Vec<u8> {
-    let name_length = u8::try_from(batch.topic.len() + 1).ok().filter(|n| *n < 0x80).expect("a short name");
+    let name_length = u8::try_from(batch.topic.len() + 1)
+        .ok()
+        .filter(|n| *n < 0x80)
+        .expect("a short name");
     let body = [
         &request[8..12], // correlation id
         &[0, 2, name_length],

@@ -1,17 +1,17 @@
 //! Test support: servers, worker processes, oracles, and the test environment that combines them.
 //! This is a `mod.rs` so that `tests/bench` can include it too.
 
-pub mod test_env;
 pub mod debezium;
 pub mod interceptor;
 pub mod kafka_proxy;
 pub mod oracle;
 pub mod panics;
-pub mod timeouts;
 pub mod poller;
 pub mod proxy;
 pub mod servers;
 pub mod tally;
+pub mod test_env;
+pub mod timeouts;
 pub mod users;
 pub mod worker;
 

@@ -6,7 +6,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use rdkafka::admin::{
-    AdminClient, AdminOptions, AlterConfig, NewPartitions, NewTopic, ResourceSpecifier, TopicReplication,
+    AdminClient, AdminOptions, AlterConfig, NewPartitions, NewTopic, ResourceSpecifier,
+    TopicReplication,
 };
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
@@ -30,7 +31,10 @@ pub struct Message {
 impl Message {
     pub fn of(message: &BorrowedMessage<'_>) -> Self {
         let headers = message.headers().map_or_else(Vec::new, |headers| {
-            headers.iter().map(|h| (h.key.to_owned(), h.value.map(<[u8]>::to_vec))).collect()
+            headers
+                .iter()
+                .map(|h| (h.key.to_owned(), h.value.map(<[u8]>::to_vec)))
+                .collect()
         });
         Message {
             partition: message.partition(),
@@ -74,7 +78,12 @@ pub struct Topic {
 impl Topic {
     /// Refers to an existing topic.
     pub fn at(brokers: &str, name: &str, partitions: i32) -> Self {
-        Topic { brokers: brokers.to_owned(), name: name.to_owned(), partitions, counter: Mutex::default() }
+        Topic {
+            brokers: brokers.to_owned(),
+            name: name.to_owned(),
+            partitions,
+            counter: Mutex::default(),
+        }
     }
 
     pub fn create(brokers: &str, name: &str, partitions: i32, settings: &[(&str, &str)]) -> Self {
@@ -92,20 +101,32 @@ impl Topic {
         let mut topics = Vec::new();
         for name in names {
             let topic = NewTopic::new(name, partitions, TopicReplication::Fixed(-1));
-            topics.push(settings.iter().fold(topic, |topic, (key, value)| topic.set(key, value)));
+            topics.push(
+                settings
+                    .iter()
+                    .fold(topic, |topic, (key, value)| topic.set(key, value)),
+            );
         }
         super::eventually("the topics are created", || {
             let made = block_on(admin.create_topics(&topics, &AdminOptions::new())).ok()?;
-            let is_there = |made| matches!(made, Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists)));
+            let is_there =
+                |made| matches!(made, Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists)));
             made.into_iter().all(is_there).then_some(())
         });
         let consumer: BaseConsumer = consumer(brokers);
         let is_known = |name: &String| {
-            let metadata = consumer.fetch_metadata(Some(name), Duration::from_secs(5)).ok()?;
+            let metadata = consumer
+                .fetch_metadata(Some(name), Duration::from_secs(5))
+                .ok()?;
             (metadata.topics()[0].partitions().len() == partitions as usize).then_some(())
         };
-        names.iter().for_each(|name| super::eventually("the topic is known", || is_known(name)));
-        names.iter().map(|name| Self::at(brokers, name, partitions)).collect()
+        names
+            .iter()
+            .for_each(|name| super::eventually("the topic is known", || is_known(name)));
+        names
+            .iter()
+            .map(|name| Self::at(brokers, name, partitions))
+            .collect()
     }
 
     pub fn delete(&self) {
@@ -116,11 +137,15 @@ impl Topic {
     pub fn grow(&mut self, partitions: i32) {
         let more = NewPartitions::new(&self.name, partitions as usize);
         let made = block_on(admin(&self.brokers).create_partitions([&more], &AdminOptions::new()));
-        made.unwrap().into_iter().for_each(|result| drop(result.unwrap()));
+        made.unwrap()
+            .into_iter()
+            .for_each(|result| drop(result.unwrap()));
         (self.partitions, self.counter) = (partitions, Mutex::default());
         super::eventually("the topic has grown", || {
             let consumer: BaseConsumer = consumer(&self.brokers);
-            let metadata = consumer.fetch_metadata(Some(&self.name), Duration::from_secs(5)).ok()?;
+            let metadata = consumer
+                .fetch_metadata(Some(&self.name), Duration::from_secs(5))
+                .ok()?;
             (metadata.topics()[0].partitions().len() == partitions as usize).then_some(())
         });
     }
@@ -129,13 +154,19 @@ impl Topic {
     pub fn set(&self, name: &str, value: &str) {
         let change = AlterConfig::new(ResourceSpecifier::Topic(&self.name)).set(name, value);
         let made = block_on(admin(&self.brokers).alter_configs([&change], &AdminOptions::new()));
-        made.unwrap().into_iter().for_each(|result| drop(result.unwrap()));
+        made.unwrap()
+            .into_iter()
+            .for_each(|result| drop(result.unwrap()));
     }
 
     pub fn exists(&self) -> bool {
         let consumer: BaseConsumer = consumer(&self.brokers);
         let metadata = consumer.fetch_metadata(Some(&self.name), Duration::from_secs(5));
-        metadata.is_ok_and(|m| m.topics().iter().any(|t| t.name() == self.name && !t.partitions().is_empty()))
+        metadata.is_ok_and(|m| {
+            m.topics()
+                .iter()
+                .any(|t| t.name() == self.name && !t.partitions().is_empty())
+        })
     }
 
     /// Returns the end offset of each partition.
@@ -170,7 +201,11 @@ impl Topic {
         let deadline = Instant::now() + Duration::from_secs(180);
         while reader.messages.len() < count {
             let there = reader.messages.len();
-            assert!(Instant::now() < deadline, "{there} messages are in {}, not {count}", self.name);
+            assert!(
+                Instant::now() < deadline,
+                "{there} messages are in {}, not {count}",
+                self.name
+            );
             reader.poll(); // blocks briefly
         }
         reader.read_to(&self.end_offsets());
@@ -230,15 +265,27 @@ impl EndOffsets {
     pub fn new(topic: &Topic) -> Self {
         let mut partitions = TopicPartitionList::new();
         for partition in 0..topic.partitions {
-            partitions.add_partition_offset(&topic.name, partition, Offset::End).unwrap();
+            partitions
+                .add_partition_offset(&topic.name, partition, Offset::End)
+                .unwrap();
         }
-        EndOffsets { consumer: consumer(&topic.brokers), partitions }
+        EndOffsets {
+            consumer: consumer(&topic.brokers),
+            partitions,
+        }
     }
 
     /// Returns the current end offsets, or `None` if Kafka does not respond.
     pub fn now(&self) -> Option<Vec<i64>> {
-        let found = self.consumer.offsets_for_times(self.partitions.clone(), Duration::from_secs(2)).ok()?;
-        found.elements().iter().map(|partition| partition.offset().to_raw().filter(|end| *end >= 0)).collect()
+        let found = self
+            .consumer
+            .offsets_for_times(self.partitions.clone(), Duration::from_secs(2))
+            .ok()?;
+        found
+            .elements()
+            .iter()
+            .map(|partition| partition.offset().to_raw().filter(|end| *end >= 0))
+            .collect()
     }
 }
 
@@ -255,7 +302,10 @@ pub struct Reader {
 impl Reader {
     pub fn new(topic: &Topic) -> Self {
         let mut reader = Reader {
-            consumer: settings(&topic.brokers).set("enable.partition.eof", "true").create().unwrap(),
+            consumer: settings(&topic.brokers)
+                .set("enable.partition.eof", "true")
+                .create()
+                .unwrap(),
             topic: topic.name.clone(),
             messages: Vec::new(),
             next: vec![0; topic.partitions as usize],
@@ -268,8 +318,13 @@ impl Reader {
     fn assign(&mut self) {
         let mut from = TopicPartitionList::new();
         for (partition, next) in (0..).zip(&self.next) {
-            let next = if *next == 0 { Offset::Beginning } else { Offset::Offset(*next) };
-            from.add_partition_offset(&self.topic, partition, next).unwrap();
+            let next = if *next == 0 {
+                Offset::Beginning
+            } else {
+                Offset::Offset(*next)
+            };
+            from.add_partition_offset(&self.topic, partition, next)
+                .unwrap();
         }
         self.ended.clear();
         self.consumer.assign(&from).unwrap();
@@ -317,10 +372,20 @@ impl Reader {
 /// or a partition has no leader.
 pub fn led_by(topic: &Topic, port: u16) -> Option<Vec<i32>> {
     let consumer: BaseConsumer = consumer(&topic.brokers);
-    let metadata = consumer.fetch_metadata(Some(&topic.name), Duration::from_secs(5)).ok()?;
-    let broker = metadata.brokers().iter().find(|b| b.port() == i32::from(port)).map(|b| b.id());
+    let metadata = consumer
+        .fetch_metadata(Some(&topic.name), Duration::from_secs(5))
+        .ok()?;
+    let broker = metadata
+        .brokers()
+        .iter()
+        .find(|b| b.port() == i32::from(port))
+        .map(|b| b.id());
     let partitions = metadata.topics()[0].partitions();
-    let led = partitions.iter().filter(|p| Some(p.leader()) == broker).map(|p| p.id()).collect();
+    let led = partitions
+        .iter()
+        .filter(|p| Some(p.leader()) == broker)
+        .map(|p| p.id())
+        .collect();
     partitions.iter().all(|p| p.leader() >= 0).then_some(led)
 }
 
@@ -328,8 +393,14 @@ pub fn led_by(topic: &Topic, port: u16) -> Option<Vec<i32>> {
 /// unavailable.
 pub fn replicas_in_sync(topic: &Topic) -> Option<usize> {
     let consumer: BaseConsumer = consumer(&topic.brokers);
-    let metadata = consumer.fetch_metadata(Some(&topic.name), Duration::from_secs(5)).ok()?;
-    metadata.topics()[0].partitions().iter().map(|p| p.isr().len()).min()
+    let metadata = consumer
+        .fetch_metadata(Some(&topic.name), Duration::from_secs(5))
+        .ok()?;
+    metadata.topics()[0]
+        .partitions()
+        .iter()
+        .map(|p| p.isr().len())
+        .min()
 }
 
 pub fn consumer<C>(brokers: &str) -> C
@@ -341,22 +412,34 @@ where
 
 fn settings(brokers: &str) -> ClientConfig {
     let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", brokers).set("group.id", "oracle").set("enable.auto.commit", "false");
+    config
+        .set("bootstrap.servers", brokers)
+        .set("group.id", "oracle")
+        .set("enable.auto.commit", "false");
     config
         .set("socket.timeout.ms", "5000")
         .set("fetch.wait.max.ms", "50")
         .set("reconnect.backoff.max.ms", "500");
-    config.set("fetch.error.backoff.ms", "50").set_log_level(rdkafka::config::RDKafkaLogLevel::Emerg);
+    config
+        .set("fetch.error.backoff.ms", "50")
+        .set_log_level(rdkafka::config::RDKafkaLogLevel::Emerg);
     config
 }
 
 fn admin(brokers: &str) -> AdminClient<DefaultClientContext> {
-    ClientConfig::new().set("bootstrap.servers", brokers).create().unwrap()
+    ClientConfig::new()
+        .set("bootstrap.servers", brokers)
+        .create()
+        .unwrap()
 }
 
 /// Blocks on one future.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(future)
 }
 
 /// A committed outbox row, as read from the observer slot.
@@ -392,8 +475,15 @@ pub fn check(committed: &Committed, messages: &[Message]) -> Verdict {
     let found = compare(committed, messages);
     found.assert_so_far();
     let lost = &found.lost;
-    assert!(lost.is_empty(), "{} events were lost, such as {:?}", lost.len(), &lost[..lost.len().min(3)]);
-    Verdict { duplicates: found.duplicates }
+    assert!(
+        lost.is_empty(),
+        "{} events were lost, such as {:?}",
+        lost.len(),
+        &lost[..lost.len().min(3)]
+    );
+    Verdict {
+        duplicates: found.duplicates,
+    }
 }
 
 /// Asserts what must hold at any moment: the topic has only committed events, and each key's first
@@ -425,9 +515,17 @@ impl Findings {
         for (what, ids) in [
             ("were never committed", &self.spurious),
             ("are out of order or in another partition", &self.inverted),
-            ("are missing although later events of their keys are present", &self.skipped),
+            (
+                "are missing although later events of their keys are present",
+                &self.skipped,
+            ),
         ] {
-            assert!(ids.is_empty(), "{} events {what}, such as {:?}", ids.len(), &ids[..ids.len().min(3)]);
+            assert!(
+                ids.is_empty(),
+                "{} events {what}, such as {:?}",
+                ids.len(),
+                &ids[..ids.len().min(3)]
+            );
         }
     }
 }

@@ -54,7 +54,13 @@ impl Poller {
     }
 
     /// Starts a poller whose statements are rewritten by `sql`.
-    fn start_with_sql(url: &str, brokers: &str, topic: &str, at_once: usize, sql: fn(&str) -> String) -> Self {
+    fn start_with_sql(
+        url: &str,
+        brokers: &str,
+        topic: &str,
+        at_once: usize,
+        sql: fn(&str) -> String,
+    ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let producer: ThreadedProducer<Acknowledge> = ClientConfig::new()
             .set("bootstrap.servers", brokers)
@@ -87,7 +93,9 @@ impl Poller {
     /// Stops the poller after its current transactions.
     pub fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.threads.into_iter().for_each(|thread| thread.join().unwrap());
+        self.threads
+            .into_iter()
+            .for_each(|thread| thread.join().unwrap());
     }
 }
 
@@ -99,18 +107,37 @@ fn publish_next(
     [lock_order, first_pending, mark]: &[String; 3],
 ) -> bool {
     let mut transaction = client.transaction().unwrap();
-    let Some(order) = transaction.query_opt(lock_order, &[]).unwrap() else { return false };
+    let Some(order) = transaction.query_opt(lock_order, &[]).unwrap() else {
+        return false;
+    };
     let order: i64 = order.get(0);
     // Another poller may have published the last event between the snapshot and the lock.
-    let Some(event) = transaction.query_opt(first_pending, &[&order]).unwrap() else { return true };
-    let [id, revision, event_type, payload] = [0, 1, 2, 3].map(|column| event.get::<_, String>(column));
-    let headers = [("id", &id), ("eventType", &event_type), ("revision", &revision)]
-        .into_iter()
-        .fold(OwnedHeaders::new(), |all, (key, value)| all.insert(Header { key, value: Some(value) }));
+    let Some(event) = transaction.query_opt(first_pending, &[&order]).unwrap() else {
+        return true;
+    };
+    let [id, revision, event_type, payload] =
+        [0, 1, 2, 3].map(|column| event.get::<_, String>(column));
+    let headers = [
+        ("id", &id),
+        ("eventType", &event_type),
+        ("revision", &revision),
+    ]
+    .into_iter()
+    .fold(OwnedHeaders::new(), |all, (key, value)| {
+        all.insert(Header {
+            key,
+            value: Some(value),
+        })
+    });
     let (acknowledge, acknowledged) = mpsc::channel();
     let key = order.to_string();
-    let record = BaseRecord::with_opaque_to(topic, Box::new(acknowledge)).key(&key).payload(&payload);
-    producer.send(record.headers(headers)).map_err(|(e, _)| e).unwrap();
+    let record = BaseRecord::with_opaque_to(topic, Box::new(acknowledge))
+        .key(&key)
+        .payload(&payload);
+    producer
+        .send(record.headers(headers))
+        .map_err(|(e, _)| e)
+        .unwrap();
     acknowledged.recv().unwrap().unwrap();
     transaction.execute(mark, &[&id]).unwrap();
     transaction.commit().unwrap();

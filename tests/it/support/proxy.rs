@@ -67,7 +67,9 @@ struct Shared {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.state
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
 
@@ -123,7 +125,8 @@ impl Proxy {
             let mut matched = false;
             self.change(|state| {
                 let living = state.connections.iter_mut().filter(|c| !c.closed);
-                for connection in living.filter(|c| contains_bytes(&c.opening, opening.as_bytes())) {
+                for connection in living.filter(|c| contains_bytes(&c.opening, opening.as_bytes()))
+                {
                     connection.inject_fault(fault);
                     matched = true;
                 }
@@ -137,14 +140,23 @@ impl Proxy {
     /// text.
     pub fn inject_on(&self, way: Direction, said: &str, fault: Fault) {
         let said = said.as_bytes().to_vec();
-        self.change(|state| state.triggers.push(Trigger { way, pattern: said, fault }));
+        self.change(|state| {
+            state.triggers.push(Trigger {
+                way,
+                pattern: said,
+                fault,
+            })
+        });
     }
 
     /// Stops forwarding on all connections, and does not respond to new ones.
     pub fn black_hole(&self) {
         self.change(|state| {
             state.unanswered = true;
-            state.connections.iter_mut().for_each(|connection| connection.held = [true; 2]);
+            state
+                .connections
+                .iter_mut()
+                .for_each(|connection| connection.held = [true; 2]);
         });
     }
 
@@ -173,7 +185,9 @@ impl Proxy {
 
     /// Waits until `count` faults have taken effect by holding, cutting or corrupting data.
     pub fn wait_for_faults(&self, count: usize) {
-        super::eventually("the proxy has injected the fault", || (self.shared.lock().injected >= count).then_some(()));
+        super::eventually("the proxy has injected the fault", || {
+            (self.shared.lock().injected >= count).then_some(())
+        });
     }
 }
 
@@ -204,7 +218,10 @@ fn contains_bytes(text: &[u8], part: &[u8]) -> bool {
 fn serve(shared: &Arc<Shared>, near: TcpStream) {
     let mut state = shared.lock();
     let number = state.connections.len();
-    state.connections.push(Connection { sockets: vec![near.try_clone().unwrap()], ..Connection::default() });
+    state.connections.push(Connection {
+        sockets: vec![near.try_clone().unwrap()],
+        ..Connection::default()
+    });
     while state.unanswered && !state.connections[number].closed {
         state = shared.changed.wait(state).unwrap();
     }
@@ -214,7 +231,9 @@ fn serve(shared: &Arc<Shared>, near: TcpStream) {
         return shared.lock().connections[number].end();
     };
     let _ = (near.set_nodelay(true), far.set_nodelay(true));
-    shared.lock().connections[number].sockets.push(far.try_clone().unwrap());
+    shared.lock().connections[number]
+        .sockets
+        .push(far.try_clone().unwrap());
     let there = (near.try_clone().unwrap(), far.try_clone().unwrap());
     let back = (far, near);
     let answering = Arc::clone(shared);
@@ -230,7 +249,9 @@ fn pump(shared: &Shared, number: usize, way: Direction, mut from: TcpStream, mut
             Ok(read) if read > 0 => read,
             _ => break,
         };
-        let Some(passed) = apply_faults(shared, number, way, &mut chunk[..read]) else { break };
+        let Some(passed) = apply_faults(shared, number, way, &mut chunk[..read]) else {
+            break;
+        };
         if to.write_all(&chunk[..passed]).is_err() || passed < read {
             break;
         }
@@ -260,14 +281,18 @@ fn apply_faults(shared: &Shared, number: usize, way: Direction, chunk: &mut [u8]
         state = shared.changed.wait(state).unwrap();
     }
     let pause = state.delay
-        + state
-            .bytes_per_s
-            .map_or(Duration::ZERO, |rate| Duration::from_secs_f64(chunk.len() as f64 / rate as f64));
+        + state.bytes_per_s.map_or(Duration::ZERO, |rate| {
+            Duration::from_secs_f64(chunk.len() as f64 / rate as f64)
+        });
     if !pause.is_zero() {
         // Changing the faults ends the pause early.
         state = shared.changed.wait_timeout(state, pause).unwrap().0;
     }
-    let State { connections, injected: happened, .. } = &mut *state;
+    let State {
+        connections,
+        injected: happened,
+        ..
+    } = &mut *state;
     let connection = &mut connections[number];
     if connection.closed {
         return None;
@@ -298,11 +323,17 @@ impl State {
     fn fire_triggers(&mut self, number: usize, way: Direction, chunk: &[u8]) {
         let connection = &mut self.connections[number];
         self.triggers.retain(|trigger| {
-            let at = chunk.windows(trigger.pattern.len()).position(|window| window == trigger.pattern);
-            let Some(at) = at.filter(|_| trigger.way == way) else { return true };
+            let at = chunk
+                .windows(trigger.pattern.len())
+                .position(|window| window == trigger.pattern);
+            let Some(at) = at.filter(|_| trigger.way == way) else {
+                return true;
+            };
             connection.inject_fault(match trigger.fault {
                 Fault::Cut(w, after) if w == way => Fault::Cut(w, at as u64 + after),
-                Fault::Corrupt(w, after, bits) if w == way => Fault::Corrupt(w, at as u64 + after, bits),
+                Fault::Corrupt(w, after, bits) if w == way => {
+                    Fault::Corrupt(w, at as u64 + after, bits)
+                }
                 fault => fault,
             });
             false

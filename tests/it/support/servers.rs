@@ -8,8 +8,8 @@ use std::sync::{Arc, LazyLock, Mutex};
 
 use postgres::{Client, NoTls};
 
-use super::timeouts::{fail_timed_out, run_parallel};
 use super::proxy::Proxy;
+use super::timeouts::{fail_timed_out, run_parallel};
 
 pub const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -36,13 +36,24 @@ fn run_script_with_env(environment: &[(&str, &str)], name: &str, arguments: &[&s
     if complaint.contains("not ready after") {
         fail_timed_out(&format!("scripts/{name} {arguments:?}: {complaint}"));
     }
-    assert!(output.status.success(), "scripts/{name} {arguments:?}: {complaint}");
-    String::from_utf8_lossy(&output.stdout).trim().lines().last().unwrap_or_default().to_owned()
+    assert!(
+        output.status.success(),
+        "scripts/{name} {arguments:?}: {complaint}"
+    );
+    String::from_utf8_lossy(&output.stdout)
+        .trim()
+        .lines()
+        .last()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// Returns why the servers cannot run on this machine, or `None` if they can.
 pub fn missing() -> Option<String> {
-    for (name, arguments) in [("postgres.sh", &["fetch", "18"][..]), ("kafka.sh", &["fetch"])] {
+    for (name, arguments) in [
+        ("postgres.sh", &["fetch", "18"][..]),
+        ("kafka.sh", &["fetch"]),
+    ] {
         let output = script(name, arguments);
         if !output.status.success() {
             return Some(String::from_utf8_lossy(&output.stderr).trim().to_owned());
@@ -56,9 +67,16 @@ pub fn debian_package(package: &str) -> Result<PathBuf, String> {
     let output = script("debian.sh", &["unpack", package]);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     match output.status.code() {
-        Some(0) => Ok(text(&output.stdout).lines().last().unwrap_or_default().into()),
+        Some(0) => Ok(text(&output.stdout)
+            .lines()
+            .last()
+            .unwrap_or_default()
+            .into()),
         Some(3) => Err(text(&output.stderr)),
-        _ => panic!("scripts/debian.sh unpack {package}: {}", text(&output.stderr)),
+        _ => panic!(
+            "scripts/debian.sh unpack {package}: {}",
+            text(&output.stderr)
+        ),
     }
 }
 
@@ -69,7 +87,8 @@ pub fn programs_of(version: &str) -> PathBuf {
 
 /// Returns the directory under which the servers and the tests write.
 pub fn scratch_root() -> PathBuf {
-    std::env::var_os("OUTBOX_TESTS_FOLDER").map_or_else(|| Path::new(ROOT).join(".dev/test"), PathBuf::from)
+    std::env::var_os("OUTBOX_TESTS_FOLDER")
+        .map_or_else(|| Path::new(ROOT).join(".dev/test"), PathBuf::from)
 }
 
 /// Creates a directory for this test run that an unprivileged server can use.
@@ -123,13 +142,22 @@ impl Postgres {
         let data = folder.join("data");
         run_script("postgres.sh", &["init", version, data.to_str().unwrap()]);
         let settings = settings.iter().map(|s| (*s).to_owned()).collect();
-        Postgres { version: version.to_owned(), data, port: free_port(), settings }
+        Postgres {
+            version: version.to_owned(),
+            data,
+            port: free_port(),
+            settings,
+        }
     }
 
     /// A copy of a stopped server's data directory, not started.
     pub fn copy_of(server: &Postgres) -> Self {
         let data = folder("copy").join("data");
-        let copied = Command::new("cp").arg("-a").args([&server.data, &data]).status().unwrap();
+        let copied = Command::new("cp")
+            .arg("-a")
+            .args([&server.data, &data])
+            .status()
+            .unwrap();
         assert!(copied.success());
         Postgres {
             version: server.version.clone(),
@@ -147,15 +175,35 @@ impl Postgres {
         let data = new.data.to_str().unwrap();
         let old_data = old.data.to_str().unwrap();
         if old.version != "18" {
-            run_script("postgres.sh", &["run", "18", data, "pg_checksums", "--disable"]); // older versions have no checksums by default
+            run_script(
+                "postgres.sh",
+                &["run", "18", data, "pg_checksums", "--disable"],
+            ); // older versions have no checksums by default
         }
         let from = programs_of(&old.version);
         let to = Self::programs();
         let from = from.to_str().unwrap();
         let to = to.to_str().unwrap();
-        let upgrade = ["pg_upgrade", "-U", "postgres", "-b", from, "-B", to, "-d", old_data];
-        let output = script("postgres.sh", &[&["run", "18", data][..], &upgrade, &["--no-sync"]].concat());
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+        let upgrade = [
+            "pg_upgrade",
+            "-U",
+            "postgres",
+            "-b",
+            from,
+            "-B",
+            to,
+            "-d",
+            old_data,
+        ];
+        let output = script(
+            "postgres.sh",
+            &[&["run", "18", data][..], &upgrade, &["--no-sync"]].concat(),
+        );
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stdout)
+        );
         new.start_again();
         new
     }
@@ -169,17 +217,30 @@ impl Postgres {
 
     pub fn stopped_standby_of(primary: &Postgres, settings: &[&str]) -> Self {
         let data = folder("standby").join("data");
-        let program = run_script("postgres.sh", &["fetch", &primary.version]) + "/bin/pg_basebackup";
+        let program =
+            run_script("postgres.sh", &["fetch", &primary.version]) + "/bin/pg_basebackup";
         // Slot synchronization requires a database name.
-        let primary_conninfo = format!("host=127.0.0.1 port={} user=postgres dbname=postgres", primary.port);
+        let primary_conninfo = format!(
+            "host=127.0.0.1 port={} user=postgres dbname=postgres",
+            primary.port
+        );
         let backup = Command::new(program)
             .args(["-d", &primary_conninfo, "-R", "-c", "fast", "-D"])
             .arg(&data)
             .output()
             .unwrap();
-        assert!(backup.status.success(), "{}", String::from_utf8_lossy(&backup.stderr));
+        assert!(
+            backup.status.success(),
+            "{}",
+            String::from_utf8_lossy(&backup.stderr)
+        );
         let settings = settings.iter().map(|s| (*s).to_owned()).collect();
-        Postgres { version: primary.version.clone(), data, port: free_port(), settings }
+        Postgres {
+            version: primary.version.clone(),
+            data,
+            port: free_port(),
+            settings,
+        }
     }
 
     /// Copies a slot's state file from the primary to this stopped standby, as Patroni does.
@@ -210,16 +271,34 @@ impl Postgres {
     /// Freezes all rows and restarts the server with `next` as its next transaction id. `next` must
     /// be the first id of a `pg_xact` page (32768 ids) and less than 2^31 ahead. No slot may exist.
     pub fn skip_transactions(&self, next: u64) {
-        self.connect("postgres").batch_execute("ALTER DATABASE template0 ALLOW_CONNECTIONS true").unwrap();
+        self.connect("postgres")
+            .batch_execute("ALTER DATABASE template0 ALLOW_CONNECTIONS true")
+            .unwrap();
         let vacuumed = Command::new(Self::programs().join("vacuumdb"))
-            .args(["--all", "--freeze", "-h", "127.0.0.1", "-U", "postgres", "-p", &self.port.to_string()])
+            .args([
+                "--all",
+                "--freeze",
+                "-h",
+                "127.0.0.1",
+                "-U",
+                "postgres",
+                "-p",
+                &self.port.to_string(),
+            ])
             .output()
             .unwrap();
-        assert!(vacuumed.status.success(), "{}", String::from_utf8_lossy(&vacuumed.stderr));
+        assert!(
+            vacuumed.status.success(),
+            "{}",
+            String::from_utf8_lossy(&vacuumed.stderr)
+        );
         self.stop("fast");
         let data = self.data.to_str().unwrap();
         let next = next.to_string();
-        run_script("postgres.sh", &["run", &self.version, data, "pg_resetwal", "-x", &next]);
+        run_script(
+            "postgres.sh",
+            &["run", &self.version, data, "pg_resetwal", "-x", &next],
+        );
         self.start_again();
     }
 
@@ -247,7 +326,10 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        script("postgres.sh", &["stop", self.data.to_str().unwrap(), "immediate"]);
+        script(
+            "postgres.sh",
+            &["stop", self.data.to_str().unwrap(), "immediate"],
+        );
         let _ = std::fs::remove_dir_all(self.data.parent().unwrap());
     }
 }
@@ -264,8 +346,10 @@ pub struct Kafka {
 
 /// JVM options for a broker that runs for only seconds, too briefly to benefit from the optimizing
 /// compiler.
-const SHORT_LIVED: (&str, &str) =
-    ("KAFKA_HEAP_OPTS", "-Xms64m -Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1");
+const SHORT_LIVED: (&str, &str) = (
+    "KAFKA_HEAP_OPTS",
+    "-Xms64m -Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1",
+);
 
 /// JVM options for the broker that hundreds of tests share. With the smaller heap, it slows down
 /// until requests time out.
@@ -294,9 +378,18 @@ impl Kafka {
 
     fn start_in(environment: Vec<(&'static str, &'static str)>, properties: &[&str]) -> Self {
         let port = free_port();
-        let properties = properties.iter().map(|p| p.replace("{port}", &port.to_string())).collect();
+        let properties = properties
+            .iter()
+            .map(|p| p.replace("{port}", &port.to_string()))
+            .collect();
         let cluster = format!("127.0.0.1:{port}");
-        let kafka = Kafka { folder: folder("kafka"), port, cluster, properties, environment };
+        let kafka = Kafka {
+            folder: folder("kafka"),
+            port,
+            cluster,
+            properties,
+            environment,
+        };
         kafka.start_again();
         kafka
     }
@@ -306,7 +399,10 @@ impl Kafka {
     pub fn cluster(properties: &[&str]) -> Vec<Arc<Self>> {
         let nodes: Vec<(u16, u16)> = (0..3).map(|_| (free_port(), free_port())).collect();
         let list = |separator: &str, entry: &dyn Fn(usize) -> String| {
-            (0..nodes.len()).map(entry).collect::<Vec<_>>().join(separator)
+            (0..nodes.len())
+                .map(entry)
+                .collect::<Vec<_>>()
+                .join(separator)
         };
         let cluster = list(",", &|n| format!("127.0.0.1:{}", nodes[n].0));
         let voters = list(",", &|n| format!("{}@127.0.0.1:{}", n + 1, nodes[n].1));
@@ -323,7 +419,11 @@ impl Kafka {
                 "controller.quorum.fetch.timeout.ms=2000".to_owned(),
                 "leader.imbalance.check.interval.seconds=1".to_owned(),
             ];
-            all.extend(properties.iter().map(|p| p.replace("{port}", &nodes[n].0.to_string())));
+            all.extend(
+                properties
+                    .iter()
+                    .map(|p| p.replace("{port}", &nodes[n].0.to_string())),
+            );
             Arc::new(Kafka {
                 folder: folder("kafka"),
                 port: nodes[n].0,
@@ -353,13 +453,22 @@ impl Kafka {
     /// Sends a signal to the broker: `STOP` freezes it, and `CONT` resumes it.
     pub fn signal(&self, signal: &str) {
         let pid = self.pid().to_string();
-        assert!(Command::new("kill").args(["-s", signal, &pid]).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args(["-s", signal, &pid])
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 
     /// Returns whether the broker's process has exited.
     pub fn is_gone(&self) -> bool {
-        std::fs::read_to_string(format!("/proc/{}/stat", self.pid()))
-            .map_or(true, |stat| stat.rsplit(')').next().is_some_and(|rest| rest.trim().starts_with('Z')))
+        std::fs::read_to_string(format!("/proc/{}/stat", self.pid())).map_or(true, |stat| {
+            stat.rsplit(')')
+                .next()
+                .is_some_and(|rest| rest.trim().starts_with('Z'))
+        })
     }
 
     /// Returns the bootstrap list, which contains every broker of the cluster.
@@ -368,7 +477,11 @@ impl Kafka {
     }
 
     pub fn pid(&self) -> i32 {
-        std::fs::read_to_string(self.folder.join("kafka.pid")).unwrap().trim().parse().unwrap()
+        std::fs::read_to_string(self.folder.join("kafka.pid"))
+            .unwrap()
+            .trim()
+            .parse()
+            .unwrap()
     }
 }
 
@@ -387,7 +500,9 @@ static KAFKA: Shared<Kafka> = LazyLock::new(|| Mutex::new(None));
 /// Returns the server shared by all tests that do not stop or reconfigure it. Each test has its own
 /// database.
 pub fn shared_postgres() -> Arc<Postgres> {
-    let mut shared = POSTGRES.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let mut shared = POSTGRES
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner);
     let server = shared.get_or_insert_with(|| {
         let settings = [
             "max_replication_slots=100",
@@ -405,27 +520,44 @@ static SHORT_TRANSACTIONS: Shared<Postgres> = LazyLock::new(|| Mutex::new(None))
 /// Returns a second shared server, for tests that wait for all older transactions to end. Tests on
 /// it must not keep a transaction open for long.
 pub fn short_transaction_postgres() -> Arc<Postgres> {
-    let mut shared = SHORT_TRANSACTIONS.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-    let start =
-        || Arc::new(Postgres::start(&["max_replication_slots=100", "max_wal_senders=100", "autovacuum=off"]));
+    let mut shared = SHORT_TRANSACTIONS
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner);
+    let start = || {
+        Arc::new(Postgres::start(&[
+            "max_replication_slots=100",
+            "max_wal_senders=100",
+            "autovacuum=off",
+        ]))
+    };
     Arc::clone(shared.get_or_insert_with(start))
 }
 
 /// Returns the broker shared by all tests that do not stop it. Each test has its own topic.
 pub fn shared_kafka() -> Arc<Kafka> {
-    let mut shared = KAFKA.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let mut shared = KAFKA
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner);
     Arc::clone(shared.get_or_insert_with(|| Arc::new(kafka_with_proxies())))
 }
 
 pub fn is_shared(kafka: &Arc<Kafka>) -> bool {
-    let shared = KAFKA.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-    shared.as_ref().is_some_and(|shared| Arc::ptr_eq(shared, kafka))
+    let shared = KAFKA
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner);
+    shared
+        .as_ref()
+        .is_some_and(|shared| Arc::ptr_eq(shared, kafka))
 }
 
 /// Returns the shared broker and a dedicated proxy in front of one of its listeners.
 pub fn shared_kafka_through_a_proxy() -> (Arc<Kafka>, Proxy) {
     let kafka = shared_kafka();
-    let proxy = PROXIES.lock().unwrap().pop().expect("no proxy is left; raise LISTENERS_BEHIND_PROXIES");
+    let proxy = PROXIES
+        .lock()
+        .unwrap()
+        .pop()
+        .expect("no proxy is left; raise LISTENERS_BEHIND_PROXIES");
     (kafka, proxy)
 }
 
@@ -450,7 +582,10 @@ fn kafka_with_proxies() -> Kafka {
         properties[1].push_str(&format!(",WIRE{n}://127.0.0.1:{listener}"));
         properties[2].push_str(&format!(",WIRE{n}://127.0.0.1:{proxy}"));
         more.push(format!("listener.name.wire{n}.num.network.threads=1"));
-        PROXIES.lock().unwrap().push(Proxy::start_on(proxy, listener));
+        PROXIES
+            .lock()
+            .unwrap()
+            .push(Proxy::start_on(proxy, listener));
     }
     let all: Vec<&str> = properties.iter().chain(&more).map(String::as_str).collect();
     Kafka::start_in(vec![SHARED], &all)

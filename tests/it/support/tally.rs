@@ -47,10 +47,18 @@ impl Tally {
     }
 
     /// Counts the next message of a partition, and returns its event number unless it is spurious.
-    pub fn record(&mut self, partition: i32, id: &[u8], key: &[u8], revision: &[u8]) -> Option<u64> {
+    pub fn record(
+        &mut self,
+        partition: i32,
+        id: &[u8],
+        key: &[u8],
+        revision: &[u8],
+    ) -> Option<u64> {
         let keys = self.newest.len() as u64;
         let event = number_of(id).filter(|n| {
-            *n < self.events && decimal(key) == Some(n % keys) && decimal(revision) == Some(n / keys + 1)
+            *n < self.events
+                && decimal(key) == Some(n % keys)
+                && decimal(revision) == Some(n / keys + 1)
         });
         let Some(n) = event else {
             self.counts.spurious += 1;
@@ -74,7 +82,10 @@ impl Tally {
     }
 
     pub fn counts(&self) -> Counts {
-        Counts { lost: self.events - self.distinct, ..self.counts }
+        Counts {
+            lost: self.events - self.distinct,
+            ..self.counts
+        }
     }
 }
 

@@ -15,8 +15,8 @@ use postgres::types::PgLsn;
 use postgres::{Client, NoTls, Statement};
 
 use super::oracle::{self, Committed, Event, Message, Topic, Verdict};
-use super::timeouts;
 use super::servers::{self, Kafka, Postgres};
+use super::timeouts;
 use super::worker::{self, CommandOutput, Worker};
 
 /// Name prefix of the observer slot, from which a test reads the committed events independently of
@@ -75,7 +75,11 @@ pub enum Invariant {
 /// The invariants about the topic's contents.
 pub const EVENTS: &[Invariant] = &[Invariant::PositionBehindTopic, Invariant::Topic];
 /// The invariants about the slot and the position row.
-pub const POSITIONS: &[Invariant] = &[Invariant::SlotBehindPosition, Invariant::SlotForward, Invariant::PositionForward];
+pub const POSITIONS: &[Invariant] = &[
+    Invariant::SlotBehindPosition,
+    Invariant::SlotForward,
+    Invariant::PositionForward,
+];
 
 /// The sections of the configuration file, as lines of TOML.
 #[derive(Debug, Clone, Default)]
@@ -115,8 +119,15 @@ impl TestEnv {
     /// Creates an environment on a dedicated server that invalidates a slot after about 16 MB of
     /// WAL; see [`TestEnv::lose_slot`].
     pub fn with_small_wal_limit() -> Self {
-        let settings = ["max_slot_wal_keep_size=16MB", "max_wal_size=32MB", "min_wal_size=32MB"];
-        let mut env = Self::on(Arc::new(Postgres::start(&settings)), servers::shared_kafka());
+        let settings = [
+            "max_slot_wal_keep_size=16MB",
+            "max_wal_size=32MB",
+            "min_wal_size=32MB",
+        ];
+        let mut env = Self::on(
+            Arc::new(Postgres::start(&settings)),
+            servers::shared_kafka(),
+        );
         env.exempt(EVENTS, "the observer slot is invalidated too");
         env
     }
@@ -128,11 +139,17 @@ impl TestEnv {
         topic_settings: &[(&str, &str)],
     ) -> Self {
         let name = unique();
-        postgres.connect("postgres").batch_execute(&format!("CREATE DATABASE {name}")).unwrap();
+        postgres
+            .connect("postgres")
+            .batch_execute(&format!("CREATE DATABASE {name}"))
+            .unwrap();
         let topic = Topic::create(&kafka.brokers(), &name, 6, topic_settings);
         let mut client = postgres.connect(&name);
         client.batch_execute(tables).unwrap();
-        let settings = Settings { url: postgres.url(&name), ..Settings::default() };
+        let settings = Settings {
+            url: postgres.url(&name),
+            ..Settings::default()
+        };
         let config = servers::folder("config").join("outbox-tailer.toml");
         let slot = format!("s_{name}");
         let brokers = kafka.brokers();
@@ -172,20 +189,36 @@ impl TestEnv {
         if !s.postgres.contains("connect_timeout_ms") {
             text.push_str("connect_timeout_ms = 30000\n");
         }
-        writeln!(text, "{}\n[kafka]\nbrokers = {:?}\n{}", s.postgres, self.brokers, s.kafka).unwrap();
-        let shutdown_timeout =
-            if s.worker.contains("shutdown_timeout_ms") { "" } else { "shutdown_timeout_ms = 100000" };
+        writeln!(
+            text,
+            "{}\n[kafka]\nbrokers = {:?}\n{}",
+            s.postgres, self.brokers, s.kafka
+        )
+        .unwrap();
+        let shutdown_timeout = if s.worker.contains("shutdown_timeout_ms") {
+            ""
+        } else {
+            "shutdown_timeout_ms = 100000"
+        };
         writeln!(
             text,
             "[kafka.properties]\n{}\n[witness]\n{}\n[worker]\nreconnect_max_ms = 1000\n{shutdown_timeout}\n{}",
             s.properties, s.witness, s.worker
         )
         .unwrap();
-        let observe = if s.observe.is_empty() { "listen = '127.0.0.1:0'" } else { &s.observe };
+        let observe = if s.observe.is_empty() {
+            "listen = '127.0.0.1:0'"
+        } else {
+            &s.observe
+        };
         writeln!(text, "[observe]\n{observe}").unwrap();
         if s.outbox.is_empty() {
-            writeln!(text, "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}", self.topic.name)
-                .unwrap();
+            writeln!(
+                text,
+                "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}",
+                self.topic.name
+            )
+            .unwrap();
         } else {
             text.push_str(&s.outbox);
         }
@@ -199,7 +232,13 @@ impl TestEnv {
     /// Runs a command and asserts that it succeeds.
     pub fn run_ok(&self, arguments: &[&str]) -> CommandOutput {
         let ended = self.run_retrying_timeouts(arguments);
-        assert_eq!(ended.code, Some(0), "{arguments:?}: {}{}", ended.stdout, ended.stderr);
+        assert_eq!(
+            ended.code,
+            Some(0),
+            "{arguments:?}: {}{}",
+            ended.stdout,
+            ended.stderr
+        );
         ended
     }
 
@@ -219,7 +258,9 @@ impl TestEnv {
         let gave_up = |ended: &CommandOutput| {
             ended.code == Some(4) && unanswered.iter().any(|text| ended.stderr.contains(text))
         };
-        super::eventually("the servers answer", || Some(self.run(arguments)).filter(|ended| !gave_up(ended)))
+        super::eventually("the servers answer", || {
+            Some(self.run(arguments)).filter(|ended| !gave_up(ended))
+        })
     }
 
     /// Runs `init`, and creates the observer slot at the same LSN.
@@ -238,8 +279,12 @@ impl TestEnv {
     pub fn create_observer(&self) {
         let sql = "SELECT pg_copy_logical_replication_slot(slot_name, $2::text::name)
                    FROM pg_replication_slots WHERE slot_name = $1 AND database = current_database()";
-        let Ok(mut client) = Client::connect(&self.postgres.url(&self.database), NoTls) else { return };
-        let made = client.execute(sql, &[&self.slot, &self.observer()]).unwrap();
+        let Ok(mut client) = Client::connect(&self.postgres.url(&self.database), NoTls) else {
+            return;
+        };
+        let made = client
+            .execute(sql, &[&self.slot, &self.observer()])
+            .unwrap();
         self.observing.set(made > 0);
     }
 
@@ -268,7 +313,10 @@ impl TestEnv {
 
     /// Configures the worker and the commands to connect as `role`.
     pub fn log_in_as(&mut self, role: &str) {
-        self.settings.url = self.postgres.url(&self.database).replace("postgres@", &format!("{role}@"));
+        self.settings.url = self
+            .postgres
+            .url(&self.database)
+            .replace("postgres@", &format!("{role}@"));
         self.write_config();
     }
 
@@ -283,7 +331,9 @@ impl TestEnv {
              GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {role}"
         ));
         if self.value("SELECT to_regclass('outbox_tailer.set_aside') IS NOT NULL") {
-            self.sql(&format!("GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.set_aside TO {role}"));
+            self.sql(&format!(
+                "GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.set_aside TO {role}"
+            ));
         }
         self.log_in_as(&role);
         role
@@ -305,7 +355,9 @@ impl TestEnv {
 
     /// Starts sampling the slot, the position and the topic's end offsets.
     pub fn start_sampling(&self) {
-        self.sampler.borrow_mut().get_or_insert_with(|| Sampler::start(self));
+        self.sampler
+            .borrow_mut()
+            .get_or_insert_with(|| Sampler::start(self));
     }
 
     /// Stops sampling and returns the samples, for a test that checks them itself.
@@ -350,14 +402,19 @@ impl TestEnv {
     }
 
     pub fn sql(&mut self, sql: &str) {
-        self.client.batch_execute(sql).unwrap_or_else(|e| panic!("{sql}: {e:?}"));
+        self.client
+            .batch_execute(sql)
+            .unwrap_or_else(|e| panic!("{sql}: {e:?}"));
     }
 
     pub fn value<T>(&mut self, sql: &str) -> T
     where
         T: for<'a> postgres::types::FromSql<'a>,
     {
-        self.client.query_one(sql, &[]).unwrap_or_else(|e| panic!("{sql}: {e:?}")).get(0)
+        self.client
+            .query_one(sql, &[])
+            .unwrap_or_else(|e| panic!("{sql}: {e:?}"))
+            .get(0)
     }
 
     /// Lists the publications, slots, and the worker's tables and rows, none of which a usage error
@@ -373,13 +430,24 @@ impl TestEnv {
                       FROM pg_replication_slots WHERE database = current_database() OR slot_name::text = $1
             UNION ALL SELECT 'relation ' || oid::regclass || ' ' || oid FROM pg_class WHERE relnamespace = to_regnamespace('outbox_tailer')
             UNION ALL SELECT 'schema ' || nspname FROM pg_namespace WHERE nspname = 'outbox_tailer' ORDER BY 1";
-        let mut all: Vec<String> =
-            self.client.query(made, &[&self.slot, &streams]).unwrap().iter().map(|r| r.get(0)).collect();
+        let mut all: Vec<String> = self
+            .client
+            .query(made, &[&self.slot, &streams])
+            .unwrap()
+            .iter()
+            .map(|r| r.get(0))
+            .collect();
         if self.value("SELECT to_regclass('outbox_tailer.audit') IS NOT NULL") {
             let rows = "SELECT (to_jsonb(p) - CASE WHEN $1 THEN ARRAY['confirmed_lsn', 'committed_at', 'updated_at'] ELSE '{}' END)::text
                         FROM outbox_tailer.position p UNION ALL SELECT a::text FROM outbox_tailer.audit a
                         UNION ALL SELECT n::text FROM outbox_tailer.not_streamed n ORDER BY 1";
-            all.extend(self.client.query(rows, &[&streams]).unwrap().iter().map(|r| r.get::<_, String>(0)));
+            all.extend(
+                self.client
+                    .query(rows, &[&streams])
+                    .unwrap()
+                    .iter()
+                    .map(|r| r.get::<_, String>(0)),
+            );
         }
         all
     }
@@ -395,12 +463,23 @@ impl TestEnv {
         let ended = self.run_retrying_timeouts(&[&["--log", "error"], arguments].concat());
         assert_eq!(ended.code, Some(2), "{arguments:?}: {ended:#?}");
         // Creating a slot waits for the transactions of other tests on the same server, and prints a note if that is slow.
-        let errors = ended.stderr.lines().filter(|line| !line.starts_with("waiting for older transactions"));
+        let errors = ended
+            .stderr
+            .lines()
+            .filter(|line| !line.starts_with("waiting for older transactions"));
         assert_eq!(errors.count(), 1, "{arguments:?}: {}", ended.stderr);
         for text in says {
-            assert!(ended.line().contains(text), "{arguments:?} does not say {text:?}: {}", ended.line());
+            assert!(
+                ended.line().contains(text),
+                "{arguments:?} does not say {text:?}: {}",
+                ended.line()
+            );
         }
-        assert_eq!(self.inventory_ignoring_progress(streams), before, "{arguments:?} changed something");
+        assert_eq!(
+            self.inventory_ignoring_progress(streams),
+            before,
+            "{arguments:?} changed something"
+        );
         ended
     }
 
@@ -408,7 +487,10 @@ impl TestEnv {
     /// `max_slot_wal_keep_size` small.
     pub fn lose_slot(&mut self) {
         self.sql("CREATE TABLE noise (t text)");
-        let status = format!("SELECT wal_status FROM pg_replication_slots WHERE slot_name = '{}'", self.slot);
+        let status = format!(
+            "SELECT wal_status FROM pg_replication_slots WHERE slot_name = '{}'",
+            self.slot
+        );
         super::eventually("the slot is lost", || {
             self.sql("INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 20000)");
             self.sql("CHECKPOINT");
@@ -427,7 +509,9 @@ impl TestEnv {
     /// Inserts events across a thousand reserved keys in one transaction. Each call needs a
     /// different `batch`.
     pub fn insert_many(&mut self, batch: i64, events: i64) {
-        self.client.execute(MANY, &[&batch, &events, &self.note_bytes]).unwrap();
+        self.client
+            .execute(MANY, &[&batch, &events, &self.note_bytes])
+            .unwrap();
     }
 
     /// Returns the row count for a memory test, and sizes the payloads so that the rows exceed the
@@ -447,7 +531,10 @@ impl TestEnv {
         let insert = MANY
             .replace("$1", &batch.to_string())
             .replace("$3", &self.note_bytes.to_string())
-            .replace("generate_series(1, $2::bigint)", "generate_series(i, i + size - 1)");
+            .replace(
+                "generate_series(1, $2::bigint)",
+                "generate_series(i, i + size - 1)",
+            );
         self.sql(&format!(
             "DO $do$ DECLARE size bigint := {size}; BEGIN
                FOR i IN 1..{events} BY {size} LOOP {insert}; COMMIT; END LOOP; END $do$"
@@ -461,7 +548,10 @@ impl TestEnv {
         let sql = "SELECT data FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL,
                      'proto_version', '1', 'publication_names', quote_ident($2))";
         let slot = self.observer();
-        let rows = self.client.query(sql, &[&slot, &self.observer_publication]).unwrap();
+        let rows = self
+            .client
+            .query(sql, &[&slot, &self.observer_publication])
+            .unwrap();
         let mut events = self.consumed.clone();
         let mut columns = std::collections::HashMap::new();
         // A crash or a failover can move the slot backwards.
@@ -472,14 +562,19 @@ impl TestEnv {
             match pgoutput::decode(data).unwrap() {
                 pgoutput::Message::Relation(relation) => {
                     let find = |names: &[&str]| {
-                        relation.columns.iter().position(|c| names.contains(&c.name.as_str()))
+                        relation
+                            .columns
+                            .iter()
+                            .position(|c| names.contains(&c.name.as_str()))
                     };
                     let keys = ["order_id", "aggregateid", "clé", "'quoted'"];
                     let places = find(&["event_id", "id"]).zip(find(&keys));
                     columns.insert(relation.oid, places);
                 }
                 pgoutput::Message::Insert { relation, new } => {
-                    let Some((id, key)) = columns[&relation] else { continue };
+                    let Some((id, key)) = columns[&relation] else {
+                        continue;
+                    };
                     let values: Vec<_> = new.values().collect();
                     let text = |at: usize| match values[at] {
                         Value::Text(text) => String::from_utf8(text.to_vec()).unwrap(),
@@ -504,7 +599,9 @@ impl TestEnv {
         self.consumed.clone_from(&committed.events);
         if let Some(last) = committed.events.last() {
             let sql = "SELECT pg_replication_slot_advance($1::text::name, $2)";
-            self.client.execute(sql, &[&self.observer(), &PgLsn::from(last.end_lsn)]).unwrap();
+            self.client
+                .execute(sql, &[&self.observer(), &PgLsn::from(last.end_lsn)])
+                .unwrap();
         }
         committed
     }
@@ -527,7 +624,9 @@ impl TestEnv {
     /// delivery guarantees.
     pub fn wait_delivered_except_skipped(&mut self) -> (Vec<Message>, Verdict) {
         let mut committed = self.committed();
-        committed.events.retain(|event| !self.skipped_ids.contains(&event.id));
+        committed
+            .events
+            .retain(|event| !self.skipped_ids.contains(&event.id));
         let messages = self.topic.wait_for(committed.ids());
         let verdict = oracle::check(&committed, &messages);
         (messages, verdict)
@@ -542,8 +641,10 @@ impl TestEnv {
     /// publication omits.
     pub fn use_separate_publication(&mut self) {
         self.observer_publication = format!("{}_observed", self.database);
-        let make =
-            format!("CREATE PUBLICATION {} FOR TABLE outbox_event WITH (publish = 'insert')", self.observer_publication);
+        let make = format!(
+            "CREATE PUBLICATION {} FOR TABLE outbox_event WITH (publish = 'insert')",
+            self.observer_publication
+        );
         self.sql(&make);
     }
 
@@ -554,21 +655,30 @@ impl TestEnv {
             "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
              WHERE application_name = 'outbox-tailer' AND datname = current_database() AND backend_type = '{backend_type}'"
         );
-        assert!(self.value::<i64>(&sql) > 0, "no {backend_type} of the worker");
+        assert!(
+            self.value::<i64>(&sql) > 0,
+            "no {backend_type} of the worker"
+        );
     }
 
     /// Waits until the server has released the slot.
     pub fn wait_slot_released(&mut self) {
-        let active =
-            format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}' AND active", self.slot);
-        super::eventually("the slot is released", || (self.value::<i64>(&active) == 0).then_some(()));
+        let active = format!(
+            "SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{}' AND active",
+            self.slot
+        );
+        super::eventually("the slot is released", || {
+            (self.value::<i64>(&active) == 0).then_some(())
+        });
     }
 
     /// Waits until the refusal is stored in the position row. The worker logs it after a second
     /// even if that write is pending.
     pub fn wait_refusal_recorded(&mut self) {
         let recorded = "SELECT refusal IS NOT NULL FROM outbox_tailer.position";
-        super::eventually("the refusal is in the row", || self.value::<bool>(recorded).then_some(()));
+        super::eventually("the refusal is in the row", || {
+            self.value::<bool>(recorded).then_some(())
+        });
     }
 
     /// Waits until the worker's slot is synchronized to the standby.
@@ -579,9 +689,13 @@ impl TestEnv {
             // has removed.
             self.insert(1, 1);
             self.sql("CHECKPOINT");
-            let synced =
-                "SELECT count(*) FROM pg_replication_slots WHERE synced AND NOT temporary AND slot_name = $1";
-            (there.query_one(synced, &[&self.slot]).unwrap().get::<_, i64>(0) == 1).then_some(())
+            let synced = "SELECT count(*) FROM pg_replication_slots WHERE synced AND NOT temporary AND slot_name = $1";
+            (there
+                .query_one(synced, &[&self.slot])
+                .unwrap()
+                .get::<_, i64>(0)
+                == 1)
+                .then_some(())
         });
     }
 
@@ -594,7 +708,11 @@ impl TestEnv {
     /// Waits until the slot has confirmed every event committed so far.
     pub fn wait_confirmed(&mut self) {
         let committed = self.committed();
-        let last = committed.events.last().expect("something was committed").end_lsn;
+        let last = committed
+            .events
+            .last()
+            .expect("something was committed")
+            .end_lsn;
         super::eventually("the slot is confirmed past the last commit", || {
             (self.positions().0 >= last).then_some(())
         });
@@ -605,7 +723,12 @@ impl TestEnv {
     /// Returns the slot's confirmed_flush_lsn from each sample so far.
     pub fn sampled(&self) -> Vec<u64> {
         let sampler = self.sampler.borrow();
-        let samples = sampler.as_ref().expect("a worker was started").samples.lock().unwrap();
+        let samples = sampler
+            .as_ref()
+            .expect("a worker was started")
+            .samples
+            .lock()
+            .unwrap();
         samples.iter().map(|sample| sample.confirmed).collect()
     }
 
@@ -622,7 +745,9 @@ impl TestEnv {
         let messages = self.topic.read();
         self.client = self.connect(); // the test may have left the old connection in a transaction, or stopped its server
         let mut committed = self.committed();
-        committed.events.retain(|event| !self.skipped_ids.contains(&event.id));
+        committed
+            .events
+            .retain(|event| !self.skipped_ids.contains(&event.id));
         if persisted {
             check_persisted(samples, &committed, &messages);
         }
@@ -641,13 +766,21 @@ impl TestEnv {
 
     fn check_positions(&self, samples: &[Sample]) {
         let holds = |rule| !self.exempt.contains(&rule);
-        for Sample { confirmed, persisted, .. } in samples {
+        for Sample {
+            confirmed,
+            persisted,
+            ..
+        } in samples
+        {
             let behind = confirmed <= persisted || !holds(Invariant::SlotBehindPosition);
             assert!(behind, "confirmed {confirmed:X} > persisted {persisted:X}");
         }
         for pair in samples.windows(2) {
             let [(c0, p0), (c1, p1)] = [&pair[0], &pair[1]].map(|s| (s.confirmed, s.persisted));
-            assert!(c0 <= c1 || !holds(Invariant::SlotForward), "the slot went back from {c0:X} to {c1:X}");
+            assert!(
+                c0 <= c1 || !holds(Invariant::SlotForward),
+                "the slot went back from {c0:X} to {c1:X}"
+            );
             assert!(
                 p0 <= p1 || !holds(Invariant::PositionForward),
                 "the position went back from {p0:X} to {p1:X}"
@@ -662,9 +795,13 @@ impl Drop for TestEnv {
         let verdict = samples.map_or(Ok(()), |samples| {
             if !std::thread::panicking() {
                 catch_unwind(AssertUnwindSafe(|| self.check_invariants(&samples)))
-            } else if timeouts::take_timed_out() && EVENTS.iter().all(|rule| !self.exempt.contains(rule)) {
+            } else if timeouts::take_timed_out()
+                && EVENTS.iter().all(|rule| !self.exempt.contains(rule))
+            {
                 // Use another thread, because a second panic on this one would abort the process.
-                let judged = std::thread::scope(|scope| scope.spawn(|| self.check_invariants(&samples)).join());
+                let judged = std::thread::scope(|scope| {
+                    scope.spawn(|| self.check_invariants(&samples)).join()
+                });
                 judged.map(|()| timeouts::mark_timed_out())
             } else {
                 Ok(())
@@ -692,14 +829,29 @@ impl Drop for TestEnv {
 
 pub fn unique() -> String {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
-    format!("t{}_{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed))
+    format!(
+        "t{}_{}",
+        std::process::id(),
+        NUMBER.fetch_add(1, Ordering::Relaxed)
+    )
 }
 
 fn positions(client: &mut Client, slot: &str) -> (u64, u64) {
     let confirmed = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1";
     let persisted = "SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1";
-    let confirmed = client.query_one(confirmed, &[&slot]).unwrap().get::<_, PgLsn>(0).into();
-    (confirmed, client.query_one(persisted, &[&slot]).unwrap().get::<_, PgLsn>(0).into())
+    let confirmed = client
+        .query_one(confirmed, &[&slot])
+        .unwrap()
+        .get::<_, PgLsn>(0)
+        .into();
+    (
+        confirmed,
+        client
+            .query_one(persisted, &[&slot])
+            .unwrap()
+            .get::<_, PgLsn>(0)
+            .into(),
+    )
 }
 
 /// The slot's and the topic's state, as sampled during a test.
@@ -712,7 +864,11 @@ impl Samples {
 
     /// Returns the highest confirmed_flush_lsn in any sample.
     pub fn confirmed(&self) -> u64 {
-        self.0.iter().map(|sample| sample.confirmed).max().unwrap_or(0)
+        self.0
+            .iter()
+            .map(|sample| sample.confirmed)
+            .max()
+            .unwrap_or(0)
     }
 }
 
@@ -749,23 +905,34 @@ impl Sampler {
                 if let Some((confirmed, persisted)) = seen {
                     // If the position is unchanged, reuse the earlier end offsets, which must
                     // already cover it.
-                    let known =
-                        sink.lock().unwrap().last().and_then(|last: &Sample| {
-                            last.ends.clone().filter(|_| last.persisted == persisted)
-                        });
+                    let known = sink.lock().unwrap().last().and_then(|last: &Sample| {
+                        last.ends.clone().filter(|_| last.persisted == persisted)
+                    });
                     let ends = known.or_else(|| ends.now());
-                    sink.lock().unwrap().push(Sample { confirmed, persisted, ends });
+                    sink.lock().unwrap().push(Sample {
+                        confirmed,
+                        persisted,
+                        ends,
+                    });
                 }
                 if last {
                     return;
                 }
                 // Sample more often while the LSNs are changing, because only then can one run
                 // ahead.
-                std::thread::sleep(Duration::from_millis(if seen == before { 300 } else { 100 }));
+                std::thread::sleep(Duration::from_millis(if seen == before {
+                    300
+                } else {
+                    100
+                }));
                 before = seen;
             }
         });
-        Sampler { stop, samples, thread }
+        Sampler {
+            stop,
+            samples,
+            thread,
+        }
     }
 
     /// Takes one more sample, stops, and returns all samples.
@@ -786,10 +953,15 @@ struct SamplerConnection {
 impl SamplerConnection {
     fn open(url: &str) -> Result<Self, postgres::Error> {
         let mut client = Client::connect(url, NoTls)?;
-        let confirmed =
-            client.prepare("SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1")?;
-        let persisted = client.prepare("SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1")?;
-        Ok(SamplerConnection { client, confirmed, persisted })
+        let confirmed = client
+            .prepare("SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1")?;
+        let persisted =
+            client.prepare("SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1")?;
+        Ok(SamplerConnection {
+            client,
+            confirmed,
+            persisted,
+        })
     }
 
     /// Returns confirmed_flush_lsn and the position, or `None` if the test or `init` has removed
@@ -819,21 +991,33 @@ fn check_persisted(samples: &[Sample], committed: &Committed, messages: &[Messag
     let mut first: HashMap<String, (usize, i64)> = HashMap::new();
     for message in messages {
         let place = (message.partition as usize, message.offset);
-        first.entry(message.id()).and_modify(|p| *p = (*p).min(place)).or_insert(place);
+        first
+            .entry(message.id())
+            .and_modify(|p| *p = (*p).min(place))
+            .or_insert(place);
     }
     let mut events = committed.events.iter().peekable();
     // For each partition, the highest offset of an event at or below the position.
     let mut needed: Vec<(i64, &str)> = Vec::new();
-    for Sample { persisted, ends, .. } in samples {
+    for Sample {
+        persisted, ends, ..
+    } in samples
+    {
         while let Some(event) = events.next_if(|e| e.end_lsn <= *persisted) {
             let Some(&(partition, offset)) = first.get(&event.id) else {
-                panic!("{persisted:X} was persisted, and event {} is not in the topic", event.id)
+                panic!(
+                    "{persisted:X} was persisted, and event {} is not in the topic",
+                    event.id
+                )
             };
             needed.resize(needed.len().max(partition + 1), (-1, ""));
             needed[partition] = needed[partition].max((offset, &event.id));
         }
         for ((offset, id), end) in needed.iter().zip(ends.iter().flatten()) {
-            assert!(offset < end, "{persisted:X} was persisted before event {id} was in the topic");
+            assert!(
+                offset < end,
+                "{persisted:X} was persisted before event {id} was in the topic"
+            );
         }
     }
 }
@@ -853,7 +1037,11 @@ impl Load {
 
     /// Starts the writers with these numbers. Do not reuse a number, because that writer would
     /// repeat its revisions.
-    pub fn start_writers(env: &TestEnv, writers: std::ops::Range<i64>, pause: std::time::Duration) -> Self {
+    pub fn start_writers(
+        env: &TestEnv,
+        writers: std::ops::Range<i64>,
+        pause: std::time::Duration,
+    ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = |number: i64| {
             let stop = Arc::clone(&stop);
@@ -866,7 +1054,10 @@ impl Load {
                     if client.is_none() {
                         client = Client::connect(&url, NoTls).ok();
                     }
-                    match client.as_mut().map(|c| transaction(c, number, &mut revision)) {
+                    match client
+                        .as_mut()
+                        .map(|c| transaction(c, number, &mut revision))
+                    {
                         Some(Ok(())) => commits += 1,
                         _ => client = None, // the server may be restarting
                     }
@@ -886,7 +1077,11 @@ impl Load {
     }
 }
 
-fn transaction(client: &mut Client, writer: i64, revision: &mut i64) -> Result<(), postgres::Error> {
+fn transaction(
+    client: &mut Client,
+    writer: i64,
+    revision: &mut i64,
+) -> Result<(), postgres::Error> {
     *revision += 10; // each transaction reserves ten revisions, so that none is used twice
     let base = *revision;
     let kind = *revision / 10 % 7;

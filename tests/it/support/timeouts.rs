@@ -15,7 +15,10 @@ pub fn run_parallel<T: Send>(jobs: impl IntoIterator<Item = impl FnOnce() -> T +
     let output = std::thread::scope(|scope| {
         let begin = |job| scope.spawn(|| (catch_unwind(AssertUnwindSafe(job)), take_timed_out()));
         let threads: Vec<_> = jobs.into_iter().map(begin).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .collect::<Vec<_>>()
     });
     let give = |(done, late): (std::thread::Result<T>, bool)| {
         done.unwrap_or_else(|why| {

@@ -4,8 +4,8 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use super::test_env::TestEnv;
 use super::servers::{Kafka, free_port};
+use super::test_env::TestEnv;
 
 /// Operation codes from Kafka's protocol (`AclOperation`).
 pub const ALL: i8 = 2;
@@ -39,8 +39,12 @@ impl SecuredKafka {
     /// `properties`.
     pub fn start(users: &[&str], properties: &[&str]) -> Self {
         let port = free_port();
-        let logins: String = users.iter().map(|user| format!(" user_{user}=\"S3cr3t\"")).collect();
-        let listeners = format!("listeners=PLAINTEXT://127.0.0.1:{{port}},SASL_PLAINTEXT://127.0.0.1:{port}");
+        let logins: String = users
+            .iter()
+            .map(|user| format!(" user_{user}=\"S3cr3t\""))
+            .collect();
+        let listeners =
+            format!("listeners=PLAINTEXT://127.0.0.1:{{port}},SASL_PLAINTEXT://127.0.0.1:{port}");
         let jaas = format!(
             "listener.name.sasl_plaintext.plain.sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required{logins};"
         );
@@ -51,7 +55,10 @@ impl SecuredKafka {
             "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
             "super.users=User:ANONYMOUS",
         ];
-        SecuredKafka { kafka: Arc::new(Kafka::start(&[&own, properties].concat())), port }
+        SecuredKafka {
+            kafka: Arc::new(Kafka::start(&[&own, properties].concat())),
+            port,
+        }
     }
 
     /// Configures the environment's worker and commands to authenticate as `user`.
@@ -70,19 +77,37 @@ impl SecuredKafka {
 
     /// Allows the user to use all transactional ids with this prefix.
     pub fn allow_transactions(&self, user: &str, prefix: &str) {
-        self.change(CREATE_ACLS, user, (TRANSACTIONAL_IDS, prefix), &[WRITE, DESCRIBE], ALLOW);
+        self.change(
+            CREATE_ACLS,
+            user,
+            (TRANSACTIONAL_IDS, prefix),
+            &[WRITE, DESCRIBE],
+            ALLOW,
+        );
     }
 
     /// Adds or removes an ACL that denies the user all operations on the topic.
     pub fn deny(&self, user: &str, topic: &str, denied: bool) {
         const DENY: i8 = 2;
-        self.change(if denied { CREATE_ACLS } else { DELETE_ACLS }, user, (TOPIC, topic), &[ALL], DENY);
+        self.change(
+            if denied { CREATE_ACLS } else { DELETE_ACLS },
+            user,
+            (TOPIC, topic),
+            &[ALL],
+            DENY,
+        );
     }
 
     /// Adds or removes an ACL that denies the user Write on the topic.
     pub fn change_write(&self, user: &str, topic: &str, may: bool) {
         const DENY: i8 = 2;
-        self.change(if may { DELETE_ACLS } else { CREATE_ACLS }, user, (TOPIC, topic), &[WRITE], DENY);
+        self.change(
+            if may { DELETE_ACLS } else { CREATE_ACLS },
+            user,
+            (TOPIC, topic),
+            &[WRITE],
+            DENY,
+        );
     }
 
     fn change(
@@ -113,7 +138,9 @@ impl SecuredKafka {
 /// entry count and the first entry's error code.
 pub fn send(port: u16, request: &[u8]) {
     let mut broker = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    broker.write_all(&i32::try_from(request.len()).unwrap().to_be_bytes()).unwrap();
+    broker
+        .write_all(&i32::try_from(request.len()).unwrap().to_be_bytes())
+        .unwrap();
     broker.write_all(request).unwrap();
     let mut answer = [0; 18]; // with length and correlation id
     broker.read_exact(&mut answer).unwrap();
@@ -122,5 +149,9 @@ pub fn send(port: u16, request: &[u8]) {
 
 /// Encodes a string for Kafka's protocol: a length followed by the bytes.
 pub fn string(text: &str) -> Vec<u8> {
-    [&i16::try_from(text.len()).unwrap().to_be_bytes()[..], text.as_bytes()].concat()
+    [
+        &i16::try_from(text.len()).unwrap().to_be_bytes()[..],
+        text.as_bytes(),
+    ]
+    .concat()
 }

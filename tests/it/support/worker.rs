@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::timeouts::fail_timed_out;
 use super::poll;
+use super::timeouts::fail_timed_out;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_outbox-tailer");
 
@@ -57,10 +57,15 @@ pub fn run(config: &Path, arguments: &[&str]) -> CommandOutput {
 
 /// Fails if a command advises running exactly itself, other than "again" after some other step.
 fn assert_no_advice_to_run_itself(arguments: &[&str], output: &CommandOutput) {
-    let arguments = arguments.strip_prefix(&["--log", "error"]).unwrap_or(arguments);
+    let arguments = arguments
+        .strip_prefix(&["--log", "error"])
+        .unwrap_or(arguments);
     let itself = format!("`outbox-tailer {}`", arguments.join(" "));
     for text in [&output.stdout, &output.stderr] {
-        let advises = text.split(&itself).skip(1).any(|rest| !rest.starts_with(" again"));
+        let advises = text
+            .split(&itself)
+            .skip(1)
+            .any(|rest| !rest.starts_with(" again"));
         assert!(!advises, "{itself} advises running itself: {text}");
     }
 }
@@ -68,16 +73,28 @@ fn assert_no_advice_to_run_itself(arguments: &[&str], output: &CommandOutput) {
 /// Runs a command that finds its settings in the environment, with no configuration file.
 pub fn run_in(environment: &[(&str, &str)], arguments: &[&str]) -> CommandOutput {
     let mut command = command();
-    run_to_completion(command.env_clear().envs(environment.iter().copied()).args(arguments).stdin(Stdio::null()))
+    run_to_completion(
+        command
+            .env_clear()
+            .envs(environment.iter().copied())
+            .args(arguments)
+            .stdin(Stdio::null()),
+    )
 }
 
 /// Runs a command, and kills it after five minutes so that a hang fails the test.
 fn run_to_completion(command: &mut Command) -> CommandOutput {
-    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let child = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     let pid = child.id().to_string();
     let (ended, watched) = std::sync::mpsc::channel::<()>();
     let watchdog = std::thread::spawn(move || {
-        if watched.recv_timeout(Duration::from_secs(300)) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+        if watched.recv_timeout(Duration::from_secs(300))
+            == Err(std::sync::mpsc::RecvTimeoutError::Timeout)
+        {
             let _ = Command::new("kill").args(["-s", "KILL", &pid]).status();
         }
     });
@@ -93,7 +110,11 @@ fn run_to_completion(command: &mut Command) -> CommandOutput {
 
 /// Starts a command that the test will disturb.
 pub fn spawn(config: &Path, arguments: &[&str]) -> Child {
-    program(config, arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    program(config, arguments)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap()
 }
 
 /// A running worker (`run`, with its log as JSON); killed when dropped.
@@ -113,7 +134,10 @@ impl Worker {
         let mut arguments = arguments.to_vec();
         arguments.splice(0..0, ["--log-format", "json", "run"]);
         let mut command = program(config, &arguments);
-        command.envs(environment.iter().copied()).stdout(Stdio::null()).stderr(Stdio::piped());
+        command
+            .envs(environment.iter().copied())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let log = Arc::new(Mutex::new(Vec::new()));
         let lines = BufReader::new(child.stderr.take().unwrap()).lines();
@@ -121,12 +145,16 @@ impl Worker {
         let reader = std::thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
                 // A fatal error is printed as plain text.
-                let value =
-                    serde_json::from_str(&line).unwrap_or_else(|_| serde_json::json!({ "message": line }));
+                let value = serde_json::from_str(&line)
+                    .unwrap_or_else(|_| serde_json::json!({ "message": line }));
                 sink.lock().unwrap().push(value);
             }
         });
-        Worker { child, log, reader: Some(reader) }
+        Worker {
+            child,
+            log,
+            reader: Some(reader),
+        }
     }
 
     pub fn pid(&self) -> i32 {
@@ -139,8 +167,18 @@ impl Worker {
 
     /// Returns the log lines whose message contains `text`.
     pub fn logged(&self, text: &str) -> Vec<Value> {
-        let says = |line: &&Value| line["message"].as_str().is_some_and(|message| message.contains(text));
-        self.log.lock().unwrap().iter().filter(says).cloned().collect()
+        let says = |line: &&Value| {
+            line["message"]
+                .as_str()
+                .is_some_and(|message| message.contains(text))
+        };
+        self.log
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(says)
+            .cloned()
+            .collect()
     }
 
     /// Waits until the log has a message that contains the text.
@@ -150,7 +188,9 @@ impl Worker {
 
     /// Waits until the worker has started streaming for the `n`th time.
     pub fn wait_for_session(&mut self, n: usize) {
-        self.wait_until("streaming", |worker| (worker.stream_starts().len() >= n).then_some(()));
+        self.wait_until("streaming", |worker| {
+            (worker.stream_starts().len() >= n).then_some(())
+        });
     }
 
     /// Returns the log lines that report the start or the resumption of streaming.
@@ -168,7 +208,12 @@ impl Worker {
             if let Some(found) = found(self) {
                 return found;
             }
-            let silent = || format!("the worker ({ended:?}) does not say {text:?}: {:#?}", self.log());
+            let silent = || {
+                format!(
+                    "the worker ({ended:?}) does not say {text:?}: {:#?}",
+                    self.log()
+                )
+            };
             assert!(ended.is_none(), "{}", silent());
             if began.elapsed() > Duration::from_secs(180) {
                 fail_timed_out(&silent());
@@ -185,7 +230,10 @@ impl Worker {
     pub fn wait_for_refusal(&mut self, reason: &str) -> String {
         let line = self.wait_for_log("refused: ");
         assert_eq!(line["refusal"], reason, "{line:#}");
-        assert!(self.child.try_wait().unwrap().is_none(), "a refused worker stays up");
+        assert!(
+            self.child.try_wait().unwrap().is_none(),
+            "a refused worker stays up"
+        );
         line["message"].as_str().unwrap().to_owned()
     }
 
@@ -199,7 +247,10 @@ impl Worker {
     }
 
     pub fn signal(&self, signal: &str) {
-        let status = Command::new("kill").args(["-s", signal, &self.pid().to_string()]).status().unwrap();
+        let status = Command::new("kill")
+            .args(["-s", signal, &self.pid().to_string()])
+            .status()
+            .unwrap();
         assert!(status.success(), "kill -s {signal}");
     }
 
@@ -215,7 +266,9 @@ impl Worker {
     pub fn address(&mut self) -> String {
         let line = self.wait_for_log("metrics, health and status page");
         let url = line["address"].as_str().unwrap();
-        url.trim_start_matches("http://").trim_end_matches('/').to_owned()
+        url.trim_start_matches("http://")
+            .trim_end_matches('/')
+            .to_owned()
     }
 
     /// Sends a GET request to the worker, and returns the status code and body.
@@ -225,8 +278,14 @@ impl Worker {
         // machine.
         super::eventually("an answer over HTTP", || {
             let mut stream = TcpStream::connect(&address).ok()?;
-            stream.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
-            write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").ok()?;
+            stream
+                .set_read_timeout(Some(Duration::from_secs(10)))
+                .ok()?;
+            write!(
+                stream,
+                "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
+            )
+            .ok()?;
             let mut answer = String::new();
             stream.read_to_string(&mut answer).ok()?;
             let (head, body) = answer.split_once("\r\n\r\n")?;
@@ -249,8 +308,16 @@ impl Worker {
     /// Peak resident size, read from outside.
     pub fn peak_rss_bytes(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
-        let line = status.lines().find(|l| l.starts_with("VmHWM:")).expect("VmHWM");
-        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024
+        let line = status
+            .lines()
+            .find(|l| l.starts_with("VmHWM:"))
+            .expect("VmHWM");
+        line.split_whitespace()
+            .nth(1)
+            .unwrap()
+            .parse::<u64>()
+            .unwrap()
+            * 1024
     }
 }
 
@@ -258,7 +325,13 @@ impl Drop for Worker {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let log = self.log();
-            let last: Vec<String> = log.iter().rev().take(40).rev().map(Value::to_string).collect();
+            let last: Vec<String> = log
+                .iter()
+                .rev()
+                .take(40)
+                .rev()
+                .map(Value::to_string)
+                .collect();
             eprintln!("the worker's last words:\n{}", last.join("\n"));
         }
         let _ = self.child.kill();
