@@ -343,7 +343,7 @@ pub(crate) fn delete_sql(slot: &str) -> String {
     )
 }
 
-/// Deletes the state of a returned or cancelled cutover, which does not apply to a slot that is set
+/// Deletes the state of a cutover that `handback` undid. It does not apply to a slot that is set
 /// up without pollers.
 pub(crate) async fn delete_returned(client: &impl GenericClient, slot: &str) -> Result<()> {
     let forget = "DELETE FROM outbox_tailer.ownership WHERE slot = $1 AND (phase = 'returned' OR fence_lsn IS NULL)";

@@ -193,7 +193,9 @@ async fn take_watermark(
     Ok(end)
 }
 
-/// Writes the seal. Once it commits, no worker acquires the slot, and a running worker can no
+/// Writes the seal, which marks the stream as ended on this server in the position row.
+///
+/// Once it commits, no worker acquires the slot, and a running worker can no
 /// longer advance the position.
 ///
 /// `delivered` describes the tables once all their events are published. With `None`, the seal is
@@ -300,7 +302,7 @@ async fn disconnect_worker(client: &Client, slot: &str, wait: Duration) -> Resul
 async fn break_seal(client: &Client, slot: &str) -> Result<()> {
     position::unseal(client, slot)
         .await
-        .map_err(|e| sql_error("could not remove the seal from the position row", e))?;
+        .map_err(|e| sql_error("could not undo `handover --seal` in the position row", e))?;
     AuditAction::Unseal.record(client, slot, &json!({})).await
 }
 
@@ -428,7 +430,7 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
         .await?;
     transaction.commit().await.map_err(failed)?;
     print(&format!(
-        "replication slot {name} holds every event written since the seal; the worker resumes at {confirmed}\n"
+        "replication slot {name} holds every event written since `handover --seal` stopped the stream; the worker resumes at {confirmed}\n"
     ))?;
     Ok(true)
 }
@@ -454,7 +456,7 @@ async fn refuse_unfinished_move(
     }
     if seal.held.is_none() && row.system_identifier != here {
         return Err(Error::usage(
-            Diagnostic::new(format!("the seal of replication slot {name} is incomplete"))
+            Diagnostic::new(format!("`handover --seal` did not finish for replication slot {name}"))
                 .with_detail("some events might not have been published")
                 .with_hint("run `outbox-tailer handover --seal` against the old server again, then move the data again; if that server is gone, run `outbox-tailer recover --accept-identity`"),
         ));

@@ -163,7 +163,7 @@ pub(super) fn validate(raw: RawKafka) -> Result<KafkaConfig> {
     for (name, value) in raw.properties {
         if FIXED_PROPERTIES.contains(&name.as_str()) {
             let instead = match name.as_str() {
-                "bootstrap.servers" | "use kafka.brokers" => "; use kafka.brokers",
+                "bootstrap.servers" | "metadata.broker.list" => "use kafka.brokers",
                 "sasl.password" => {
                     "use kafka.sasl_password or kafka.sasl_password_file, which are never printed"
                 }
@@ -377,6 +377,17 @@ mod tests {
         assert!(error_of(&file, &[]).contains("1 to 5"));
         let file = format!("{BASE}[kafka.properties]\n\"linger.ms\" = 5\n");
         assert_eq!(with(&file, &[]).unwrap().kafka.properties["linger.ms"], "5");
+    }
+
+    #[test]
+    fn both_broker_list_properties_point_to_the_setting() {
+        for name in ["bootstrap.servers", "metadata.broker.list"] {
+            let message = error_of(&format!("{BASE}[kafka.properties]\n'{name}' = 'b'\n"), &[]);
+            assert!(
+                message.ends_with("ordering; use kafka.brokers"),
+                "{message}"
+            );
+        }
     }
 
     #[test]

@@ -137,7 +137,7 @@ pub enum NextStep {
 ///
 /// The caller waits until there is room ([`Driver::has_room`], or [`Driver::next_step`] if it has nothing else to do),
 /// calls [`Driver::submit`], and acts on the [`Outcome`]. It passes every delivery report to [`Driver::report`]. After a
-/// [`Fault`] it drops the driver and the producer, and starts again from the oldest unacknowledged event.
+/// [`DeliveryFault`] it drops the driver and the producer, and starts again from the oldest unacknowledged event.
 ///
 /// The producer must keep at most one batch unresolved in each partition: see [`super::batches`].
 ///
@@ -431,7 +431,7 @@ impl Driver {
         }
     }
 
-    /// Returns what a caller without other duties has to do next to reach `goal`.
+    /// Returns the next step that a caller without other duties must take to reach `goal`.
     ///
     /// # Panics
     /// If nothing could bring the goal closer, rather than let the caller wait for ever.

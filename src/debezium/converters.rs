@@ -87,8 +87,8 @@ fn converter(
             .is_some_and(|name| !is_utf_8(name))
     {
         tracker.differs(
-            &format!("outbox-tailer always encodes text as UTF-8"),
-            "here all text is UTF-8",
+            &format!("{name}.converter.encoding"),
+            "outbox-tailer always encodes text as UTF-8",
         );
     }
     let format = match class.trim().rsplit('.').next().unwrap_or_default() {

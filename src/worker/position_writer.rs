@@ -68,7 +68,7 @@ pub(crate) struct PositionWriter {
     pub requests: mpsc::Sender<AdvanceRequest>,
     pub results: mpsc::Receiver<Result<WriterEvent>>,
     staging: mpsc::Sender<Vec<Arc<QuarantinedEvent>>>,
-    /// Whether a [`WriterEvent::Staged`] is outstanding.
+    /// Whether a write of quarantined events ahead of the position is in progress.
     pub is_staging: bool,
     /// `worker.window_events` and `worker.window_bytes`.
     window: (usize, u64),

@@ -880,6 +880,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
         env.settings.postgres = format!("tls_mode = '{mode}'\n{ca}");
         env.write_config();
     };
+    let right_file = right.file.clone();
     let right = Some(&right);
     let wrong = Some(&wrong);
     let cases = [
@@ -940,7 +941,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
     env.settings.postgres.clear();
     env.settings.url.push_str(&format!(
         "?sslmode=verify-full&sslrootcert={}",
-        right.unwrap().file.display()
+        right_file.display()
     ));
     env.write_config();
     assert_eq!(env.run(&["init"]).code, Some(0));

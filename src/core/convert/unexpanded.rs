@@ -47,7 +47,7 @@ impl UnexpandedReason {
     }
 }
 
-/// The number of unexpanded payloads for each [`Reason`].
+/// The number of unexpanded payloads for each [`UnexpandedReason`].
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct UnexpandedCounts([u64; UnexpandedReason::ALL.len()]);
 

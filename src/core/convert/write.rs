@@ -355,7 +355,7 @@ fn envelope(
         Format::Text => return text_envelope(fields(), out),
         Format::Integer => {
             return Err(ConvertError::new(
-                "is part of an envelope, which cannot be written in the integer format",
+                "is combined with the `envelope` fields into a structure, which the \"integer\" format cannot represent",
             )
             .in_column(&column.name));
         }

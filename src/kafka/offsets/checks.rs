@@ -168,9 +168,11 @@ pub(crate) async fn compare_all(
             match comparison {
                 Some(OffsetComparison::Intact) => {}
                 Some(OffsetComparison::Missing | OffsetComparison::Shorter) => {
-                    drop(compared.lost.insert(topic))
+                    compared.lost.insert(topic);
                 }
-                Some(OffsetComparison::Unknown) | None => drop(compared.unknown.insert(topic)),
+                Some(OffsetComparison::Unknown) | None => {
+                    compared.unknown.insert(topic);
+                }
             }
         }
         std::thread::spawn(move || drop(client)); // destroying a client blocks

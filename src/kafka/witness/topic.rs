@@ -76,7 +76,7 @@ fn check_admin_can_authenticate(config: &Config, topic: &str) -> Result<()> {
 }
 
 fn cannot_create(topic: &str, why: &dyn std::fmt::Display) -> Error {
-    let hint = "create it manually (one partition, cleanup.policy=compact), or change witness.kind";
+    let hint = "create it manually (one partition, cleanup.policy=compact), or set witness.kind to store the copy of the position elsewhere";
     let message = format!("witness topic {topic} cannot be created");
     Error::usage(Diagnostic::new(message).with_detail(why).with_hint(hint))
 }

@@ -38,10 +38,10 @@ pub(crate) struct PositionRow {
 /// moves.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Seal {
-    /// Whether the data files are those of the sealed server, as after `pg_upgrade`, so that
+    /// Whether the data files are those of the old server, as after `pg_upgrade`, so that
     /// transaction ids keep their meaning. False after a dump and restore, or in a logical copy.
     pub same_files: bool,
-    /// When the seal was written, in seconds since 1970.
+    /// When `handover --seal` ended the stream, in seconds since 1970.
     pub at: f64,
     /// A checksum of each table's rows, all of which were delivered, by table name. `None` if
     /// `--seal` has only stopped the worker and has not verified delivery yet.
