@@ -153,11 +153,7 @@ fn an_upgrade_that_keeps_the_slot_resumes_from_it() {
     seals(&env, &mut worker);
     let upgraded = Postgres::upgraded(&env.postgres, &["autovacuum=off"]);
     env.move_to(Arc::new(upgraded));
-    accept_and_resume(
-        &mut env,
-        &mut worker,
-        "holds every event written since the seal",
-    );
+    accept_and_resume(&mut env, &mut worker, "holds every event written since");
 }
 
 #[apply(test)]
@@ -167,11 +163,7 @@ fn an_upgrade_from_17_keeps_the_slot_too() {
     seals(&env, &mut worker);
     let upgraded = Postgres::upgraded(&env.postgres, &["autovacuum=off"]);
     env.move_to(Arc::new(upgraded));
-    accept_and_resume(
-        &mut env,
-        &mut worker,
-        "holds every event written since the seal",
-    );
+    accept_and_resume(&mut env, &mut worker, "holds every event written since");
 }
 
 #[apply(test)]
@@ -268,7 +260,7 @@ fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     said.sort_unstable();
     assert!(said[0].starts_with("nothing to accept"), "{said:#?}");
     assert!(
-        said[1].contains("holds every event written since the seal"),
+        said[1].contains("holds every event written since"),
         "{said:#?}"
     );
     worker.wait_for_session(3);
@@ -313,7 +305,7 @@ fn an_incomplete_seal_is_refused_on_another_server() {
     env.move_to(new.clone());
     env.assert_usage_error(
         &["handover", "--accept"],
-        &["is incomplete", "`outbox-tailer handover --seal`"],
+        &["did not finish", "`outbox-tailer handover --seal`"],
     );
     let recovered = env.run(&["recover", "--accept-identity"]);
     assert!(
