@@ -67,7 +67,7 @@ pub struct Batches<T, B = ()> {
     queues: Vec<PartitionQueue<T, B>>,
     /// The queues that have records and no unacknowledged batch, longest waiting first.
     ready: VecDeque<usize>,
-    /// The queue and send time of each unacknowledged batch, keyed by its last record.
+    /// For the last record of each unacknowledged batch: its queue, and when the batch was sent.
     unresolved: BTreeMap<Seq, (usize, Duration)>,
     /// A record that the broker may reject for its size, and its queue. It is sent after all earlier records are
     /// acknowledged, because a rejection ends the producer with everything that is still queued.

@@ -146,8 +146,8 @@ pub enum NextStep {
 /// # use outbox_tailer::core::driver::{Driver, Goal, NextStep, Outcome, Report};
 /// # use outbox_tailer::core::pgoutput::{Column, Relation};
 /// # use outbox_tailer::core::router::{Limits, TopicMetadata};
-/// # use outbox_tailer::core::routing::{Options, Router};
-/// # use outbox_tailer::core::row::{Event, Origin, Row};
+/// # use outbox_tailer::core::routing::{Router, RouterOptions};
+/// # use outbox_tailer::core::row::{Event, EventOrigin, RawRow};
 /// # use outbox_tailer::core::{Outbox, Source, Sources, outbox::ColumnName, topics::TopicPattern};
 /// # let mut outbox = Outbox::new("public", "outbox", TopicPattern::parse("orders").unwrap());
 /// # outbox.key = ColumnName::new("key");
@@ -157,10 +157,10 @@ pub enum NextStep {
 /// # let columns = ["id", "key", "payload"].map(|name| Column { name: name.into(), type_oid: 25 });
 /// # let relation =
 /// #     Relation { oid: 7, schema: "public".into(), name: "outbox".into(), columns: columns.into() };
-/// let mut driver = Driver::new(Router::new(sources, Options::default()), None);
+/// let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
 /// let format = driver.router.bind(relation).unwrap().unwrap();
 /// let values = [Some(&b"1"[..]), Some(b"order-7"), Some(b"{}")];
-/// let event = Event::new(&format, Row::Values(&values), Origin::stored(1, 0)).unwrap();
+/// let event = Event::new(&format, RawRow::Values(&values), EventOrigin::stored(1, 0)).unwrap();
 /// let now = Duration::ZERO;
 ///
 /// assert!(driver.has_room());
@@ -455,7 +455,7 @@ impl Driver {
         };
         assert!(
             is_reached || self.window.unacknowledged().0 > 0,
-            "no delivery report can lead to {goal:?}"
+            "no record is unacknowledged, so waiting for {goal:?} would never end"
         );
         if is_reached {
             NextStep::Done

@@ -479,7 +479,7 @@ fn client_limit(config: &Config, name: &str, limit: usize) -> Option<Finding> {
                 "message.max.bytes in kafka.properties is {given}, although topic {name} accepts {limit} bytes: {}",
                 oversize_outcome(config, name)
             ),
-            "a client limit that is not below the topic's max.message.bytes",
+            "message.max.bytes in [kafka.properties] at least as large as the topic's max.message.bytes",
             "remove message.max.bytes from [kafka.properties]; the worker then uses the topics' limits",
         )
     })

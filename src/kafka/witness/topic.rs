@@ -58,7 +58,7 @@ pub(crate) async fn creation_error(
         .filter(|code| *code != RDKafkaErrorCode::TopicAlreadyExists))
 }
 
-/// Checks that the witness topic could be created, without creating it.
+/// Checks that the topic for the copy of the position could be created, without creating it.
 pub(crate) async fn validate_creation(config: &Config, topic: &str) -> Result<()> {
     check_admin_can_authenticate(config, topic)?;
     creation_error(config, topic)

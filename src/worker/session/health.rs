@@ -11,7 +11,8 @@ use crate::kafka::KafkaHealth;
 use crate::kafka::broker_errors::describe_throttling;
 use crate::worker::observe::{EventCounts, StreamProgress, WorkerState};
 
-/// The worker is not ready if an acknowledgement, position write or witness write takes this long.
+/// The worker is not ready if Kafka takes this long to acknowledge an event, or if storing the
+/// position takes this long, in the database or in its external copy (the witness).
 const STUCK_AFTER: Duration = Duration::from_secs(8);
 /// A broker may report a topic as missing for a while, before it has caught up with the cluster's metadata.
 const MISSING_TOPIC_AFTER: Duration = Duration::from_secs(20);
