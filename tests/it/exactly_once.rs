@@ -341,3 +341,26 @@ fn an_open_transaction_ends_with_the_next_start() {
     assert_delivered_once(&mut env);
     next.stop();
 }
+
+#[apply(test)]
+fn status_reports_a_slot_that_was_advanced_past_the_witness() {
+    let mut env = TestEnv::new();
+    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    env.write_config();
+    env.init();
+    env.start_and_deliver(2).stop();
+    env.wait_slot_released();
+    assert_ne!(env.run(&["status"]).code, Some(3));
+    env.exempt(
+        crate::support::test_env::POSITIONS,
+        "the slot is advanced by hand",
+    );
+    env.sql("CREATE TABLE other (n int)");
+    let slot = env.slot.clone();
+    env.sql(&format!(
+        "SELECT pg_replication_slot_advance('{slot}', pg_current_wal_flush_lsn())"
+    ));
+    eventually("status reports the gap", || {
+        (env.run(&["status"]).code == Some(3)).then_some(())
+    });
+}

@@ -12,6 +12,7 @@ use crate::inspect::standbys::FailoverRisk;
 use crate::kafka::{self, ClusterMetadata};
 use crate::output::seconds;
 use crate::ownership::OwnershipPhase;
+use crate::postgres::replication::ReplicationSession;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::problem::StartProblem;
 use crate::state::snapshot::StateSnapshot;
@@ -23,6 +24,7 @@ use crate::{inspect, postgres};
 /// The timeout for all PostgreSQL queries together, including `CONNECT_LIMIT`.
 const POSTGRES_LIMIT: Duration = Duration::from_secs(4);
 const CONNECT_LIMIT: Duration = Duration::from_secs(3);
+const WITNESS_LIMIT: Duration = Duration::from_secs(3);
 /// The overall Kafka timeout. `KAFKA_ASK_LIMIT` is shorter, so that librdkafka can report why a
 /// request failed.
 const KAFKA_LIMIT: Duration = Duration::from_secs(4);
@@ -151,7 +153,18 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
         let client = &sql.client;
         let name = &config.postgres.slot;
         let sample = slot::read(client, name).await?;
-        let snapshot = StateSnapshot::of(client, config, None).await?;
+        let mut snapshot = StateSnapshot::of(client, config, None).await?;
+        // Only the witness shows whether a slot that is ahead of the position row is a gap. A running
+        // worker has decided that already, and a Kafka outage is reported separately.
+        if !sample.is_active() && matches!(snapshot.start(), Err(StartProblem::SlotAhead(_))) {
+            let with_witness = async {
+                let mut session = ReplicationSession::connect(&settings, &sql.endpoint).await?;
+                StateSnapshot::of(client, config, Some(&mut session)).await
+            };
+            if let Ok(Ok(complete)) = timeout(WITNESS_LIMIT, with_witness).await {
+                snapshot = complete;
+            }
+        }
         let checkpoint = "SELECT checkpoint_time, redo_lsn FROM pg_control_checkpoint()";
         let checkpoint = client.query_one(checkpoint, &[]).await.ok();
         let phase = snapshot.phase;
@@ -180,7 +193,7 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
                 server.altered = Some(altered.error())
             }
             Some(problem) => match problem.error() {
-                mistake if mistake.kind == ErrorKind::Usage => return Err(mistake),
+                error if error.kind == ErrorKind::Usage => return Err(error),
                 refusal => server.refusal = Some(refusal),
             },
         }
