@@ -83,7 +83,8 @@ impl Fork {
             || record.timestamp_ms.is_some_and(|at| at > self.settled_ms)
     }
 
-    /// Returns whether both the row and the record are older than the last surviving update of the position.
+    /// Returns whether an outbox row and its Kafka record are both older than the last update of the
+    /// position row that survived the failover or restore.
     ///
     /// Both are needed: any other write to the position row advances its `xmin`, clocks differ, and a sibling timeline that
     /// branched off before the update reissues the ids of older rows. After a known loss, a record of unknown age is in doubt.

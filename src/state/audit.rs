@@ -338,7 +338,7 @@ pub(crate) async fn record_seal(
     let here = "SELECT pg_current_xact_id()::text, 'outbox_tailer.audit'::regclass::oid";
     let here = transaction.query_one(here, &[]).await.map_err(|e| {
         sql_error(
-            "could not record the handover seal in outbox_tailer.audit",
+            "could not record in outbox_tailer.audit that `handover --seal` ended the stream",
             e,
         )
     })?;
