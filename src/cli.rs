@@ -12,6 +12,7 @@ use crate::inspect::postgres::OLD_TRANSACTION_SECONDS;
 use crate::recovery::RecoverOptions;
 use crate::setup::init::InitOptions;
 use crate::setup::trigger::FlagColumn;
+use crate::stored::selection::Selection;
 
 /// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.
 #[derive(Debug, Parser)]
@@ -27,8 +28,8 @@ const EXIT_CODES: &str = "\
 For examples of a command, run: outbox-tailer help COMMAND
 
 Exit codes: 0 success; 1 internal error; 2 configuration or usage error (the publication and the slot are unchanged); \
-3 refusal (publishing is halted because events might be missing or an event cannot be published), or check found a fault; \
-4 a server or another resource was unavailable; 5 terminated by a second signal; 6 lagging (status), or only warnings (check).";
+3 refusal (publishing is halted because events might be missing or an event cannot be published), or check or verify found a fault; \
+4 a server or another resource was unavailable; 5 terminated by a second signal; 6 lagging (status), only warnings (check), or incomplete (verify).";
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
@@ -124,6 +125,12 @@ pub enum Command {
     /// Print the next Kafka records to be published, without consuming them from the slot
     #[command(after_help = examples!["peek", "peek --key 42 --limit 1", "peek --json"])]
     Peek(PeekArgs),
+    /// Compare the outbox tables with the Kafka topics, to prove that the events were delivered
+    #[command(after_help = examples!["verify", "verify --id 4711", "verify --json --limit 1000"])]
+    Verify(Box<VerifyArgs>),
+    /// Republish the events that verify finds missing from their topic
+    #[command(after_help = examples!["repair --dry-run", "repair", "repair --key 42 --different"])]
+    Repair(Box<RepairArgs>),
     /// Migrate from pollers to WAL streaming; the pollers can keep running
     #[command(after_help = examples!["cutover --dry-run", "cutover", "cutover --flag status --pending NEW --delivered SENT", "cutover --after-id 100"])]
     Cutover(CutoverArgs),
@@ -465,8 +472,8 @@ impl From<RecoverArgs> for RecoverOptions {
     }
 }
 
-#[derive(Debug, Args, Default)]
-pub struct BackfillArgs {
+#[derive(Debug, Clone, Default, Args)]
+pub struct SelectionArgs {
     /// Select only events from this table [default: all]
     #[arg(long, value_name = "NAME")]
     pub table: Option<String>,
@@ -498,6 +505,62 @@ pub struct BackfillArgs {
     /// track_commit_timestamp]
     #[arg(long, value_name = "NAME")]
     pub time_column: Option<String>,
+}
+
+impl From<SelectionArgs> for Selection {
+    fn from(args: SelectionArgs) -> Self {
+        Self {
+            table: args.table,
+            key: args.key,
+            from_key: args.from_key,
+            to_key: args.to_key,
+            id: args.id,
+            from_revision: args.from_revision,
+            to_revision: args.to_revision,
+            since: args.since,
+            until: args.until,
+            time_column: args.time_column,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    #[command(flatten)]
+    pub selection: SelectionArgs,
+    /// Maximum number of events to list for each verdict and reason
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(..=100_000))]
+    pub limit: u32,
+    /// Print the result as a JSON object
+    #[arg(long)]
+    pub json: bool,
+    /// Seconds to wait for the worker to catch up, and again for open Kafka transactions to end
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct RepairArgs {
+    #[command(flatten)]
+    pub selection: SelectionArgs,
+    /// Also republish the events whose record differs from their row
+    #[arg(long)]
+    pub different: bool,
+    /// Maximum number of events to publish per second
+    #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..))]
+    pub rate: u32,
+    /// List the events without publishing them
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Seconds to wait for the worker to catch up, and again for open Kafka transactions to end
+    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+#[derive(Debug, Args, Default)]
+pub struct BackfillArgs {
+    #[command(flatten)]
+    pub selection: SelectionArgs,
     /// Select only events that accept-gap or init --from-now skipped
     #[arg(long, conflicts_with = "topic")]
     pub not_streamed: bool,

@@ -15,5 +15,7 @@ pub(crate) mod parked;
 pub(crate) mod peek;
 pub(crate) mod prune;
 pub(crate) mod recover;
+pub(crate) mod repair;
 pub(crate) mod skip;
 pub(crate) mod status;
+pub(crate) mod verify;

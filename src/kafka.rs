@@ -6,7 +6,8 @@
 //! - [`producer`]: the idempotent producer. [`rejections`]: classifies failed deliveries.
 //! - `batcher`, `pause`: keep at most one unacknowledged batch per partition.
 //! - [`transactions`]: Kafka transactions. `end_txn`: detects commits that were sent twice.
-//! - [`topics`], [`metadata_client`], [`topic_settings`]: read cluster and topic metadata.
+//! - [`topics`], [`metadata_client`], [`topic_settings`], [`retention`]: read cluster and topic
+//!   metadata.
 //! - [`topic_creation`]: creates topics. [`mod@collision`]: names that Kafka will not create.
 //! - [`offsets`]: detects topics that have lost acknowledged records.
 //! - [`polled_producer`]: librdkafka's producer and the thread that polls it.
@@ -27,6 +28,7 @@ pub(crate) mod polled_producer;
 pub(crate) mod producer;
 pub(crate) mod reader;
 pub(crate) mod rejections;
+pub(crate) mod retention;
 pub(crate) mod statistics;
 mod stranded;
 pub(crate) mod tools;

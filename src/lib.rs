@@ -36,6 +36,7 @@
 //! - `ownership`: whether the pollers or the stream deliver a row.
 //! - `state`: the worker's own tables: position, audit records, watermarks and parked events.
 //! - `stored`: reads the rows of an outbox table, republishes them, and finds them in topics.
+//! - `verification`: compares the stored rows with the records in their topics.
 //! - `prune`: deletes the rows that are known to be in Kafka.
 //! - `setup`: creates, changes and removes the publication, slot, position row and cutover trigger.
 //! - `recovery`: replaces a lost slot, after publishing the missing events.
@@ -97,5 +98,7 @@ mod state;
 mod stored;
 #[cfg(feature = "worker")]
 mod terminal;
+#[cfg(feature = "worker")]
+mod verification;
 #[cfg(feature = "worker")]
 mod worker;

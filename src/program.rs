@@ -8,10 +8,10 @@ use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::cli::{Cli, Command, LogFormat};
+use crate::cli::{Cli, Command, GlobalArgs, LogFormat};
 use crate::commands::{
     accept_gap, adopt, backfill, check, cutover, demo, drop, handback, handover, init, manual,
-    parked, peek, prune, recover, skip, status,
+    parked, peek, prune, recover, repair, skip, status, verify,
 };
 use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
@@ -34,16 +34,7 @@ pub fn main() -> ExitCode {
             &Terminal::Text
         });
     }
-    // A file that the environment names applies to the next command too.
-    let inherited = std::env::var_os("OUTBOX_TAILER_CONFIG").map(PathBuf::from);
-    if let Some(path) = cli
-        .common
-        .config
-        .as_ref()
-        .filter(|_| cli.common.config != inherited)
-    {
-        suggestions::set_config_file(path);
-    }
+    repeat_options_in_suggestions(&cli.common);
     let result = set_up_logs(&cli).and_then(|()| {
         let runtime = match cli.command {
             // One thread runs the stream and both writers, which avoids cross-thread wakeups.
@@ -100,6 +91,8 @@ async fn command(cli: Cli) -> Result<u8> {
         Command::Skip(args) => skip::skip(&config, &args).await?,
         Command::Check(args) => return check::check(&config, &args).await,
         Command::Status(args) => return status::status(&config, &args).await,
+        Command::Verify(args) => return verify::verify(&config, &args).await,
+        Command::Repair(args) => repair::repair(&config, &args).await?,
         Command::Peek(args) => peek::peek(&config, &args).await?,
         Command::Cutover(args) => cutover::cutover(&config, &args).await?,
         Command::Handback(args) => handback::handback(&config, &args).await?,
@@ -114,12 +107,31 @@ async fn command(cli: Cli) -> Result<u8> {
     Ok(0)
 }
 
+/// Makes suggested commands address the same stream. `--database-url` is left out, because it can
+/// contain a password.
+fn repeat_options_in_suggestions(args: &GlobalArgs) {
+    // A file that the environment names applies to the next command too.
+    let inherited = std::env::var_os("OUTBOX_TAILER_CONFIG").map(PathBuf::from);
+    let config = args.config.as_ref().filter(|_| args.config != inherited);
+    let options = [
+        ("--config", config.and_then(|path| path.to_str())),
+        ("--slot", args.slot.as_deref()),
+        ("--publication", args.publication.as_deref()),
+    ];
+    suggestions::set_options(
+        options
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?))),
+    );
+}
+
 /// Returns whether the command's standard output is JSON, event data or a manual page.
 fn prints_data(command: &Command) -> bool {
     match command {
         Command::Peek(_) | Command::Manual(_) => true,
         Command::Parked(args) => args.json,
         Command::Check(args) => args.json,
+        Command::Verify(args) => args.json,
         Command::Status(args) => args.json,
         Command::Recover(args) => args.json,
         Command::Backfill(args) => args.json,
@@ -132,10 +144,10 @@ fn prints_data(command: &Command) -> bool {
 /// Returns whether Ctrl-C should print that the command can be rerun. `run` and `demo` handle
 /// signals themselves.
 fn changes_something(command: &Command) -> bool {
-    use Command::{Check, Demo, Manual, Peek, Run, Status};
+    use Command::{Check, Demo, Manual, Peek, Run, Status, Verify};
     !matches!(
         command,
-        Run(_) | Demo(_) | Check(_) | Status(_) | Peek(_) | Manual(_)
+        Run(_) | Demo(_) | Check(_) | Status(_) | Verify(_) | Peek(_) | Manual(_)
     )
 }
 

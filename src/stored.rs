@@ -12,6 +12,7 @@ pub(crate) mod publisher;
 pub(crate) mod reading;
 pub(crate) mod reused_ids;
 pub(crate) mod rows;
+pub(crate) mod selection;
 pub(crate) mod slot_changes;
 pub(crate) mod topic;
 pub(crate) mod topic_events;

@@ -7,7 +7,7 @@ use std::io::{ErrorKind, IsTerminal as _, Write as _, stderr, stdout};
 
 use crate::error::{Error, Result};
 use crate::output::Sink;
-use suggestions::with_config_file;
+use suggestions::with_options;
 
 /// Writes to the standard streams without `println!` and `eprintln!`, which panic on a closed pipe.
 #[derive(PartialEq)]
@@ -21,7 +21,7 @@ pub(crate) enum Terminal {
 impl Sink for Terminal {
     fn print(&self, text: &str) -> Result<bool> {
         let text = if *self == Terminal::Text {
-            with_config_file(text)
+            with_options(text)
         } else {
             text.into()
         };
@@ -34,7 +34,7 @@ impl Sink for Terminal {
     }
 
     fn note(&self, line: &str) {
-        let _ = writeln!(stderr(), "{}", with_config_file(line));
+        let _ = writeln!(stderr(), "{}", with_options(line));
     }
 
     fn progress(&self, line: &str) {

@@ -114,7 +114,7 @@ fn only_the_state_module_uses_audit_action_names() {
 }
 
 /// The top-level modules in dependency order: each may only use those listed before it.
-const LAYERS: [&str; 23] = [
+const LAYERS: [&str; 24] = [
     "core",
     "compat",
     "error",
@@ -127,6 +127,7 @@ const LAYERS: [&str; 23] = [
     "ownership",
     "state",
     "stored",
+    "verification",
     "prune",
     "setup",
     "recovery",

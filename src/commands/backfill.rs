@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::pin::pin;
 use std::time::Duration;
 
-use postgres_protocol::escape::{escape_identifier, escape_literal};
+use postgres_protocol::escape::escape_literal;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_postgres::{Client, IsolationLevel, Portal, Transaction};
@@ -20,8 +20,7 @@ use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters::RowFilters;
 use crate::catalog::tables::tables;
 use crate::cli::BackfillArgs;
-use crate::config::{Config, TableConfig, split_name};
-use crate::core::Diagnostic;
+use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::event::{Header, NullKey};
 use crate::core::outbox::ColumnName;
@@ -42,10 +41,10 @@ use crate::stored::omitted::BackfillCounts;
 use crate::stored::publisher::{Publisher, producer};
 use crate::stored::reading::{self, disable_timeouts, unreadable};
 use crate::stored::rows::StoredTable;
+use crate::stored::selection::Selection;
 use crate::stored::topics::topics_of_matching_rows;
+use crate::verification::REPUBLISHED_HEADER as HEADER;
 
-/// The Kafka header that marks republished events. Its value is the id of the backfill run.
-const HEADER: &str = "backfill";
 /// How long one snapshot is used. The limit rises to ten times the time to sort the rows, if that
 /// is longer.
 const SNAPSHOT_TIME: Duration = Duration::from_secs(60);
@@ -178,7 +177,9 @@ async fn select(
             let stored = StoredTable::read(client, &config.postgres.slot, table, oid)
                 .await?
                 .with_row_filters(&filters);
-            let mut selection = condition(client, args, &stored).await?;
+            let mut selection = Selection::from(args.selection.clone())
+                .condition(client, &stored)
+                .await?;
             if args.not_streamed {
                 selection = format!("{selection} AND {}", stored.not_streamed);
             }
@@ -293,25 +294,7 @@ async fn lock_out_prune(client: &Client, wait: u64) -> Result<()> {
 
 /// Returns a copy of the configuration with `--table` and `--topic` applied.
 fn apply_table_and_topic(config: &Config, args: &BackfillArgs) -> Result<Config> {
-    let mut config = config.clone();
-    if let Some(wanted) = &args.table {
-        let known: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
-        // Accept the name as messages print it or as the configuration file spells it.
-        let spelled = split_name(wanted).ok();
-        let is_meant = |table: &TableConfig| {
-            table.name() == *wanted
-                || spelled
-                    .as_ref()
-                    .is_some_and(|(schema, name)| (schema, name) == (&table.schema, &table.table))
-        };
-        config.tables.retain(is_meant);
-        if config.tables.is_empty() {
-            return Err(Error::usage(
-                Diagnostic::new(format!("--table {wanted} is not a configured outbox table"))
-                    .with_hint(format!("use one of: {}", known.join(", "))),
-            ));
-        }
-    }
+    let mut config = Selection::from(args.selection.clone()).restrict(config)?;
     if let Some(topic) = &args.topic {
         for table in &mut config.tables {
             table.outbox.topic = TopicPattern::constant(topic);
@@ -324,74 +307,12 @@ fn apply_table_and_topic(config: &Config, args: &BackfillArgs) -> Result<Config>
 /// equal.
 fn selection(config: &Config, args: &BackfillArgs) -> Value {
     let tables: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
+    let rows = &args.selection;
     json!({
-        "tables": tables, "topic": args.topic, "keys": args.key, "from_key": args.from_key, "to_key": args.to_key,
-        "ids": args.id, "from_revision": args.from_revision, "to_revision": args.to_revision,
-        "since": args.since, "until": args.until, "time_column": args.time_column, "not_streamed": args.not_streamed,
+        "tables": tables, "topic": args.topic, "keys": rows.key, "from_key": rows.from_key, "to_key": rows.to_key,
+        "ids": rows.id, "from_revision": rows.from_revision, "to_revision": rows.to_revision,
+        "since": rows.since, "until": rows.until, "time_column": rows.time_column, "not_streamed": args.not_streamed,
     })
-}
-
-/// Returns the SQL condition for the selected rows of one table. Values are compared in the
-/// column's own type.
-async fn condition(client: &Client, args: &BackfillArgs, table: &StoredTable) -> Result<String> {
-    let key = &table.key;
-    let id = &table.id;
-    let mut all = vec!["true".to_owned()];
-    let one_of = |column: &str, values: &[String]| {
-        let values: Vec<String> = values.iter().map(|value| escape_literal(value)).collect();
-        (!values.is_empty()).then(|| format!("{column} IN ({})", values.join(", ")))
-    };
-    let compare = |column: &str, operator: &str, value: &Option<String>| {
-        value
-            .as_ref()
-            .map(|value| format!("{column} {operator} {}", escape_literal(value)))
-    };
-    all.extend(one_of(key, &args.key));
-    all.extend(one_of(id, &args.id));
-    all.extend(compare(key, ">=", &args.from_key));
-    all.extend(compare(key, "<=", &args.to_key));
-    if args.from_revision.is_some() || args.to_revision.is_some() {
-        let [order] = &*table.order else {
-            return Err(Error::usage(
-                Diagnostic::new(format!("--from-revision and --to-revision need a single ordering column, and table {} has none", table.name))
-                    .with_hint("set order in the table's [[outbox]] section"),
-            ));
-        };
-        all.extend(compare(order, ">=", &args.from_revision));
-        all.extend(compare(order, "<=", &args.to_revision));
-    }
-    if args.since.is_some() || args.until.is_some() {
-        let written = match &args.time_column {
-            Some(column) => format!("r.{}", escape_identifier(column)),
-            None => commit_time(client).await?,
-        };
-        all.extend(compare(&written, ">=", &args.since));
-        all.extend(compare(&written, "<", &args.until));
-    }
-    Ok(all.join(" AND "))
-}
-
-/// Returns the SQL expression for a row's commit time. It is `-infinity` if the server has
-/// discarded the timestamp.
-async fn commit_time(client: &Client) -> Result<String> {
-    let tracked = client
-        .query_one(
-            "SELECT current_setting('track_commit_timestamp')::boolean",
-            &[],
-        )
-        .await;
-    if !tracked.map_err(unreadable)?.get::<_, bool>(0) {
-        return Err(Error::usage(
-            Diagnostic::new("cannot apply --since or --until")
-                .with_detail(
-                    "the server does not record commit timestamps (track_commit_timestamp is off)",
-                )
-                .with_hint(
-                    "use --time-column to name the column that holds each event's creation time",
-                ),
-        ));
-    }
-    Ok("coalesce(pg_xact_commit_timestamp(r.xmin), '-infinity')".to_owned())
 }
 
 /// The selected rows of one table: either those with a key, or those with a NULL key, which are

@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use tokio_postgres::Client;
 
-use crate::error::{Error, Result};
-use crate::postgres::sql_error;
+use crate::error::Result;
 use crate::state::{audit, quarantine};
-use crate::stored::reading::unreadable;
 use crate::stored::rows::StoredTable;
+use crate::stored::selection::selection_error;
 
 /// The JSON key and the description of each reason to omit a row. The first two keys are values of `set_aside.way`.
 const REASONS: [(&str, &str); 6] = [
@@ -77,14 +76,7 @@ impl BackfillCounts {
         let groups = client
             .query(&sql, &[&slot, &table.name])
             .await
-            .map_err(|e| {
-                // Class 22, data exception.
-                if e.code().is_some_and(|code| code.code().starts_with("22")) {
-                    Error::usage(sql_error("invalid row selection", e).line())
-                } else {
-                    unreadable(e)
-                }
-            })?;
+            .map_err(selection_error)?;
         for group in groups {
             let count = match group.get(0) {
                 None => &mut self.events,

@@ -115,6 +115,16 @@ impl TopicReader {
         Ok(ends)
     }
 
+    /// Returns the log start offset of each partition of a topic, or nothing if it does not exist.
+    pub(crate) fn start_offsets(&self, topic: &str) -> Result<Vec<i64>> {
+        let Some(partitions) = self.partitions(topic)? else {
+            return Ok(Vec::new());
+        };
+        Ok(self
+            .offsets(&[(topic, partitions)], |_| Offset::Beginning)?
+            .concat())
+    }
+
     /// Calls `request` for batches of the topics that exist. A batch that fails is retried topic by topic, so that `on_error`
     /// learns which topic has failed.
     fn in_batches(

@@ -6,7 +6,7 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 
-use super::suggestions::{with_config_file, with_config_file_in_json};
+use super::suggestions::{with_options, with_options_in_json};
 use crate::core::quote;
 
 /// Formats the message and the fields of a text log line, with hidden characters escaped.
@@ -20,7 +20,7 @@ impl<'w> FormatFields<'w> for EscapedFields {
     ) -> std::fmt::Result {
         let mut line = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut line), fields)?;
-        writer.write_str(&with_config_file(&quote::visible(&line)))
+        writer.write_str(&with_options(&quote::visible(&line)))
     }
 }
 
@@ -31,7 +31,7 @@ impl Write for EscapedJson {
     /// `line` is a whole log line: tracing-subscriber formats an event into a buffer and writes that once.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(line);
-        io::stderr().write_all(with_config_file_in_json(&quote::lines(&text)).as_bytes())?;
+        io::stderr().write_all(with_options_in_json(&quote::lines(&text)).as_bytes())?;
         Ok(line.len())
     }
 

@@ -120,6 +120,7 @@ mod tls;
 mod topics;
 mod transactions;
 mod usage_errors;
+mod verify;
 mod witness;
 
 use std::collections::HashMap;

@@ -26,7 +26,7 @@ fn environment(delivery: &str) -> TestEnv {
 }
 
 /// Writes a record with the key 1 and this id to every partition, and leaves the transaction open.
-fn open_transaction(env: &TestEnv, transactional_id: &str, event_id: &str) -> BaseProducer {
+pub fn open_transaction(env: &TestEnv, transactional_id: &str, event_id: &str) -> BaseProducer {
     let mut config = ClientConfig::new();
     config
         .set("bootstrap.servers", &env.topic.brokers)

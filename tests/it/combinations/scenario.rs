@@ -408,6 +408,9 @@ impl Scenario {
                 .starts_with("FINE")
                 .then_some(())
         });
+        // `compare` finds the topics complete, so `verify` must not report anything else.
+        let verified = self.env.run(&["verify", "--wait", "120"]);
+        assert_eq!(verified.code, Some(0), "{verified:#?}");
         self.worker.stop();
     }
 

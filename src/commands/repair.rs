@@ -1,0 +1,90 @@
+//! `repair`: republishes exactly the events that `verify` finds missing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::backfill::backfill;
+use crate::cli::{BackfillArgs, RepairArgs, SelectionArgs};
+use crate::config::Config;
+use crate::core::Diagnostic;
+use crate::core::plural::counted;
+use crate::error::{Error, Result};
+use crate::output::outln;
+use crate::verification;
+use crate::verification::verdict::Verdict;
+
+/// The ids go into one SQL statement and one audit record, which limits their number.
+const EVENTS_MAX: usize = 100_000;
+
+pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
+    let selection = args.selection.clone().into();
+    let summary = verification::verify(
+        config,
+        &selection,
+        Duration::from_secs(args.wait),
+        EVENTS_MAX,
+    )
+    .await?;
+    let is_repaired = |verdict: Verdict| {
+        verdict == Verdict::Missing
+            || (args.different
+                && (verdict.class() == "different" || verdict == Verdict::RowUpdated))
+    };
+    let count = summary.count(is_repaired);
+    if count > EVENTS_MAX as u64 {
+        return Err(Error::usage(
+            Diagnostic::new(format!("{count} events need repair, but one run is limited to {EVENTS_MAX}"))
+                .with_hint("select fewer events with --from-key and --to-key, or republish all with `outbox-tailer backfill`"),
+        ));
+    }
+    let others = summary.count(|verdict| {
+        !is_repaired(verdict) && (verdict.is_discrepancy() || verdict.is_inconclusive())
+    });
+    if others > 0 {
+        outln!(
+            "not republishing {} with another verdict; run `outbox-tailer verify` for details",
+            counted(others, "event")
+        );
+    }
+    if count == 0 {
+        outln!(
+            "nothing to repair among {}",
+            counted(summary.count(|_| true), "event")
+        );
+    }
+
+    let mut ids: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for (verdict, group) in summary
+        .verdicts
+        .iter()
+        .filter(|(verdict, _)| is_repaired(**verdict))
+    {
+        for event in &group.named {
+            let late = if event.has_newer {
+                "; it will arrive after newer events with its key"
+            } else {
+                ""
+            };
+            outln!("{}: {event}{late}", verdict.class().replace('_', " "));
+            ids.entry(&event.table).or_default().push(event.id.clone());
+        }
+    }
+    for (table, id) in ids {
+        let backfill_args = BackfillArgs {
+            selection: SelectionArgs {
+                table: Some(table.to_owned()),
+                id,
+                ..args.selection.clone()
+            },
+            not_streamed: false,
+            topic: None,
+            rate: args.rate,
+            again: true,
+            dry_run: args.dry_run,
+            json: false,
+            wait: args.wait,
+        };
+        backfill(config, &backfill_args).await?;
+    }
+    Ok(())
+}

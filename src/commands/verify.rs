@@ -1,0 +1,42 @@
+//! `verify`: compares the outbox tables with the topics, and prints the result.
+
+use std::time::Duration;
+
+use crate::cli::VerifyArgs;
+use crate::config::Config;
+use crate::error::Result;
+use crate::output::print;
+use crate::stored::selection::Selection;
+use crate::verification;
+use crate::verification::summary::Conclusion;
+use crate::verification::verdict::Verdict;
+
+/// Returns the exit code.
+pub(crate) async fn verify(config: &Config, args: &VerifyArgs) -> Result<u8> {
+    let selection = Selection::from(args.selection.clone());
+    let summary = verification::verify(
+        config,
+        &selection,
+        Duration::from_secs(args.wait),
+        args.limit as usize,
+    )
+    .await?;
+    if args.json {
+        let mut report = summary.json();
+        report["slot"] = config.postgres.slot.clone().into();
+        report["selection"] = serde_json::json!(selection);
+        print(&format!("{report}\n"))?;
+    } else {
+        print(&summary.text())?;
+        if summary.verdicts.contains_key(&Verdict::Missing) {
+            print(
+                "run `outbox-tailer repair` to publish the missing events again, before `prune` deletes their rows\n",
+            )?;
+        }
+    }
+    Ok(match summary.conclusion() {
+        Conclusion::Verified => 0,
+        Conclusion::Discrepancies => 3,
+        Conclusion::Incomplete => 6,
+    })
+}

@@ -1,0 +1,125 @@
+//! Selects stored events by table, key, id, revision or time.
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use tokio_postgres::Client;
+
+use crate::config::{Config, TableConfig, split_name};
+use crate::core::Diagnostic;
+use crate::error::{Error, Result};
+use crate::postgres::sql_error;
+use crate::stored::reading::unreadable;
+use crate::stored::rows::StoredTable;
+
+/// The criteria that an event must meet, as the user typed them. The default selects all events.
+#[derive(Debug, Default, serde::Serialize)]
+pub(crate) struct Selection {
+    pub table: Option<String>,
+    pub key: Vec<String>,
+    pub from_key: Option<String>,
+    pub to_key: Option<String>,
+    pub id: Vec<String>,
+    pub from_revision: Option<String>,
+    pub to_revision: Option<String>,
+    pub since: Option<String>,
+    pub until: Option<String>,
+    pub time_column: Option<String>,
+}
+
+impl Selection {
+    /// Returns a copy of the configuration with only the selected table.
+    pub(crate) fn restrict(&self, config: &Config) -> Result<Config> {
+        let mut config = config.clone();
+        if let Some(wanted) = &self.table {
+            let known: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
+            // Accept the name as messages print it or as the configuration file spells it.
+            let spelled = split_name(wanted).ok();
+            let is_meant = |table: &TableConfig| {
+                table.name() == *wanted
+                    || spelled.as_ref().is_some_and(|(schema, name)| {
+                        (schema, name) == (&table.schema, &table.table)
+                    })
+            };
+            config.tables.retain(is_meant);
+            if config.tables.is_empty() {
+                return Err(Error::usage(
+                    Diagnostic::new(format!("--table {wanted} is not a configured outbox table"))
+                        .with_hint(format!("use one of: {}", known.join(", "))),
+                ));
+            }
+        }
+        Ok(config)
+    }
+
+    /// Returns the SQL condition for the selected rows of one table. Values are compared in the
+    /// column's own type.
+    pub(crate) async fn condition(&self, client: &Client, table: &StoredTable) -> Result<String> {
+        let key = &table.key;
+        let id = &table.id;
+        let mut all = vec!["true".to_owned()];
+        let one_of = |column: &str, values: &[String]| {
+            let values: Vec<String> = values.iter().map(|value| escape_literal(value)).collect();
+            (!values.is_empty()).then(|| format!("{column} IN ({})", values.join(", ")))
+        };
+        let compare = |column: &str, operator: &str, value: &Option<String>| {
+            value
+                .as_ref()
+                .map(|value| format!("{column} {operator} {}", escape_literal(value)))
+        };
+        all.extend(one_of(key, &self.key));
+        all.extend(one_of(id, &self.id));
+        all.extend(compare(key, ">=", &self.from_key));
+        all.extend(compare(key, "<=", &self.to_key));
+        if self.from_revision.is_some() || self.to_revision.is_some() {
+            let [order] = &*table.order else {
+                return Err(Error::usage(
+                Diagnostic::new(format!("--from-revision and --to-revision need a single ordering column, and table {} has none", table.name))
+                    .with_hint("set order in the table's [[outbox]] section"),
+            ));
+            };
+            all.extend(compare(order, ">=", &self.from_revision));
+            all.extend(compare(order, "<=", &self.to_revision));
+        }
+        if self.since.is_some() || self.until.is_some() {
+            let written = match &self.time_column {
+                Some(column) => format!("r.{}", escape_identifier(column)),
+                None => commit_time(client).await?,
+            };
+            all.extend(compare(&written, ">=", &self.since));
+            all.extend(compare(&written, "<", &self.until));
+        }
+        Ok(all.join(" AND "))
+    }
+}
+
+/// Returns the SQL expression for a row's commit time. It is `-infinity` if the server has
+/// discarded the timestamp.
+async fn commit_time(client: &Client) -> Result<String> {
+    let tracked = client
+        .query_one(
+            "SELECT current_setting('track_commit_timestamp')::boolean",
+            &[],
+        )
+        .await;
+    if !tracked.map_err(unreadable)?.get::<_, bool>(0) {
+        return Err(Error::usage(
+            Diagnostic::new("cannot apply --since or --until")
+                .with_detail(
+                    "the server does not record commit timestamps (track_commit_timestamp is off)",
+                )
+                .with_hint(
+                    "use --time-column to name the column that holds each event's creation time",
+                ),
+        ));
+    }
+    Ok("coalesce(pg_xact_commit_timestamp(r.xmin), '-infinity')".to_owned())
+}
+
+/// Converts the error of a query with a selection. A value that its column's type rejects (SQLSTATE
+/// class 22, data exception) is a usage error.
+pub(crate) fn selection_error(e: tokio_postgres::Error) -> Error {
+    if e.code().is_some_and(|code| code.code().starts_with("22")) {
+        Error::usage(sql_error("invalid row selection", e).line())
+    } else {
+        unreadable(e)
+    }
+}

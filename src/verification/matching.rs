@@ -1,0 +1,92 @@
+//! Joins the sorted rows with the sorted records.
+
+use super::order::OrderEntry;
+use super::records::RecordEntry;
+use super::rows::RowEntry;
+use super::sorter::Sorter;
+use super::summary::Tally;
+use super::topic_log::TopicLog;
+use super::verdict::Verdict;
+use crate::error::Result;
+
+/// Decides for every row whether its record is present, and returns the results sorted by key.
+pub(super) fn match_records(
+    rows: Sorter<RowEntry>,
+    records: Sorter<RecordEntry>,
+    logs: &[TopicLog],
+    tally: &mut Tally,
+) -> Result<Sorter<OrderEntry>> {
+    let mut rows = rows.into_sorted()?;
+    let mut records = records.into_sorted()?;
+    let mut results = Sorter::new();
+    let mut same_rows = Vec::new();
+    let mut same_records = Vec::new();
+    while let Some(identity) = rows.peek().map(|row| row.fingerprint.identity) {
+        same_rows.clear();
+        same_records.clear();
+        while let Some(row) = rows.pop_if(|row| row.fingerprint.identity == identity)? {
+            same_rows.push(row);
+        }
+        while let Some(record) = records.pop_if(|record| record.fingerprint.identity <= identity)? {
+            if record.fingerprint.identity == identity {
+                same_records.push(record);
+            }
+        }
+        // There are several rows only if tables on one topic use the same key and id.
+        for (index, row) in same_rows.iter().enumerate() {
+            let log = &logs[row.topic as usize];
+            // Identical rows are adjacent, and each needs a record of its own. The last one also
+            // takes the duplicates.
+            let is_last_twin = !same_rows.get(index + 1).is_some_and(|next| {
+                next.fingerprint == row.fingerprint && next.partition == row.partition
+            });
+            let copies = same_records.extract_if(.., |record| is_copy(row, record));
+            let copies = Vec::from_iter(copies.take(if is_last_twin { usize::MAX } else { 1 }));
+            tally.duplicates += copies.len().saturating_sub(1) as u64;
+            results.push(if copies.is_empty() {
+                let other = same_records
+                    .iter()
+                    .find(|record| !same_rows.iter().any(|row| is_copy(row, record)));
+                OrderEntry::without_record(row, explain(row, other, log), other)
+            } else {
+                OrderEntry::present(row, &copies, log.might_have_holes(row.partition))
+            })?;
+        }
+    }
+    Ok(results)
+}
+
+fn is_copy(row: &RowEntry, record: &RecordEntry) -> bool {
+    // A record without a key may be in any partition.
+    record.fingerprint == row.fingerprint
+        && (record.partition == row.partition || !row.has(RowEntry::HAS_KEY))
+}
+
+/// Returns the verdict for a row without an exact copy. `other` has the same topic, key and id.
+fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdict {
+    let if_absent = Verdict::from_stored(row.if_absent);
+    match (if_absent, other) {
+        (Verdict::Missing, None) => log.explain_absence(row.partition, row.earliest_ms),
+        (Verdict::Missing | Verdict::NotSetUp, Some(record)) => {
+            let had_partition = |count| row.partitioner_hash % count == record.partition;
+            if log.partition(row.partition).has_open_transaction {
+                Verdict::OpenTransaction
+            } else if record.fingerprint == row.fingerprint {
+                let was_moved = row.partitioner_hash >= 0
+                    && (1..log.partitions.len() as i32).any(had_partition);
+                if was_moved {
+                    Verdict::PartitionCountChanged
+                } else {
+                    Verdict::DifferentPartition
+                }
+            } else if row.has(RowEntry::MAYBE_UPDATED) {
+                Verdict::RowUpdated
+            } else if record.fingerprint.value != row.fingerprint.value {
+                Verdict::DifferentValue
+            } else {
+                Verdict::DifferentHeaders
+            }
+        }
+        _ => if_absent,
+    }
+}

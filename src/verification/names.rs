@@ -1,0 +1,60 @@
+//! Keeps the ids and keys of the compared events in a temporary file, for naming a few of them.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Write as _};
+use std::os::unix::fs::FileExt as _;
+
+use super::sorter::temporary_file_error;
+use crate::error::Result;
+
+/// The offset of an event's name in the file.
+pub(super) type NameRef = u64;
+
+/// The table's index in the configuration, the length of the id, and the length of the key.
+type NameHeader = [u64; 3];
+
+pub(super) struct EventNames {
+    file: BufWriter<File>,
+    len: u64,
+}
+
+impl EventNames {
+    pub(super) fn new() -> Result<Self> {
+        let file = tempfile::tempfile().map_err(temporary_file_error)?;
+        Ok(EventNames {
+            file: BufWriter::with_capacity(64 << 10, file),
+            len: 0,
+        })
+    }
+
+    pub(super) fn add(&mut self, table: usize, id: &[u8], key: &[u8]) -> Result<NameRef> {
+        let name = self.len;
+        let header: NameHeader = [table, id.len(), key.len()].map(|number| number as u64);
+        for part in [bytemuck::bytes_of(&header), id, key] {
+            self.file.write_all(part).map_err(temporary_file_error)?;
+            self.len += part.len() as u64;
+        }
+        Ok(name)
+    }
+
+    /// Returns the table's index, the id and the key.
+    pub(super) fn get(&mut self, name: NameRef) -> Result<(usize, String, String)> {
+        self.read(name).map_err(temporary_file_error)
+    }
+
+    fn read(&mut self, name: NameRef) -> io::Result<(usize, String, String)> {
+        self.file.flush()?;
+        let file = self.file.get_ref();
+        let mut header = NameHeader::default();
+        file.read_exact_at(bytemuck::bytes_of_mut(&mut header), name)?;
+        let [table, id_len, key_len] = header.map(|number| number as usize);
+        let mut bytes = vec![0; id_len + key_len];
+        file.read_exact_at(&mut bytes, name + size_of::<NameHeader>() as u64)?;
+        let (id, key) = bytes.split_at(id_len);
+        Ok((
+            table,
+            String::from_utf8_lossy(id).into(),
+            String::from_utf8_lossy(key).into(),
+        ))
+    }
+}

@@ -1,0 +1,130 @@
+//! Checks that the events of each key first appear in Kafka in the order of their rows.
+
+use bytemuck::{Pod, Zeroable};
+
+use super::names::NameRef;
+use super::records::RecordEntry;
+use super::rows::RowEntry;
+use super::sorter::Sorter;
+use super::summary::Tally;
+use super::verdict::Verdict;
+use crate::error::Result;
+
+/// The result for one row so far. Entries sort by key, with the newest event first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+#[repr(C)]
+pub(super) struct OrderEntry {
+    key: u64,
+    reversed_order: [u64; 2],
+    /// Whether the order is checked. It is not for an event without a key, one that the stream did
+    /// not have to publish, or one that was republished, which is late on purpose.
+    is_checked: u8,
+    /// Whether a record after that of a newer event proves an inversion.
+    is_order_exact: u8,
+    might_have_holes: u8,
+    verdict: u8,
+    /// The partition of the record that was found, or -1.
+    partition: i32,
+    first_offset: i64,
+    last_offset: i64,
+    name: NameRef,
+}
+
+impl OrderEntry {
+    /// Describes a row without an exact copy. `other` is a record that differs from it.
+    pub(super) fn without_record(
+        row: &RowEntry,
+        verdict: Verdict,
+        other: Option<&RecordEntry>,
+    ) -> Self {
+        OrderEntry {
+            key: if row.has(RowEntry::HAS_KEY) {
+                row.key
+            } else {
+                row.fingerprint.identity
+            },
+            reversed_order: row.order.map(|word| !word),
+            is_order_exact: row.has(RowEntry::EXACT_ORDER).into(),
+            verdict: verdict as u8,
+            partition: other.map_or(-1, |record| record.partition),
+            first_offset: other.map_or(0, |record| record.offset),
+            name: row.name,
+            ..OrderEntry::zeroed()
+        }
+    }
+
+    /// Describes a row with these exact copies, which are sorted by offset.
+    pub(super) fn present(row: &RowEntry, copies: &[RecordEntry], might_have_holes: bool) -> Self {
+        let is_accounted_for = Verdict::from_stored(row.if_absent).class() == "accounted_for";
+        let is_checked =
+            row.has(RowEntry::HAS_KEY) && !is_accounted_for && copies[0].is_republished == 0;
+        OrderEntry {
+            is_checked: is_checked.into(),
+            might_have_holes: might_have_holes.into(),
+            last_offset: copies[copies.len() - 1].offset,
+            ..OrderEntry::without_record(row, Verdict::Present, copies.first())
+        }
+    }
+
+    fn is_tied_with(&self, other: &OrderEntry) -> bool {
+        (self.key, self.reversed_order, self.is_checked)
+            == (other.key, other.reversed_order, other.is_checked)
+    }
+}
+
+/// The smallest first offset and the smallest last offset among some events of one key.
+#[derive(Clone, Copy)]
+struct LowestOffsets {
+    first: i64,
+    last: i64,
+    is_any_present: bool,
+}
+
+const NO_EVENTS: LowestOffsets = LowestOffsets {
+    first: i64::MAX,
+    last: i64::MAX,
+    is_any_present: false,
+};
+
+/// Gives every event its final verdict.
+pub(super) fn check(entries: Sorter<OrderEntry>, tally: &mut Tally) -> Result<()> {
+    let mut entries = entries.into_sorted()?;
+    let mut previous: Option<OrderEntry> = None;
+    let mut newer = NO_EVENTS;
+    let mut seen = NO_EVENTS;
+    while let Some(entry) = entries.pop_if(|_| true)? {
+        if previous.is_none_or(|previous| previous.key != entry.key) {
+            seen = NO_EVENTS;
+            newer = NO_EVENTS;
+        } else if previous.is_some_and(|previous| previous.reversed_order != entry.reversed_order) {
+            newer = seen;
+        }
+        let mut verdict = Verdict::from_stored(entry.verdict);
+        seen.is_any_present |= verdict == Verdict::Present;
+        if entry.is_checked != 0 {
+            // If the original record might be gone, the first one left can be a duplicate from a
+            // replay. That is in order if the newer events were replayed after it.
+            let limit = if entry.might_have_holes != 0 {
+                newer.last
+            } else {
+                newer.first
+            };
+            let is_late = entry.first_offset > limit;
+            let is_tied = previous
+                .iter()
+                .chain(entries.peek())
+                .any(|other| entry.is_tied_with(other));
+            if is_late && entry.is_order_exact != 0 {
+                verdict = Verdict::OutOfOrder;
+            } else if is_late || is_tied {
+                verdict = Verdict::UnknownOrder;
+            }
+            seen.first = seen.first.min(entry.first_offset);
+            seen.last = seen.last.min(entry.last_offset);
+        }
+        let record = (entry.partition >= 0).then_some((entry.partition, entry.first_offset));
+        tally.add(entry.name, verdict, record, newer.is_any_present)?;
+        previous = Some(entry);
+    }
+    Ok(())
+}

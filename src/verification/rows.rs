@@ -1,0 +1,451 @@
+//! Scans the selected rows, and builds the record of each with the worker's own router.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::pin::pin;
+
+use bytemuck::{Pod, Zeroable};
+use postgres_protocol::escape::escape_identifier;
+use tokio::task::spawn_blocking;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Transaction};
+
+use super::fingerprint::{Fingerprint, RecordHasher};
+use super::history::StreamHistory;
+use super::names::{EventNames, NameRef};
+use super::sorter::Sorter;
+use super::verdict::Verdict;
+use crate::catalog::columns::read_columns;
+use crate::catalog::row_filters::RowFilters;
+use crate::config::{Config, TableConfig, qualified};
+use crate::core::driver::Driver;
+use crate::core::event::Time;
+use crate::core::router::{Limits, TopicMetadata, murmur2};
+use crate::core::routing::{Router, RouterOptions, RoutingDecision};
+use crate::core::row::{Event, EventOrigin, RawRow};
+use crate::core::{Source, Sources};
+use crate::error::{Error, Result};
+use crate::output::ProgressMeter;
+use crate::postgres::encoding::Utf8Converter;
+use crate::postgres::sql_error;
+use crate::state::{audit, quarantine};
+use crate::stored::order::EventOrder;
+use crate::stored::reading::{self, text, unreadable};
+use crate::stored::rows::StoredTable;
+use crate::stored::selection::{Selection, selection_error};
+use crate::stored::topic::TopicReader;
+use crate::stored::topics::check_topic_count;
+
+/// What the comparison needs to know about one row. Entries sort by their fingerprint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+#[repr(C)]
+pub(super) struct RowEntry {
+    pub fingerprint: Fingerprint,
+    /// The hash of the table, topic and key, within which events are ordered.
+    pub key: u64,
+    /// The event's rank among those of its key. It is zero if that is unknown.
+    pub order: [u64; 2],
+    pub name: NameRef,
+    /// The earliest timestamp that the record can have, which decides whether it can have expired.
+    pub earliest_ms: i64,
+    /// The index of the topic in [`ScannedRows::topics`].
+    pub topic: u32,
+    pub partition: i32,
+    /// The partitioner's hash of the key if an earlier partition count might apply, or -1.
+    pub partitioner_hash: i32,
+    /// The [`Verdict`] if no record matches and the topic does not explain that.
+    pub if_absent: u8,
+    pub flags: u8,
+    pub _padding: [u8; 2],
+}
+
+impl RowEntry {
+    pub(super) const HAS_KEY: u8 = 1;
+    /// The row might have been updated after it was published.
+    pub(super) const MAYBE_UPDATED: u8 = 2;
+    /// The order column follows commit order even if writers of one key overlap.
+    pub(super) const EXACT_ORDER: u8 = 4;
+
+    pub(super) fn has(&self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
+}
+
+pub(super) struct ScannedRows {
+    pub rows: Sorter<RowEntry>,
+    pub names: EventNames,
+    pub topics: Vec<String>,
+    /// The name and the verdict of each event that has no record to search for.
+    pub decided: Sorter<[u64; 2]>,
+}
+
+pub(super) struct RowScan<'a> {
+    config: &'a Config,
+    history: &'a StreamHistory,
+    hasher: &'a RecordHasher,
+    /// The current partition count of every topic in the cluster.
+    cluster_topics: BTreeMap<String, i32>,
+    topic_indexes: HashMap<String, u32>,
+    tables_read: usize,
+    scanned: ScannedRows,
+}
+
+impl<'a> RowScan<'a> {
+    pub(super) async fn new(
+        config: &'a Config,
+        history: &'a StreamHistory,
+        hasher: &'a RecordHasher,
+    ) -> Result<Self> {
+        let kafka = config.kafka.clone();
+        let listed = spawn_blocking(move || TopicReader::new(&kafka)?.topics()).await;
+        Ok(RowScan {
+            config,
+            history,
+            hasher,
+            cluster_topics: listed
+                .map_err(|e| Error::bug("the task that lists topics failed").with_source(e))??,
+            topic_indexes: HashMap::new(),
+            tables_read: 0,
+            scanned: ScannedRows {
+                rows: Sorter::new(),
+                names: EventNames::new()?,
+                topics: Vec::new(),
+                decided: Sorter::new(),
+            },
+        })
+    }
+
+    pub(super) fn finish(self) -> ScannedRows {
+        self.scanned
+    }
+
+    /// Reads the selected rows of the next configured table.
+    pub(super) async fn read_table(
+        &mut self,
+        client: &Client,
+        snapshot: &Transaction<'_>,
+        table: &TableConfig,
+        selection: &Selection,
+    ) -> Result<()> {
+        let table_index = self.tables_read;
+        self.tables_read += 1;
+        let storage = TableStorage::read(client, table).await?;
+        let (mut stored, accounted) = self.describe(client, table, storage.oid).await?;
+        let mut condition = selection.condition(client, &stored).await?;
+        let probe = format!(
+            "SELECT {} FROM {} WHERE {condition}",
+            stored.order.join(", "),
+            stored.from
+        );
+        let probe = client.prepare(&probe).await.map_err(selection_error)?;
+        let order = OrderColumn::new(&stored, probe.columns().iter().map(|column| column.type_()));
+
+        if let Some(encoding) = Utf8Converter::of(&self.config.postgres).await? {
+            for event in stored
+                .find_unconvertible(self.config, &encoding, &condition)
+                .await?
+            {
+                let verdict = accounted
+                    .get(event.id.as_bytes())
+                    .unwrap_or(&Verdict::Unpublishable);
+                let name = self
+                    .scanned
+                    .names
+                    .add(table_index, event.id.as_bytes(), b"")?;
+                self.scanned.decided.push([name, *verdict as u64])?;
+                stored.exclude(event);
+            }
+            condition = stored.without_unconvertible(&condition);
+        }
+
+        let columns = read_columns(client, table).await?;
+        let source = Source {
+            outbox: table.outbox.clone(),
+            oid: stored.oid,
+            shared: None,
+            columns,
+        };
+        let sources = Sources {
+            tables: vec![source],
+            topics: Vec::new(),
+        };
+        let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
+        let format = driver
+            .router
+            .bind(stored.relation())
+            .expect("the router has this table");
+        let format = format.map_err(|why| {
+            Error::usage(format!(
+                "rows of {} cannot be published: {why}",
+                stored.name
+            ))
+        })?;
+
+        let sql = self.query(snapshot, &stored, &order, &condition).await?;
+        let extra = stored.columns.len();
+        let mut rows = pin!(reading::rows(snapshot, &sql).await?);
+        let mut progress = ProgressMeter::new(format!("rows of {} read", stored.name), None);
+        let mut count = 0;
+        while let Some(row) = reading::next(&mut rows).await? {
+            count += 1;
+            progress.update(count);
+            let id = stored.id_of(&row).unwrap_or_default();
+            let name =
+                self.scanned
+                    .names
+                    .add(table_index, id, stored.key_of(&row).unwrap_or_default())?;
+            let xid = self.history.widen(row.get(extra));
+            let if_absent = match accounted.get(id) {
+                Some(verdict) => *verdict,
+                None if self.history.position.is_none() => Verdict::NotSetUp,
+                None if row.get(extra + 2) => Verdict::Pollers,
+                None if row.get(extra + 3) => Verdict::NotStreamed,
+                None if !self.history.is_confirmed(xid) => Verdict::Pending,
+                None => Verdict::Missing,
+            };
+
+            let values = stored.values(&row);
+            let event = Event::new(
+                &format,
+                RawRow::Values(&values),
+                EventOrigin::stored(count, 0),
+            );
+            let event = event.expect("the row has a value for each column");
+            let record = loop {
+                match driver.preview(&event) {
+                    RoutingDecision::Publish(routed) => break Some(routed.record),
+                    RoutingDecision::Unpublishable(_) => break None,
+                    RoutingDecision::NeedsTopic(topic) => {
+                        driver.router.add_topic(self.add_topic(topic)?)
+                    }
+                    _ => unreachable!("no event is skipped, quarantined or blocked"),
+                }
+            };
+            let Some(record) = record else {
+                let is_unexplained = matches!(if_absent, Verdict::Missing | Verdict::NotSetUp);
+                let verdict = if is_unexplained {
+                    Verdict::Unpublishable
+                } else {
+                    if_absent
+                };
+                self.scanned.decided.push([name, verdict as u64])?;
+                continue;
+            };
+
+            // An UPDATE or a rewrite of the table replaces the id of the inserting transaction.
+            let is_original = !storage.has_updates && xid > self.history.widen(storage.altered_by);
+            let mut earliest_ms = self.history.earliest_commit_ms(is_original.then_some(xid));
+            if let (Time::Column(..), Some(timestamp_ms)) = (&table.timestamp, record.timestamp_ms)
+            {
+                earliest_ms = earliest_ms.min(timestamp_ms);
+            }
+            let key = record.has_key.then_some(record.key);
+            let headers = record.headers.iter().copied();
+            let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+            self.scanned.rows.push(RowEntry {
+                fingerprint: self
+                    .hasher
+                    .fingerprint(record.topic, key, record.value, headers)
+                    .0,
+                key: self.hasher.hash((table_index, record.topic, key)),
+                order: order.rank(row.get(extra + 1)),
+                name,
+                earliest_ms,
+                topic: self.topic_indexes[record.topic],
+                partition: record.partition,
+                partitioner_hash: if self.history.were_keys_moved {
+                    murmur2(record.key) & i32::MAX
+                } else {
+                    -1
+                },
+                if_absent: if_absent as u8,
+                flags: flag(record.has_key, RowEntry::HAS_KEY)
+                    | flag(storage.has_updates, RowEntry::MAYBE_UPDATED)
+                    | flag(order.is_exact, RowEntry::EXACT_ORDER),
+                _padding: [0; 2],
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Describes a table, and returns the ids of its skipped and quarantined events.
+    async fn describe(
+        &self,
+        client: &Client,
+        table: &TableConfig,
+        oid: u32,
+    ) -> Result<(StoredTable, HashMap<Vec<u8>, Verdict>)> {
+        let slot = &self.config.postgres.slot;
+        if self.history.position.is_none() {
+            return Ok((
+                StoredTable::describe(client, slot, table, oid).await?,
+                HashMap::new(),
+            ));
+        }
+        let filters = RowFilters::read(client, &[&self.config.postgres.publication]).await?;
+        let stored = StoredTable::read(client, slot, table, oid)
+            .await?
+            .with_row_filters(&filters);
+        let mut sql = audit::SKIPPED_WITH_REASON.to_owned();
+        if quarantine::table_exists(client).await? {
+            sql = format!("{sql} UNION ALL {}", quarantine::ids_with_disposition(oid));
+        }
+        let rows = client.query(&sql, &[slot, &stored.name]).await;
+        let rows =
+            rows.map_err(|e| sql_error("could not read the skipped and quarantined events", e))?;
+        let accounted = rows.iter().map(|row| {
+            let verdict = match row.get(1) {
+                "parked" => Verdict::Parked,
+                "dead_letter" => Verdict::DeadLetter,
+                _ => Verdict::Skipped,
+            };
+            (row.get::<_, String>(0).into_bytes(), verdict)
+        });
+        Ok((stored, accounted.collect()))
+    }
+
+    /// Returns the query for the rows. After the event's columns come its `xmin`, its rank, whether
+    /// the pollers own it, and whether it is recorded as not streamed.
+    async fn query(
+        &self,
+        snapshot: &Transaction<'_>,
+        table: &StoredTable,
+        order: &OrderColumn,
+        condition: &str,
+    ) -> Result<String> {
+        let mut is_not_streamed = "false";
+        if self.history.position.is_some() {
+            // This saves an index lookup for each row in the usual case.
+            let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = $2)";
+            let any = snapshot
+                .query_one(sql, &[&self.config.postgres.slot, &table.oid])
+                .await;
+            if any
+                .map_err(|e| sql_error("could not read outbox_tailer.not_streamed", e))?
+                .get(0)
+            {
+                is_not_streamed = &table.not_streamed;
+            }
+        }
+        let is_pollers = table
+            .owner_column
+            .as_ref()
+            .map_or("false".to_owned(), |column| {
+                format!("({}) IS NOT TRUE", column.is_stream_owned())
+            });
+        let columns = table
+            .columns
+            .iter()
+            .map(|column| text(&format!("r.{}", escape_identifier(&column.name))));
+        Ok(format!(
+            "SELECT {}, r.xmin::text::bigint, {}, {is_pollers}, {is_not_streamed} FROM {} WHERE {condition}",
+            Vec::from_iter(columns).join(", "),
+            order.sql,
+            table.from
+        ))
+    }
+
+    fn add_topic(&mut self, name: String) -> Result<TopicMetadata> {
+        if !self.topic_indexes.contains_key(&name) {
+            let topics = &mut self.scanned.topics;
+            self.topic_indexes.insert(name.clone(), topics.len() as u32);
+            topics.push(name.clone());
+            if topics.len() > self.config.kafka.topics_max {
+                check_topic_count(self.config, &BTreeSet::from_iter(topics.iter().cloned()))?;
+            }
+        }
+        let partitions = self
+            .history
+            .partition_counts
+            .get(&name)
+            .or(self.cluster_topics.get(&name));
+        Ok(TopicMetadata {
+            partitions: partitions.copied().unwrap_or(1).max(1),
+            name,
+            // The limits that applied when an event was published are unknown.
+            limits: Limits {
+                topic: None,
+                client: usize::MAX,
+                compressed: false,
+            },
+        })
+    }
+}
+
+/// What the catalogs and statistics reveal about changes to a table's rows.
+struct TableStorage {
+    oid: u32,
+    has_updates: bool,
+    /// The 32-bit id of the last transaction that altered the table, and so might have rewritten it.
+    altered_by: i64,
+}
+
+impl TableStorage {
+    async fn read(client: &Client, table: &TableConfig) -> Result<Self> {
+        let sql = "SELECT c.oid, c.xmin::text::bigint,
+                          EXISTS (SELECT FROM (SELECT c.oid UNION SELECT relid::oid FROM pg_partition_tree(c.oid)) t (oid)
+                                  WHERE pg_stat_get_tuples_updated(t.oid) > 0)
+                   FROM pg_class c WHERE c.oid = to_regclass($1)";
+        let row = client
+            .query_opt(sql, &[&qualified(table)])
+            .await
+            .map_err(unreadable)?;
+        let row =
+            row.ok_or_else(|| Error::usage(format!("table {} does not exist", table.name())))?;
+        Ok(TableStorage {
+            oid: row.get(0),
+            altered_by: row.get(1),
+            has_updates: row.get(2),
+        })
+    }
+}
+
+/// Turns a table's order columns into a number, which spares the server from sorting the payloads.
+struct OrderColumn {
+    /// An expression for 8 or 16 big-endian bytes, or for NULL.
+    sql: String,
+    is_signed: bool,
+    is_exact: bool,
+}
+
+impl OrderColumn {
+    fn new<'t>(table: &StoredTable, types: impl Iterator<Item = &'t Type>) -> Self {
+        let is_exact = matches!(
+            table.order_source,
+            EventOrder::Configured(_) | EventOrder::PrimaryKey(_)
+        );
+        let types = Vec::from_iter(types);
+        let is_integer = |column: &&Type| [Type::INT2, Type::INT4, Type::INT8].contains(column);
+        let columns = table.order.join(", ");
+        let sql = match types[..] {
+            _ if !is_exact && !matches!(table.order_source, EventOrder::Column(_)) => {
+                "NULL::bytea".to_owned()
+            }
+            [&Type::UUID] => format!("uuid_send({columns})"),
+            [&Type::TIMESTAMP] => format!("timestamp_send({columns})"),
+            [&Type::TIMESTAMPTZ] => format!("timestamptz_send({columns})"),
+            [_] | [_, _] if types.iter().all(is_integer) => Vec::from_iter(
+                table
+                    .order
+                    .iter()
+                    .map(|column| format!("int8send({column}::int8)")),
+            )
+            .join(" || "),
+            _ => format!("int8send(dense_rank() OVER (ORDER BY {columns}))"),
+        };
+        OrderColumn {
+            sql,
+            is_signed: types != [&Type::UUID],
+            is_exact,
+        }
+    }
+
+    fn rank(&self, bytes: Option<&[u8]>) -> [u64; 2] {
+        let sign = u64::from(self.is_signed) << 63;
+        let (words, _) = bytes.unwrap_or_default().as_chunks();
+        [0, 1].map(|at| {
+            words
+                .get(at)
+                .map_or(0, |word| u64::from_be_bytes(*word) ^ sign)
+        })
+    }
+}

@@ -1,0 +1,223 @@
+//! Counts the verdicts, and presents them as text or JSON.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+
+use serde_json::{Value, json};
+
+use super::history::StreamHistory;
+use super::names::{EventNames, NameRef};
+use super::topic_log::TopicLog;
+use super::verdict::{CLASSES, Verdict};
+use crate::core::plural::counted;
+use crate::core::{Lsn, quote};
+use crate::error::Result;
+
+/// An event that is named in the output, because it is not present.
+pub(crate) struct NamedEvent {
+    pub table: String,
+    pub id: String,
+    pub key: String,
+    /// The partition and offset of the record that differs or is out of order.
+    pub record: Option<(i32, i64)>,
+    /// Whether a newer selected event with the same key is in the topic.
+    pub has_newer: bool,
+}
+
+impl fmt::Display for NamedEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "event {} of {}, key {}",
+            quote::value(&self.id),
+            quote::text(&self.table),
+            quote::value(&self.key)
+        )?;
+        self.record.map_or(Ok(()), |(partition, offset)| {
+            write!(f, ", partition {partition}, offset {offset}")
+        })
+    }
+}
+
+/// The events that have one verdict.
+#[derive(Default)]
+pub(crate) struct VerdictGroup {
+    pub count: u64,
+    pub named: Vec<NamedEvent>,
+}
+
+/// Collects the verdicts during the comparison.
+pub(super) struct Tally {
+    names: EventNames,
+    tables: Vec<String>,
+    limit: usize,
+    verdicts: BTreeMap<Verdict, VerdictGroup>,
+    pub duplicates: u64,
+}
+
+impl Tally {
+    pub(super) fn new(names: EventNames, tables: Vec<String>, limit: usize) -> Self {
+        Tally {
+            names,
+            tables,
+            limit,
+            verdicts: BTreeMap::new(),
+            duplicates: 0,
+        }
+    }
+
+    pub(super) fn add(
+        &mut self,
+        name: NameRef,
+        verdict: Verdict,
+        record: Option<(i32, i64)>,
+        has_newer: bool,
+    ) -> Result<()> {
+        let group = self.verdicts.entry(verdict).or_default();
+        group.count += 1;
+        if verdict != Verdict::Present && group.named.len() < self.limit {
+            let (table, id, key) = self.names.get(name)?;
+            group.named.push(NamedEvent {
+                table: self.tables[table].clone(),
+                id,
+                key,
+                record,
+                has_newer,
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn finish(self, history: &StreamHistory, logs: &[TopicLog]) -> Summary {
+        let offsets = |log: &TopicLog| {
+            log.partitions
+                .iter()
+                .map(|partition| (partition.start, partition.end))
+                .collect()
+        };
+        Summary {
+            verdicts: self.verdicts,
+            duplicates: self.duplicates,
+            tables: self.tables,
+            wal_end: history.wal_end,
+            position: history.position,
+            offsets: logs
+                .iter()
+                .map(|log| (log.name.clone(), offsets(log)))
+                .collect(),
+        }
+    }
+}
+
+/// The overall result of a comparison.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Conclusion {
+    Verified,
+    Discrepancies,
+    /// Nothing is known to be wrong, but some events could not be decided, or none was selected.
+    Incomplete,
+}
+
+/// The verdicts of a comparison, and what it covered.
+pub(crate) struct Summary {
+    pub verdicts: BTreeMap<Verdict, VerdictGroup>,
+    duplicates: u64,
+    tables: Vec<String>,
+    wal_end: Lsn,
+    position: Option<Lsn>,
+    /// The start and end offset of each partition that was read, by topic.
+    offsets: BTreeMap<String, Vec<(i64, i64)>>,
+}
+
+impl Summary {
+    pub(crate) fn count(&self, is_counted: impl Fn(Verdict) -> bool) -> u64 {
+        self.verdicts
+            .iter()
+            .filter(|(verdict, _)| is_counted(**verdict))
+            .map(|(_, group)| group.count)
+            .sum()
+    }
+
+    pub(crate) fn conclusion(&self) -> Conclusion {
+        if self.count(Verdict::is_discrepancy) > 0 {
+            Conclusion::Discrepancies
+        } else if self.count(Verdict::is_inconclusive) > 0 || self.verdicts.is_empty() {
+            Conclusion::Incomplete
+        } else {
+            Conclusion::Verified
+        }
+    }
+
+    fn conclusion_name(&self) -> &'static str {
+        match self.conclusion() {
+            Conclusion::Verified => "verified",
+            Conclusion::Discrepancies => "discrepancies",
+            Conclusion::Incomplete => "incomplete",
+        }
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let conclusion = self.conclusion_name().to_uppercase();
+        if self.verdicts.is_empty() {
+            return format!(
+                "{conclusion}: there is nothing to compare, because the outbox holds no selected events\n"
+            );
+        }
+        let mut text = format!(
+            "{conclusion}: compared {} with {} and found {}\n",
+            counted(self.count(|_| true), "event"),
+            counted(self.offsets.len(), "topic"),
+            counted(self.duplicates, "duplicate record"),
+        );
+        for (verdict, group) in &self.verdicts {
+            let (class, _, description) = verdict.describe();
+            let _ = writeln!(
+                text,
+                "{} {}: {description}",
+                group.count,
+                class.replace('_', " ")
+            );
+            for event in &group.named {
+                let _ = writeln!(text, "  {event}");
+            }
+            let unnamed = group.count - group.named.len() as u64;
+            if unnamed > 0 && !group.named.is_empty() {
+                let _ = writeln!(text, "  and {unnamed} more; raise --limit to list them");
+            }
+        }
+        text
+    }
+
+    pub(crate) fn json(&self) -> Value {
+        let counts: Value = CLASSES
+            .iter()
+            .map(|class| (*class, self.count(|verdict| verdict.class() == *class)))
+            .collect();
+        let mut reasons = json!({});
+        let mut events = Vec::new();
+        for (verdict, group) in &self.verdicts {
+            let (class, reason, _) = verdict.describe();
+            if let Some(reason) = reason {
+                reasons[class][reason] = group.count.into();
+            }
+            events.extend(group.named.iter().map(|event| {
+                let (partition, offset) = event.record.unzip();
+                json!({
+                    "verdict": class, "reason": reason, "table": event.table, "id": event.id, "key": event.key,
+                    "partition": partition, "offset": offset,
+                })
+            }));
+        }
+        let range = |(start, end): &(i64, i64)| json!({ "start": start, "end": end });
+        let topics: Value = self
+            .offsets
+            .iter()
+            .map(|(topic, offsets)| (topic.clone(), Value::from_iter(offsets.iter().map(range))))
+            .collect();
+        json!({
+            "result": self.conclusion_name(), "compared": self.count(|_| true), "verdicts": counts, "reasons": reasons,
+            "duplicates": self.duplicates, "events": events, "tables": self.tables, "topics": topics,
+            "lsn": self.wal_end.to_string(), "position": self.position.map(|lsn| lsn.to_string()),
+        })
+    }
+}

@@ -1,0 +1,125 @@
+//! The possible results of comparing one event with its topic.
+
+use bytemuck::{CheckedBitPattern, NoUninit};
+
+/// The result for one event, together with its reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, NoUninit, CheckedBitPattern)]
+#[repr(u8)]
+pub(crate) enum Verdict {
+    Missing,
+    DifferentValue,
+    DifferentHeaders,
+    DifferentPartition,
+    OutOfOrder,
+    Retention,
+    Compaction,
+    RowUpdated,
+    UnknownOrder,
+    OpenTransaction,
+    PartitionCountChanged,
+    Unpublishable,
+    NotSetUp,
+    Pending,
+    Parked,
+    DeadLetter,
+    Skipped,
+    NotStreamed,
+    Pollers,
+    Present,
+}
+
+/// The verdicts without their reasons, as the output names them.
+pub(crate) const CLASSES: [&str; 7] = [
+    "present",
+    "missing",
+    "different",
+    "out_of_order",
+    "pending",
+    "accounted_for",
+    "cannot_tell",
+];
+
+impl Verdict {
+    /// Returns the verdict's class, the name of its reason, and a description for people.
+    pub(crate) fn describe(self) -> (&'static str, Option<&'static str>, &'static str) {
+        let different = |reason, text| ("different", Some(reason), text);
+        let cannot_tell = |reason, text| ("cannot_tell", Some(reason), text);
+        let accounted_for = |reason, text| ("accounted_for", Some(reason), text);
+        match self {
+            Verdict::Present => ("present", None, "the topic has the event's record"),
+            Verdict::Missing => ("missing", None, "confirmed, but the topic has no record"),
+            Verdict::OutOfOrder => (
+                "out_of_order",
+                None,
+                "the record follows that of a newer event with the same key",
+            ),
+            Verdict::Pending => (
+                "pending",
+                None,
+                "the worker has not confirmed the event yet",
+            ),
+            Verdict::DifferentValue => different("value", "the record has another value"),
+            Verdict::DifferentHeaders => different("headers", "the record has other headers"),
+            Verdict::DifferentPartition => {
+                different("partition", "the record is in another partition")
+            }
+            Verdict::Retention => {
+                cannot_tell("retention", "retention might have deleted the record")
+            }
+            Verdict::Compaction => {
+                cannot_tell("compaction", "compaction might have removed the record")
+            }
+            Verdict::RowUpdated => cannot_tell(
+                "row_updated",
+                "the record differs, but the row might have been updated since",
+            ),
+            Verdict::UnknownOrder => cannot_tell(
+                "order",
+                "the record is there, but no column establishes the order of its key; set order in [[outbox]]",
+            ),
+            Verdict::OpenTransaction => cannot_tell(
+                "open_transaction",
+                "an open Kafka transaction might hide the record",
+            ),
+            Verdict::PartitionCountChanged => cannot_tell(
+                "partition_count_changed",
+                "the record is in the partition that its key had with fewer partitions",
+            ),
+            Verdict::Unpublishable => cannot_tell(
+                "unpublishable",
+                "this configuration cannot build a record from the row",
+            ),
+            Verdict::NotSetUp => cannot_tell(
+                "not_set_up",
+                "no record was found, but no replication slot is set up to publish one",
+            ),
+            Verdict::Parked => accounted_for("parked", "parked in the database"),
+            Verdict::DeadLetter => accounted_for("dead_letter", "replaced by a dead letter"),
+            Verdict::Skipped => accounted_for("skipped", "skipped by an operator"),
+            Verdict::NotStreamed => accounted_for(
+                "not_streamed",
+                "written before the slot was created, or in an accepted gap",
+            ),
+            Verdict::Pollers => accounted_for("pollers", "owned by the pollers"),
+        }
+    }
+
+    pub(crate) fn class(self) -> &'static str {
+        self.describe().0
+    }
+
+    /// Returns whether the topic is known to be wrong.
+    pub(crate) fn is_discrepancy(self) -> bool {
+        matches!(self.class(), "missing" | "different" | "out_of_order")
+    }
+
+    /// Returns whether the comparison could not decide.
+    pub(crate) fn is_inconclusive(self) -> bool {
+        matches!(self.class(), "pending" | "cannot_tell")
+    }
+
+    /// Converts `verdict as u8` back, which is how the sorted entries store a verdict.
+    pub(super) fn from_stored(stored: u8) -> Self {
+        bytemuck::checked::cast(stored)
+    }
+}

@@ -1,0 +1,252 @@
+//! `verify` finds and names each kind of discrepancy without false alarms, and `repair` fixes them.
+
+use std::time::Duration;
+
+use rdkafka::ClientConfig;
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+use serde_json::{Value, json};
+
+use crate::open_transactions::open_transaction;
+use crate::quoting::{insert, insert_too_large, text_outbox};
+use crate::recover::delete_records;
+use crate::support::eventually;
+use crate::support::oracle::{Message, Topic};
+use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
+
+/// Shortens the time that each `verify` waits for an idle worker to advance its position.
+const QUICK: &str = "idle_interval_ms = 100";
+
+/// Runs `verify --json`, and checks the exit code and that every event has exactly one verdict.
+#[track_caller]
+fn verify(env: &TestEnv, arguments: &[&str], code: i32) -> Value {
+    let output = env.run(&[&["verify", "--json"], arguments].concat());
+    assert_eq!(output.code, Some(code), "{output:#?}");
+    let report: Value = serde_json::from_str(&output.stdout).unwrap();
+    let counts = report["verdicts"].as_object().unwrap().values();
+    assert_eq!(
+        report["compared"],
+        counts.map(|count| count.as_u64().unwrap()).sum::<u64>()
+    );
+    report
+}
+
+/// Returns the sorted verdict, reason and id of each event that the report names.
+fn named(report: &Value) -> Vec<String> {
+    let line = |event: &Value| {
+        ["verdict", "reason", "id"]
+            .map(|field| event[field].as_str().unwrap_or("-"))
+            .join(" ")
+    };
+    sorted(report["events"].as_array().unwrap().iter().map(line))
+}
+
+fn sorted(lines: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut lines = Vec::from_iter(lines);
+    lines.sort();
+    lines
+}
+
+fn edited_env() -> TestEnv {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the test edits the topic");
+    env.exempt(POSITIONS, "the test edits the topic");
+    env.settings.worker = QUICK.to_owned();
+    env.write_config();
+    env
+}
+
+fn produce(topic: &Topic, messages: &[Message]) {
+    let mut config = ClientConfig::new();
+    config
+        .set("bootstrap.servers", &topic.brokers)
+        .set("max.in.flight", "1");
+    let producer: BaseProducer = config.create().unwrap();
+    for message in messages {
+        let headers = message
+            .headers
+            .iter()
+            .fold(OwnedHeaders::new(), |headers, (key, value)| {
+                headers.insert(Header {
+                    key,
+                    value: value.as_ref(),
+                })
+            });
+        let record = BaseRecord::to(&topic.name)
+            .partition(message.partition)
+            .headers(headers);
+        let record = record
+            .key(message.key.as_ref().unwrap())
+            .payload(message.value.as_ref().unwrap());
+        producer.send(record).map_err(|(e, _)| e).unwrap();
+    }
+    producer.flush(Duration::from_secs(60)).unwrap();
+}
+
+#[apply(test)]
+fn each_planted_discrepancy_is_named_and_repair_leaves_nothing_missing() {
+    let mut env = edited_env();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    env.insert(2, 5);
+    let mut messages = env.topic.wait_for_count(10);
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 10);
+
+    messages.sort_by_key(|message| (message.key(), message.offset));
+    let ids = Vec::from_iter(messages.iter().map(Message::id));
+    messages[1].value = Some(b"{}".to_vec());
+    messages[2].headers.push(("extra".to_owned(), None));
+    messages[3].partition = (messages[3].partition + 1) % 6;
+    messages.swap(5, 6);
+    // A hole and a duplicate must not cancel out.
+    messages[9] = messages[8].clone();
+    messages.remove(0);
+    delete_records(&env, 0);
+    produce(&env.topic, &messages);
+
+    let report = verify(&env, &[], 3);
+    let expected = [
+        ("missing -", 0),
+        ("different value", 1),
+        ("different headers", 2),
+        ("different partition", 3),
+        ("out_of_order -", 5),
+        ("missing -", 9),
+    ];
+    let lines = |expected: &[(&str, usize)]| {
+        sorted(
+            expected
+                .iter()
+                .map(|(verdict, at)| format!("{verdict} {}", ids[*at])),
+        )
+    };
+    assert_eq!(named(&report), lines(&expected));
+    assert_eq!(report["duplicates"], 1);
+    assert_eq!(verify(&env, &["--key", "2"], 3)["compared"], 5);
+    assert_eq!(verify(&env, &["--id", &ids[4]], 0)["compared"], 1);
+    let text = env.run(&["verify"]).stdout;
+    assert!(
+        text.starts_with("DISCREPANCIES") && text.contains(&ids[9]),
+        "{text}"
+    );
+
+    let before = env.topic.count();
+    env.run_ok(&["repair", "--dry-run"]);
+    assert_eq!(env.topic.count(), before);
+    let repaired = env.run_ok(&["repair"]).stdout;
+    let is_late = |id: &str| {
+        repaired
+            .lines()
+            .find(|line| line.contains(id))
+            .unwrap()
+            .contains("after newer")
+    };
+    assert!(is_late(&ids[0]) && !is_late(&ids[9]), "{repaired}");
+    assert_eq!(env.topic.count(), before + 2);
+    assert_eq!(named(&verify(&env, &[], 3)), lines(&expected[1..5]));
+    env.run_ok(&["repair", "--different"]);
+    assert_eq!(named(&verify(&env, &[], 3)), lines(&expected[4..5]));
+    let audited = "SELECT sum((detail->>'published')::int) FROM outbox_tailer.audit WHERE action = 'backfill'";
+    assert_eq!(env.value::<i64>(audited), 5);
+    worker.stop();
+}
+
+#[apply(test)]
+fn an_absence_is_missing_only_if_nothing_explains_it() {
+    let mut env = edited_env();
+    env.insert(7, 1);
+    assert_eq!(
+        verify(&env, &[], 6)["reasons"]["cannot_tell"],
+        json!({ "not_set_up": 1 })
+    );
+    env.init_with(&["--from-now"]);
+    assert_eq!(
+        verify(&env, &[], 0)["reasons"]["accounted_for"],
+        json!({ "not_streamed": 1 })
+    );
+    assert_eq!(verify(&env, &["--key", "1"], 6)["compared"], 0);
+    env.insert(1, 2);
+    assert_eq!(verify(&env, &[], 6)["verdicts"]["pending"], 2);
+    env.assert_usage_error(&["verify", "--key", "one"], &["invalid row selection"]);
+
+    let mut worker = env.start_streaming();
+    let messages = env.topic.wait_for_count(2);
+    delete_records(&env, 0);
+    assert_eq!(verify(&env, &[], 3)["verdicts"]["missing"], 2);
+
+    let other = open_transaction(&env, &env.database, "other");
+    assert_eq!(verify(&env, &["--wait", "3"], 6)["verdicts"]["missing"], 0);
+    other.abort_transaction(Duration::from_secs(60)).unwrap();
+
+    let becomes = |env: &TestEnv, reason: &str, count: u64| {
+        eventually(reason, || {
+            let report: Value =
+                serde_json::from_str(&env.run(&["verify", "--json"]).stdout).unwrap();
+            (report["reasons"]["cannot_tell"] == json!({ reason: count })).then_some(())
+        });
+    };
+    env.topic.set("retention.ms", "30000");
+    becomes(&env, "retention", 2);
+    env.topic.set("cleanup.policy", "compact");
+    becomes(&env, "compaction", 2);
+
+    produce(&env.topic, &messages);
+    verify(&env, &[], 0);
+    let mut updater = env.connect();
+    updater
+        .batch_execute("UPDATE outbox_event SET payload = '0' WHERE order_id = 1 AND revision = 1")
+        .unwrap();
+    updater.close().unwrap(); // flushes its statistics
+    becomes(&env, "row_updated", 1);
+    worker.stop();
+}
+
+#[apply(test)]
+fn parked_events_are_accounted_for_and_an_unknown_order_is_not_verified() {
+    let mut env = text_outbox("on_poison = 'park_key'");
+    let mut worker = env.start_streaming();
+    insert_too_large(&mut env, "1", "a");
+    for (id, key) in [("2", "a"), ("3", "b"), ("4", "b"), ("5", "c")] {
+        insert(&mut env, id, key, "{}");
+    }
+    let expected = [
+        "accounted_for parked 1",
+        "accounted_for parked 2",
+        "cannot_tell order 3",
+        "cannot_tell order 4",
+    ];
+    assert_eq!(named(&verify(&env, &["--wait", "120"], 6)), expected);
+    worker.stop();
+}
+
+#[apply(test)]
+fn kills_under_load_raise_no_false_alarm() {
+    for delivery in ["at_least_once", "exactly_once"] {
+        let mut env = TestEnv::new();
+        env.settings.kafka = format!("delivery = '{delivery}'");
+        env.settings.worker = QUICK.to_owned();
+        env.write_config();
+        env.init();
+        let load = Load::start(&env, 2, Duration::from_millis(10));
+        for _ in 0..2 {
+            let mut worker = env.start_streaming();
+            for wait in ["30", "0"] {
+                let output = env.run(&["verify", "--wait", wait]);
+                assert!(matches!(output.code, Some(0 | 6)), "{output:#?}");
+                worker.kill();
+            }
+            env.wait_slot_released();
+        }
+        load.stop();
+        let mut worker = env.start_streaming();
+        let (messages, verdict) = env.wait_delivered();
+        let report = verify(&env, &["--wait", "120"], 0);
+        assert_eq!(report["duplicates"], verdict.duplicates);
+        assert_eq!(
+            report["verdicts"]["present"],
+            messages.len() - verdict.duplicates
+        );
+        worker.stop();
+    }
+}
