@@ -43,8 +43,8 @@ pub(crate) use metadata_client::MetadataClient;
 pub(crate) use producer::{KafkaHealth, Producer, WatchedTopics, max_message_bytes, window};
 pub(crate) use reader::{PartitionReader, consumer};
 pub(crate) use topic_creation::{
-    collision, create_dead_letter_topic, create_topic, validate_dead_letter_topic,
-    validate_new_topics, validate_topic, wait_for_topic,
+    collision, collisions, create_dead_letter_topic, create_topic, create_topics,
+    validate_dead_letter_topic, validate_new_topics, validate_topic, wait_for_topic,
 };
 pub(crate) use topics::{
     ClusterMetadata, TopicDescription, check_partition_counts, existing_topics, exists, preflight,

@@ -11,10 +11,11 @@
 //!    transaction.
 //!
 //! The worker stays halted until step 3 ends: first for the original cause, then because the slot
-//! is missing, then because the slot is ahead of the position. A killed run leaves only events in
-//! the topics, where the next run finds them. Each key keeps its order, because every run publishes
-//! in order and skips only events that are already in the topic. Records from a history that the
-//! database has lost do not count: see [`crate::core::fork`].
+//! is missing, then because the slot is ahead of the position. A killed run leaves events in the
+//! topics, where the next run finds them, and staged quarantined events, which it discards. Each key
+//! keeps its order, because every run publishes in order and skips only events that are already in
+//! the topic. Records from a history that the database has lost do not count: see
+//! [`crate::core::fork`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -146,6 +147,9 @@ pub(crate) async fn run_recovery(
         // The hint of this error would advise running `recover`.
         note(&format!("recovering: {}", why.cause()));
     }
+    if recovery.publisher.quarantined().is_some() {
+        quarantine::discard_earlier_recoveries(&init.sql.client, &config.postgres.slot).await?;
+    }
     interruptible(recovery.store_forks(&init.sql.client)).await?;
     interruptible(recovery.publish(&transaction)).await?;
     transaction.rollback().await.map_err(reading::unreadable)?;
@@ -230,6 +234,8 @@ struct Recovery<'a> {
     /// The topics to which the unproven events are routed.
     topics: BTreeSet<String>,
     publisher: Publisher,
+    /// The keys, with their table OID, of which an event was published after a later one.
+    keys_out_of_order: BTreeSet<(u32, Vec<u8>)>,
     /// `None` if the database stores UTF-8.
     encoding: Option<Utf8Converter>,
     /// The unpublishable events that `on_poison` does not quarantine, by the name that `--skip`
@@ -300,6 +306,7 @@ impl<'a> Recovery<'a> {
             events: DeliveryTracker::default(),
             topics: BTreeSet::new(),
             publisher,
+            keys_out_of_order: BTreeSet::new(),
             encoding: None,
             unpublishable: BTreeMap::new(),
             cluster,
@@ -418,7 +425,9 @@ impl<'a> Recovery<'a> {
         position::accept(&transaction, slot, &descriptor)
             .await
             .map_err(failed)?;
-        quarantine::insert(&transaction, slot, self.publisher.quarantined()).await?;
+        if let Some(quarantined) = self.publisher.quarantined() {
+            quarantined.commit_with(&transaction, slot).await?;
+        }
         for (table, id) in &self.report.left_out {
             // The same record as `skip` writes, with an LSN that no streamed event can have.
             let detail = json!({ "table": table, "event_id": id, "commit_lsn": "0/0", "ordinal": 0, "reason": "recover --skip" });

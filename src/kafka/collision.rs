@@ -3,37 +3,37 @@
 //! Kafka does not create a topic whose name differs from an existing one only in `.` and `_`, and answers
 //! INVALID_TOPIC_EXCEPTION (`Topic.hasCollision`, `ReplicationControlManager.validateNewTopicNames`).
 
+use std::collections::BTreeSet;
+
 use super::client::with_properties;
 use super::polled_producer::{PolledProducer, ReportQueue};
 use super::topics::REQUEST_TIMEOUT;
 use crate::config::KafkaConfig;
 
-fn collide(a: &str, b: &str) -> bool {
-    let unified = |byte: u8| if byte == b'.' { b'_' } else { byte };
-    a != b && a.bytes().map(unified).eq(b.bytes().map(unified))
+/// Returns the name that `name` shares with all names that collide with it.
+pub(super) fn unified(name: &str) -> String {
+    name.replace('.', "_")
 }
 
-/// Returns the existing topic that `name` collides with; `None` also if Kafka does not answer or hides that topic.
-pub(crate) async fn colliding_topic(kafka: &KafkaConfig, name: &str) -> Option<String> {
-    if !name.contains(['.', '_']) {
-        return None;
-    }
+/// Returns the names of all topics that this user may see, or `None` if Kafka does not answer.
+pub(super) async fn visible_topics(kafka: &KafkaConfig) -> Option<BTreeSet<String>> {
     let client = PolledProducer::start(
         &with_properties(kafka).ok()?,
         kafka,
         &ReportQueue::new(kafka),
     )
     .ok()?;
-    let name = name.to_owned();
     let found = tokio::task::spawn_blocking(move || {
         let metadata = client.client().fetch_metadata(None, REQUEST_TIMEOUT).ok();
         tokio::task::spawn_blocking(move || drop(client)); // destroying a client blocks
         let metadata = metadata?;
-        let names = || metadata.topics().iter().map(|topic| topic.name());
-        let other = names().find(|other| collide(&name, other))?;
-        names()
-            .all(|existing| existing != name)
-            .then(|| other.to_owned())
+        Some(
+            metadata
+                .topics()
+                .iter()
+                .map(|topic| topic.name().to_owned())
+                .collect(),
+        )
     });
     found.await.ok()?
 }
@@ -54,12 +54,8 @@ mod tests {
 
     #[test]
     fn only_dots_and_underscores_collide() {
+        let collide = |a, b| unified(a) == unified(b);
         assert!(collide("a.b", "a_b") && collide("a_b.c", "a.b_c"));
-        assert!(
-            !collide("a.b", "a.b")
-                && !collide("a.b", "a-b")
-                && !collide("a.b", "A_b")
-                && !collide("a.b", "a_b_")
-        );
+        assert!(!collide("a.b", "a-b") && !collide("a.b", "A_b") && !collide("a.b", "a_b_"));
     }
 }

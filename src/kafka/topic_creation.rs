@@ -1,23 +1,30 @@
 //! Creates dead-letter topics, and event topics if `kafka.new_topics` is set.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use rdkafka::admin::{AdminOptions, NewTopic, TopicReplication};
 use rdkafka::error::RDKafkaErrorCode;
 
 use super::client::admin;
-use super::collision::{self, colliding_topic};
+use super::collision::{self, unified, visible_topics};
 use super::topics::{REQUEST_TIMEOUT, exists, preflight};
 use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Result};
-use crate::output::Waiter;
+use crate::output::{ProgressMeter, Waiter};
 
 /// `max.message.bytes` of a dead-letter topic: ten times Kafka's default, because some events are
 /// dead-lettered for their size.
 const DEAD_LETTER_MAX_BYTES: &str = "10485760";
 /// How long to wait for the brokers to learn of a topic that the controller has created.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most topics in one CreateTopics request.
+const BATCH_TOPICS: i32 = 50;
+/// The most partitions in one request for several topics. The controller rejects a request that
+/// needs more than 10,000 metadata records, and each partition needs one.
+const BATCH_PARTITIONS: i32 = 1000;
 
 /// Creates a dead-letter topic with unlimited retention, unless it exists. Returns whether it was
 /// created.
@@ -64,18 +71,49 @@ pub(crate) async fn validate_dead_letter_topic(kafka: &KafkaConfig, name: &str) 
 /// Creates a topic with the partitions and settings of `kafka.new_topics`, if that is set. A
 /// rejection is a transient error.
 pub(crate) async fn create_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
-    let Some(topic) = configured_topic(kafka, name) else {
-        return Ok(());
-    };
-    match create(kafka, &topic, CreateMode::Create).await? {
-        // Another worker may have created the topic in the meantime.
-        Ok(()) | Err(RDKafkaErrorCode::TopicAlreadyExists) => {
-            let partitions = (topic.num_partitions > 0).then_some(topic.num_partitions);
-            tracing::info!(topic = name, partitions, "created topic");
-            Ok(())
-        }
-        Err(code) => Err(Error::transient(topic_rejected(name, code))),
+    create_configured(kafka, configured_topic(kafka, name).as_slice()).await
+}
+
+/// Works like [`create_topic`] for many topics, and waits until a broker knows them. The caller must
+/// leave out the [`collisions`], because Kafka does not compare the names within one request.
+pub(crate) async fn create_topics(kafka: &KafkaConfig, names: &[String]) -> Result<()> {
+    let topics = Vec::from_iter(
+        names
+            .iter()
+            .filter_map(|name| configured_topic(kafka, name)),
+    );
+    let mut progress = ProgressMeter::new("topics created", Some(topics.len() as u64));
+    let mut created = 0;
+    for batch in batches(&topics) {
+        create_configured(kafka, batch).await?;
+        wait_for_topic(kafka, batch[batch.len() - 1].name).await?;
+        created += batch.len() as u64;
+        progress.update(created);
     }
+    Ok(())
+}
+
+async fn create_configured(kafka: &KafkaConfig, topics: &[NewTopic<'_>]) -> Result<()> {
+    let answers = create_all(kafka, topics, CreateMode::Create).await?;
+    for (topic, answer) in topics.iter().zip(answers) {
+        match answer {
+            // Another worker may have created the topic in the meantime.
+            Ok(()) | Err(RDKafkaErrorCode::TopicAlreadyExists) => {
+                let partitions = (topic.num_partitions > 0).then_some(topic.num_partitions);
+                tracing::info!(topic = topic.name, partitions, "created topic");
+            }
+            Err(code) => return Err(Error::transient(topic_rejected(topic.name, code))),
+        }
+    }
+    Ok(())
+}
+
+/// Splits topics with the same settings into groups that each fit into one request.
+fn batches<'a, 'b>(topics: &'a [NewTopic<'b>]) -> std::slice::Chunks<'a, NewTopic<'b>> {
+    let partitions = topics
+        .first()
+        .map_or(1, |topic| topic.num_partitions.max(1));
+    topics.chunks((BATCH_PARTITIONS / partitions).clamp(1, BATCH_TOPICS) as usize)
 }
 
 /// Checks that Kafka would create the topic, without creating it. A rejection is a configuration
@@ -91,16 +129,45 @@ pub(crate) async fn validate_topic(kafka: &KafkaConfig, name: &str) -> Result<()
 
 /// Returns why an event for the missing topic `name` can never be published, if its name collides with an existing topic.
 pub(crate) async fn collision(kafka: &KafkaConfig, name: &str) -> Option<String> {
-    if let Some(other) = colliding_topic(kafka, name).await {
-        return Some(collision::describe(name, Some(&other)));
+    collisions(kafka, &[name.to_owned()]).await.remove(name)
+}
+
+/// Works like [`collision`] for many missing topics, and returns the reasons by topic. If topics are
+/// created automatically, a name also collides with the names before it.
+pub(crate) async fn collisions(kafka: &KafkaConfig, names: &[String]) -> BTreeMap<String, String> {
+    let mut reasons = BTreeMap::new();
+    let names = Vec::from_iter(names.iter().filter(|name| name.contains(['.', '_'])));
+    if names.is_empty() {
+        return reasons;
+    }
+    let existing = visible_topics(kafka).await.unwrap_or_default();
+    let mut taken = BTreeMap::from_iter(existing.iter().map(|name| (unified(name), name)));
+    let mut to_create = Vec::new();
+    for name in names.into_iter().filter(|name| !existing.contains(*name)) {
+        match taken.entry(unified(name)) {
+            Entry::Occupied(other) => {
+                reasons.insert(name.clone(), collision::describe(name, Some(other.get())));
+            }
+            Entry::Vacant(free) => {
+                if let Some(topic) = configured_topic(kafka, name) {
+                    free.insert(name);
+                    to_create.push(topic);
+                }
+            }
+        }
     }
     // The other topic may be hidden from this user. The name is legal, so the broker has no other reason to call it invalid.
-    let topic = configured_topic(kafka, name).filter(|_| name.contains(['.', '_']))?;
-    let rejection = create(kafka, &topic, CreateMode::ValidateOnly)
-        .await
-        .ok()?
-        .err()?;
-    (rejection == RDKafkaErrorCode::InvalidTopic).then(|| collision::describe(name, None))
+    for batch in batches(&to_create) {
+        let Ok(answers) = create_all(kafka, batch, CreateMode::ValidateOnly).await else {
+            break; // the attempt to create the topics reports the error
+        };
+        for (topic, answer) in batch.iter().zip(answers) {
+            if answer == Err(RDKafkaErrorCode::InvalidTopic) {
+                reasons.insert(topic.name.to_owned(), collision::describe(topic.name, None));
+            }
+        }
+    }
+    reasons
 }
 
 /// Checks that Kafka accepts the settings in `kafka.new_topics`, for topics whose names only future
@@ -174,12 +241,22 @@ enum CreateMode {
     ValidateOnly,
 }
 
-/// Sends a CreateTopics request. The inner result is the broker's answer for the topic.
-async fn create(
+/// The broker's answer for one topic of a CreateTopics request.
+type Answer = std::result::Result<(), RDKafkaErrorCode>;
+
+async fn create(kafka: &KafkaConfig, topic: &NewTopic<'_>, mode: CreateMode) -> Result<Answer> {
+    Ok(create_all(kafka, std::slice::from_ref(topic), mode).await?[0])
+}
+
+/// Sends one CreateTopics request, and returns an answer for each topic, in the same order.
+async fn create_all(
     kafka: &KafkaConfig,
-    topic: &NewTopic<'_>,
+    topics: &[NewTopic<'_>],
     mode: CreateMode,
-) -> Result<std::result::Result<(), RDKafkaErrorCode>> {
+) -> Result<Vec<Answer>> {
+    let Some(topic) = topics.first() else {
+        return Ok(Vec::new());
+    };
     if kafka.tokens.is_some() {
         let why = "the Kafka admin client cannot use an OAuth token from a file or a command";
         let cause = format!(
@@ -194,7 +271,7 @@ async fn create(
     let options = AdminOptions::new()
         .request_timeout(Some(REQUEST_TIMEOUT))
         .validate_only(mode == CreateMode::ValidateOnly);
-    let response = admin.create_topics([topic], &options).await;
+    let response = admin.create_topics(topics, &options).await;
     tokio::task::spawn_blocking(move || drop(admin)); // destroying a client blocks
     let results = response.map_err(|e| {
         Error::transient(format!(
@@ -203,9 +280,12 @@ async fn create(
         ))
         .with_source(e)
     })?;
-    let answer = results
-        .into_iter()
-        .next()
-        .ok_or_else(|| Error::bug("the CreateTopics response contains no result"))?;
-    Ok(answer.map(drop).map_err(|(_, code)| code))
+    let answers = BTreeMap::from_iter(results.into_iter().map(|result| match result {
+        Ok(name) => (name, Ok(())),
+        Err((name, code)) => (name, Err(code)),
+    }));
+    let answers = topics.iter().map(|topic| answers.get(topic.name).copied());
+    answers
+        .collect::<Option<_>>()
+        .ok_or_else(|| Error::bug("the CreateTopics response contains no result"))
 }

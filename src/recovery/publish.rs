@@ -4,6 +4,7 @@ use std::pin::pin;
 
 use tokio_postgres::Transaction;
 
+use crate::core::pgoutput::texts::marked;
 use crate::core::quarantine::Disposition;
 use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
@@ -30,12 +31,14 @@ impl Recovery<'_> {
             "published",
             Some(self.events.count(false)).filter(|n| *n > 0),
         );
+        // The numbers of the rows that precede a delivered event of their key, with that key.
+        let mut overtaken = Vec::new();
         for at in 0..self.tables.len() {
             let sql = self.tables[at].select_with_unconvertible(&self.condition(&self.tables[at]));
             let mut rows = pin!(reading::rows(transaction, &sql).await?);
-            // The key of the last event published here. It is out of order if a later event with
-            // that key is already delivered.
-            let mut last_key: Option<Vec<u8>> = None;
+            // The key of the last event published here, and the number of its first row since a
+            // delivered one.
+            let mut run: Option<(Vec<u8>, u64)> = None;
             while let Some(row) = reading::next(&mut rows).await? {
                 let committed = self.publisher.commit_if_due().await;
                 self.note_failure(committed).await?;
@@ -71,23 +74,26 @@ impl Recovery<'_> {
                     key: key.unwrap_or_default(),
                     id,
                 };
+                run.take_if(|(last_key, _)| Some(&last_key[..]) != key);
                 if self.events.is_delivered(event) {
-                    if last_key.is_some() && last_key.as_deref() == key {
-                        self.report.keys_out_of_order += 1;
-                        last_key = None;
+                    if let Some((key, first)) = run.take() {
+                        overtaken.push((first..=self.publisher.rows(), (table.oid, key)));
                     }
                     continue;
                 }
                 self.events.published(event);
-                if last_key.as_deref() != key {
-                    last_key = key.map(<[u8]>::to_vec);
+                run = run.or_else(|| Some((key?.to_vec(), self.publisher.rows() + 1)));
+                let mut values = Vec::new();
+                for value in table.values(&row) {
+                    values.push(match (value, encoding) {
+                        (Some(stored), Some(encoding)) if !stored.is_ascii() => {
+                            let text = encoding.text(stored).await?;
+                            Some(text.map_or_else(|| marked(stored), String::into_bytes))
+                        }
+                        _ => value.map(<[u8]>::to_vec),
+                    });
                 }
-                let mut insert = Vec::new();
-                table.insert(&row, &mut insert);
-                if let Some(encoding) = encoding {
-                    insert = encoding.utf8(insert.into()).await?.into();
-                }
-                let published = self.publisher.publish_encoded(table, insert).await;
+                let published = self.publisher.publish_values(table, values).await;
                 self.note_failure(published).await?;
                 if self.unpublishable.is_empty() {
                     progress.update(self.publisher.rows().saturating_sub(before));
@@ -98,16 +104,22 @@ impl Recovery<'_> {
             self.note_failure(Err(error)).await?;
         }
         self.check_publishable()?;
-        let set_aside = self.publisher.quarantined();
+        let quarantined = self.publisher.quarantined();
+        // A dead letter is not in its key's topic, so it cannot be out of order there.
+        let is_dead_letter = |row| quarantined.is_some_and(|events| events.is_dead_letter(row));
+        for (mut rows, key) in overtaken {
+            if !rows.all(is_dead_letter) {
+                self.keys_out_of_order.insert(key);
+            }
+        }
+        let events = || quarantined.iter().flat_map(|staging| staging.events());
         let count = |way, has_reason| {
-            set_aside
-                .iter()
-                .filter(|quarantined| {
-                    quarantined.way == way && quarantined.why.is_some() == has_reason
-                })
+            events()
+                .filter(|event| event.way == way && event.why.is_some() == has_reason)
                 .count() as u64
         };
-        self.report.published = self.publisher.rows() - set_aside.len() as u64;
+        self.report.keys_out_of_order = self.keys_out_of_order.len() as u64;
+        self.report.published = self.publisher.rows() - events().count() as u64;
         self.report.unpublishable = count(Disposition::Parked, true);
         self.report.parked = count(Disposition::Parked, false);
         self.report.dead_letters = count(Disposition::DeadLetter, true);

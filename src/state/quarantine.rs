@@ -1,6 +1,7 @@
 //! Stores quarantined events (parked events and dead letters) in table `outbox_tailer.set_aside`.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::types::ToSql;
@@ -32,6 +33,10 @@ pub(crate) fn ids_with_disposition(table_oid: u32) -> String {
         "SELECT event_id, way FROM outbox_tailer.set_aside
          WHERE slot = $1 AND table_oid = {table_oid}::oid AND way <> 'refused'"
     )
+}
+
+fn unwritable(e: tokio_postgres::Error) -> Error {
+    sql_error("could not write to outbox_tailer.set_aside", e)
 }
 
 fn unreadable(e: tokio_postgres::Error) -> Error {
@@ -162,8 +167,7 @@ pub(crate) async fn insert(
 ) -> Result<()> {
     while !quarantine.is_empty() {
         let inserted = insert_batch(client, slot, quarantine).await;
-        quarantine = &quarantine
-            [inserted.map_err(|e| sql_error("could not write to outbox_tailer.set_aside", e))?..];
+        quarantine = &quarantine[inserted.map_err(unwritable)?..];
     }
     Ok(())
 }
@@ -225,9 +229,36 @@ pub(crate) fn staging_name(slot: &str, epoch: i64) -> String {
     format!("{slot}/{epoch}")
 }
 
-/// Deletes what earlier sessions of slot `$1` have staged. The test of epoch `$2` protects the rows of a newer session.
+/// Deletes what earlier sessions and recoveries of slot `$1` have staged. The test of epoch `$2` protects the rows of a newer
+/// session. A running recovery holds the lock that serializes setup commands, which protects its rows.
 pub(crate) const DISCARD_STAGED_SQL: &str = "DELETE FROM outbox_tailer.set_aside
-WHERE starts_with(slot, $1 || '/') AND EXISTS (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2)";
+WHERE EXISTS (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2)
+  AND CASE WHEN starts_with(slot, $1 || '/recovery/')
+    THEN pg_try_advisory_xact_lock_shared(hashtextextended('outbox-tailer init', 0))
+    ELSE starts_with(slot, $1 || '/') END";
+
+/// Works like [`staging_name`], for a recovery that starts now. Each run has its own name, because
+/// the server can still complete a statement of a killed one.
+pub(crate) fn recovery_staging_name(slot: &str) -> String {
+    format!("{slot}/recovery/{}", postgres_micros(SystemTime::now()))
+}
+
+/// Deletes what earlier recoveries have staged. The caller must hold the lock that serializes setup
+/// commands.
+pub(crate) async fn discard_earlier_recoveries(client: &Client, slot: &str) -> Result<()> {
+    let sql = "DELETE FROM outbox_tailer.set_aside WHERE starts_with(slot, $1 || '/recovery/')";
+    client.execute(sql, &[&slot]).await.map_err(unwritable)?;
+    Ok(())
+}
+
+/// Assigns the rows that are staged as `name` to the slot, and returns their number.
+pub(crate) async fn adopt(client: &impl GenericClient, name: &str, slot: &str) -> Result<u64> {
+    let sql = "UPDATE outbox_tailer.set_aside SET slot = $2 WHERE slot = $1";
+    client
+        .execute(sql, &[&name, &slot])
+        .await
+        .map_err(unwritable)
+}
 
 /// Part of the statement that moves the position: if `moved` has a row, adopts the rows that are staged as `$9` and precede the
 /// new position `$7`.

@@ -14,7 +14,7 @@ use crate::core::driver::{DeliveryFault, Driver, Goal, NextStep, Outcome, Report
 use crate::core::pgoutput::{Message, Relation, decode};
 use crate::core::quarantine::QuarantinedEvent;
 use crate::core::routing::{Router, RouterOptions};
-use crate::core::row::{self, Event, EventOrigin, RowFormat};
+use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 use crate::core::window::WindowLimits;
 use crate::core::{Diagnostic, Sources, UnpublishableEvent, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
@@ -31,6 +31,7 @@ use crate::state::position;
 use crate::stored::rows::StoredTable;
 
 mod resend;
+mod staging;
 
 use resend::{QueuedRow, Resend};
 
@@ -113,16 +114,19 @@ impl Publisher {
     /// Sends one row as soon as the in-flight window has capacity. Returns a refusal if the event
     /// is unpublishable, and a transient error if the producer failed.
     pub(crate) async fn publish(&mut self, table: &StoredTable, row: &Row) -> Result<()> {
-        let mut insert = Vec::new();
-        table.insert(row, &mut insert);
-        self.publish_encoded(table, insert).await
+        let values = table.values(row).into_iter();
+        self.publish_values(
+            table,
+            values.map(|value| value.map(<[u8]>::to_vec)).collect(),
+        )
+        .await
     }
 
-    /// Works like [`Publisher::publish`], for a row encoded by [`StoredTable::insert`].
-    pub(crate) async fn publish_encoded(
+    /// Works like [`Publisher::publish`], for values in the order of [`StoredTable::values`].
+    pub(crate) async fn publish_values(
         &mut self,
         table: &StoredTable,
-        insert: Vec<u8>,
+        values: Vec<Option<Vec<u8>>>,
     ) -> Result<()> {
         self.keep_pace().await;
         if !self.formats.contains_key(&table.oid) {
@@ -131,7 +135,7 @@ impl Publisher {
         }
         self.resend.pending.push_back(QueuedRow {
             format: Arc::clone(&self.formats[&table.oid]),
-            insert,
+            values,
         });
         self.send_pending(false).await
     }
@@ -179,10 +183,13 @@ impl Publisher {
                     "could not decode the column definitions of a parked event",
                 ));
             };
+            let Ok(Message::Insert { new, .. }) = decode(&event.message) else {
+                return Err(Error::bug("could not decode the values of a parked event"));
+            };
             let format = self.bind(relation)?;
             self.submit(
                 &format,
-                &event.message,
+                RawRow::Tuple(new),
                 event.committed_at,
                 Goal::RoomWithoutCommit,
             )
@@ -268,21 +275,16 @@ impl Publisher {
         Ok(())
     }
 
-    /// Waits for the goal `room`, then submits a row that is encoded as a pgoutput Insert message.
-    /// Returns the event if it was quarantined.
+    /// Waits for the goal `room`, then submits a row. Returns the event if it was quarantined.
     async fn submit(
         &mut self,
         format: &RowFormat,
-        insert: &[u8],
+        row: RawRow<'_>,
         committed_at: SystemTime,
         room: Goal,
     ) -> Result<Option<Arc<QuarantinedEvent>>> {
         let origin = EventOrigin::stored(self.rows + 1, postgres_micros(committed_at));
-        let event = match decode(insert) {
-            Ok(Message::Insert { new, .. }) => Event::new(format, row::RawRow::Tuple(new), origin),
-            _ => None,
-        };
-        let event = event.ok_or_else(|| {
+        let event = Event::new(format, row, origin).ok_or_else(|| {
             Error::bug("a stored row does not match its table's column definitions")
         })?;
         let quarantined = loop {
@@ -332,19 +334,18 @@ impl Publisher {
             return Ok(());
         }
         let mut found = kafka::existing_topics(&config.kafka, topics.clone()).await?;
-        for topic in topics
-            .clone()
-            .into_iter()
-            .filter(|topic| !found.topics.contains_key(topic))
-        {
-            if let Some(why) = kafka::collision(&config.kafka, &topic).await {
-                topics.retain(|other| *other != topic);
-                self.driver.router.reject_topic(topic.clone(), why.clone());
-                self.rejected_topics.push((topic, why));
-            }
+        let mut missing = topics.clone();
+        missing.retain(|topic| !found.topics.contains_key(topic));
+        let rejected = kafka::collisions(&config.kafka, &missing).await;
+        topics.retain(|topic| !rejected.contains_key(topic));
+        missing.retain(|topic| !rejected.contains_key(topic));
+        for (topic, why) in rejected {
+            self.driver.router.reject_topic(topic.clone(), why.clone());
+            self.rejected_topics.push((topic, why));
         }
-        if found.topics.len() < topics.len() {
-            found = fetch_or_create_topics(config, topics).await?;
+        if !missing.is_empty() {
+            kafka::create_topics(&config.kafka, &missing).await?;
+            found = fetch_new_topics(config, topics).await?;
         }
         let slot = &config.postgres.slot;
         let mut sql = postgres::connect(&config.postgres).await?;
@@ -476,20 +477,15 @@ fn new_driver(
     driver
 }
 
-/// Fetches the metadata of `topics`, and creates the missing ones if `kafka.new_topics` is set.
-async fn fetch_or_create_topics(config: &Config, topics: Vec<String>) -> Result<ClusterMetadata> {
+/// Fetches the metadata of `topics`. If `kafka.new_topics` is set, waits for a broker that does not
+/// know all of them yet.
+async fn fetch_new_topics(config: &Config, topics: Vec<String>) -> Result<ClusterMetadata> {
     let waiting = Waiter::new(NEW_TOPIC_TIMEOUT);
     loop {
         let missing = match kafka::preflight(&config.kafka, topics.clone()).await {
             Err(e) if e.kind == ErrorKind::Transient && config.kafka.new_topics.is_some() => e,
             found => return found,
         };
-        let existing = kafka::existing_topics(&config.kafka, topics.clone())
-            .await?
-            .topics;
-        for topic in topics.iter().filter(|topic| !existing.contains_key(*topic)) {
-            kafka::create_topic(&config.kafka, topic).await?;
-        }
         waiting
             .pause(Duration::from_millis(100), || missing.line())
             .await?;

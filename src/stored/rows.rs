@@ -1,7 +1,7 @@
 //! Reads outbox rows for `recover` and `backfill`, which publish from the tables instead of the
 //! WAL.
 //!
-//! Each row is encoded as the pgoutput message that the server would have sent, and passes through
+//! Each value is read in the text format that pgoutput would have sent, and the row passes through
 //! the same driver and producer as a streamed event. Its record is therefore identical, the
 //! in-flight window bounds memory, and nothing more is sent after a failed delivery.
 
@@ -14,7 +14,7 @@ use crate::catalog::row_filters::RowFilters;
 use crate::config::{TableConfig, qualified};
 use crate::core::event::Header;
 use crate::core::outbox::ColumnName;
-use crate::core::pgoutput::{Column, Relation, encode};
+use crate::core::pgoutput::{Column, Relation};
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
 use crate::ownership::OwnerColumn;
@@ -370,10 +370,6 @@ impl StoredTable {
         columns
             .chain(self.extra_value.iter().map(|mark| Some(mark.as_bytes())))
             .collect()
-    }
-
-    pub(crate) fn insert(&self, row: &Row, out: &mut Vec<u8>) {
-        encode::insert(self.oid, self.values(row).into_iter(), out);
     }
 }
 

@@ -1,16 +1,18 @@
 //! Resumes after the broker has rejected a record or a batch, as the worker's next session does:
 //! with a new producer, from the oldest unacknowledged row. The worker rereads those rows from the
-//! WAL; here they are kept in memory, up to the in-flight window's size in bytes.
+//! WAL; here they are kept in memory. Together with the quarantined events that are not staged yet,
+//! they are limited to the in-flight window's size in bytes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use super::staging::Staging;
 use super::{Publisher, new_driver};
+use crate::core::UnpublishableEvent;
 use crate::core::driver::{DeliveryFault, Goal};
 use crate::core::quarantine::{Disposition, QuarantinedEvent};
-use crate::core::row::RowFormat;
-use crate::core::{EventPosition, Lsn, UnpublishableEvent};
+use crate::core::row::{RawRow, RowFormat};
 use crate::error::Result;
 use crate::kafka::{self, Producer};
 use crate::postgres;
@@ -18,8 +20,14 @@ use crate::state::quarantine;
 
 pub(super) struct QueuedRow {
     pub format: Arc<RowFormat>,
-    /// The row's values, encoded as a pgoutput Insert message.
-    pub insert: Vec<u8>,
+    pub values: Vec<Option<Vec<u8>>>,
+}
+
+impl QueuedRow {
+    /// Returns the memory that the values occupy.
+    fn bytes(&self) -> usize {
+        size_of_val(&*self.values) + self.values.iter().flatten().map(Vec::len).sum::<usize>()
+    }
 }
 
 /// The publisher's state that survives the replacement of its producer.
@@ -39,21 +47,22 @@ pub(super) struct Resend {
     batch_limits: BTreeMap<String, usize>,
     /// Rows up to this number are sent one at a time, to find the event that made a batch fail.
     one_by_one_until: u64,
-    /// The parked events and dead letters among the acknowledged rows. `None` if `on_poison` does not apply.
-    quarantined: Option<Vec<Arc<QuarantinedEvent>>>,
+    /// `None` if `on_poison` does not apply.
+    quarantined: Option<Staging>,
 }
 
 impl Publisher {
     /// Enables each table's `on_poison` policy, starting from the quarantined events in the
     /// database. Call this before the first row.
     pub(crate) async fn apply_on_poison(&mut self) -> Result<()> {
-        self.resend.quarantined = Some(Vec::new());
+        self.resend.quarantined = Some(Staging::new(&self.config.postgres.slot));
         self.replace_driver().await
     }
 
-    /// Returns the parked events and dead letters among the acknowledged rows, which the caller has to store.
-    pub(crate) fn quarantined(&self) -> &[Arc<QuarantinedEvent>] {
-        self.resend.quarantined.as_deref().unwrap_or_default()
+    /// Returns the parked events and dead letters among the acknowledged rows, which the caller has
+    /// to commit, or `None` if `on_poison` does not apply.
+    pub(crate) fn quarantined(&self) -> Option<&Staging> {
+        self.resend.quarantined.as_ref()
     }
 
     /// Stops sending. Further rows are only routed, to find those that are unpublishable.
@@ -70,7 +79,8 @@ impl Publisher {
         Ok(())
     }
 
-    /// Sends the pending rows. If `drains` is set, also waits until all are acknowledged.
+    /// Sends the pending rows. If `drains` is set, also waits until all are acknowledged, and
+    /// stages the quarantined ones.
     pub(super) async fn send_pending(&mut self, drains: bool) -> Result<()> {
         loop {
             let sent = self.try_send_pending(drains).await;
@@ -103,12 +113,20 @@ impl Publisher {
     }
 
     async fn try_send_pending(&mut self, drains: bool) -> Result<()> {
-        let (_, window_bytes) = kafka::window(&self.config.kafka, &self.config.worker);
+        let (window_events, window_bytes) = kafka::window(&self.config.kafka, &self.config.worker);
         loop {
             self.forget_acknowledged();
-            if self.resend.sent_bytes > window_bytes || drains && self.resend.pending.is_empty() {
+            let (events, bytes) = self.quarantined().map_or((0, 0), Staging::unstaged);
+            let is_full = events >= window_events || self.resend.sent_bytes + bytes > window_bytes;
+            if is_full || drains && self.resend.pending.is_empty() {
                 self.wait(Goal::Drained, None).await?;
                 self.forget_acknowledged();
+                if let Some(staging) = &mut self.resend.quarantined {
+                    if !self.only_checks {
+                        staging.write(&self.config).await?;
+                    }
+                    staging.free_copies();
+                }
             }
             let Some(row) = self.resend.pending.pop_front() else {
                 return Ok(());
@@ -116,17 +134,22 @@ impl Publisher {
             if self.rows >= self.resend.one_by_one_until {
                 self.driver.window.resume_batching();
             }
+            let values = Vec::from_iter(row.values.iter().map(Option::as_deref));
             match self
-                .submit(&row.format, &row.insert, SystemTime::now(), Goal::Room)
+                .submit(
+                    &row.format,
+                    RawRow::Values(&values),
+                    SystemTime::now(),
+                    Goal::Room,
+                )
                 .await
             {
                 Ok(quarantined) => {
-                    // The quarantined copy is kept in memory here, so it does not count against the
-                    // in-flight window.
+                    // The copy is kept with its row, so the driver can free its own.
                     quarantined
                         .iter()
                         .for_each(|aside| self.driver.quarantine.mark_staged(aside.place));
-                    self.resend.sent_bytes += row.insert.len();
+                    self.resend.sent_bytes += row.bytes();
                     self.resend.sent.push_back((row, quarantined));
                 }
                 Err(e) => {
@@ -145,22 +168,13 @@ impl Publisher {
         let Resend {
             sent,
             sent_bytes,
-            quarantined: set_aside,
+            quarantined: staging,
             ..
         } = &mut self.resend;
         for (row, quarantined) in sent.drain(..sent.len() - unacknowledged as usize) {
-            *sent_bytes -= row.insert.len();
-            if let (Some(aside), Some(set_aside)) = (quarantined, &mut *set_aside) {
-                // A row number is not an LSN, so store an event position that no streamed event can
-                // have.
-                let place = EventPosition {
-                    commit_lsn: Lsn::from(0),
-                    ordinal: 0,
-                };
-                set_aside.push(Arc::new(QuarantinedEvent {
-                    place,
-                    ..Arc::unwrap_or_clone(aside)
-                }));
+            *sent_bytes -= row.bytes();
+            if let (Some(event), Some(staging)) = (quarantined, &mut *staging) {
+                staging.add(event);
             }
         }
     }
@@ -213,7 +227,7 @@ impl Publisher {
         if resend.one_by_one_until > self.rows {
             self.driver.window.send_one_by_one();
         }
-        let Some(set_aside) = &resend.quarantined else {
+        let Some(staging) = &resend.quarantined else {
             return Ok(());
         };
         let sql = postgres::connect(&self.config.postgres).await?;
@@ -223,7 +237,7 @@ impl Publisher {
             self.config.worker.quarantine_limit,
         )
         .await?;
-        for quarantined in set_aside {
+        for quarantined in staging.events() {
             match quarantined.way {
                 Disposition::Parked => quarantine.record_parked(
                     quarantined.table,

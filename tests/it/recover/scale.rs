@@ -11,6 +11,7 @@ use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 const LIST_OFFSETS: i16 = 2;
+const CREATE_TOPICS: i16 = 19;
 
 #[derive(Debug)]
 struct Work {
@@ -101,6 +102,48 @@ fn the_number_of_statements_and_requests_is_linear() {
     let work = recover(servers::shared_kafka(), 50, 20);
     // One statement for each pair of tables would be 2,450; one request for each table and topic 1,000.
     assert!(work.statements < 50 * 45 && work.reads < 50, "{work:?}");
+}
+
+#[apply(test)]
+fn missing_topics_are_checked_and_created_in_batches() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "they are in topics of their own");
+    env.exempt(
+        POSITIONS,
+        "recover creates a slot, and then writes the position",
+    );
+    let proxy = KafkaProxy::start(&env.brokers);
+    env.brokers = proxy.brokers();
+    let prefix = env.topic.name.clone();
+    env.settings.kafka = "new_topics = { partitions = 1 }".to_owned();
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{prefix}.{{event_type}}'\non_poison = 'park_key'\n"
+    );
+    env.write_config();
+    env.init();
+    drop_slot(&mut env);
+    // The last two names collide with each other, although neither topic exists.
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         SELECT n, 1, CASE n WHEN 59 THEN 'a.b' WHEN 60 THEN 'a_b' ELSE n::text END, '1' FROM generate_series(1, 60) n",
+    );
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&requests);
+    proxy.set_rule(move |request| {
+        counted.fetch_add(
+            usize::from(request.api_key == CREATE_TOPICS),
+            Ordering::Relaxed,
+        );
+        Action::Forward
+    });
+    let output = recovers(&env, &[]);
+    assert!(output.stdout.contains("published 59 events"), "{output:#?}");
+    assert_eq!(requests.load(Ordering::Relaxed), 4);
+    let parked = env.run_ok(&["parked"]).stdout;
+    assert!(
+        parked.contains(&format!("collides with topic {prefix}.a.b")),
+        "{parked}"
+    );
 }
 
 #[apply(test)]

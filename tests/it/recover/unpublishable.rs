@@ -6,11 +6,13 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{drop_slot, recovers, stored};
+use crate::backfill::measured;
 use crate::quarantine::configure_on_poison;
 use crate::refusals::small_limit;
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::{self, Topic};
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::{eventually, worker};
 
 const LZ4: &str = "'compression.type' = 'lz4'";
 const EXACTLY_ONCE: &str = "delivery = 'exactly_once'";
@@ -95,6 +97,111 @@ fn events_that_only_the_broker_rejects_are_parked_with_their_keys() {
     );
     assert_eq!(quarantined_ids(&mut env), waiting);
     check_topic(&mut env, &waiting);
+}
+
+#[apply(test)]
+fn large_rows_are_parked_in_bounded_memory() {
+    let (mut env, _) = environment("park_key", "", "");
+    env.settings.worker = "window_bytes = 4000000\nset_aside_max_bytes = 500000000".to_owned();
+    env.write_config();
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         SELECT 6, n, 'Large', to_jsonb(repeat('x', 1000000)) FROM generate_series(1, 150) n",
+    );
+    let (peak, _) = measured(&env, &["recover", "--wait", "100"]);
+    assert!(peak < 120 << 20, "{} MiB", peak >> 20);
+    let copies = format!(
+        "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot = '{}' AND length(message) > 1000000",
+        env.slot
+    );
+    assert_eq!(env.value::<i64>(&copies), 150);
+}
+
+/// Starts `recover` with a window of two events, and holds it at the new slot: an open transaction
+/// delays its creation. Calls `meanwhile` once the seven parked events are staged.
+fn hold_recovery(
+    env: &mut TestEnv,
+    meanwhile: impl FnOnce(&mut TestEnv, &mut std::process::Child),
+) -> std::process::Output {
+    env.settings.worker = "window_events = 2".to_owned();
+    env.write_config();
+    let mut other = env.connect();
+    let mut open = other.transaction().unwrap();
+    open.batch_execute("SELECT pg_current_xact_id()").unwrap();
+    let mut recover = worker::spawn(&env.config, &["recover", "--wait", "100"]);
+    eventually("events are staged", || {
+        (quarantined_ids(env).len() == 7).then_some(())
+    });
+    meanwhile(env, &mut recover);
+    open.rollback().unwrap();
+    recover.wait_with_output().unwrap()
+}
+
+#[apply(test)]
+fn what_a_killed_recovery_has_staged_is_invisible_and_parked_once() {
+    let (mut env, _) = environment("park_key", "", "");
+    hold_recovery(&mut env, |env, recover| {
+        assert_eq!(
+            env.run_ok(&["parked"]).stdout,
+            "no events are parked or dead-lettered\n"
+        );
+        recover.kill().unwrap();
+    });
+    assert_eq!(report(&env)[1..], [2, 5, 0]);
+    let waiting: Vec<String> = env.value(
+        "SELECT ARRAY(SELECT event_id::text FROM outbox_event WHERE order_id IN (2, 4) AND revision > 2 ORDER BY order_id, revision)",
+    );
+    assert_eq!(quarantined_ids(&mut env), waiting);
+    env.topic.set("max.message.bytes", "1000000");
+    let mut worker = env.start_streaming();
+    eventually("the retry succeeds", || {
+        (env.run(&["parked", "--retry"]).code == Some(0)).then_some(())
+    });
+    worker.stop();
+    check_topic(&mut env, &[]);
+}
+
+#[apply(test)]
+fn a_recovery_whose_staged_events_were_deleted_fails() {
+    let (mut env, _) = environment("park_key", "", "");
+    let output = hold_recovery(&mut env, |env, _| {
+        env.sql("DELETE FROM outbox_tailer.set_aside");
+    });
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && stderr.contains("were deleted"),
+        "{stderr}"
+    );
+    assert_eq!(report(&env), [0, 2, 5, 0]);
+}
+
+#[apply(test)]
+fn a_worker_discards_what_a_recovery_has_staged_unless_a_command_is_running() {
+    let (mut env, _) = environment("park_key", "", "");
+    report(&env);
+    env.sql("UPDATE outbox_tailer.set_aside SET slot = slot || '/recovery/1'");
+    for (function, rows) in [("pg_advisory_lock", 7), ("pg_advisory_unlock", 0)] {
+        env.sql(&format!(
+            "SELECT {function}(hashtextextended('outbox-tailer init', 0))"
+        ));
+        env.start_streaming().stop();
+        assert_eq!(quarantined_ids(&mut env).len(), rows);
+    }
+}
+
+#[apply(test)]
+fn repeated_dead_letters_are_not_reported_as_out_of_order() {
+    let (mut env, _) = environment("dead_letter", "", "");
+    report(&env);
+    // A killed run leaves the same state: everything is published, and nothing is recorded.
+    env.sql("DELETE FROM outbox_tailer.set_aside");
+    drop_slot(&mut env);
+    let output = recovers(&env, &[]);
+    assert!(
+        output.stdout.contains("published 3 dead letters")
+            && !output.stdout.contains("out of order"),
+        "{output:#?}"
+    );
 }
 
 #[apply(test)]
