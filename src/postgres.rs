@@ -11,5 +11,5 @@ pub(crate) mod time;
 pub(crate) mod tls;
 
 pub(crate) use endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, should_retry_without_tls};
-pub(crate) use errors::{login_kind, sql_error, sqlstate_kind};
+pub(crate) use errors::{login_kind, setting_up, sql_error, sqlstate_kind};
 pub(crate) use sql::*;

@@ -37,6 +37,9 @@ pub struct Descriptor {
     /// remaining rows.
     #[serde(skip)]
     pub filtered: bool,
+    /// The schema of each key of `tables`, in which either part may contain a dot. It is not stored.
+    #[serde(skip)]
+    pub schemas: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -171,6 +174,14 @@ widened AS (
 SELECT EXISTS (SELECT FROM widened WHERE xid > 0 AND pg_xact_status(xid::text::xid8) = 'in progress')";
 
 impl Descriptor {
+    /// Adds the schema of each table, given the parameters of [`DESCRIPTOR_SQL`].
+    pub(crate) fn with_schemas(mut self, schemas: &[String], tables: &[String]) -> Self {
+        self.schemas = std::iter::zip(schemas, tables)
+            .map(|(schema, table)| (format!("{schema}.{table}"), schema.clone()))
+            .collect();
+        self
+    }
+
     /// Returns whether this descriptor includes `table` with the same row filter, so that its slot
     /// has streamed all rows that `table` now publishes.
     pub fn covers(&self, table: &TableDefinition) -> bool {
@@ -275,7 +286,7 @@ pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Re
         .map_err(|e| Error::bug("could not parse the publication definition").with_source(e))?;
     Ok(Descriptor {
         filtered: config.postgres.row_filter,
-        ..now
+        ..now.with_schemas(&schemas, &tables)
     })
 }
 
@@ -320,6 +331,7 @@ mod tests {
             tables: [("public.o".to_owned(), Some(table))].into(),
             leaves: [("public.o/4".to_owned(), leaf)].into(),
             filtered: false,
+            schemas: BTreeMap::new(),
         }
     }
 

@@ -12,6 +12,10 @@ use crate::{kafka, postgres};
 /// Returns a usage error, without changing anything, if an existing object is unsuitable, and a
 /// transient error if waiting for locks or old transactions times out.
 pub(crate) async fn init(config: &Config, args: &InitOptions) -> Result<()> {
+    postgres::setting_up(Box::pin(run_steps(config, args))).await
+}
+
+async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     kafka::check_properties(&config.kafka)?;
     let sql = postgres::connect(&config.postgres).await?;
     let mut init = Init {

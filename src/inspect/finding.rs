@@ -9,9 +9,6 @@ use crate::core::quote::Command;
 use crate::error::Error;
 use crate::output::visible;
 
-/// The fix for most problems that interrupt the stream.
-pub(crate) const RECOVER: &str = "run `outbox-tailer recover`";
-
 /// Removes the hint if it advises running `subcommand`, so that a command does not recommend
 /// itself.
 pub(crate) fn without_advice_to_run(subcommand: &str, diagnostic: Diagnostic) -> Diagnostic {

@@ -17,10 +17,11 @@ use crate::inspect::brokers::{
 use crate::inspect::finding::Finding;
 use crate::inspect::partitioner::other_partitioner;
 use crate::inspect::purpose::Purpose;
+use crate::inspect::slot::fault;
 use crate::inspect::topics::RoutedTopics;
 use crate::kafka::broker_errors::{ConnectionFailure, ConnectionFailureKind};
-use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, ClusterMetadata, TopicDescription, tools};
+use crate::state::diagnosis;
 use crate::state::position::PositionRow;
 
 pub(crate) const UNREACHABLE: &str = "kafka_unreachable";
@@ -551,45 +552,23 @@ pub(crate) async fn compare(
     row: Option<&PositionRow>,
     purpose: Option<Purpose>,
 ) -> Vec<Finding> {
-    let mut findings = Vec::new();
+    let problems = row.into_iter().flat_map(|row| diagnosis::kafka(row, now));
+    let mut findings: Vec<Finding> = problems.map(fault).collect();
     let recorded = |topic: &str| row.and_then(|row| row.partitions.get(topic)).copied();
-    let accept =
-        "if the change is intended, stop the worker and run `outbox-tailer init --accept-kafka`";
-    if let Some(cluster) = row
-        .and_then(|row| row.kafka_cluster.as_ref())
-        .filter(|was| is_other_cluster(was, &now.cluster))
-    {
-        let found = format!(
-            "the brokers belong to Kafka cluster {}, but earlier events were published to cluster {cluster}",
-            now.cluster
-        );
-        findings.push(Finding::fault(
-            "another_kafka_cluster",
-            found,
-            "the cluster that is recorded in the position row",
-            accept,
-        ));
-    }
     let mut read = 0;
     for (topic, &TopicDescription { partitions, .. }) in &now.topics {
         if witness_topic(config) == Some(topic) {
             continue;
         }
         let placed = recorded(topic).unwrap_or(partitions);
-        let has = counted(partitions, "partition");
-        let found = format!(
-            "topic {topic} has {has}, but the partitioner uses the recorded count of {placed}"
-        );
         if placed > partitions {
-            findings.push(Finding::fault(
-                "partitions_gone",
-                found,
-                "at least as many partitions as recorded",
-                accept,
-            ));
-            continue;
+            continue; // reported above
         }
         if placed < partitions {
+            let has = counted(partitions, "partition");
+            let found = format!(
+                "topic {topic} has {has}, but the partitioner uses the recorded count of {placed}"
+            );
             let fix = "none is required, since every key keeps its partition; to use all partitions, let consumers catch up, stop the worker and run `outbox-tailer init --accept-kafka`";
             findings.push(Finding::warning(
                 "partitions_grown",

@@ -6,10 +6,12 @@ use crate::catalog::descriptor::{
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::quote;
 use crate::error::Result;
-use crate::inspect::finding::{Finding, RECOVER};
+use crate::inspect::finding::Finding;
 use crate::inspect::server::InspectedServer;
+use crate::inspect::slot::fault;
 use crate::inspect::subscription;
 use crate::postgres::sql_error;
+use crate::state::diagnosis;
 use crate::state::position::PositionRow;
 
 const NOT_PUBLISHED: &str = "publication_without_table";
@@ -26,22 +28,8 @@ pub(crate) fn publication(
     let mut findings = Vec::new();
     // Another check reports a configured publication that differs from the recorded one.
     let is_its_own = row.is_none_or(|row| row.publication == *name);
-    if has_slot && is_its_own && now.publication.is_none() {
-        let found = format!(
-            "publication {name} does not exist, although replication slot {} does",
-            config.postgres.slot
-        );
-        let fix = if row.is_some() {
-            RECOVER
-        } else {
-            "choose another name for postgres.slot"
-        };
-        findings.push(Finding::fault(
-            "publication_missing",
-            found,
-            "the publication that the slot is streamed with",
-            fix,
-        ));
+    if has_slot && is_its_own {
+        findings.extend(diagnosis::missing_publication(config, row.is_some(), now).map(fault));
     }
     let mut now = now.clone();
     if let Some(publication) = now

@@ -61,6 +61,16 @@ fn conninfo_value(value: &str) -> String {
     }
 }
 
+/// Reports a problem as a fault.
+pub(crate) fn fault(problem: StartProblem) -> Finding {
+    let ProblemDescription {
+        name,
+        needed,
+        error,
+    } = problem.explain();
+    Finding::of(Severity::Fault, name, &error.diagnostic(), needed)
+}
+
 /// Returns the finding for a problem, unless another part of `check` examines its subject.
 pub(crate) fn finding(problem: StartProblem, purpose: Purpose) -> Option<Finding> {
     let severity = match &problem {
@@ -77,13 +87,11 @@ pub(crate) fn finding(problem: StartProblem, purpose: Purpose) -> Option<Finding
         }
         _ => Severity::Fault,
     };
-    let ProblemDescription {
-        name,
-        needed,
-        error,
-    } = problem.explain();
-    let mut finding = Finding::of(severity, name, &error.diagnostic(), needed);
-    if name == NOT_SET_UP {
+    let mut finding = Finding {
+        severity,
+        ..fault(problem)
+    };
+    if finding.name == NOT_SET_UP {
         finding.fix = match purpose {
             Purpose::Cutover => {
                 "run `outbox-tailer cutover` with the --column or --flag that your pollers use; try it with --dry-run first"

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use crate::config::Config;
 use crate::error::{Error, Refusal, Result};
 use crate::inspect::{Finding, Severity};
+use crate::kafka::tools;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 const ANSWER_LIMIT: Duration = Duration::from_secs(3);
@@ -42,11 +43,13 @@ pub(crate) async fn blocked(config: &Config) -> Option<Finding> {
             "rows that have the configured columns",
         ));
     }
-    // A disconnected worker that suggests no command is only waiting for a server.
     let needed = "a worker that can publish; it retries automatically";
     let finding = Finding::of(Severity::Fault, "worker_blocked", &diagnostic, needed);
-    let is_blocked = state == WorkerState::Blocked
-        || (state == WorkerState::Disconnected && !finding.commands.is_empty());
+    // Only a write reveals a missing ACL. `check` examines the other causes of a disconnection
+    // itself, and its result is newer than the worker's.
+    let lacks_acl = diagnostic.commands().iter().any(tools::changes_acls);
+    let is_blocked =
+        state == WorkerState::Blocked || (state == WorkerState::Disconnected && lacks_acl);
     is_blocked.then(|| Finding {
         found: format!("the worker reports: {}", finding.found),
         ..finding

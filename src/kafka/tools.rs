@@ -6,6 +6,8 @@ use crate::core::quote::Command;
 /// The operations that the worker needs on a topic of events.
 pub(crate) const TOPIC_OPERATIONS: &[&str] = &["Write", "Describe", "DescribeConfigs"];
 
+const ACL_TOOL: &str = "kafka-acls.sh";
+
 /// Starts a command line for a Kafka tool, with the connection options. Secured brokers need an
 /// administrator's credentials file.
 pub(crate) fn command(kafka: &KafkaConfig, program: &'static str) -> Command {
@@ -27,9 +29,14 @@ pub(crate) fn allow(kafka: &KafkaConfig, operations: &[&str]) -> Command {
         .properties
         .get("sasl.username")
         .map_or("...", String::as_str);
-    let command = command(kafka, "kafka-acls.sh").flag("--add");
+    let command = command(kafka, ACL_TOOL).flag("--add");
     let command = command.quoted_option("--allow-principal", &format!("User:{user}"));
     operations.iter().fold(command, |command, operation| {
         command.option("--operation", operation)
     })
+}
+
+/// Returns whether a suggested command changes ACLs, as those of [`allow`] do.
+pub(crate) fn changes_acls(command: &Command) -> bool {
+    command.to_string().split(' ').next() == Some(ACL_TOOL)
 }

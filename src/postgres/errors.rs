@@ -37,6 +37,17 @@ const TRANSIENT_POOLER_ERRORS: [&str; 9] = [
     "resources",
 ];
 
+tokio::task_local! {
+    /// Set while [`setting_up`] runs a command.
+    static SETTING_UP: ();
+}
+
+/// Runs a command that sets up the database. Meanwhile [`sql_error`] does not advise running such a
+/// command.
+pub(crate) async fn setting_up<T>(command: impl Future<Output = T>) -> T {
+    SETTING_UP.scope((), command).await
+}
+
 /// Converts a tokio-postgres error, classifying it by SQLSTATE. `what` becomes the primary message.
 pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
     let kind = match e.code() {
@@ -54,7 +65,7 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
         match e.code().map(SqlState::code) {
         Some("42501") => problem
             .with_hint("grant the missing privileges, which `outbox-tailer check --for COMMAND` lists, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner"),
-        Some("42P01" | "3F000") => problem
+        Some("42P01" | "3F000") if SETTING_UP.try_with(|()| ()).is_err() => problem
             .with_hint("check that this database has been set up, by `outbox-tailer init` or, when migrating from a poller, by `outbox-tailer cutover`"),
         _ => problem,
     }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;
 
 use crate::config::PostgresConfig;
+use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::endpoint::Endpoint;
 
@@ -26,7 +27,7 @@ pub(crate) enum SessionKind {
 
 struct Rejection {
     kind: ErrorKind,
-    line: String,
+    diagnostic: Diagnostic,
     sqlstate: Option<String>,
     retry_at: Instant,
 }
@@ -59,7 +60,7 @@ pub(super) async fn attempt<T>(
         if Instant::now() < last.retry_at {
             return Err(error(
                 last.kind,
-                last.line.clone(),
+                last.diagnostic.clone(),
                 last.sqlstate.as_deref(),
             ));
         }
@@ -76,7 +77,7 @@ pub(super) async fn attempt<T>(
                     key,
                     Rejection {
                         kind: e.kind,
-                        line: e.line(),
+                        diagnostic: e.diagnostic(),
                         sqlstate,
                         retry_at: retry_at(),
                     },
@@ -109,16 +110,15 @@ fn mention_empty_password_file(settings: &PostgresConfig, e: Error) -> Error {
     let Some(file) = settings.empty_password_file() else {
         return e;
     };
-    let line = format!(
-        "{}; postgres.password_file {} is empty, so write the password into it",
-        e.line(),
+    let hint = format!(
+        "postgres.password_file {} is empty, so write the password into it",
         file.display()
     );
-    error(e.kind, line, e.sqlstate())
+    error(e.kind, e.diagnostic().with_hint(hint), e.sqlstate())
 }
 
-fn error(kind: ErrorKind, line: String, sqlstate: Option<&str>) -> Error {
+fn error(kind: ErrorKind, diagnostic: Diagnostic, sqlstate: Option<&str>) -> Error {
     sqlstate
         .into_iter()
-        .fold(Error::new(kind, line), Error::with_sqlstate)
+        .fold(Error::new(kind, diagnostic), Error::with_sqlstate)
 }

@@ -8,6 +8,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls, RowStream, Transaction};
 
 use crate::config::{PostgresConfig, TlsMode};
+use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::endpoint::{
     AFTER_LOGIN, Endpoint, endpoints, options, should_retry_without_tls,
@@ -67,12 +68,18 @@ pub(crate) async fn connect(settings: &PostgresConfig) -> Result<SqlSession> {
     } else {
         ErrorKind::Transient
     };
-    let lines: Vec<String> = errors.iter().map(Error::line).collect();
-    let error = Error::new(kind, lines.join("; "));
+    let diagnostic = errors.iter().map(Error::diagnostic).reduce(append);
+    let error = Error::new(kind, diagnostic.unwrap_or_default());
     Err(match errors.iter().find_map(Error::sqlstate) {
         Some(code) => error.with_sqlstate(code),
         None => error,
     })
+}
+
+/// Appends the failure of another host: its cause to the detail, and its hint to the hint.
+fn append(earlier: Diagnostic, next: Diagnostic) -> Diagnostic {
+    let both = earlier.with_detail_after("; ", next.cause());
+    next.hint().into_iter().fold(both, Diagnostic::with_hint)
 }
 
 /// Connects to one host, and also returns whether it is in recovery.
@@ -149,9 +156,8 @@ async fn connect_with(
         }
     };
     let timed_out = |_| {
-        Error::transient(format!(
-            "could not connect to PostgreSQL at {endpoint}: timed out"
-        ))
+        let message = format!("could not connect to PostgreSQL at {endpoint}");
+        Error::transient(Diagnostic::new(message).with_detail("timed out"))
     };
     // connect_timeout covers the TCP handshake only.
     let (client, driver) = tokio::time::timeout(settings.connect_timeout, connecting)

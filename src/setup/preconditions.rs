@@ -1,10 +1,10 @@
 //! Checks that run before a setup changes anything, so that it does not fail halfway.
 
+use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters::RowFilters;
 use crate::catalog::slot::database;
 use crate::config::{TableConfig, qualified};
 use crate::core::Diagnostic;
-use crate::core::quote::Command;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
 use crate::ownership;
@@ -56,46 +56,32 @@ impl Init<'_> {
     ) -> Result<()> {
         let name = self.slot_name();
         self.refuse_adoption(slot)?;
-        if let Some(slot) = slot {
-            self.refuse_slot(slot, row).await?;
-        }
-        if self.args.start_over {
-            if row.is_none() && slot.is_none() {
-                return Err(Error::usage(format!(
-                    "cannot apply --start-over: neither replication slot {name} nor its position row exists"
-                )));
-            }
-        } else if slot.is_none() && row.is_some() && complete {
-            return Err(Error::usage(
-                Diagnostic::new(format!("replication slot {name} does not exist, but its position row does"))
-                    .with_hint("run `outbox-tailer recover` to publish the events that were not streamed yet; to abandon them instead, add --start-over --from-now")
-                    .suggesting(Command::tailer("recover")),
-            ));
-        }
         let now = self.describe().await?;
+        self.refuse_existing(row, slot, &now, complete).await?;
+        if self.args.start_over && row.is_none() && slot.is_none() {
+            return Err(Error::usage(format!(
+                "cannot apply --start-over: neither replication slot {name} nor its position row exists"
+            )));
+        }
         if now.filtered
             && now.publication.is_none()
             && let Some(problem) = now.problem_message(self.publication())
         {
             return Err(Error::usage(problem));
         }
-        match (&now.publication, row) {
-            // Like a first setup, `--start-over` accepts any suitable existing publication.
-            (Some(_), row) if row.is_none() || self.args.start_over => {
-                if let Some(problem) = now.problem_message(self.publication()) {
-                    return Err(Error::usage(format!(
-                        "{problem}; outbox-tailer does not alter a publication that already exists"
-                    )));
-                }
-            }
-            (None, None) if slot.is_some() => {
-                return Err(Error::usage(
-                    Diagnostic::new(format!("replication slot {name} exists but publication {} does not", self.publication()))
-                        .with_detail("the slot could not decode WAL that was written before the publication is created")
-                        .with_hint("choose another name for postgres.slot"),
-                ));
-            }
-            _ => {}
+        // Like a first setup, `--start-over` accepts any suitable existing publication.
+        if now.publication.is_some()
+            && (row.is_none() || self.args.start_over)
+            && let Some(problem) = now.problem_message(self.publication())
+        {
+            let hint = "outbox-tailer does not alter a publication that already exists";
+            return Err(Error::usage(problem.with_hint(hint)));
+        }
+        if slot.is_some()
+            && row.is_none()
+            && let Some(problem) = diagnosis::missing_publication(self.config, false, &now)
+        {
+            return Err(problem.error());
         }
         let fresh = slot.is_none() || self.args.start_over;
         if fresh && !self.args.from_now {
@@ -122,26 +108,39 @@ impl Init<'_> {
         Ok(())
     }
 
-    async fn refuse_slot(&self, slot: &Slot, row: Option<&PositionRow>) -> Result<()> {
+    /// Fails if the slot or the position row has a problem that the options do not resolve.
+    async fn refuse_existing(
+        &self,
+        row: Option<&PositionRow>,
+        slot: Option<&Slot>,
+        now: &Descriptor,
+        complete: bool,
+    ) -> Result<()> {
         let name = self.slot_name();
         let database = database(&self.sql.client).await?;
-        match diagnosis::unusable(name, slot, &database) {
-            Some(kind @ StartProblem::SlotKind { .. }) => {
-                return Err(Error::usage(kind.error().line()));
+        // What halts a worker is a usage error here if another option or slot name avoids it.
+        let describe = |problem: StartProblem| problem.error().diagnostic();
+        match diagnosis::existing(name, slot, row.is_some(), &database) {
+            None => {}
+            Some(problem @ StartProblem::SlotKind { .. }) => {
+                return Err(Error::usage(describe(problem)));
             }
-            Some(lost) if !self.args.start_over => return Err(lost.error()),
-            _ => {}
-        }
-        if !self.args.start_over {
-            let has_publication = self.describe().await?.publication.is_some();
-            if row.is_none() && self.args.adopt_slot.is_none() && has_publication {
-                return Err(Error::usage(
-                    Diagnostic::new(format!("replication slot {name} already exists and was not created by outbox-tailer"))
-                        .with_hint(format!("to take it over at its confirmed_flush_lsn, add --adopt-slot {name}; if it belongs to a Debezium connector, use `outbox-tailer adopt`")),
-                ));
+            Some(_) if self.args.start_over => {}
+            // An interrupted setup leaves a position row whose slot never existed.
+            Some(StartProblem::SlotMissing(_)) if !complete => {}
+            Some(problem @ StartProblem::SlotMissing(_)) => {
+                let hint = "to abandon the events that were not streamed yet instead, add --start-over --from-now";
+                return Err(Error::usage(describe(problem).with_hint(hint)));
             }
+            // Without its publication the slot cannot be adopted, which the caller reports.
+            Some(StartProblem::PositionMissing { .. })
+                if self.args.adopt_slot.is_some() || now.publication.is_none() => {}
+            Some(problem @ StartProblem::PositionMissing { .. }) => {
+                return Err(Error::usage(describe(problem)));
+            }
+            Some(problem) => return Err(problem.error()),
         }
-        if let Some(pid) = slot.active_pid
+        if let Some(pid) = slot.and_then(|slot| slot.active_pid)
             && (self.args.start_over || row.is_none())
         {
             return Err(slot_in_use(name, pid));

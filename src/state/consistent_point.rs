@@ -12,11 +12,12 @@ use crate::core::start_check::consistent_point::{
     ConsistencyCheck, ConsistencyGap, Signal, Verdict,
 };
 use crate::core::{Diagnostic, Lsn};
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Error, Result};
 use crate::output::{Waiter, note};
 use crate::postgres::replication::{Preamble, ReplicationSession, ReplicationStream};
 use crate::postgres::{self, SqlSession, sql_error};
 use crate::state::position;
+use crate::state::problem::StartProblem;
 
 /// A walsender that sends nothing for this long is asked for a keepalive.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
@@ -157,7 +158,8 @@ pub(crate) async fn release(
 
 /// Returns the refusal for a gap after position `from`.
 pub(crate) fn refusal(gap: ConsistencyGap, slot: &str, from: Lsn) -> Error {
-    Error::refusal(Refusal::Gap, gap.explain(slot, from))
+    let slot = slot.to_owned();
+    StartProblem::ConsistentPoint { gap, slot, from }.error()
 }
 
 /// Prints a warning from PostgreSQL to the user of a command.

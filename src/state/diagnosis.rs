@@ -2,12 +2,15 @@
 //!
 //! A starting worker reads the same facts step by step and calls the same functions.
 
+use std::collections::BTreeMap;
+
 use crate::catalog::descriptor::{Descriptor, DescriptorDiff, PublicationMember};
 use crate::config::{Config, WitnessConfig};
 use crate::core::start_check::{
     Checkpoint, Facts, Server, Slot, Start, StartError, check_history, check_start,
 };
 use crate::error::Refusal;
+use crate::kafka::{ClusterMetadata, check_partition_counts};
 use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
 use crate::state::snapshot::StateSnapshot;
@@ -151,6 +154,63 @@ pub(crate) fn unusable(name: &str, slot: &Slot, database: &str) -> Option<StartP
     }
 }
 
+/// Returns the problem that a setup finds with an existing slot or position row.
+pub(crate) fn existing(
+    name: &str,
+    slot: Option<&Slot>,
+    has_row: bool,
+    database: &str,
+) -> Option<StartProblem> {
+    let Some(slot) = slot else {
+        return has_row.then(|| {
+            StartProblem::SlotMissing(format!(
+                "replication slot {name} does not exist, but its position row does"
+            ))
+        });
+    };
+    unusable(name, slot, database).or_else(|| {
+        (!has_row).then(|| StartProblem::PositionMissing {
+            what: format!(
+                "replication slot {name} already exists and was not created by outbox-tailer"
+            ),
+            slot: name.to_owned(),
+        })
+    })
+}
+
+/// Returns the problem of an existing slot whose publication does not exist.
+pub(crate) fn missing_publication(
+    config: &Config,
+    has_row: bool,
+    now: &Descriptor,
+) -> Option<StartProblem> {
+    now.publication
+        .is_none()
+        .then(|| StartProblem::PublicationMissing {
+            slot: config.postgres.slot.clone(),
+            publication: config.postgres.publication.clone(),
+            has_row,
+        })
+}
+
+/// Compares the current Kafka cluster and partition counts with those that the position row
+/// records.
+pub(crate) fn kafka(row: &PositionRow, now: &ClusterMetadata) -> Vec<StartProblem> {
+    // Without recorded counts, only the cluster id is compared.
+    let other_cluster = check_partition_counts(row.kafka_cluster.as_deref(), &BTreeMap::new(), now)
+        .err()
+        .map(|error| StartProblem::OtherCluster(error.diagnostic().into()));
+    let fewer_partitions = now.topics.iter().filter_map(|(topic, description)| {
+        let recorded = *row.partitions.get(topic)?;
+        (description.partitions < recorded).then(|| StartProblem::FewerPartitions {
+            topic: topic.clone(),
+            found: description.partitions,
+            recorded,
+        })
+    });
+    other_cluster.into_iter().chain(fewer_partitions).collect()
+}
+
 pub(crate) fn seal(slot: &str, row: &PositionRow) -> Option<StartProblem> {
     row.seal.as_ref().map(|seal| StartProblem::Sealed {
         slot: slot.to_owned(),
@@ -183,7 +243,7 @@ pub(crate) fn publication(
     let mut problems =
         Vec::from_iter(missing.map(|(name, _)| StartProblem::TableMissing(name.clone())));
     if let Some(what) = accepted.renamed(now) {
-        problems.push(StartProblem::PublicationChanged(Box::new(what.into())));
+        problems.push(StartProblem::publication_changed(what));
     } else if let Some(name) = accepted
         .tables
         .keys()

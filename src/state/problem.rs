@@ -1,11 +1,13 @@
 //! The problems that keep a worker from streaming, with the message that all commands print for
 //! each.
 
-use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
 use crate::core::start_check::StartError;
+use crate::core::start_check::consistent_point::ConsistencyGap;
+use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, ErrorKind, Refusal, with_wrong_server_hint};
-use crate::state::refusal::{LastRefusal, publication_refusal};
+use crate::kafka::topics::fewer_partitions;
+use crate::state::refusal::LastRefusal;
 
 /// A reason why a worker cannot stream. An unnamed `String` is the message, including the relevant
 /// names and LSNs.
@@ -32,6 +34,12 @@ pub(crate) enum StartProblem {
     SlotAhead(String),
     /// The position row was modified externally.
     ModifiedExternally(String),
+    /// The slot's consistent point might be after position `from`.
+    ConsistentPoint {
+        gap: ConsistencyGap,
+        slot: String,
+        from: Lsn,
+    },
     Identity(String),
     Sealed {
         slot: String,
@@ -41,6 +49,12 @@ pub(crate) enum StartProblem {
         slot: String,
         configured: String,
         recorded: String,
+    },
+    /// The slot exists, but its publication does not.
+    PublicationMissing {
+        slot: String,
+        publication: String,
+        has_row: bool,
     },
     TableMissing(String),
     /// The table is configured but not set up for the slot, or the reverse.
@@ -52,6 +66,13 @@ pub(crate) enum StartProblem {
     /// for rows that were excluded in between.
     PublicationAltered(Box<Diagnostic>),
     PublicationChanged(Box<Diagnostic>),
+    /// The brokers belong to another cluster than the recorded one.
+    OtherCluster(Box<Diagnostic>),
+    FewerPartitions {
+        topic: String,
+        found: i32,
+        recorded: i32,
+    },
     /// A refusal that a worker has stored in the position row.
     Recorded(Box<LastRefusal>),
 }
@@ -67,6 +88,10 @@ pub(crate) struct ProblemDescription {
 }
 
 impl StartProblem {
+    pub(crate) fn publication_changed(what: impl Into<Diagnostic>) -> Self {
+        StartProblem::PublicationChanged(Box::new(what.into()))
+    }
+
     pub(crate) fn error(self) -> Error {
         self.explain().error
     }
@@ -135,6 +160,11 @@ impl StartProblem {
             StartProblem::ModifiedExternally(what) => {
                 ("gap", UNMOVED, recover(what).into_persistent())
             }
+            StartProblem::ConsistentPoint { gap, slot, from } => (
+                "gap",
+                UNMOVED,
+                recover(gap.explain(&slot, from).cause().to_owned()),
+            ),
             StartProblem::Identity(what) => (
                 "identity",
                 "the PostgreSQL server from which events were published so far",
@@ -186,6 +216,29 @@ impl StartProblem {
                     Error::usage(diagnostic),
                 )
             }
+            StartProblem::PublicationMissing {
+                slot,
+                publication,
+                has_row,
+            } => {
+                let error = if has_row {
+                    let what = Diagnostic::new(format!(
+                        "publication {publication} does not exist, although replication slot {slot} does"
+                    ));
+                    Error::refusal(Refusal::Publication, what.run(Command::tailer("recover")))
+                } else {
+                    Error::usage(
+                        Diagnostic::new(format!("replication slot {slot} exists but publication {publication} does not"))
+                            .with_detail("the slot could not decode WAL that was written before the publication is created")
+                            .with_hint("choose another name for postgres.slot"),
+                    )
+                };
+                (
+                    "publication_missing",
+                    "the publication that the slot is streamed with",
+                    error,
+                )
+            }
             StartProblem::TableMissing(table) => {
                 let what = Diagnostic::new(format!(
                     "table {table} is configured in [[outbox]] but does not exist"
@@ -227,8 +280,28 @@ impl StartProblem {
                 ("publication_changed", RECORDED, error)
             }
             StartProblem::PublicationChanged(what) => {
-                ("publication_changed", RECORDED, publication_refusal(&*what))
+                let detail = "rows written since the change might be missing from the stream, and reverting the change does not restore them";
+                let what = what.with_detail(detail).run(Command::tailer("recover"));
+                (
+                    "publication_changed",
+                    RECORDED,
+                    Error::refusal(Refusal::Publication, what),
+                )
             }
+            StartProblem::OtherCluster(what) => (
+                "another_kafka_cluster",
+                "the cluster that is recorded in the position row",
+                Error::refusal(Refusal::Kafka, *what),
+            ),
+            StartProblem::FewerPartitions {
+                topic,
+                found,
+                recorded,
+            } => (
+                "partitions_gone",
+                "at least as many partitions as recorded",
+                fewer_partitions(&topic, found, recorded),
+            ),
             StartProblem::Recorded(record) => {
                 let (name, needed) = match record.kind() {
                     Some(Refusal::Poison) => ("poison", "events that can be published"),
@@ -241,7 +314,14 @@ impl StartProblem {
                         "identity",
                         "the PostgreSQL server from which events were published so far",
                     ),
-                    _ => ("gap", UNMOVED),
+                    Some(
+                        Refusal::Gap
+                        | Refusal::Columns
+                        | Refusal::Kafka
+                        | Refusal::Schema
+                        | Refusal::Sealed,
+                    )
+                    | None => ("gap", UNMOVED),
                 };
                 (name, needed, record.error())
             }

@@ -197,17 +197,6 @@ pub(crate) async fn unresolved_refusal(
     Ok((!started_over).then(|| record.error().into_persistent()))
 }
 
-pub(crate) fn publication_refusal(what: &(impl Into<Diagnostic> + Clone)) -> Error {
-    let detail = "rows written since the change might be missing from the stream, and reverting the change does not restore them";
-    Error::refusal(
-        Refusal::Publication,
-        what.clone()
-            .into()
-            .with_detail(detail)
-            .run(Command::tailer("recover")),
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;

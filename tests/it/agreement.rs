@@ -1,5 +1,7 @@
 //! `status`, `check` and the worker report the same problem with the same advice.
 
+use std::time::Instant;
+
 use serde_json::Value;
 
 use crate::check::findings;
@@ -216,6 +218,64 @@ fn a_change_that_excluded_a_row_is_a_refusal_everywhere_once_the_worker_has_chec
         finding["severity"] == "fault" && finding["fix"] == "run `outbox-tailer recover`",
         "{finding:#}"
     );
+}
+
+#[apply(test)]
+fn check_does_not_repeat_a_disconnection_whose_cause_it_examines_itself() {
+    let mut env = with_reachable_worker();
+    env.init();
+    env.settings.witness = format!("topic = 'missing_{}'", env.slot);
+    env.write_config();
+    let mut worker = env.start();
+    eventually("the worker advises `init`", || {
+        let status: Value = serde_json::from_str(&worker.get("/status.json").1).ok()?;
+        (status["state"] == "disconnected" && status["commands"][0].is_string()).then_some(())
+    });
+    env.settings.witness.clear();
+    env.write_config();
+    let found = findings(&env, &[]);
+    assert!(
+        found.iter().all(|finding| finding["severity"] != "fault"),
+        "{found:#?}"
+    );
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_rejected_login_keeps_its_detail_and_hint_in_the_status() {
+    let mut env = TestEnv::new();
+    env.init();
+    let role = env.log_in_as_tailer();
+    let mut worker = env.start_streaming();
+    let database = env.database.clone();
+    env.sql(&format!(
+        "REVOKE CONNECT ON DATABASE {database} FROM PUBLIC, {role}"
+    ));
+    env.terminate("walsender");
+    worker.wait_for_log("permission denied for database");
+    // The retries of the next seconds get the cached rejection.
+    let mut first_seen = None;
+    eventually("the worker has retried", || {
+        let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
+        let field = |name: &str| status[name].as_str().unwrap_or_default();
+        if !field("reason").contains("permission denied") {
+            return None;
+        }
+        assert!(
+            !field("message").contains("permission denied")
+                && field("detail").starts_with("permission denied")
+                && field("hint").starts_with("grant the missing privileges"),
+            "{status:#}"
+        );
+        (first_seen
+            .get_or_insert_with(Instant::now)
+            .elapsed()
+            .as_secs()
+            >= 2)
+            .then_some(())
+    });
+    worker.stop();
+    env.sql(&format!("GRANT CONNECT ON DATABASE {database} TO PUBLIC"));
 }
 
 #[apply(test)]

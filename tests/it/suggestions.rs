@@ -1,4 +1,4 @@
-//! Suggested commands name the configuration file that the user gave.
+//! Suggested commands can be run as printed, and a command does not suggest itself.
 
 use crate::support::test_env::TestEnv;
 use crate::support::worker::{Worker, run_in};
@@ -30,4 +30,46 @@ fn errors_findings_and_logs_suggest_commands_with_the_configuration_file() {
         refusal.contains(&format!("`outbox-tailer -c '{file}' recover`")),
         "{refusal}"
     );
+}
+
+#[apply(test)]
+fn a_setup_command_does_not_advise_running_itself_for_a_missing_table() {
+    let mut env = TestEnv::new();
+    env.run_ok(&["init", "--wait", "100"]);
+    env.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
+    env.sql("ALTER TABLE outbox_tailer.position RENAME TO moved");
+    for (command, advises_setup) in [("init", false), ("cutover", false), ("peek", true)] {
+        let output = env.run(&[command]);
+        assert!(output.stderr.contains("SQLSTATE 42P01"), "{output:#?}");
+        assert_eq!(
+            output.stderr.contains("has been set up"),
+            advises_setup,
+            "{output:#?}"
+        );
+    }
+    env.sql("ALTER TABLE outbox_tailer.moved RENAME TO position");
+}
+
+#[apply(test)]
+fn suggested_sql_runs_for_a_schema_whose_name_contains_a_dot() {
+    let mut env = TestEnv::new();
+    env.sql(&format!(
+        r#"CREATE SCHEMA "a.b"; CREATE TABLE "a.b"."c.d" (LIKE outbox_event INCLUDING ALL);
+           CREATE PUBLICATION {} WITH (publish = 'insert')"#,
+        env.publication
+    ));
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = '\"a.b\".\"c.d\"'\ntopic = {:?}",
+        env.topic.name
+    );
+    env.write_config();
+    let output = env.assert_usage_error(&["init"], &["is not in publication"]);
+    let fix = output
+        .line()
+        .split('`')
+        .find(|part| part.starts_with("ALTER"))
+        .unwrap();
+    assert!(fix.ends_with(r#"ADD TABLE "a.b"."c.d";"#), "{fix}");
+    env.sql(fix);
+    env.run_ok(&["init", "--wait", "100"]);
 }

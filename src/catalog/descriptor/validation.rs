@@ -1,7 +1,8 @@
 //! Checks that the publication and its tables will stream every outbox row.
 
 use crate::catalog::descriptor::{Descriptor, TableDefinition};
-use crate::core::quote;
+use crate::core::Diagnostic;
+use crate::core::quote::{self, Command};
 use crate::error::{Error, Result};
 
 /// A defect of a publication or its tables, with the SQL statement that fixes it if there is one.
@@ -12,13 +13,15 @@ pub struct PublicationProblem {
 }
 
 impl Descriptor {
-    /// Returns the first problem with the publication or its tables as one line that includes the
-    /// fix, or `None` if there is no problem.
-    pub fn problem_message(&self, publication: &str) -> Option<String> {
+    /// Describes the first problem with the publication or its tables, with the fix as the hint.
+    pub fn problem_message(&self, publication: &str) -> Option<Diagnostic> {
         let PublicationProblem { what, fix } = self.problem(publication)?;
-        Some(match fix {
-            Some(fix) => format!("{what}; to fix it, run `{fix}`"),
-            None => what,
+        let problem = Diagnostic::new(what);
+        Some(match fix.as_deref().map(Command::sql) {
+            Some(fix) => problem
+                .with_hint(format!("to fix it, run `{fix}`"))
+                .suggesting(fix),
+            None => problem,
         })
     }
 
@@ -57,8 +60,8 @@ impl Descriptor {
                 return without_fix(problem);
             }
             let filter = if self.filtered { " WHERE (...)" } else { "" };
-            let add = format!("{alter} ADD TABLE {}{filter};", quoted(name));
-            let drop_and_add = format!("{alter} DROP TABLE {}; {add}", quoted(name));
+            let add = format!("{alter} ADD TABLE {}{filter};", self.quoted(name));
+            let drop_and_add = format!("{alter} DROP TABLE {}; {add}", self.quoted(name));
             let member = table.member.as_ref();
             if member.is_some_and(|member| member.excluded) {
                 return without_fix(format!(
@@ -106,6 +109,21 @@ impl Descriptor {
         without_fix(format!(
             "partition {name} is not WAL-logged, so its rows are not replicated"
         ))
+    }
+
+    /// Quotes a key of `tables` for a suggested SQL statement.
+    fn quoted(&self, name: &str) -> String {
+        let (schema, table) = self
+            .schemas
+            .get(name)
+            .and_then(|schema| Some((schema.as_str(), name.get(schema.len() + 1..)?)))
+            .or_else(|| name.split_once('.'))
+            .unwrap_or(("public", name));
+        format!(
+            "{}.{}",
+            quote::quoted_identifier(schema),
+            quote::quoted_identifier(table)
+        )
     }
 
     pub(super) fn has_filters(&self) -> bool {
@@ -164,17 +182,6 @@ pub(crate) fn check_table_kinds(now: &Descriptor) -> Result<()> {
     problem.map_or(Ok(()), |problem| Err(Error::usage(problem)))
 }
 
-/// Quotes a `schema.table` name for a suggested SQL statement. A schema name that contains a dot is
-/// split at the wrong place.
-fn quoted(name: &str) -> String {
-    let (schema, table) = name.split_once('.').unwrap_or(("public", name));
-    format!(
-        "{}.{}",
-        quote::quoted_identifier(schema),
-        quote::quoted_identifier(table)
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use crate::catalog::descriptor::Descriptor;
@@ -199,7 +206,7 @@ mod tests {
             member.filter = filter.map(str::to_owned);
             let problem = now.problem_message("p");
             assert_eq!(problem.is_some(), expected.is_some(), "{problem:?}");
-            assert!(problem.is_none_or(|p| p.contains(expected.unwrap_or_default())));
+            assert!(problem.is_none_or(|p| p.message().contains(expected.unwrap_or_default())));
         };
         check(None, false, None);
         check(Some("x"), true, None);

@@ -3,6 +3,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use pgwire_replication::protocol::messages::ErrorFields;
 
+use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::errors::server_text;
 use crate::postgres::sqlstate_kind;
@@ -62,7 +63,7 @@ pub(crate) fn server_error(what: &str, body: &[u8]) -> Error {
         code => sqlstate_kind(code),
     };
     let message = server_text(&format!("{}{detail}", fields.to_error_string()));
-    Error::new(kind, format!("{what}: {message}")).with_sqlstate(code)
+    Error::new(kind, Diagnostic::new(what).with_detail(message)).with_sqlstate(code)
 }
 
 #[cfg(test)]

@@ -19,7 +19,6 @@ use crate::state::parked;
 use crate::state::position::{HAS_EPOCH_SQL, accept_leaves};
 use crate::state::problem::StartProblem;
 use crate::state::quarantine;
-use crate::state::refusal::publication_refusal;
 use crate::state::watermark;
 use crate::worker::position_writer::{AdvanceError, AdvanceRequest, PositionStore, WriterEvent};
 
@@ -158,7 +157,8 @@ impl PositionStore {
     fn observe(&mut self, row: &Row) -> Result<ObservedRow, AdvanceError> {
         self.note_standby(row.get(4));
         self.wal_end = row.get(5);
-        let Json(now) = row.try_get(0)?;
+        let Json(now): Json<Descriptor> = row.try_get(0)?;
+        let now = now.with_schemas(&self.schemas, &self.tables);
         let accepted: Option<Json<Descriptor>> = row.try_get(3)?;
         Ok(ObservedRow {
             now,
@@ -258,7 +258,9 @@ impl PositionStore {
         self.accepted = accepted;
         match self.accepted.difference(&now, &self.publication) {
             DescriptorDiff::None => Ok(()), // the change was recorded between the two queries
-            DescriptorDiff::Changed(what) => Err(publication_refusal(&what).into()),
+            DescriptorDiff::Changed(what) => {
+                Err(StartProblem::publication_changed(what).error().into())
+            }
             DescriptorDiff::NewPartitions(leaves) => {
                 accept_leaves(&self.sql.client, &self.slot, &leaves).await?;
                 Ok(())

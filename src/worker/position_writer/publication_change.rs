@@ -8,7 +8,7 @@ use tokio_postgres::types::ToSql;
 use crate::core::Lsn;
 use crate::error::Result;
 use crate::postgres::sql_error;
-use crate::state::refusal::publication_refusal;
+use crate::state::problem::StartProblem;
 use crate::worker::position_writer::{AdvanceError, PositionStore, invisible_commit};
 
 /// How long a publication change may be in progress before the WAL is searched for its commit, and
@@ -71,7 +71,7 @@ impl PositionStore {
                     "a transaction that both changes publication {} and inserts rows is waiting for synchronous replication, and synchronous_standby_names matches this worker",
                     self.publication
                 );
-                Err(publication_refusal(&what).into())
+                Err(StartProblem::publication_changed(what).error().into())
             }
             Ok(Some(first)) => {
                 // Waiting commits are released one at a time, so the next search is due at once.
@@ -98,7 +98,7 @@ impl PositionStore {
                     self.publication,
                     e.line()
                 );
-                Err(publication_refusal(&what).into())
+                Err(StartProblem::publication_changed(what).error().into())
             }
             Err(e) => Err(e),
         }

@@ -15,7 +15,7 @@ use crate::kafka::Producer;
 use crate::postgres::encoding::is_untranslatable;
 use crate::postgres::replication::StreamMessage;
 use crate::postgres::time::postgres_micros;
-use crate::state::refusal::publication_refusal;
+use crate::state::problem::StartProblem;
 use crate::worker::new_topic::TopicResolution;
 use crate::worker::observe::{PartitionCounts, RecentEvent};
 
@@ -169,9 +169,9 @@ impl Session {
                 rows_skipped: true,
                 text,
             } => {
-                return Err(publication_refusal(&format!(
-                    "PostgreSQL is omitting rows from the replication stream: {text}"
-                )));
+                let what =
+                    format!("PostgreSQL is omitting rows from the replication stream: {text}");
+                return Err(StartProblem::publication_changed(what).error());
             }
             StreamMessage::Notice { text, .. } => stats.log_notice(&text),
         }
