@@ -166,7 +166,10 @@ pub fn parse(
 
 /// Returns the configuration of the outbox table that `init --sample` creates.
 pub(crate) fn sample_table() -> Result<TableConfig> {
-    outbox::validate_table(outbox::RawTable::with_order_preset("public.outbox_event"))
+    let mut table =
+        outbox::validate_table(outbox::RawTable::with_order_preset("public.outbox_event"))?;
+    table.is_default = true;
+    Ok(table)
 }
 
 fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
@@ -270,6 +273,15 @@ pub(crate) mod tests {
         let text = error_of(BASE, &[("OUTBOX_TAILER_POSTGRES_SLOTT", "x")]);
         assert!(
             text.contains("did you mean `OUTBOX_TAILER_POSTGRES_SLOT`?"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn a_dissimilar_name_gets_no_suggestion() {
+        let text = error_of("[[outbox]]\ntable = 't'\npreset = 'x'", &[]);
+        assert!(
+            text.contains("valid names: ") && !text.contains("did you mean"),
             "{text}"
         );
     }

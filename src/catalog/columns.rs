@@ -30,10 +30,7 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
         let types: BTreeMap<String, String> =
             rows.iter().map(|row| (row.get(0), row.get(1))).collect();
         if types.is_empty() {
-            return Err(Error::usage(format!(
-                "table {} does not exist",
-                table.name()
-            )));
+            return Err(Error::usage(table.not_found()));
         }
         let wanted = table
             .columns()

@@ -47,12 +47,21 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
         (None, None) => print_line("no events are parked or dead-lettered", args.json),
         (_, Some(event_id)) if has_table => {
             give_up(&mut sql.client, slot, event_id, &args.reason).await?;
-            report_outcome(&sql.client, slot, args.wait, Some(event_id)).await
+            let is_meant = |event: &QuarantineEntry| event.event_id == *event_id;
+            report_outcome(&sql.client, slot, args.wait, is_meant).await?;
+            print_line(
+                &format!("discarded event {}", quote::value(event_id)),
+                false,
+            )
         }
         (Some(key), _)
             if has_table && parked::retry(&sql.client, slot, key.as_deref()).await? > 0 =>
         {
-            report_outcome(&sql.client, slot, args.wait, key.as_deref()).await
+            let is_meant = |event: &QuarantineEntry| {
+                key.as_ref()
+                    .is_none_or(|key| event.key.as_ref() == Some(key) || event.event_id == *key)
+            };
+            report_outcome(&sql.client, slot, args.wait, is_meant).await
         }
         (Some(Some(key)), _) => Err(Error::usage(format!(
             "no event with key {} is parked",
@@ -118,8 +127,13 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
 }
 
 /// Waits until the worker has processed the request, then lists the remaining events. Fails if an
-/// event whose key or id is `key` (any event, for `None`) is still parked.
-async fn report_outcome(client: &Client, slot: &str, wait: u64, key: Option<&str>) -> Result<()> {
+/// event that `is_meant` selects is still parked.
+async fn report_outcome(
+    client: &Client,
+    slot: &str,
+    wait: u64,
+    is_meant: impl Fn(&QuarantineEntry) -> bool,
+) -> Result<()> {
     let waiting = Waiter::new(Duration::from_secs(wait));
     while parked::has_request(client, slot).await? {
         let late = || {
@@ -129,11 +143,7 @@ async fn report_outcome(client: &Client, slot: &str, wait: u64, key: Option<&str
     }
     let events = parked::list(client, slot).await?;
     list(&events, false)?;
-    let is_meant = |event: &&QuarantineEntry| {
-        event.is_parked
-            && key.is_none_or(|key| event.key.as_deref() == Some(key) || event.event_id == key)
-    };
-    match events.iter().filter(is_meant).count() {
+    match events.iter().filter(|event| event.is_parked && is_meant(event)).count() {
         0 => Ok(()),
         left => Err(Error::refusal(
             Refusal::Poison,

@@ -57,9 +57,29 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
         kafka::preflight(&config.kafka, topics)
     );
     let sql = sql?;
-    let row = read_position(&sql.client, config).await?;
+    let (row, obstacle) = read_position(&sql.client, config).await?;
+    let shown = show_records(config, args, &sql, &row, kafka).await;
+    let Some(obstacle) = obstacle else {
+        return shown;
+    };
+    // Decoding can fail as the worker did. The worker's error may have a further hint.
+    if matches!(&shown, Err(e) if e.kind == obstacle.kind && obstacle.line().starts_with(&e.line()))
+    {
+        return Err(obstacle);
+    }
+    note(&format!("the worker cannot publish: {}", obstacle.line()));
+    shown
+}
+
+async fn show_records(
+    config: &Config,
+    args: &PeekArgs,
+    sql: &postgres::SqlSession,
+    row: &position::PositionRow,
+    kafka: Result<ClusterMetadata>,
+) -> Result<()> {
     let brokers = kafka.is_ok().then_some(&config.kafka);
-    let mut tables = bind(&sql.client, config, &row, kafka).await?;
+    let mut tables = bind(&sql.client, config, row, kafka).await?;
     if let Some(ownership) = Ownership::read(&sql.client, &config.postgres.slot).await? {
         ownership.apply(&mut tables.tables);
     }
@@ -79,7 +99,7 @@ pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
         )
         .await?,
     );
-    let (mut stream, end) = stream_slot_copy(&sql, config, encoding.is_some()).await?;
+    let (mut stream, end) = stream_slot_copy(sql, config, encoding.is_some()).await?;
     let mut preview = Preview {
         relay,
         encoding,
@@ -120,27 +140,27 @@ fn note(text: &str) {
     crate::output::note(&format!("note: {text}"));
 }
 
-/// Returns the position row, or fails if the slot cannot be streamed. Prints a note if the worker
-/// could not publish.
-async fn read_position(client: &Client, config: &Config) -> Result<position::PositionRow> {
+/// Returns the position row, and the error that keeps the worker from publishing, if any. Fails if
+/// the slot cannot be streamed.
+async fn read_position(
+    client: &Client,
+    config: &Config,
+) -> Result<(position::PositionRow, Option<Error>)> {
     let name = &config.postgres.slot;
     let snapshot = StateSnapshot::of(client, config, None).await?;
     let is_usable = |slot| diagnosis::unusable(name, slot, &snapshot.server.database).is_none();
     let is_readable = snapshot.row.is_some() && snapshot.slot.as_ref().is_some_and(is_usable);
-    match snapshot.problems().into_iter().next() {
+    let obstacle = match snapshot.problems().into_iter().next() {
         Some(problem) if !is_readable => return Err(problem.error()),
         // The unpublishable event is the next one in the stream, so decoding it reports the
         // problem.
-        Some(StartProblem::Recorded(record)) if record.is(Refusal::Poison) => {}
-        None => {}
-        Some(problem) => note(&format!(
-            "the worker cannot publish: {}",
-            problem.error().line()
-        )),
-    }
-    snapshot
+        Some(StartProblem::Recorded(record)) if record.is(Refusal::Poison) => None,
+        problem => problem.map(|problem| problem.error()),
+    };
+    let row = snapshot
         .row
-        .ok_or_else(|| Error::transient(format!("replication slot {name} has no position row")))
+        .ok_or_else(|| Error::transient(format!("replication slot {name} has no position row")))?;
+    Ok((row, obstacle))
 }
 
 /// Resolves the outbox tables and their topics as the worker does. If Kafka is unreachable, uses

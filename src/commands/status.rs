@@ -316,16 +316,37 @@ impl<'a> StatusReport<'a> {
     /// Describes what happens when the headroom is used up. Without a server-side limit, only the
     /// configured budget is exceeded.
     fn limit_description(&self) -> &'static str {
-        let slot = self
-            .server
-            .as_ref()
-            .ok()
-            .and_then(|server| server.sample.slot.as_ref());
-        let has_limit = slot.is_none_or(|slot| slot.safe_wal_bytes.is_some());
-        if has_limit {
+        if self.has_server_limit() {
             "the slot is invalidated"
         } else {
             "observe.wal_budget_bytes is exceeded"
+        }
+    }
+
+    /// Describes a result of [`Self::seconds_until_lost`]. Zero is not an estimate: it means that
+    /// the limit has already been reached.
+    fn time_left(&self, left: f64) -> String {
+        if left > 0.0 {
+            let limit = self.limit_description();
+            format!("{} until {limit} at the current WAL rate", seconds(left))
+        } else {
+            self.limit_reached().to_owned()
+        }
+    }
+
+    /// Returns whether PostgreSQL limits the slot's WAL, which is assumed if the slot is unknown.
+    fn has_server_limit(&self) -> bool {
+        let server = self.server.as_ref().ok();
+        let slot = server.and_then(|server| server.sample.slot.as_ref());
+        slot.is_none_or(|slot| slot.safe_wal_bytes.is_some())
+    }
+
+    /// Describes a slot that has no headroom left.
+    fn limit_reached(&self) -> &'static str {
+        if self.has_server_limit() {
+            "the slot has no WAL headroom left"
+        } else {
+            self.limit_description()
         }
     }
 
@@ -367,13 +388,7 @@ impl<'a> StatusReport<'a> {
         let lost = self
             .seconds_until_lost()
             .filter(|left| *left < ESTIMATE_MAX_SECONDS);
-        let lost = lost.map_or(String::new(), |s| {
-            format!(
-                ", {} until {} at the current WAL rate",
-                seconds(s),
-                self.limit_description()
-            )
-        });
+        let lost = lost.map_or(String::new(), |left| format!(", {}", self.time_left(left)));
         let server = match (&self.server, &self.kafka) {
             (Err(e), _) | (_, Err(e)) if e.kind == ErrorKind::Usage => {
                 return (StatusLevel::ConfigError, e.line());
@@ -453,11 +468,7 @@ impl<'a> StatusReport<'a> {
         {
             return (
                 StatusLevel::Lagging,
-                format!(
-                    "{} until {} at the current WAL rate; {behind}, {holder}",
-                    seconds(left),
-                    self.limit_description()
-                ),
+                format!("{}; {behind}, {holder}", self.time_left(left)),
             );
         }
         // Every worker restart leaves the slot inactive briefly, so warn only after half of the
@@ -674,6 +685,22 @@ mod tests {
             level == StatusLevel::Lagging && line.starts_with("52 s until the slot is invalidated"),
             "{line}"
         );
+    }
+
+    #[test]
+    fn exhausted_headroom_is_not_shown_as_an_estimate() {
+        for state in ["streaming", "blocked"] {
+            let mut server = query::tests::server(KEEPS_UP, Some(1));
+            server.sample.slot.as_mut().unwrap().safe_wal_bytes = Some(0);
+            let mut worker = sampled(state, 3, 0);
+            worker["reason"] = json!("stuck");
+            worker["slot_sample"]["seconds_until_lost"] = json!(0.0);
+            let (_, line) = summarize(server, worker);
+            assert!(
+                line.contains("no WAL headroom left") && !line.contains("WAL rate"),
+                "{line}"
+            );
+        }
     }
 
     #[test]

@@ -5,6 +5,8 @@ use crate::error::Error;
 
 /// Longer names are not compared with the known ones: they are not typos, and the comparison would be slow.
 const NAME_MAX: usize = 80;
+/// A known name is suggested only if its Jaro-Winkler similarity to the unknown one is at least this.
+const SIMILARITY_MIN: f64 = 0.7;
 
 /// Returns a configuration error. An empty `hint` is omitted.
 pub(super) fn usage_error(problem: impl Into<String>, hint: impl AsRef<str>) -> Error {
@@ -83,20 +85,19 @@ pub(super) fn typography_hint(line: &str) -> &'static str {
     }
 }
 
-/// Returns a hint that suggests the closest known name and lists all of them. The comparison ignores case, and treats `-`
-/// and `_` as equal.
+/// Returns a hint that lists the known names, and suggests the closest one if it is similar. The
+/// comparison ignores case, and treats `-` and `_` as equal.
 pub(super) fn did_you_mean(unknown: &str, known: &[String]) -> String {
     let plain = |name: &str| name.to_lowercase().replace('_', "-");
     let unknown = plain(unknown);
     let near = known
         .iter()
         .filter(|_| unknown.len() <= NAME_MAX)
-        .max_by(|a, b| {
-            let score = |name: &str| strsim::jaro_winkler(&unknown, &plain(name));
-            score(a).total_cmp(&score(b))
-        });
+        .map(|name| (name, strsim::jaro_winkler(&unknown, &plain(name))))
+        .filter(|(_, similarity)| *similarity >= SIMILARITY_MIN)
+        .max_by(|(_, a), (_, b)| a.total_cmp(b));
     match near {
-        Some(name) => format!("did you mean `{name}`? Valid names: {}", known.join(", ")),
+        Some((name, _)) => format!("did you mean `{name}`? Valid names: {}", known.join(", ")),
         None if known.is_empty() => String::new(),
         None => format!("valid names: {}", known.join(", ")),
     }

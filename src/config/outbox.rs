@@ -26,9 +26,21 @@ pub struct TableConfig {
     preset: Preset,
     /// The columns that the preset supplied, each with the key that would override it.
     pub(super) preset_columns: Vec<(&'static str, ColumnName)>,
+    /// Whether this is the table that applies if the configuration has no `[[outbox]]` section.
+    pub(super) is_default: bool,
 }
 
 impl TableConfig {
+    /// Reports that the table does not exist, with a hint if the user did not write its name.
+    pub(crate) fn not_found(&self) -> Diagnostic {
+        let problem = Diagnostic::new(format!("table {} does not exist", self.name()));
+        if self.is_default {
+            problem.with_hint("this is the default table, because the configuration has no [[outbox]] section: add one that names your outbox table")
+        } else {
+            problem
+        }
+    }
+
     /// Adds a hint to a problem with `column` if the user did not write that column's name. The
     /// hint names the preset that
     /// supplied the column, and the keys that override it.
@@ -516,6 +528,7 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
         decimals,
         preset: raw.preset,
         preset_columns,
+        is_default: false,
     })
 }
 
@@ -760,6 +773,20 @@ mod tests {
             Some(ColumnName::new("rev"))
         );
         assert_eq!(order("preset = 'debezium'"), None);
+    }
+
+    #[test]
+    fn a_missing_table_is_called_the_default_only_if_it_is_not_configured() {
+        let has_hint = |file: &str| {
+            with(file, &[]).unwrap().tables[0]
+                .not_found()
+                .hint()
+                .is_some()
+        };
+        assert!(has_hint(BASE));
+        assert!(!has_hint(&format!(
+            "{BASE}[[outbox]]\ntable = 'public.outbox_event'"
+        )));
     }
 
     #[test]

@@ -530,6 +530,30 @@ mod tests {
     }
 
     #[test]
+    fn an_unsupported_converter_is_not_called_string_converter() {
+        let plan = planned(
+            "value.converter=io.confluent.connect.avro.AvroConverter\ntransforms.outbox.table.expand.json.payload=true",
+        );
+        let line = plan
+            .lines
+            .iter()
+            .find(|line| line.contains("Struct{"))
+            .unwrap();
+        assert!(!line.contains("StringConverter"), "{line}");
+    }
+
+    #[test]
+    fn an_incomplete_insert_header_transform_is_reported() {
+        for setting in ["", "transforms.x.header=a", "transforms.x.value.literal=a"] {
+            let plan = planned(&format!(
+                "transforms=outbox,x\ntransforms.x.type=org.apache.kafka.connect.transforms.InsertHeader\n{setting}"
+            ));
+            assert_eq!(plan.differences, ["transforms.x"], "{setting}");
+            assert!(plan.routers[0].outbox.headers.is_empty(), "{setting}");
+        }
+    }
+
+    #[test]
     fn router_settings_are_translated() {
         becomes(
             "table.op.invalid.behavior=warn",

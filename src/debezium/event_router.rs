@@ -273,7 +273,20 @@ fn payload(
     );
     let enveloped = !outbox.envelope.is_empty();
     if format == ConverterFormat::Text && (expanded || enveloped) {
-        tracker.lines.push("  value.converter: StringConverter writes an object as Struct{...}, which is not JSON, and outbox-tailer does the same; set outbox.payload_format = \"expanded\" for JSON".to_owned());
+        // Text is also the substitute for an unsupported converter.
+        let is_substitute = tracker
+            .differences
+            .iter()
+            .any(|name| name == "value.converter");
+        let what = if is_substitute {
+            "as text, an object is written as Struct{...}, which is not JSON"
+        } else {
+            "StringConverter writes an object as Struct{...}, which is not JSON, and outbox-tailer does the same"
+        };
+        tracker.note(
+            "value.converter",
+            &format!("{what}; set outbox.payload_format = \"expanded\" for JSON"),
+        );
     }
     if format == ConverterFormat::Bytes && enveloped {
         tracker.differs(

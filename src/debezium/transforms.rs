@@ -171,6 +171,11 @@ fn transform(
             setting,
             "not needed: its predicate selects no outbox events",
         ),
+        ("InsertHeader", PredicateMatch::All)
+            if !settings.contains_key("header") || !settings.contains_key("value.literal") =>
+        {
+            tracker.differs(setting, "InsertHeader requires the settings header and value.literal, so this transform is left out of outbox.headers");
+        }
         ("InsertHeader", PredicateMatch::All) => {
             // Connect trims every setting (`ConfigDef.parseType`).
             let name = of("header").trim().to_owned();

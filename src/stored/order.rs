@@ -50,10 +50,7 @@ impl fmt::Display for EventOrder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             EventOrder::Configured(column) => {
-                write!(
-                    f,
-                    "the configured column {column} orders the events of each key"
-                )
+                write!(f, "column {column} orders the events of each key")
             }
             EventOrder::Unreliable(column, why) => {
                 write!(

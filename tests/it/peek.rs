@@ -232,6 +232,31 @@ fn peek_shows_pending_events_despite_a_refusal() {
 }
 
 #[apply(test)]
+fn peek_reports_a_renamed_column_once() {
+    let mut env = TestEnv::new();
+    env.exempt(
+        crate::support::test_env::EVENTS,
+        "the worker halts at the only event",
+    );
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(
+        "BEGIN; ALTER TABLE outbox_event RENAME revision TO renamed;
+         INSERT INTO outbox_event (order_id, renamed, event_type, payload) VALUES (7, 1, 'x', '{}');
+         ALTER TABLE outbox_event RENAME renamed TO revision; COMMIT",
+    );
+    worker.wait_for_refusal("columns");
+    let output = env.run(&["peek"]);
+    assert_eq!(
+        (output.code, output.stderr.matches("has no column").count()),
+        (Some(3), 1),
+        "{output:#?}"
+    );
+    assert!(output.stderr.contains("preset"), "{output:#?}");
+    worker.stop();
+}
+
+#[apply(test)]
 fn peek_works_without_kafka_once_the_partition_counts_are_recorded() {
     let mut env = TestEnv::new();
     env.init();

@@ -172,7 +172,9 @@ fn giving_up_a_parked_event_releases_its_key() {
     env.log_in_as("postgres"); // this role may write to the audit table
     let given_up = env.run(&["parked", "--give-up", &id, "--reason", "a test"]);
     assert!(
-        given_up.code == Some(0) && given_up.stdout == "no events are parked or dead-lettered\n",
+        given_up.code == Some(0)
+            && given_up.stdout
+                == format!("no events are parked or dead-lettered\ndiscarded event {id}\n"),
         "{given_up:#?}"
     );
     let audit = "SELECT detail->>'event_id' FROM outbox_tailer.audit WHERE action = 'skip' AND detail->>'reason' = 'a test'";
@@ -259,7 +261,9 @@ fn a_dead_letter_that_is_too_large_itself_says_where_its_value_is() {
     env.log_in_as("postgres");
     let given_up = env.run(&["parked", "--give-up", &id]);
     assert!(
-        given_up.code == Some(0) && given_up.stdout == "no events are parked or dead-lettered\n",
+        given_up.code == Some(0)
+            && given_up.stdout
+                == format!("no events are parked or dead-lettered\ndiscarded event {id}\n"),
         "{given_up:#?}"
     );
     worker.stop();

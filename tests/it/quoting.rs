@@ -162,7 +162,10 @@ fn an_id_that_parked_lists_can_be_pasted_into_a_shell() {
             "sh",
             &format!("outbox-tailer parked --wait 100 --give-up {shown}"),
         );
-        assert_eq!(printed, "no events are parked or dead-lettered\n");
+        assert!(
+            printed.starts_with("no events are parked or dead-lettered\ndiscarded event "),
+            "{printed}"
+        );
     }
     worker.stop();
 }

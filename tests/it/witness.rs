@@ -483,3 +483,21 @@ fn the_worker_waits_for_a_missing_witness_topic_and_init_creates_it() {
     env.wait_delivered();
     worker.stop();
 }
+
+#[apply(test)]
+fn recover_explains_why_it_cannot_reach_the_witness_topic() {
+    let mut env = TestEnv::new();
+    env.init();
+    let closed = format!("127.0.0.1:{}", servers::free_port());
+    let brokers = std::mem::replace(&mut env.brokers, closed);
+    env.write_config();
+    let output = env.run(&["recover"]);
+    env.brokers = brokers;
+    env.write_config();
+    assert!(
+        output.code == Some(4)
+            && output.line().contains("could not read witness topic")
+            && output.line().contains("kafka.brokers"),
+        "{output:#?}"
+    );
+}

@@ -234,15 +234,14 @@ impl StatusReport<'_> {
             "",
             format!("{lag} behind, {unconfirmed} unconfirmed, {retained} retained"),
         );
-        match sample
-            .headroom_bytes(self.config.observe.wal_budget_bytes)
-            .map(bytes)
-        {
+        match sample.headroom_bytes(self.config.observe.wal_budget_bytes) {
             None => screen.line(
                 "",
                 "WAL retention is unlimited and can fill the disk (max_slot_wal_keep_size is -1)",
             ),
+            Some(0) => screen.line("", self.limit_reached()),
             Some(left) => {
+                let left = bytes(left);
                 let lost = self.seconds_until_lost();
                 let lost = lost.map_or(String::new(), |s| {
                     format!(", {} at the current WAL rate", seconds(s))

@@ -142,7 +142,12 @@ struct NewestValue {
 
 fn newest(consumer: &PartitionReader, topic: &str, key: &str) -> Result<NewestValue> {
     let failed = |e: KafkaError| match e.rdkafka_error_code() {
-        Some(RDKafkaErrorCode::OperationTimedOut | RDKafkaErrorCode::BrokerTransportFailure) => {
+        Some(
+            RDKafkaErrorCode::OperationTimedOut
+            | RDKafkaErrorCode::BrokerTransportFailure
+            | RDKafkaErrorCode::AllBrokersDown
+            | RDKafkaErrorCode::Resolve,
+        ) => {
             let cause = consumer.cause();
             let message = format!("could not read witness topic {topic}");
             Error::transient(
