@@ -288,7 +288,7 @@ impl GapEvidence {
         };
         if let Some(problem) = now.problem_message(publication) {
             return Err(Error::usage(
-                problem.with_hint("fix that before accepting the gap"),
+                problem.with_hint("then run this command again"),
             ));
         }
         let delivered = torn.as_ref().map_or(position, |(_, delivered)| *delivered);

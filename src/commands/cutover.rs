@@ -34,7 +34,7 @@ use crate::config::{Config, qualified};
 use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, Command};
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::inspect::postgres::require_replication;
 use crate::output::{ProgressMeter, Waiter, note, out_sql, outln, visible};
 use crate::ownership::{self, Ownership, OwnershipPhase, POLLERS_COLUMN};
@@ -49,6 +49,7 @@ use crate::signals::interruptible;
 use crate::state::audit::{AuditAction, CutoverDetail};
 use crate::state::position;
 use crate::state::slot_state::SlotState;
+use crate::state::snapshot::StateSnapshot;
 use crate::stored::reading::unreadable;
 use crate::stored::rows::StoredTable;
 use crate::stored::slot_changes;
@@ -155,10 +156,24 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     interruptible(finish_pollers(&mut init, args, &ownership, &tables)).await?;
     ownership.take_over(&init.sql.client).await?;
     outln!("{}", boundary(&init, &ownership).await?);
+    require_no_gap(&init).await?;
     outln!(
         "cutover complete: `outbox-tailer run` publishes all events from now on; the pollers will find no pending rows and can be stopped"
     );
     Ok(())
+}
+
+/// Fails with the worker's refusal if the slot was dropped, invalidated or advanced since the cutover
+/// began, so that the cutover does not report success.
+async fn require_no_gap(init: &Init<'_>) -> Result<()> {
+    let snapshot = StateSnapshot::of(&init.sql.client, init.config, None).await?;
+    let mut errors = snapshot
+        .problems()
+        .into_iter()
+        .map(|problem| problem.error());
+    errors
+        .find(|error| error.kind == ErrorKind::Refusal(Refusal::Gap))
+        .map_or(Ok(()), Err)
 }
 
 /// Runs the checks of the later steps in advance, without changing anything.
@@ -335,6 +350,7 @@ async fn is_done(init: &Init<'_>, ownership: &Ownership) -> Result<bool> {
             } else {
                 " except start the worker"
             };
+            require_no_gap(init).await?;
             outln!("nothing to do{rest}: {}", boundary(init, ownership).await?);
             Ok(true)
         }

@@ -327,7 +327,7 @@ impl<'a> Facts<'a> {
                     "replication slot {name} exists but has no position row: the slot was not created by `outbox-tailer init`, or the row was deleted"
                 );
                 let remedy = format!(
-                    "; to use the slot as it is, run `outbox-tailer init --adopt-slot {name}`, or `outbox-tailer adopt` if it belongs to a Debezium connector"
+                    "; to use the slot as it is, run `outbox-tailer init --adopt-slot {name}`, or `outbox-tailer adopt CONNECTOR_FILE` if it belongs to a Debezium connector"
                 );
                 Err(StartError::Gap(Explanation::new(cause, &remedy)))
             }

@@ -96,7 +96,7 @@ pub(crate) fn finding(problem: StartProblem, purpose: Purpose) -> Option<Finding
             Purpose::Cutover => {
                 "run `outbox-tailer cutover` with the --column or --flag that your pollers use; try it with --dry-run first"
             }
-            _ => "run `outbox-tailer init`; to migrate from pollers, run `outbox-tailer cutover` instead; from Debezium, `outbox-tailer adopt`",
+            _ => "run `outbox-tailer init`; to migrate from pollers, run `outbox-tailer cutover` instead; from Debezium, `outbox-tailer adopt CONNECTOR_FILE`",
         }
         .to_owned();
     }

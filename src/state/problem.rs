@@ -145,7 +145,7 @@ impl StartProblem {
             StartProblem::PositionMissing { what, slot } => {
                 let adopt = Command::tailer("init").option("--adopt-slot", slot);
                 let hint = format!(
-                    "to take over the slot at its confirmed_flush_lsn, run `{adopt}`; if it belongs to a Debezium connector, run `outbox-tailer adopt` instead"
+                    "to take over the slot at its confirmed_flush_lsn, run `{adopt}`; if it belongs to a Debezium connector, run `outbox-tailer adopt CONNECTOR_FILE` instead"
                 );
                 let diagnostic = Diagnostic::new(what).with_hint(hint).suggesting(adopt);
                 (

@@ -1134,6 +1134,21 @@ fn rerunning_a_cutover_does_not_move_the_cutover_lsn() {
 }
 
 #[apply(test)]
+fn a_cutover_does_not_report_success_after_the_slot_was_dropped() {
+    let mut env = shop(poller::TABLES);
+    env.run_ok(&["cutover"]);
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    for arguments in [&["cutover"][..], &["cutover", "--drain"]] {
+        let output = env.run(arguments);
+        assert_eq!(output.code, Some(3), "{output:#?}");
+        assert!(
+            output.stderr.contains("`outbox-tailer recover`"),
+            "{output:#?}"
+        );
+    }
+}
+
+#[apply(test)]
 fn a_drain_that_is_killed_is_finished_by_the_next() {
     const BATCH: i64 = 1000; // the drain's batch size
     let mut env = shop(poller::TABLES);

@@ -167,7 +167,7 @@ fn events_written_during_a_publication_change_are_recorded() {
     assert_eq!(early.code, Some(2), "{early:#?}");
     assert!(
         early.stderr.contains("does not publish inserts")
-            && early.stderr.contains("fix that before")
+            && early.stderr.contains("then run this command again")
     );
     env.sql(&format!(
         "ALTER PUBLICATION {publication} SET (publish = 'insert')"

@@ -143,8 +143,8 @@ impl Descriptor {
         match (p.all_tables, operations) {
             (true, _) => Some("the publication includes every table of the database".to_owned()),
             (false, true) => Some(format!(
-                "the publication publishes {}, but only inserts are needed",
-                p.operations()
+                "only inserts are needed, but the publish option includes {}",
+                p.operations().trim_start_matches("insert, ")
             )),
             _ => None,
         }
