@@ -489,6 +489,8 @@ pub struct SelectionArgs {
     /// Select only the event with this ID; can be repeated
     #[arg(long, value_name = "EVENT_ID")]
     pub id: Vec<String>,
+    #[arg(skip)]
+    pub id_keys: Vec<String>,
     /// Select only events whose `order` column is at least this value
     #[arg(long, value_name = "N")]
     pub from_revision: Option<String>,
@@ -515,6 +517,7 @@ impl From<SelectionArgs> for Selection {
             from_key: args.from_key,
             to_key: args.to_key,
             id: args.id,
+            id_keys: args.id_keys,
             from_revision: args.from_revision,
             to_revision: args.to_revision,
             since: args.since,

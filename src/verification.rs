@@ -10,6 +10,7 @@
 //! distinguish an event that is missing from one that is not due yet. The sorts spill to temporary
 //! files, so memory does not grow with the number of events.
 
+mod accounted;
 mod fingerprint;
 mod history;
 mod matching;
@@ -27,7 +28,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio_postgres::IsolationLevel;
 
-use crate::config::Config;
+use crate::config::{Config, TableConfig};
 use crate::error::{Error, Result};
 use crate::postgres;
 use crate::stored::reading::{disable_timeouts, unreadable};
@@ -48,6 +49,7 @@ pub(crate) async fn verify(
     wait: Duration,
     limit: usize,
 ) -> Result<Summary> {
+    let all_tables = &config.tables;
     let config = selection.restrict(config)?;
     let sql = postgres::connect(&config.postgres).await?;
     let mut reader = postgres::connect(&config.postgres).await?;
@@ -63,8 +65,20 @@ pub(crate) async fn verify(
     let hasher = RecordHasher::new(&sql.client, &config).await?;
     let mut scan = RowScan::new(&config, &history, &hasher).await?;
     for table in &config.tables {
-        scan.read_table(&sql.client, &snapshot, table, selection)
+        scan.read_table(&sql.client, &snapshot, table, Some(selection))
             .await?;
+    }
+    for other in all_tables {
+        let shares_topic = |table: &TableConfig| {
+            table.name() != other.name()
+                && table
+                    .topic
+                    .fixed()
+                    .is_none_or(|topic| other.topic.may_route_to(topic))
+        };
+        if selection.table.is_some() && config.tables.iter().any(shares_topic) {
+            scan.read_table(&sql.client, &snapshot, other, None).await?;
+        }
     }
     let scanned = scan.finish();
     snapshot.rollback().await.map_err(unreadable)?;

@@ -53,7 +53,7 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         );
     }
 
-    let mut ids: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let mut events: BTreeMap<&str, Vec<(String, String)>> = BTreeMap::new();
     for (verdict, group) in summary
         .verdicts
         .iter()
@@ -66,14 +66,19 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
                 ""
             };
             outln!("{}: {event}{late}", verdict.class().replace('_', " "));
-            ids.entry(&event.table).or_default().push(event.id.clone());
+            events
+                .entry(&event.table)
+                .or_default()
+                .push((event.id.clone(), event.key.clone()));
         }
     }
-    for (table, id) in ids {
+    for (table, events) in events {
+        let (id, id_keys) = events.into_iter().unzip();
         let backfill_args = BackfillArgs {
             selection: SelectionArgs {
                 table: Some(table.to_owned()),
                 id,
+                id_keys,
                 ..args.selection.clone()
             },
             not_streamed: false,

@@ -28,6 +28,9 @@ pub(crate) async fn verify(config: &Config, args: &VerifyArgs) -> Result<u8> {
         print(&format!("{report}\n"))?;
     } else {
         print(&summary.text())?;
+        if summary.verdicts.contains_key(&Verdict::Pending) {
+            print("if events stay pending, run `outbox-tailer status` to see why\n")?;
+        }
         if summary.verdicts.contains_key(&Verdict::Missing) {
             print(
                 "run `outbox-tailer repair` to publish the missing events again, before `prune` deletes their rows\n",

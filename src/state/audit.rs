@@ -356,3 +356,21 @@ pub(crate) async fn advance_sequence(client: &Client) -> Result<()> {
     set.map(drop)
         .map_err(|e| sql_error("could not advance sequence outbox_tailer.audit_id_seq", e))
 }
+
+/// A query for the id, `skipped` and the key of each skipped event of slot `$1` and table `$2`. The
+/// key can be truncated, and can be in the record's format.
+pub(crate) const SKIPPED_WITH_KEYS: &str =
+    "SELECT detail->>'event_id', 'skipped', convert_to(detail->>'key', 'UTF8')
+    FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2";
+
+/// Returns the time of the slot's first audit record in milliseconds since 1970, and whether an
+/// operator has ever accepted another Kafka cluster or other partition counts.
+pub(crate) async fn overview(client: &Client, slot: &str) -> Result<(Option<i64>, bool)> {
+    let sql = "SELECT floor(extract(epoch FROM min(at)) * 1000)::bigint, coalesce(bool_or(action = $2), false)
+               FROM outbox_tailer.audit WHERE slot = $1";
+    let row = client
+        .query_one(sql, &[&slot, &AuditAction::AcceptKafka.name()])
+        .await
+        .map_err(unreadable)?;
+    Ok((row.get(0), row.get(1)))
+}

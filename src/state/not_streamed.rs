@@ -149,3 +149,14 @@ pub(crate) fn delete_sql(slot: &str) -> String {
         escape_literal(slot)
     )
 }
+
+/// Returns whether any event of an outbox table is recorded as not streamed.
+pub(crate) async fn has_any(
+    client: &impl GenericClient,
+    slot: &str,
+    table: u32,
+) -> Result<bool, Error> {
+    let sql =
+        "SELECT EXISTS (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = $2)";
+    Ok(client.query_one(sql, &[&slot, &table]).await?.get(0))
+}

@@ -297,3 +297,11 @@ pub(crate) async fn record_rejection(
         .map(drop)
         .map_err(|e| sql_error("could not record that the broker rejected an event", e))
 }
+
+/// Works like [`ids_with_disposition`], with each event's key as a third column.
+pub(crate) fn ids_with_keys(table_oid: u32) -> String {
+    format!(
+        "SELECT event_id, way, key FROM outbox_tailer.set_aside
+         WHERE slot = $1 AND table_oid = {table_oid}::oid AND way <> 'refused'"
+    )
+}

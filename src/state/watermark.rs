@@ -110,3 +110,14 @@ impl Watermark {
             .get(0))
     }
 }
+
+/// Returns the `xmax` of each watermark with its time in milliseconds since 1970, in ascending order.
+pub(crate) async fn times(client: &Client, slot: &str) -> Result<Vec<(i64, i64)>> {
+    let sql = "SELECT pg_snapshot_xmax(snapshot)::text::bigint, floor(extract(epoch FROM taken_at) * 1000)::bigint
+               FROM outbox_tailer.watermark WHERE slot = $1 ORDER BY 1, 2";
+    let rows = client
+        .query(sql, &[&slot])
+        .await
+        .map_err(|e| sql_error("could not read the watermarks", e))?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+}

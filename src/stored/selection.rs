@@ -18,6 +18,9 @@ pub(crate) struct Selection {
     pub from_key: Option<String>,
     pub to_key: Option<String>,
     pub id: Vec<String>,
+    /// If not empty, the key that each of those ids must have, because ids can repeat in different keys.
+    #[serde(skip)]
+    pub id_keys: Vec<String>,
     pub from_revision: Option<String>,
     pub to_revision: Option<String>,
     pub since: Option<String>,
@@ -67,6 +70,16 @@ impl Selection {
         };
         all.extend(one_of(key, &self.key));
         all.extend(one_of(id, &self.id));
+        if !self.id_keys.is_empty() {
+            let array = |values: &[String]| {
+                Vec::from_iter(values.iter().map(|value| escape_literal(value))).join(", ")
+            };
+            all.push(format!(
+                "(format('%s', {id}), format('%s', {key})) IN (SELECT * FROM unnest(ARRAY[{}], ARRAY[{}]))",
+                array(&self.id),
+                array(&self.id_keys)
+            ));
+        }
         all.extend(compare(key, ">=", &self.from_key));
         all.extend(compare(key, "<=", &self.to_key));
         if self.from_revision.is_some() || self.to_revision.is_some() {

@@ -9,8 +9,8 @@ use crate::core::Lsn;
 use crate::error::{ErrorKind, Result};
 use crate::output::note;
 use crate::postgres::sql_error;
-use crate::state::position;
-use crate::state::watermark::Watermark;
+use crate::state::watermark::{self, Watermark};
+use crate::state::{audit, position};
 use crate::stored::catch_up::wait_until_published;
 
 /// The state of the stream at the time of the snapshot in which the rows are read.
@@ -76,18 +76,10 @@ impl StreamHistory {
             let watermark = Watermark::find(client, slot, row.confirmed, Duration::ZERO).await?;
             watermark.map_or(0, |watermark| watermark.xid)
         };
-        let sql = "SELECT floor(extract(epoch FROM min(at)) * 1000)::bigint, coalesce(bool_or(action = 'accept-kafka'), false)
-                   FROM outbox_tailer.audit WHERE slot = $1";
-        let audit = client.query_one(sql, &[&slot]).await.map_err(failed)?;
-        history.set_up_ms = audit.get::<_, Option<i64>>(0).unwrap_or(i64::MIN);
-        history.were_keys_moved = audit.get(1);
-        let sql = "SELECT pg_snapshot_xmax(snapshot)::text::bigint, floor(extract(epoch FROM taken_at) * 1000)::bigint
-                   FROM outbox_tailer.watermark WHERE slot = $1 ORDER BY 1, 2";
-        let watermarks = client.query(sql, &[&slot]).await.map_err(failed)?;
-        history.watermarks = watermarks
-            .iter()
-            .map(|row| (row.get(0), row.get(1)))
-            .collect();
+        let (set_up_ms, were_keys_moved) = audit::overview(client, slot).await?;
+        history.set_up_ms = set_up_ms.unwrap_or(i64::MIN);
+        history.were_keys_moved = were_keys_moved;
+        history.watermarks = watermark::times(client, slot).await?;
         Ok(history)
     }
 

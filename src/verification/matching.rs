@@ -33,21 +33,31 @@ pub(super) fn match_records(
             }
         }
         // There are several rows only if tables on one topic use the same key and id.
+        // If identical rows have too few records, the selected ones must not be called present.
+        same_rows.sort_by_key(|row| (row.fingerprint, row.partition, row.has(RowEntry::SELECTED)));
         for (index, row) in same_rows.iter().enumerate() {
             let log = &logs[row.topic as usize];
             // Identical rows are adjacent, and each needs a record of its own. The last one also
             // takes the duplicates.
-            let is_last_twin = !same_rows.get(index + 1).is_some_and(|next| {
-                next.fingerprint == row.fingerprint && next.partition == row.partition
-            });
+            let is_twin = |other: &RowEntry| {
+                other.fingerprint == row.fingerprint && other.partition == row.partition
+            };
+            let is_last_twin = !same_rows.get(index + 1).is_some_and(is_twin);
+            let has_twin = !is_last_twin || same_rows[..index].last().is_some_and(is_twin);
             let copies = same_records.extract_if(.., |record| is_copy(row, record));
             let copies = Vec::from_iter(copies.take(if is_last_twin { usize::MAX } else { 1 }));
+            if !row.has(RowEntry::SELECTED) {
+                continue;
+            }
             tally.duplicates += copies.len().saturating_sub(1) as u64;
             results.push(if copies.is_empty() {
                 let other = same_records
                     .iter()
                     .find(|record| !same_rows.iter().any(|row| is_copy(row, record)));
-                OrderEntry::without_record(row, explain(row, other, log), other)
+                OrderEntry::unordered(row, explain(row, other, log), other)
+            } else if has_twin {
+                // Nothing shows which of the identical records belongs to which row.
+                OrderEntry::unordered(row, Verdict::UnknownOrder, copies.first())
             } else {
                 OrderEntry::present(row, &copies, log.might_have_holes(row.partition))
             })?;

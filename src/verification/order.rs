@@ -31,12 +31,8 @@ pub(super) struct OrderEntry {
 }
 
 impl OrderEntry {
-    /// Describes a row without an exact copy. `other` is a record that differs from it.
-    pub(super) fn without_record(
-        row: &RowEntry,
-        verdict: Verdict,
-        other: Option<&RecordEntry>,
-    ) -> Self {
+    /// Describes a row whose order is not checked. `other` is the record to name in the output.
+    pub(super) fn unordered(row: &RowEntry, verdict: Verdict, other: Option<&RecordEntry>) -> Self {
         OrderEntry {
             key: if row.has(RowEntry::HAS_KEY) {
                 row.key
@@ -62,7 +58,7 @@ impl OrderEntry {
             is_checked: is_checked.into(),
             might_have_holes: might_have_holes.into(),
             last_offset: copies[copies.len() - 1].offset,
-            ..OrderEntry::without_record(row, Verdict::Present, copies.first())
+            ..OrderEntry::unordered(row, Verdict::Present, copies.first())
         }
     }
 

@@ -9,6 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Transaction};
 
+use super::accounted::AccountedEvents;
 use super::fingerprint::{Fingerprint, RecordHasher};
 use super::history::StreamHistory;
 use super::names::{EventNames, NameRef};
@@ -27,7 +28,7 @@ use crate::error::{Error, Result};
 use crate::output::ProgressMeter;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::sql_error;
-use crate::state::{audit, quarantine};
+use crate::state::not_streamed;
 use crate::stored::order::EventOrder;
 use crate::stored::reading::{self, text, unreadable};
 use crate::stored::rows::StoredTable;
@@ -64,6 +65,7 @@ impl RowEntry {
     pub(super) const MAYBE_UPDATED: u8 = 2;
     /// The order column follows commit order even if writers of one key overlap.
     pub(super) const EXACT_ORDER: u8 = 4;
+    pub(super) const SELECTED: u8 = 8;
 
     pub(super) fn has(&self, flag: u8) -> bool {
         self.flags & flag != 0
@@ -118,19 +120,23 @@ impl<'a> RowScan<'a> {
         self.scanned
     }
 
-    /// Reads the selected rows of the next configured table.
+    /// Reads the selected rows of a table. Without a selection its rows get no verdict, and only keep
+    /// their records from being taken for those of another table.
     pub(super) async fn read_table(
         &mut self,
         client: &Client,
         snapshot: &Transaction<'_>,
         table: &TableConfig,
-        selection: &Selection,
+        selection: Option<&Selection>,
     ) -> Result<()> {
         let table_index = self.tables_read;
         self.tables_read += 1;
         let storage = TableStorage::read(client, table).await?;
         let (mut stored, accounted) = self.describe(client, table, storage.oid).await?;
-        let mut condition = selection.condition(client, &stored).await?;
+        let mut condition = selection
+            .unwrap_or(&Selection::default())
+            .condition(client, &stored)
+            .await?;
         let probe = format!(
             "SELECT {} FROM {} WHERE {condition}",
             stored.order.join(", "),
@@ -145,13 +151,15 @@ impl<'a> RowScan<'a> {
                 .await?
             {
                 let verdict = accounted
-                    .get(event.id.as_bytes())
-                    .unwrap_or(&Verdict::Unpublishable);
+                    .get(event.id.as_bytes(), None)
+                    .unwrap_or(Verdict::Unpublishable);
                 let name = self
                     .scanned
                     .names
                     .add(table_index, event.id.as_bytes(), b"")?;
-                self.scanned.decided.push([name, *verdict as u64])?;
+                if selection.is_some() {
+                    self.scanned.decided.push([name, verdict as u64])?;
+                }
                 stored.exclude(event);
             }
             condition = stored.without_unconvertible(&condition);
@@ -194,8 +202,8 @@ impl<'a> RowScan<'a> {
                     .names
                     .add(table_index, id, stored.key_of(&row).unwrap_or_default())?;
             let xid = self.history.widen(row.get(extra));
-            let if_absent = match accounted.get(id) {
-                Some(verdict) => *verdict,
+            let if_absent = match accounted.get(id, stored.key_of(&row)) {
+                Some(verdict) => verdict,
                 None if self.history.position.is_none() => Verdict::NotSetUp,
                 None if row.get(extra + 2) => Verdict::Pollers,
                 None if row.get(extra + 3) => Verdict::NotStreamed,
@@ -227,7 +235,9 @@ impl<'a> RowScan<'a> {
                 } else {
                     if_absent
                 };
-                self.scanned.decided.push([name, verdict as u64])?;
+                if selection.is_some() {
+                    self.scanned.decided.push([name, verdict as u64])?;
+                }
                 continue;
             };
 
@@ -259,6 +269,7 @@ impl<'a> RowScan<'a> {
                 },
                 if_absent: if_absent as u8,
                 flags: flag(record.has_key, RowEntry::HAS_KEY)
+                    | flag(selection.is_some(), RowEntry::SELECTED)
                     | flag(storage.has_updates, RowEntry::MAYBE_UPDATED)
                     | flag(order.is_exact, RowEntry::EXACT_ORDER),
                 _padding: [0; 2],
@@ -273,34 +284,20 @@ impl<'a> RowScan<'a> {
         client: &Client,
         table: &TableConfig,
         oid: u32,
-    ) -> Result<(StoredTable, HashMap<Vec<u8>, Verdict>)> {
+    ) -> Result<(StoredTable, AccountedEvents)> {
         let slot = &self.config.postgres.slot;
         if self.history.position.is_none() {
             return Ok((
                 StoredTable::describe(client, slot, table, oid).await?,
-                HashMap::new(),
+                AccountedEvents::default(),
             ));
         }
         let filters = RowFilters::read(client, &[&self.config.postgres.publication]).await?;
         let stored = StoredTable::read(client, slot, table, oid)
             .await?
             .with_row_filters(&filters);
-        let mut sql = audit::SKIPPED_WITH_REASON.to_owned();
-        if quarantine::table_exists(client).await? {
-            sql = format!("{sql} UNION ALL {}", quarantine::ids_with_disposition(oid));
-        }
-        let rows = client.query(&sql, &[slot, &stored.name]).await;
-        let rows =
-            rows.map_err(|e| sql_error("could not read the skipped and quarantined events", e))?;
-        let accounted = rows.iter().map(|row| {
-            let verdict = match row.get(1) {
-                "parked" => Verdict::Parked,
-                "dead_letter" => Verdict::DeadLetter,
-                _ => Verdict::Skipped,
-            };
-            (row.get::<_, String>(0).into_bytes(), verdict)
-        });
-        Ok((stored, accounted.collect()))
+        let accounted = AccountedEvents::read(client, slot, &stored, table.key_form).await?;
+        Ok((stored, accounted))
     }
 
     /// Returns the query for the rows. After the event's columns come its `xmin`, its rank, whether
@@ -315,14 +312,8 @@ impl<'a> RowScan<'a> {
         let mut is_not_streamed = "false";
         if self.history.position.is_some() {
             // This saves an index lookup for each row in the usual case.
-            let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = $2)";
-            let any = snapshot
-                .query_one(sql, &[&self.config.postgres.slot, &table.oid])
-                .await;
-            if any
-                .map_err(|e| sql_error("could not read outbox_tailer.not_streamed", e))?
-                .get(0)
-            {
+            let any = not_streamed::has_any(snapshot, &self.config.postgres.slot, table.oid).await;
+            if any.map_err(|e| sql_error("could not read outbox_tailer.not_streamed", e))? {
                 is_not_streamed = &table.not_streamed;
             }
         }

@@ -250,3 +250,42 @@ fn kills_under_load_raise_no_false_alarm() {
         worker.stop();
     }
 }
+
+#[apply(test)]
+fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
+    let mut env = edited_env();
+    env.sql("CREATE TABLE a (id int NOT NULL, aggregateid text NOT NULL, payload text); CREATE TABLE b (LIKE a)");
+    let outbox = |table: &str| {
+        format!(
+            "[[outbox]]\ntable = '{table}'\npreset = 'debezium'\ntopic = '{}'\norder = 'id'\n",
+            env.topic.name
+        )
+    };
+    env.settings.outbox = outbox("a") + &outbox("b");
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql("INSERT INTO a VALUES (1, 'x', repeat('x', 2000000))");
+    worker.wait_for_refusal("poison");
+    env.wait_refusal_recorded();
+    env.run_ok(&["skip", "1"]);
+    env.sql("INSERT INTO b VALUES (3, 'w', 'same'), (1, 'y', 'of b')");
+    env.sql("INSERT INTO a VALUES (2, 'w', 'same'), (3, 'w', 'same'), (1, 'y', 'lost'), (5, 'y', 'lost'), (5, 'z', 'kept')");
+    let mut messages = env.topic.wait_for_count(7);
+    messages.retain(|message| message.value() != "lost");
+    delete_records(&env, 0);
+    produce(&env.topic, &messages);
+
+    let expected = [
+        "accounted_for skipped 1",
+        "cannot_tell order 3",
+        "missing - 1",
+        "missing - 5",
+    ];
+    assert_eq!(named(&verify(&env, &["--table", "a"], 3)), expected);
+    let before = env.topic.count();
+    env.run_ok(&["repair", "--id", "5"]);
+    assert_eq!(env.topic.count(), before + 1);
+    assert_eq!(verify(&env, &["--id", "5"], 0)["compared"], 2);
+    worker.stop();
+}
