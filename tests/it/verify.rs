@@ -254,7 +254,7 @@ fn kills_under_load_raise_no_false_alarm() {
 #[apply(test)]
 fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
     let mut env = edited_env();
-    env.sql("CREATE TABLE a (id int NOT NULL, aggregateid text NOT NULL, payload text); CREATE TABLE b (LIKE a)");
+    env.sql("CREATE TABLE a (id int NOT NULL, aggregateid text NOT NULL, payload text, type text); CREATE TABLE b (LIKE a)");
     let outbox = |table: &str| {
         format!(
             "[[outbox]]\ntable = '{table}'\npreset = 'debezium'\ntopic = '{}'\norder = 'id'\n",
@@ -272,7 +272,7 @@ fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
     env.sql("INSERT INTO b VALUES (3, 'w', 'same'), (1, 'y', 'of b')");
     env.sql("INSERT INTO a VALUES (2, 'w', 'same'), (3, 'w', 'same'), (1, 'y', 'lost'), (5, 'y', 'lost'), (5, 'z', 'kept')");
     let mut messages = env.topic.wait_for_count(7);
-    messages.retain(|message| message.value() != "lost");
+    messages.retain(|message| !message.value().contains("lost"));
     delete_records(&env, 0);
     produce(&env.topic, &messages);
 
