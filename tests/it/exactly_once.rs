@@ -12,7 +12,7 @@ use crate::support::servers::{self, Postgres};
 use crate::support::test_env::{EVENTS, Invariant, Load, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
 
-/// The reason to exempt `Rule::PositionBehindTopic`: Kafka confirms a commit before its records
+/// The reason to exempt `Invariant::PositionBehindTopic`: Kafka confirms a commit before its records
 /// become visible.
 pub const VISIBLE_LATER: &str = "committed records become visible after a short delay";
 

@@ -262,15 +262,27 @@ pub struct EndOffsets {
 }
 
 impl EndOffsets {
+    /// Reads the last stable offsets, up to which a `read_committed` consumer can read.
     pub fn new(topic: &Topic) -> Self {
+        Self::with_isolation(topic, "read_committed")
+    }
+
+    /// Reads the high watermarks. Kafka confirms a commit before it writes the transaction's
+    /// markers, so only these are certain to cover the records of a committed transaction.
+    pub fn high_watermarks(topic: &Topic) -> Self {
+        Self::with_isolation(topic, "read_uncommitted")
+    }
+
+    fn with_isolation(topic: &Topic, level: &str) -> Self {
         let mut partitions = TopicPartitionList::new();
         for partition in 0..topic.partitions {
             partitions
                 .add_partition_offset(&topic.name, partition, Offset::End)
                 .unwrap();
         }
+        let mut config = settings(&topic.brokers);
         EndOffsets {
-            consumer: consumer(&topic.brokers),
+            consumer: config.set("isolation.level", level).create().unwrap(),
             partitions,
         }
     }

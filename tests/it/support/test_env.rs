@@ -766,14 +766,19 @@ impl TestEnv {
 
     fn check_positions(&self, samples: &[Sample]) {
         let holds = |rule| !self.exempt.contains(&rule);
+        let is_same_slot = !worker::may_have_replaced_slot(&self.config);
         for Sample {
             confirmed,
             persisted,
             ..
         } in samples
         {
-            let behind = confirmed <= persisted || !holds(Invariant::SlotBehindPosition);
-            assert!(behind, "confirmed {confirmed:X} > persisted {persisted:X}");
+            if is_same_slot && holds(Invariant::SlotBehindPosition) {
+                assert!(
+                    confirmed <= persisted,
+                    "confirmed {confirmed:X} > persisted {persisted:X}"
+                );
+            }
         }
         for pair in samples.windows(2) {
             let [(c0, p0), (c1, p1)] = [&pair[0], &pair[1]].map(|s| (s.confirmed, s.persisted));
@@ -895,7 +900,7 @@ impl Sampler {
         let sink = Arc::clone(&samples);
         let url = env.primary_url.clone();
         let slot = env.slot.clone();
-        let ends = oracle::EndOffsets::new(&env.topic);
+        let ends = oracle::EndOffsets::high_watermarks(&env.topic);
         let thread = std::thread::spawn(move || {
             let mut session = None;
             let mut before = None;

@@ -1,8 +1,9 @@
 //! Runs the program as a child process, and collects its exit code, output and log.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -34,7 +35,20 @@ fn command() -> Command {
     Command::new(std::env::var_os("OUTBOX_TAILER_PROGRAM").unwrap_or_else(|| PROGRAM.into()))
 }
 
+/// The configuration files with which a command that replaces the slot was started.
+static SLOT_REPLACED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+/// `recover` and `accept-gap` create the new slot before they store its position, so the slot is
+/// briefly ahead.
+pub fn may_have_replaced_slot(config: &Path) -> bool {
+    SLOT_REPLACED.lock().unwrap().contains(config)
+}
+
 pub fn program(config: &Path, arguments: &[&str]) -> Command {
+    let has = |argument| arguments.contains(&argument);
+    if (has("recover") || has("accept-gap")) && !has("--dry-run") {
+        SLOT_REPLACED.lock().unwrap().insert(config.to_owned());
+    }
     let mut command = command();
     command
         .env_clear()
