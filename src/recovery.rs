@@ -290,7 +290,10 @@ impl<'a> Recovery<'a> {
             None => None,
         };
         let ClusterMetadata { cluster, .. } = facts;
-        let labels = bound.tables.iter().map(Fingerprinter::new).collect();
+        let sources = bound.tables.iter().zip(&stored);
+        let labels = sources
+            .map(|(source, table)| Fingerprinter::new(source, table))
+            .collect();
         let mut publisher = Publisher::new(config, bound, producer, args.rate);
         if quarantine::table_exists(client).await? {
             publisher.apply_on_poison().await?;

@@ -41,7 +41,7 @@ use crate::stored::omitted::BackfillCounts;
 use crate::stored::publisher::{Publisher, producer};
 use crate::stored::reading::{self, disable_timeouts, unreadable};
 use crate::stored::rows::StoredTable;
-use crate::stored::selection::Selection;
+use crate::stored::selection::{Selection, selection_error};
 use crate::stored::topics::topics_of_matching_rows;
 use crate::verification::REPUBLISHED_HEADER as HEADER;
 
@@ -66,7 +66,6 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     check_columns(client, &config.tables).await?;
     let now = position::describe(client, &config).await?;
     let mut selected = select(client, &config, args, &now).await?;
-    let mut counts = count(client, slot, &selected).await?;
     let mut reader = postgres::connect(&config.postgres).await?;
     let order_check = reader.client.transaction().await.map_err(unreadable)?;
     disable_timeouts(&order_check).await?;
@@ -75,12 +74,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     }
     order_check.rollback().await.map_err(unreadable)?;
     check_encoding(&config, &mut selected).await?;
-    if selected
-        .iter()
-        .any(|part| !part.stored.unconvertible.is_empty())
-    {
-        counts = count(client, slot, &selected).await?;
-    }
+    let counts = count(client, &selected).await?;
     if args.dry_run {
         let text = if args.json {
             format!(
@@ -122,7 +116,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
     }
     let run = BackfillRun::begin(client, slot, &selection(&config, args), args.again).await?;
     let total = if skip_published(&run, &mut selected) {
-        count(client, slot, &selected).await?.events
+        count(client, &selected).await?.events
     } else {
         counts.events
     };
@@ -180,6 +174,8 @@ async fn select(
             let mut selection = Selection::from(args.selection.clone())
                 .condition(client, &stored)
                 .await?;
+            let probe = format!("SELECT FROM {} WHERE {selection}", stored.from);
+            client.prepare(&probe).await.map_err(selection_error)?;
             if args.not_streamed {
                 selection = format!("{selection} AND {}", stored.not_streamed);
             }
@@ -258,7 +254,7 @@ async fn check_encoding(config: &Config, selected: &mut [TableSelection]) -> Res
             .find_unconvertible(config, &encoding, &part.condition())
             .await?
         {
-            if !part.stored.is_skipped(unconvertible.id.as_bytes()) {
+            if !part.stored.is_skipped(unconvertible.id.as_bytes(), None) {
                 let refusal = unconvertible.refusal(&part.stored.name);
                 return Err(Error::new(
                     refusal.kind,
@@ -342,14 +338,14 @@ impl TableSelection {
     }
 
     async fn check_order(&self, config: &Config, transaction: &Transaction<'_>) -> Result<()> {
-        let is_wanted = |_: &[u8], id: &[u8]| !self.stored.is_skipped(id);
+        let is_wanted = |key: &[u8], id: &[u8]| !self.stored.is_skipped(id, Some(key));
         self.stored
             .check_order(config, transaction, &self.condition(), is_wanted)
             .await
     }
 }
 
-async fn count(client: &Client, slot: &str, selected: &[TableSelection]) -> Result<BackfillCounts> {
+async fn count(client: &Client, selected: &[TableSelection]) -> Result<BackfillCounts> {
     client
         .batch_execute("SET statement_timeout = 0")
         .await
@@ -357,7 +353,7 @@ async fn count(client: &Client, slot: &str, selected: &[TableSelection]) -> Resu
     let mut counts = BackfillCounts::default();
     for part in selected {
         counts
-            .add(client, slot, &part.stored, &part.remaining(&part.selection))
+            .add(client, &part.stored, &part.remaining(&part.selection))
             .await?;
     }
     Ok(counts)
@@ -487,7 +483,7 @@ impl Backfill<'_> {
                     key = Some(found.to_vec());
                 }
                 let id = table.id_of(&row).unwrap_or_default();
-                if table.is_skipped(id) {
+                if table.is_skipped(id, table.key_of(&row)) {
                     continue;
                 }
                 self.publisher.publish(table, &row).await?;

@@ -5,11 +5,14 @@ use crate::catalog::columns::check_columns;
 use crate::config::Config;
 use crate::error::Result;
 use crate::inspect::postgres::require_replication;
-use crate::output::print;
+use crate::output::{note, print};
 use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres;
 use crate::recovery::{RecoverOptions, RecoveryContext, run_recovery};
 use crate::setup::init::{Init, InitOptions};
+
+/// `--whole-topic` sounds like a full comparison, but rows that a watermark covers are never searched for.
+const DELETED_RECORDS: &str = "--whole-topic does not find records that were deleted from a topic after Kafka acknowledged them; run `outbox-tailer verify` to find those";
 
 /// Publishes the missing events from the outbox tables, and lets streaming resume after them.
 ///
@@ -35,6 +38,9 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
     require_replication(config).await?;
     init.refuse_after_handback().await?;
     check_columns(&init.sql.client, &config.tables).await?;
+    if args.whole_topic {
+        note(DELETED_RECORDS);
+    }
     let context = RecoveryContext::read(&init, args).await?;
     let ownership = Ownership::read(&init.sql.client, &config.postgres.slot).await?;
     if let Some(ownership) = &ownership {

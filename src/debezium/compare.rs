@@ -1,15 +1,15 @@
 //! Compares Debezium's newest records, byte for byte, with the records that the worker would write
 //! for the same stored rows.
 //!
-//! Each row goes through the same routing code as a streamed row, so the comparison uses real
-//! records.
+//! The records are built and their headers selected as for `verify`. Unlike there, a record is paired with its row by the decoded
+//! id alone, because a different topic, key or id format is what this comparison has to report.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use postgres_protocol::escape::escape_identifier;
 use rdkafka::consumer::Consumer as _;
-use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
+use rdkafka::message::{BorrowedMessage, Message as _};
 use serde_json::Value;
 use tokio_postgres::{Client, Row};
 
@@ -17,13 +17,11 @@ use super::differences::RecordDifference;
 use crate::catalog::columns::read_columns;
 use crate::config::{Config, KafkaConfig, TableConfig, qualified};
 use crate::core::convert::{Column, Format};
-use crate::core::driver::Driver;
 use crate::core::event::Time;
 use crate::core::pgoutput::{self, Relation};
 use crate::core::plural::{counted, counted_as};
-use crate::core::router::{ID_HEADER, Limits, Record, TopicMetadata};
-use crate::core::routing::{Router, RouterOptions, RoutingDecision};
-use crate::core::row::{self, Event, EventOrigin};
+use crate::core::router::{ID_HEADER, Record};
+use crate::core::row::EventOrigin;
 use crate::core::topics::TopicPattern;
 use crate::core::{Outbox, RelayError, Source, Sources};
 use crate::error::{Error, Result};
@@ -31,6 +29,9 @@ use crate::kafka;
 use crate::output::visible;
 use crate::postgres::sql_error;
 use crate::stored::reading::{self, text};
+use crate::stored::records::{
+    NoRecord, RecordBuilder, RecordHeader, headers_of, is_event_header, unlimited_topic,
+};
 use crate::stored::topic::{ReadStart, read_topic};
 
 /// The number of newest rows per table to compare.
@@ -42,9 +43,6 @@ const OID: u32 = 1;
 /// The maximum number of differences, and of topic names, to print.
 const SHOWN: usize = 5;
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
-/// The prefix of the headers in which Debezium describes the connector
-/// (`extended.headers.enabled`). The comparison ignores them.
-const CONTEXT: &str = "__debezium.context.";
 
 /// A Kafka record as a consumer sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -308,7 +306,6 @@ fn expected_record(
         tables: vec![source.clone()],
         topics: Vec::new(),
     };
-    let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
     let column = |column: &Column| pgoutput::Column {
         name: column.name.clone(),
         type_oid: column.type_oid,
@@ -320,74 +317,53 @@ fn expected_record(
         name: table,
         columns: source.columns.iter().map(column).collect(),
     };
-    let format = driver
-        .router
-        .bind(relation)
-        .expect("the source has this OID")
-        .map_err(|e| e.to_string())?;
+    let mut builder = RecordBuilder::new(sources, relation).map_err(|e| e.to_string())?;
     let values: Vec<Option<&[u8]>> = (0..source.columns.len()).map(|at| row.get(at)).collect();
-    let event = Event::new(
-        &format,
-        row::RawRow::Values(&values),
-        EventOrigin::stored(1, 0),
-    )
-    .expect("one value for each column");
-    if let RoutingDecision::NeedsTopic(name) = driver.preview(&event) {
-        let partitions = count(&name).ok_or_else(|| format!("topic {name} does not exist"))?;
-        let limits = Limits {
-            topic: None,
-            client: usize::MAX,
-            compressed: false,
-        };
-        driver.router.add_topic(TopicMetadata {
-            name,
-            partitions,
-            limits,
-        });
-    }
-    match driver.preview(&event) {
-        RoutingDecision::Publish(routed) => Ok(from_worker(
-            &routed.record,
-            matches!(source.outbox.timestamp, Time::Column(..)),
-        )),
-        RoutingDecision::Unpublishable(poison) => Err(RelayError::Poison(poison).to_string()),
-        _ => unreachable!("the topic is known, and no event is skipped or quarantined"),
+    let has_time = matches!(source.outbox.timestamp, Time::Column(..));
+    loop {
+        match builder.build(&values, EventOrigin::stored(1, 0)) {
+            Ok(record) => return Ok(from_worker(&record, has_time)),
+            Err(NoRecord::NeedsTopic(name)) => {
+                let partitions =
+                    count(&name).ok_or_else(|| format!("topic {name} does not exist"))?;
+                builder.add_topic(unlimited_topic(name, partitions));
+            }
+            Err(NoRecord::Unpublishable(event)) => {
+                return Err(RelayError::Poison(event).to_string());
+            }
+        }
     }
 }
 
 fn from_worker(record: &Record<'_>, has_time: bool) -> ComparedRecord {
-    let bytes = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
     ComparedRecord {
         topic: record.topic.to_owned(),
         partition: record.partition,
         key: record.has_key.then(|| record.key.to_vec()),
-        value: bytes(record.value),
-        headers: record
-            .headers
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), bytes(*value)))
-            .collect(),
+        value: record.value.map(<[u8]>::to_vec),
+        headers: event_headers(record.headers.iter().copied()),
         timestamp_ms: record.timestamp_ms.filter(|_| has_time),
     }
 }
 
 fn from_debezium(message: &BorrowedMessage<'_>, has_time: bool) -> ComparedRecord {
-    let bytes = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
-    let headers = message
-        .headers()
-        .into_iter()
-        .flat_map(|headers| headers.iter());
-    let headers = headers.filter(|header| !header.key.starts_with(CONTEXT));
     ComparedRecord {
         topic: message.topic().to_owned(),
         partition: message.partition(),
-        key: bytes(message.key()),
-        value: bytes(message.payload()),
-        headers: headers
-            .map(|header| (header.key.to_owned(), bytes(header.value)))
-            .collect(),
+        key: message.key().map(<[u8]>::to_vec),
+        value: message.payload().map(<[u8]>::to_vec),
+        headers: event_headers(headers_of(message)),
         timestamp_ms: message.timestamp().to_millis().filter(|_| has_time),
     }
+}
+
+fn event_headers<'a>(
+    headers: impl Iterator<Item = RecordHeader<'a>>,
+) -> Vec<(String, Option<Vec<u8>>)> {
+    headers
+        .filter(|(name, _)| is_event_header(name))
+        .map(|(name, value)| (name.to_owned(), value.map(<[u8]>::to_vec)))
+        .collect()
 }
 
 /// Decodes an id header to the text that PostgreSQL prints, whichever converter wrote it.

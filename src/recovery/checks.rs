@@ -106,7 +106,7 @@ impl Recovery<'_> {
     pub(super) async fn check_order(&self, transaction: &Transaction<'_>) -> Result<()> {
         for table in &self.tables {
             let is_missing = |key: &[u8], id: &[u8]| {
-                !table.is_skipped(id)
+                !table.is_skipped(id, Some(key))
                     && !self.events.is_delivered(EventIdentity {
                         table: table.oid,
                         key,
@@ -142,7 +142,7 @@ impl Recovery<'_> {
                         .left_out
                         .insert((table.name.clone(), unconvertible.id.clone()));
                 } else if self.config.tables[at].on_poison == OnPoison::Stop
-                    && !table.is_skipped(unconvertible.id.as_bytes())
+                    && !table.is_skipped(unconvertible.id.as_bytes(), None)
                 {
                     self.note_unpublishable(unconvertible.refusal(&table.name))?;
                 }

@@ -116,8 +116,7 @@ impl Recovery<'_> {
         let skipped_ids = self.ids_to_skip(stored);
         let labels = &mut self.labels[table];
         let is_sealed = sealed.as_deref().unwrap_or("false");
-        let columns =
-            Vec::from_iter(labels.columns(stored).iter().map(|column| text(column))).join(", ");
+        let columns = Vec::from_iter(labels.columns().iter().map(|column| text(column))).join(", ");
         let xid = full_xid("r.xmin");
         let sql = format!(
             "SELECT {is_sealed}, {xid}, {columns} FROM {} WHERE {condition}",
@@ -128,7 +127,7 @@ impl Recovery<'_> {
         while let Some(row) = reading::next(&mut rows).await? {
             let event = stored
                 .identity_of(&row, 2)
-                .filter(|event| !stored.is_skipped(event.id));
+                .filter(|event| !stored.is_skipped(event.id, row.get(2)));
             let Some(event) = event else { continue };
             if row.get(0) {
                 self.events.published(event);
@@ -138,9 +137,9 @@ impl Recovery<'_> {
             let is_given_up = skipped_ids.iter().any(|id| id.as_bytes() == event.id);
             let label = labels.read(&row, 2).filter(|_| !is_given_up);
             if let Some((topic, _)) = &label
-                && !found.topics.contains(&**topic)
+                && !found.topics.contains(topic)
             {
-                found.topics.insert(topic.clone().into_owned());
+                found.topics.insert(topic.clone());
                 check_topic_count(self.config, &found.topics)?;
             }
             let label = label.map(|(_, label)| label);
@@ -200,7 +199,7 @@ impl Recovery<'_> {
                     "CASE WHEN {v} IS DISTINCT FROM NULL THEN format('%s', {v}) END COLLATE \"C\""
                 )
             };
-            let values: Vec<String> = labels.columns(table).iter().map(value).collect();
+            let values: Vec<String> = labels.columns().iter().map(value).collect();
             let select = format!(
                 "SELECT {at} AS n, ARRAY[{}] AS v FROM {}",
                 values.join(", "),

@@ -55,7 +55,7 @@ impl Recovery<'_> {
                     None => None,
                 };
                 let id = name.as_ref().map_or(id, String::as_bytes);
-                if table.is_skipped(id) {
+                if table.is_skipped(id, key.filter(|_| encoding.is_none())) {
                     continue;
                 }
                 if !self.args.skip.is_empty() {

@@ -1,6 +1,6 @@
 //! Searches the topics for the records of the unproven events.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use rdkafka::Message as _;
@@ -14,6 +14,7 @@ use crate::output::note;
 use crate::recovery::Recovery;
 use crate::recovery::missing::UnprovenRows;
 use crate::stored::gaps::NumberGaps;
+use crate::stored::records::{RecordIdentity, headers_of};
 use crate::stored::reused_ids::has_column_timestamps;
 use crate::stored::topic::{ReadStart, TopicReader, header, origin};
 use crate::stored::topic_events::{DeliveryTracker, fingerprint};
@@ -26,7 +27,7 @@ struct TopicScan {
     is_uncompacted: bool,
     has_column_timestamps: bool,
     /// The names of the headers that contain event ids.
-    id_headers: BTreeSet<String>,
+    id_headers: Vec<String>,
     /// The tables with gaps that can route to the topic: the index of each, its sequence number
     /// header and its record format.
     sequence_headers: Vec<(usize, (String, Outbox))>,
@@ -125,16 +126,15 @@ fn read(
 ) -> Result<bool> {
     let take = |message: &BorrowedMessage<'_>| {
         let wanted = &wanted[message.topic()];
-        for id in wanted
-            .id_headers
-            .iter()
-            .filter_map(|name| header(message, name))
-        {
+        let identity = RecordIdentity::new(
+            message.topic(),
+            message.key(),
+            headers_of(message),
+            &wanted.id_headers,
+        );
+        if identity.id.is_some() {
             let record = origin(message, wanted.has_column_timestamps);
-            events.record_found(
-                fingerprint(message.topic(), message.key(), Some(id)),
-                record,
-            );
+            events.record_found(fingerprint(identity), record);
         }
         for (table, numbered) in &wanted.sequence_headers {
             if let Some((key, number)) = key_and_sequence(message, numbered) {

@@ -1,7 +1,7 @@
 //! Table `outbox_tailer.audit`, the journal of operators' commands. The worker and the commands
 //! also read it to follow each other's progress.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use postgres_protocol::escape::escape_literal;
@@ -132,10 +132,6 @@ impl AuditAction {
     }
 }
 
-/// A query for the id of each skipped event of slot `$1` and table `$2`, with the constant `skipped`.
-pub(crate) const SKIPPED_WITH_REASON: &str = "SELECT detail->>'event_id', 'skipped' FROM outbox_tailer.audit
-                                       WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2";
-
 /// Returns the SQL expression `ANY (...)` over the names of the actions.
 fn any_of(actions: &[AuditAction]) -> String {
     let names: Vec<&str> = actions.iter().map(|action| action.name()).collect();
@@ -166,19 +162,6 @@ pub(crate) async fn skips(
         (place, row.get(2))
     };
     Ok(rows.iter().map(skip).collect())
-}
-
-/// Returns the ids of a table's skipped events.
-pub(crate) async fn skipped_ids(
-    client: &impl GenericClient,
-    slot: &str,
-    table: &str,
-) -> Result<HashSet<String>> {
-    let sql = "SELECT detail->>'event_id' FROM outbox_tailer.audit
-               WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2";
-    let skipped = client.query(sql, &[&slot, &table]).await;
-    let skipped = skipped.map_err(|e| sql_error("could not read the skipped events", e))?;
-    Ok(skipped.iter().filter_map(|row| row.get(0)).collect())
 }
 
 /// Returns an SQL condition that an event was skipped. `slot` and `id` are SQL expressions.
@@ -359,7 +342,7 @@ pub(crate) async fn advance_sequence(client: &Client) -> Result<()> {
 
 /// A query for the id, `skipped` and the key of each skipped event of slot `$1` and table `$2`. The
 /// key can be truncated, and can be in the record's format.
-pub(crate) const SKIPPED_WITH_KEYS: &str =
+pub(crate) const SKIPPED_EVENTS: &str =
     "SELECT detail->>'event_id', 'skipped', convert_to(detail->>'key', 'UTF8')
     FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2";
 

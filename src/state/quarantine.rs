@@ -27,10 +27,10 @@ fn name(disposition: Disposition) -> &'static str {
     }
 }
 
-/// Returns a query for the id and `way` of each parked event and dead letter of slot `$1` in a table.
-pub(crate) fn ids_with_disposition(table_oid: u32) -> String {
+/// Returns a query for the id, `way` and key of each parked event and dead letter of slot `$1` in a table.
+pub(crate) fn events_sql(table_oid: u32) -> String {
     format!(
-        "SELECT event_id, way FROM outbox_tailer.set_aside
+        "SELECT event_id, way, key FROM outbox_tailer.set_aside
          WHERE slot = $1 AND table_oid = {table_oid}::oid AND way <> 'refused'"
     )
 }
@@ -296,12 +296,4 @@ pub(crate) async fn record_rejection(
     noted
         .map(drop)
         .map_err(|e| sql_error("could not record that the broker rejected an event", e))
-}
-
-/// Works like [`ids_with_disposition`], with each event's key as a third column.
-pub(crate) fn ids_with_keys(table_oid: u32) -> String {
-    format!(
-        "SELECT event_id, way, key FROM outbox_tailer.set_aside
-         WHERE slot = $1 AND table_oid = {table_oid}::oid AND way <> 'refused'"
-    )
 }

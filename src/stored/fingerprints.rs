@@ -1,46 +1,59 @@
-//! Computes the fingerprint that identifies a stored event's record: a hash of its topic, key and
-//! id, as the worker encodes them.
-
-use std::borrow::Cow;
+//! Computes the fingerprint of a stored event's record without reading the row's payload.
 
 use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::Row;
 
-use crate::core::convert::{self, Column, Format, Written};
-use crate::core::event::NullKey;
-use crate::core::outbox::ColumnName;
-use crate::core::{Outbox, Source};
+use crate::core::pgoutput::Relation;
+use crate::core::row::EventOrigin;
+use crate::core::{Outbox, Source, Sources};
+use crate::stored::records::{NoRecord, RecordBuilder, RecordIdentity, unlimited_topic};
 use crate::stored::rows::StoredTable;
 use crate::stored::topic_events::{Digest, fingerprint};
 
-/// Computes record fingerprints for the rows of one table, without building whole records.
+/// Builds records that have only the parts of a [`RecordIdentity`]. An event is therefore found in its topic even if its payload
+/// has been updated or has become unpublishable.
 pub(crate) struct Fingerprinter {
-    outbox: Outbox,
+    builder: RecordBuilder,
+    id_header: [String; 1],
     has_ids: bool,
-    id: Column,
-    key: Column,
-    /// Reusable buffers for the encoded id and key.
-    buffers: [Vec<u8>; 2],
+    columns: Vec<String>,
 }
 
 impl Fingerprinter {
-    pub(crate) fn new(source: &Source) -> Self {
-        let find = |names: &ColumnName| {
-            let found = names
-                .0
-                .iter()
-                .find_map(|name| source.columns.iter().find(|c| c.name == *name));
-            found.cloned().unwrap_or_default()
+    pub(crate) fn new(source: &Source, table: &StoredTable) -> Self {
+        let full = &source.outbox;
+        let outbox = Outbox {
+            id: full.id.clone(),
+            id_header: full.id_header.clone(),
+            header_form: full.header_form,
+            key: full.key.clone(),
+            key_form: full.key_form,
+            null_key: full.null_key,
+            payload: full.id.clone(), // every record needs one
+            ..Outbox::new(&full.schema, &full.table, full.topic.clone())
         };
-        let Source {
-            outbox, columns, ..
-        } = source;
+        let find = |name: &str| table.columns.iter().find(|column| column.name == name);
+        let columns = [&table.columns[table.key_at], &table.columns[table.id_at]]
+            .into_iter()
+            .chain(full.topic.columns().filter_map(find));
+        let relation = Relation {
+            columns: columns.cloned().collect(),
+            ..table.relation()
+        };
+        let columns = relation.columns.iter();
+        let columns = columns
+            .map(|column| format!("r.{}", escape_identifier(&column.name)))
+            .collect();
+        let reduced = Source {
+            columns: source.columns.clone(),
+            ..Source::new(outbox, table.oid)
+        };
+        let builder = RecordBuilder::new(Sources::new(vec![reduced], Vec::new()), relation);
         Fingerprinter {
-            has_ids: outbox.has_ids(columns),
-            id: find(&outbox.id),
-            key: find(&outbox.key),
-            outbox: outbox.clone(),
-            buffers: Default::default(),
+            builder: builder.expect("a stored table has its configured columns"),
+            id_header: [full.id_header.clone()],
+            has_ids: full.has_ids(&source.columns),
+            columns,
         }
     }
 
@@ -51,52 +64,24 @@ impl Fingerprinter {
 
     /// Returns the SQL select list that [`Fingerprinter::read`] needs: the key, the id, then the
     /// topic columns.
-    pub(crate) fn columns(&self, table: &StoredTable) -> Vec<String> {
-        let topic = self
-            .outbox
-            .topic
-            .columns()
-            .map(|column| format!("r.{}", escape_identifier(column)));
-        [table.key.clone(), table.id.clone()]
-            .into_iter()
-            .chain(topic)
-            .collect()
+    pub(crate) fn columns(&self) -> &[String] {
+        &self.columns
     }
 
     /// Returns the topic and the fingerprint of a row's record, or `None` if the row is
     /// unpublishable. `first` is the index in `row` of the first of [`Fingerprinter::columns`].
-    pub(crate) fn read(&mut self, row: &Row, first: usize) -> Option<(Cow<'_, str>, Digest)> {
-        let Fingerprinter {
-            outbox,
-            id,
-            key,
-            buffers: [id_buffer, key_buffer],
-            ..
-        } = self;
-        let value = |at: usize| row.get::<_, Option<&[u8]>>(first + at);
-        if value(1).is_none() || (value(0).is_none() && outbox.null_key == NullKey::Refuse) {
-            return None;
-        }
-        let topic = outbox.topic.topic((2..).map(value)).ok()?;
-        let key = encode(outbox.key_form, key, value(0), key_buffer)?;
-        let id = encode(outbox.header_form, id, value(1), id_buffer)?;
-        let label = fingerprint(&topic, key, id);
-        Some((topic, label))
-    }
-}
-
-/// Encodes a value as it would appear in a record. Returns `None` if it cannot be converted to that
-/// format.
-fn encode<'a>(
-    format: Format,
-    column: &Column,
-    value: Option<&'a [u8]>,
-    buffer: &'a mut Vec<u8>,
-) -> Option<Option<&'a [u8]>> {
-    buffer.clear();
-    match convert::write(format, column, value, buffer).ok()? {
-        Written::Null => Some(None),
-        Written::AsIs => Some(value),
-        Written::Appended => Some(Some(buffer)),
+    pub(crate) fn read(&mut self, row: &Row, first: usize) -> Option<(String, Digest)> {
+        let values = Vec::from_iter((0..self.columns.len()).map(|at| row.get(first + at)));
+        let record = loop {
+            match self.builder.build(&values, EventOrigin::stored(1, 0)) {
+                Ok(record) => break record,
+                Err(NoRecord::NeedsTopic(name)) => self.builder.add_topic(unlimited_topic(name, 1)),
+                Err(NoRecord::Unpublishable(_)) => return None,
+            }
+        };
+        let key = record.has_key.then_some(record.key);
+        let headers = record.headers.iter().copied();
+        let identity = RecordIdentity::new(record.topic, key, headers, &self.id_header);
+        Some((record.topic.to_owned(), fingerprint(identity)))
     }
 }

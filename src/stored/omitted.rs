@@ -6,11 +6,12 @@ use serde_json::Value;
 use tokio_postgres::Client;
 
 use crate::error::Result;
-use crate::state::{audit, quarantine};
+use crate::stored::reading::text;
 use crate::stored::rows::StoredTable;
 use crate::stored::selection::selection_error;
+use crate::stored::skipped::SkipReason;
 
-/// The JSON key and the description of each reason to omit a row. The first two keys are values of `set_aside.way`.
+/// The JSON key and the description of each reason to omit a row.
 const REASONS: [(&str, &str); 6] = [
     (
         "dead_letter",
@@ -45,44 +46,40 @@ impl BackfillCounts {
     pub(crate) async fn add(
         &mut self,
         client: &Client,
-        slot: &str,
         table: &StoredTable,
         condition: &str,
     ) -> Result<()> {
-        let StoredTable {
-            id, key, from, oid, ..
-        } = table;
-        let mut recorded = audit::SKIPPED_WITH_REASON.to_owned();
-        if quarantine::table_exists(client).await? {
-            recorded = format!(
-                "{recorded} UNION ALL {}",
-                quarantine::ids_with_disposition(*oid)
-            );
-        }
+        let StoredTable { id, key, from, .. } = table;
         let is_settled = table
             .owner_column
             .as_ref()
             .map_or("true".to_owned(), |column| column.is_settled());
         let is_readable = table.without_unconvertible("true");
+        // The key decides whether a row with a skipped id is omitted, so those rows get groups of their own.
         let sql = format!(
-            "SELECT CASE WHEN o.reason IS NOT NULL THEN o.reason
-                         WHEN {id} IS NULL OR {key} IS NULL THEN 'no_id_or_key'
+            "SELECT CASE WHEN {id} IS NULL OR {key} IS NULL THEN 'no_id_or_key'
                          WHEN NOT ({is_readable}) THEN 'not_utf8'
-                         WHEN NOT {is_settled} THEN 'pollers' END, count(*)
-             FROM {from} LEFT JOIN (SELECT id, min(reason) FROM ({recorded}) a (id, reason) GROUP BY id) o (id, reason)
-               ON o.id = format('%s', {id})
-             WHERE {condition} GROUP BY 1"
+                         WHEN NOT {is_settled} THEN 'pollers' END,
+                    s.id, CASE WHEN s.id IS NOT NULL AND {is_readable} THEN {} END, count(*)
+             FROM {from} LEFT JOIN unnest($1::text[]) s (id) ON s.id = format('%s', {id})
+             WHERE {condition} GROUP BY 1, 2, 3",
+            text(key)
         );
-        let groups = client
-            .query(&sql, &[&slot, &table.name])
-            .await
-            .map_err(selection_error)?;
-        for group in groups {
-            let count = match group.get(0) {
-                None => &mut self.events,
-                Some(reason) => self.omitted.entry(reason).or_default(),
+        let skipped_ids = Vec::from_iter(table.skipped.ids());
+        let groups = client.query(&sql, &[&skipped_ids]).await;
+        for group in groups.map_err(selection_error)? {
+            let id: Option<&str> = group.get(1);
+            let reason = match id.and_then(|id| table.skipped.reason(id.as_bytes(), group.get(2))) {
+                Some(SkipReason::DeadLetter) => Some("dead_letter"),
+                Some(SkipReason::Parked) => Some("parked"),
+                Some(SkipReason::Operator) => Some("skipped"),
+                None => group.get(0),
             };
-            *count += group.get::<_, i64>(1).unsigned_abs();
+            let count = match reason {
+                None => &mut self.events,
+                Some(reason) => self.omitted.entry(reason.to_owned()).or_default(),
+            };
+            *count += group.get::<_, i64>(3).unsigned_abs();
         }
         Ok(())
     }

@@ -5,8 +5,6 @@
 //! the same driver and producer as a streamed event. Its record is therefore identical, the
 //! in-flight window bounds memory, and nothing more is sent after a failed delivery.
 
-use std::collections::HashSet;
-
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::{GenericClient, Row, Transaction};
 
@@ -20,9 +18,9 @@ use crate::error::{Error, Result};
 use crate::ownership::OwnerColumn;
 use crate::postgres::sql_error;
 use crate::state::not_streamed::is_recorded;
-use crate::state::{audit, quarantine};
 use crate::stored::order::{EventOrder, order_of};
 use crate::stored::reading::{text, unreadable};
+use crate::stored::skipped::SkippedEvents;
 use crate::stored::topic_events::EventIdentity;
 
 /// An outbox table whose rows are read with SQL, with the SQL fragments for doing so.
@@ -55,9 +53,9 @@ pub(crate) struct StoredTable {
     pub not_streamed: String,
     /// The ownership column that marks poller-owned rows, or `None` if the table has no pollers.
     pub owner_column: Option<OwnerColumn>,
-    /// Ids of events that must not be published, because an operator skipped them or they are
+    /// The events that must not be published, because an operator skipped them or they are
     /// quarantined.
-    pub skipped: HashSet<String>,
+    pub skipped: SkippedEvents,
     /// Ids, in the database's encoding, of events that the server cannot convert to UTF-8.
     pub unconvertible: Vec<Vec<u8>>,
 }
@@ -75,17 +73,9 @@ impl StoredTable {
         oid: u32,
     ) -> Result<Self> {
         let described = Self::describe(client, slot, table, oid).await?;
-        let mut skipped = audit::skipped_ids(client, slot, &described.name).await?;
-        let quarantined = quarantine::ids(client, slot, false).await?;
-        skipped.extend(
-            quarantined
-                .into_iter()
-                .filter(|(table, _)| *table == oid)
-                .map(|(_, id)| id),
-        );
         Ok(StoredTable {
             owner_column: OwnerColumn::of(client, oid).await?,
-            skipped,
+            skipped: SkippedEvents::read(client, slot, table, oid).await?,
             ..described
         })
     }
@@ -173,7 +163,7 @@ impl StoredTable {
         Ok(StoredTable {
             topic: table.topic.clone(),
             owner_column: None,
-            skipped: HashSet::new(),
+            skipped: SkippedEvents::default(),
             unconvertible: Vec::new(),
             not_streamed: is_recorded(&escape_literal(slot), &oid.to_string(), &quoted(id)),
             oid,
@@ -217,7 +207,8 @@ impl StoredTable {
     /// Treats each event's id as its key, for events that have no order. The ids then track the
     /// progress of a scan.
     #[must_use]
-    pub(crate) fn keyless(self) -> Self {
+    pub(crate) fn keyless(mut self) -> Self {
+        self.skipped.forget_keys();
         StoredTable {
             key: self.id.clone(),
             key_at: self.id_at,
@@ -324,9 +315,9 @@ impl StoredTable {
         Ok(found.map(|row| format!("age(r.xmin) >= {}", row.get::<_, i32>(0))))
     }
 
-    /// Returns whether the event was skipped by an operator or is quarantined.
-    pub(crate) fn is_skipped(&self, id: &[u8]) -> bool {
-        !self.skipped.is_empty() && self.skipped.contains(&*String::from_utf8_lossy(id))
+    /// Returns whether the event was skipped by an operator or is quarantined. If `key` is `None`, any key matches.
+    pub(crate) fn is_skipped(&self, id: &[u8], key: Option<&[u8]>) -> bool {
+        self.skipped.reason(id, key).is_some()
     }
 
     /// Returns the identity of a row's event, or `None` if its id is NULL. The key is at index
@@ -406,7 +397,7 @@ mod tests {
             topic: TopicPattern::constant("t"),
             not_streamed: String::new(),
             owner_column: None,
-            skipped: HashSet::new(),
+            skipped: SkippedEvents::default(),
             unconvertible: Vec::new(),
         }
     }

@@ -6,6 +6,7 @@ use std::collections::hash_map::Entry;
 use sha2::{Digest as _, Sha256};
 
 use crate::core::fork::{Fork, RecordOrigin, RowOrigin, proves};
+use crate::stored::records::RecordIdentity;
 
 /// The first 128 bits of a SHA-256 hash, enough to make collisions negligible.
 pub(crate) type Digest = [u8; 16];
@@ -22,8 +23,8 @@ pub(crate) fn digest<'a>(parts: impl IntoIterator<Item = Option<&'a [u8]>>) -> D
     std::array::from_fn(|at| digest[at])
 }
 
-/// Returns the fingerprint that identifies an event's record: a hash of its topic, key and id.
-pub(crate) fn fingerprint(topic: &str, key: Option<&[u8]>, id: Option<&[u8]>) -> Digest {
+/// Returns the fingerprint that identifies an event's record.
+pub(crate) fn fingerprint(RecordIdentity { topic, key, id }: RecordIdentity<'_>) -> Digest {
     digest([Some(topic.as_bytes()), key, id])
 }
 
@@ -202,7 +203,11 @@ mod tests {
     }
 
     fn fingerprint_of(topic: &str, id: &str) -> Digest {
-        fingerprint(topic, Some(b"k"), Some(id.as_bytes()))
+        fingerprint(RecordIdentity {
+            topic,
+            key: Some(b"k"),
+            id: Some(id.as_bytes()),
+        })
     }
 
     #[test]

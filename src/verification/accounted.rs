@@ -31,9 +31,9 @@ impl AccountedEvents {
         table: &StoredTable,
         key_format: Format,
     ) -> Result<Self> {
-        let mut sql = audit::SKIPPED_WITH_KEYS.to_owned();
+        let mut sql = audit::SKIPPED_EVENTS.to_owned();
         if quarantine::table_exists(client).await? {
-            sql = format!("{sql} UNION ALL {}", quarantine::ids_with_keys(table.oid));
+            sql = format!("{sql} UNION ALL {}", quarantine::events_sql(table.oid));
         }
         let rows = client.query(&sql, &[&slot, &table.name]).await;
         let rows =

@@ -8,17 +8,14 @@ use tokio_postgres::Client;
 use crate::catalog::columns::read_columns;
 use crate::config::Config;
 use crate::error::Result;
-
-/// The header that `backfill` and `repair` add to the records they publish.
-pub(crate) const REPUBLISHED_HEADER: &str = "backfill";
-/// The prefix of the headers in which Debezium describes its connector (`extended.headers.enabled`).
-const DEBEZIUM_CONTEXT: &str = "__debezium.context.";
+pub(crate) use crate::stored::records::REPUBLISHED_HEADER;
+use crate::stored::records::{RecordHeader, RecordIdentity, is_event_header};
 
 /// The hashes of a record. Records that differ have equal hashes with a probability of 2^-64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 #[repr(C)]
 pub(super) struct Fingerprint {
-    /// The hash of the topic, the key and the event id, by which a row finds its records.
+    /// The hash of the [`RecordIdentity`], by which a row finds its records.
     pub identity: u64,
     pub value: u64,
     pub headers: u64,
@@ -59,24 +56,19 @@ impl RecordHasher {
         topic: &str,
         key: Option<&[u8]>,
         value: Option<&[u8]>,
-        headers: impl Iterator<Item = (&'a str, Option<&'a [u8]>)>,
+        headers: impl Iterator<Item = RecordHeader<'a>>,
     ) -> (Fingerprint, bool) {
-        let mut id = None;
         let mut is_republished = false;
         let mut headers_hash = self.state.build_hasher();
-        for (name, value) in headers.filter(|(name, _)| !name.starts_with(DEBEZIUM_CONTEXT)) {
-            if name == REPUBLISHED_HEADER {
-                is_republished = true;
-                continue;
-            }
-            if id.is_none() && self.id_headers.iter().any(|header| header == name) {
-                id = value;
-            }
-            (name, value).hash(&mut headers_hash);
-        }
+        let mut headers = headers
+            .inspect(|(name, _)| is_republished |= *name == REPUBLISHED_HEADER)
+            .filter(|(name, _)| is_event_header(name))
+            .inspect(|header| header.hash(&mut headers_hash));
+        let identity = RecordIdentity::new(topic, key, &mut headers, &self.id_headers);
+        headers.for_each(drop);
         let value = self.hash(value);
-        let tie_breaker = (self.is_identified_by_value || id.is_none()).then_some(value);
-        let identity = self.hash((topic, key, id, tie_breaker));
+        let tie_breaker = (self.is_identified_by_value || identity.id.is_none()).then_some(value);
+        let identity = self.hash((identity, tie_breaker));
         (
             Fingerprint {
                 identity,

@@ -7,14 +7,13 @@ use std::time::SystemTime;
 use tokio_postgres::Transaction;
 
 use crate::core::Diagnostic;
-use crate::core::driver::Driver;
 use crate::core::router::TopicMetadata;
-use crate::core::routing::{Router, RouterOptions, RoutingDecision};
-use crate::core::row::{Event, EventOrigin, RawRow};
+use crate::core::row::EventOrigin;
 use crate::core::{Sources, UnpublishableEvent, quote};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::time::postgres_micros;
 use crate::stored::reading;
+use crate::stored::records::{NoRecord, RecordBuilder};
 use crate::stored::rows::StoredTable;
 
 /// Fails at the first row that matches `condition` and is unpublishable. `new_topic` supplies the
@@ -26,30 +25,21 @@ pub(crate) async fn check(
     sources: Sources,
     new_topic: impl Fn(&str) -> TopicMetadata,
 ) -> Result<()> {
-    let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
-    let format = driver
-        .router
-        .bind(table.relation())
-        .expect("the scanned table is a configured outbox table");
-    let format =
-        format.map_err(|e| Error::refusal(Refusal::Columns, format!("{}: {e}", table.name)))?;
+    let mut builder = RecordBuilder::new(sources, table.relation())
+        .map_err(|e| Error::refusal(Refusal::Columns, format!("{}: {e}", table.name)))?;
     let commit_time_micros = postgres_micros(SystemTime::now());
     let mut rows = pin!(reading::rows(transaction, &table.select(condition)).await?);
     let mut count = 0;
     while let Some(row) = reading::next(&mut rows).await? {
         count += 1;
         let values = table.values(&row);
-        let event = Event::new(
-            &format,
-            RawRow::Values(&values),
-            EventOrigin::stored(count, commit_time_micros),
-        );
-        let event = event.expect("a scanned row has the columns of its table");
-        if let RoutingDecision::NeedsTopic(name) = driver.preview(&event) {
-            driver.router.add_topic(new_topic(&name));
-        }
-        if let RoutingDecision::Unpublishable(poison) = driver.preview(&event) {
-            return Err(unpublishable(&poison));
+        let origin = EventOrigin::stored(count, commit_time_micros);
+        loop {
+            match builder.build(&values, origin) {
+                Ok(_) => break,
+                Err(NoRecord::NeedsTopic(name)) => builder.add_topic(new_topic(&name)),
+                Err(NoRecord::Unpublishable(event)) => return Err(unpublishable(&event)),
+            }
         }
     }
     Ok(())

@@ -1,0 +1,119 @@
+//! Defines how a stored row becomes a record, and when a record in a topic belongs to that row.
+//!
+//! `verify`, `recover` and `adopt` ask different questions, but all answer them in these terms.
+
+use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
+
+use crate::core::driver::Driver;
+use crate::core::outbox::BindError;
+use crate::core::pgoutput::Relation;
+use crate::core::router::{Limits, Record, TopicMetadata};
+use crate::core::routing::{Router, RouterOptions, RoutingDecision};
+use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
+use crate::core::{Sources, UnpublishableEvent};
+
+/// The header that `backfill` and `repair` add to the records they publish.
+pub(crate) const REPUBLISHED_HEADER: &str = "backfill";
+/// The prefix of the headers in which Debezium describes its connector (`extended.headers.enabled`).
+const DEBEZIUM_CONTEXT: &str = "__debezium.context.";
+
+/// The name and the value of a record header.
+pub(crate) type RecordHeader<'a> = (&'a str, Option<&'a [u8]>);
+
+/// Builds the records of one table's rows with the worker's own router, without sending them.
+///
+/// Call [`RecordBuilder::build`] for each row. If it returns [`NoRecord::NeedsTopic`], add that topic and call it again.
+pub(crate) struct RecordBuilder {
+    driver: Driver,
+    format: RowFormat,
+}
+
+/// The reason why a row has not become a record.
+pub(crate) enum NoRecord {
+    NeedsTopic(String),
+    Unpublishable(Box<UnpublishableEvent>),
+}
+
+impl RecordBuilder {
+    /// Creates a builder for rows with the columns of `relation`, whose table must be in `sources`.
+    pub(crate) fn new(sources: Sources, relation: Relation) -> Result<Self, BindError> {
+        let router = Router::new(sources, RouterOptions::default());
+        let format = router.bind(relation).expect("the table is a source")?;
+        Ok(RecordBuilder {
+            driver: Driver::new(router, None),
+            format,
+        })
+    }
+
+    pub(crate) fn add_topic(&mut self, topic: TopicMetadata) {
+        self.driver.router.add_topic(topic);
+    }
+
+    /// Builds the record of a row, whose `values` are in the order of the relation's columns.
+    pub(crate) fn build<'a>(
+        &'a mut self,
+        values: &'a [Option<&'a [u8]>],
+        origin: EventOrigin,
+    ) -> Result<Record<'a>, NoRecord> {
+        let event = Event::new(&self.format, RawRow::Values(values), origin);
+        let event = event.expect("the row has a value for each column");
+        match self.driver.preview(&event) {
+            RoutingDecision::Publish(routed) => Ok(routed.record),
+            RoutingDecision::NeedsTopic(topic) => Err(NoRecord::NeedsTopic(topic)),
+            RoutingDecision::Unpublishable(event) => Err(NoRecord::Unpublishable(event)),
+            _ => unreachable!("no event is skipped, quarantined or blocked"),
+        }
+    }
+}
+
+/// Describes a topic that accepts records of any size, because the limits that applied when an event was published are unknown.
+pub(crate) fn unlimited_topic(name: String, partitions: i32) -> TopicMetadata {
+    TopicMetadata {
+        name,
+        partitions,
+        limits: Limits {
+            topic: None,
+            client: usize::MAX,
+            compressed: false,
+        },
+    }
+}
+
+/// The parts by which a record belongs to a row: it does if they equal those of the record that is built from the row.
+#[derive(Clone, Copy, Hash)]
+pub(crate) struct RecordIdentity<'a> {
+    pub topic: &'a str,
+    pub key: Option<&'a [u8]>,
+    /// The event id, in the header's format.
+    pub id: Option<&'a [u8]>,
+}
+
+impl<'a> RecordIdentity<'a> {
+    /// Takes the id from the first header that has a value and one of the names in `id_headers`. No later header is consumed.
+    pub(crate) fn new<'h: 'a>(
+        topic: &'a str,
+        key: Option<&'a [u8]>,
+        headers: impl Iterator<Item = RecordHeader<'h>>,
+        id_headers: &[String],
+    ) -> Self {
+        let id = headers
+            .filter(|(name, _)| id_headers.iter().any(|header| header == name))
+            .find_map(|(_, value)| value);
+        RecordIdentity { topic, key, id }
+    }
+}
+
+/// Returns whether a header is part of the event. The others say who published the record, and are not compared.
+pub(crate) fn is_event_header(name: &str) -> bool {
+    name != REPUBLISHED_HEADER && !name.starts_with(DEBEZIUM_CONTEXT)
+}
+
+/// Returns the headers of a record that was read from Kafka.
+pub(crate) fn headers_of<'a>(
+    message: &'a BorrowedMessage<'_>,
+) -> impl Iterator<Item = RecordHeader<'a>> {
+    let headers = message.headers().into_iter();
+    headers
+        .flat_map(|headers| headers.iter())
+        .map(|header| (header.key, header.value))
+}
