@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Prints the path of the released program, which is built from git the first time (minutes).
+# released.sh [COMMIT]: prints the path of a released program, which is built from git the first time (minutes).
 set -euo pipefail
 shopt -s inherit_errexit
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-release=74be0b0
+release=${1:-74be0b0}
 source=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")/released-$release
 program=$source/target/debug/outbox-tailer
 if ! [ -x "$program" ]; then

@@ -75,7 +75,9 @@ suite "deployment files and manual" 1 cargo test --quiet --test docker --feature
 if [ -n "${ALL:-}" ]; then
     suite "the released program" 10 scripts/released.sh
     OUTBOX_RELEASED=$(scripts/released.sh) # for the downgrade tests
-    export OUTBOX_RELEASED
+    suite "the release that loses events" 10 scripts/released.sh f51eefd
+    OUTBOX_F51EEFD=$(scripts/released.sh f51eefd) # plants the losses that `verify` must find
+    export OUTBOX_RELEASED OUTBOX_F51EEFD
 fi
 write_in_memory
 suite "real servers" 12 cargo test --test it --features "$features"

@@ -111,7 +111,7 @@ fn fail_over(env: &mut TestEnv, standby: Postgres, slots: &[&str]) {
 
 /// Fails over so that PostgreSQL skips the events of keys 2 and 3, and decodes those of key 4. `prepare` keeps the long
 /// transaction open on the new primary, where the search for a consistent point then never ends.
-fn after_a_lossy_failover(version: &str, kafka: &str, prepare: bool) -> TestEnv {
+pub fn after_a_lossy_failover(version: &str, kafka: &str, prepare: bool) -> TestEnv {
     let (mut env, standby) = cluster(version, kafka);
     let worker = env.start_streaming();
     env.insert(1, 5);

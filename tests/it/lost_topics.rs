@@ -32,12 +32,12 @@ fn delivered(kafka: &str) -> (TestEnv, Worker) {
     (env, worker)
 }
 
-fn delete(topic: &Topic) {
+pub fn delete(topic: &Topic) {
     topic.delete();
     eventually("the topic is deleted", || (!topic.exists()).then_some(()));
 }
 
-fn recreate(env: &mut TestEnv, partitions: i32) {
+pub fn recreate(env: &mut TestEnv, partitions: i32) {
     delete(&env.topic);
     env.topic = Topic::create(&env.topic.brokers, &env.topic.name, partitions, &[]);
 }

@@ -18,28 +18,28 @@ use crate::support::servers::{self, Kafka};
 use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv, unique};
 use crate::support::worker::Worker;
 
-const WITNESS: &str = "outbox-tailer.witness";
+pub const WITNESS: &str = "outbox-tailer.witness";
 
 /// A one-time signal that a test and its proxy share.
 #[derive(Clone, Default)]
-struct Flag(Arc<AtomicBool>);
+pub struct Flag(Arc<AtomicBool>);
 
 impl Flag {
     /// Returns `true` the first time.
-    fn raise(&self) -> bool {
+    pub fn raise(&self) -> bool {
         !self.0.swap(true, SeqCst)
     }
 
-    fn is_raised(&self) -> bool {
+    pub fn is_raised(&self) -> bool {
         self.0.load(SeqCst)
     }
 
-    fn wait(&self, what: &str) {
+    pub fn wait(&self, what: &str) {
         eventually(what, || self.is_raised().then_some(()));
     }
 }
 
-fn behind_proxy(mut env: TestEnv, exactly_once: bool) -> (TestEnv, KafkaProxy) {
+pub fn behind_proxy(mut env: TestEnv, exactly_once: bool) -> (TestEnv, KafkaProxy) {
     let proxy = KafkaProxy::start(&env.kafka.brokers());
     env.brokers = proxy.brokers();
     if exactly_once {

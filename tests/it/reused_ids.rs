@@ -11,15 +11,15 @@ use crate::support::servers::{self, Postgres};
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
-const IDENTITY: &str = "bigint GENERATED ALWAYS AS IDENTITY";
+pub const IDENTITY: &str = "bigint GENERATED ALWAYS AS IDENTITY";
 const NO_WITNESS: &str = "kind = 'none'";
 const WARNING: &str = "consumers that deduplicate by id will drop new events";
 /// The numbers of events that the database keeps and loses in the failure.
-const KEPT: usize = 10;
+pub const KEPT: usize = 10;
 const LOST: usize = 60;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Failure {
+pub enum Failure {
     Promotion,
     PromotionWithSlot,
     /// A base backup is started as it is, on the same timeline.
@@ -28,7 +28,7 @@ enum Failure {
     PointInTime,
 }
 
-fn environment(id: &str, witness: &str, delivery: &str) -> TestEnv {
+pub fn environment(id: &str, witness: &str, delivery: &str) -> TestEnv {
     let table = format!(
         "CREATE TABLE outbox_event (event_id {id} PRIMARY KEY, order_id bigint NOT NULL, revision bigint NOT NULL,
            event_type text NOT NULL, payload jsonb NOT NULL, UNIQUE (order_id, revision))"
@@ -62,7 +62,7 @@ fn publish(env: &mut TestEnv, events: usize) {
 
 /// Publishes `KEPT` events and `lost` more, then switches to a server without the latter. Returns
 /// the topic's record count.
-fn fail_over(env: &mut TestEnv, failure: Failure, lost: usize) -> usize {
+pub fn fail_over(env: &mut TestEnv, failure: Failure, lost: usize) -> usize {
     let mut worker = env.start_streaming();
     let copy = if failure == Failure::PromotionWithSlot {
         env.sql("SELECT pg_create_physical_replication_slot('standby', true)");

@@ -1,5 +1,7 @@
 //! `verify` finds and names each kind of discrepancy without false alarms, and `repair` fixes them.
 
+mod losses;
+
 use std::time::Duration;
 
 use rdkafka::ClientConfig;
@@ -13,39 +15,10 @@ use crate::recover::delete_records;
 use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
+use crate::support::verification::{named, sorted, verify};
 
 /// Shortens the time that each `verify` waits for an idle worker to advance its position.
 const QUICK: &str = "idle_interval_ms = 100";
-
-/// Runs `verify --json`, and checks the exit code and that every event has exactly one verdict.
-#[track_caller]
-fn verify(env: &TestEnv, arguments: &[&str], code: i32) -> Value {
-    let output = env.run(&[&["verify", "--json"], arguments].concat());
-    assert_eq!(output.code, Some(code), "{output:#?}");
-    let report: Value = serde_json::from_str(&output.stdout).unwrap();
-    let counts = report["verdicts"].as_object().unwrap().values();
-    assert_eq!(
-        report["compared"],
-        counts.map(|count| count.as_u64().unwrap()).sum::<u64>()
-    );
-    report
-}
-
-/// Returns the sorted verdict, reason and id of each event that the report names.
-fn named(report: &Value) -> Vec<String> {
-    let line = |event: &Value| {
-        ["verdict", "reason", "id"]
-            .map(|field| event[field].as_str().unwrap_or("-"))
-            .join(" ")
-    };
-    sorted(report["events"].as_array().unwrap().iter().map(line))
-}
-
-fn sorted(lines: impl IntoIterator<Item = String>) -> Vec<String> {
-    let mut lines = Vec::from_iter(lines);
-    lines.sort();
-    lines
-}
 
 fn edited_env() -> TestEnv {
     let mut env = TestEnv::new();
@@ -287,5 +260,37 @@ fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
     env.run_ok(&["repair", "--id", "5"]);
     assert_eq!(env.topic.count(), before + 1);
     assert_eq!(verify(&env, &["--id", "5"], 0)["compared"], 2);
+
+    // Id 1 was skipped with key x, which says nothing about key y.
+    let dry_run = env.run_ok(&[
+        "backfill",
+        "--table",
+        "a",
+        "--id",
+        "1",
+        "--dry-run",
+        "--json",
+    ]);
+    let counts: Value = serde_json::from_str(&dry_run.stdout).unwrap();
+    assert_eq!([&counts["events"], &counts["omitted"]["skipped"]], [1, 1]);
+    env.run_ok(&["repair", "--id", "1"]);
+    assert_eq!(env.topic.count(), before + 2);
+    assert_eq!(named(&verify(&env, &["--id", "1"], 0)), expected[..1]);
     worker.stop();
+
+    env.wait_slot_released();
+    env.sql("INSERT INTO a VALUES (1, 'v', 'in a gap')");
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    let recovered = env.run_ok(&[
+        "recover",
+        "--whole-topic",
+        "--repeat-unproven",
+        "--wait",
+        "100",
+    ]);
+    assert!(
+        recovered.stderr.contains("`outbox-tailer verify`"),
+        "{recovered:#?}"
+    );
+    assert_eq!(verify(&env, &["--key", "v"], 0)["verdicts"]["present"], 1);
 }

@@ -11,6 +11,7 @@ use super::events::{Event, EventKind, TABLE, TYPES};
 use super::options::Options;
 use crate::support::oracle::{self, Committed, Message, Reader, Topic};
 use crate::support::test_env::TestEnv;
+use crate::support::verification::{ConcurrentRuns, verify};
 use crate::support::worker::{self, CommandOutput, Worker};
 use crate::support::{eventually, poll, servers};
 
@@ -67,13 +68,19 @@ impl Scenario {
         }
         rng.shuffle(&mut steps);
         let mut scenario = Scenario::start(options, rng);
-        for step in steps {
+        let mut verifications = ConcurrentRuns::default();
+        for (number, step) in steps.into_iter().enumerate() {
             scenario.write();
+            // The steps are shuffled, so `verify` overlaps with each kind in some configuration.
+            if number % 3 == 1 {
+                verifications.start(&scenario.env);
+            }
             scenario.history.push(format!("{step:?}"));
             scenario.take(step);
         }
-        scenario.finish();
-        scenario.compare();
+        verifications.finish();
+        let report = scenario.finish();
+        scenario.compare(&report);
     }
 
     fn start(options: Options, rng: Rng) -> Self {
@@ -387,8 +394,8 @@ impl Scenario {
     }
 
     /// Retries all parked events, and skips those that can never be published. The size limit has
-    /// been raised by now.
-    fn finish(&mut self) {
+    /// been raised by now. Returns the report of `verify`.
+    fn finish(&mut self) -> Value {
         self.settle();
         if self.options.on_poison == "park_key" {
             self.ask_worker(&["--retry"]);
@@ -408,13 +415,13 @@ impl Scenario {
                 .starts_with("FINE")
                 .then_some(())
         });
-        // `compare` finds the topics complete, so `verify` must not report anything else.
-        let verified = self.env.run(&["verify", "--wait", "120"]);
-        assert_eq!(verified.code, Some(0), "{verified:#?}");
+        let report = verify(&self.env, &["--wait", "120"], 0);
         self.worker.stop();
+        report
     }
 
-    fn compare(&self) {
+    /// Compares the topics with the events that were written, and with the report of `verify`.
+    fn compare(&self, report: &Value) {
         let (dead_letter_topic, topics) = self.topics.split_last().unwrap();
         let is_exactly_once = self.options.delivery == "exactly_once";
         let mut dead_letters = HashSet::new();
@@ -426,6 +433,14 @@ impl Scenario {
                 "{id} has two dead letters"
             );
         }
+        let accounted_for = self.skipped.union(&dead_letters).count();
+        let verdicts = &report["verdicts"];
+        assert_eq!(verdicts["accounted_for"], accounted_for, "{report:#}");
+        assert_eq!(
+            verdicts["present"],
+            self.events.len() - accounted_for,
+            "{report:#}"
+        );
         let mut backfilled = HashSet::new();
         for topic in topics {
             let records = topic.read();

@@ -13,6 +13,7 @@ pub mod tally;
 pub mod test_env;
 pub mod timeouts;
 pub mod users;
+pub mod verification;
 pub mod worker;
 
 use std::time::{Duration, Instant};

@@ -1,6 +1,8 @@
 //! Runs the program as a child process, and collects its exit code, output and log.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -30,9 +32,22 @@ impl CommandOutput {
     }
 }
 
+thread_local! {
+    static OTHER_PROGRAM: RefCell<Option<OsString>> = const { RefCell::new(None) };
+}
+
+/// Runs `scenario` with another program for the workers and commands that this thread starts.
+pub fn with_program<T>(program: OsString, scenario: impl FnOnce() -> T) -> T {
+    OTHER_PROGRAM.set(Some(program));
+    let _reset = super::Defer(|| OTHER_PROGRAM.set(None));
+    scenario()
+}
+
 /// Returns the program to test. The benchmark substitutes a release build.
 fn command() -> Command {
-    Command::new(std::env::var_os("OUTBOX_TAILER_PROGRAM").unwrap_or_else(|| PROGRAM.into()))
+    let other = OTHER_PROGRAM.with_borrow(Clone::clone);
+    let other = other.or_else(|| std::env::var_os("OUTBOX_TAILER_PROGRAM"));
+    Command::new(other.unwrap_or_else(|| PROGRAM.into()))
 }
 
 /// The configuration files with which a command that replaces the slot was started.
