@@ -6,6 +6,8 @@
 //! - [`relay`] turns the WAL ([`pgoutput`]) into events (`row`). `driver` publishes events from any
 //!   source: `routing` decides how each is handled ([`outbox`], [`router`]), and `window` tracks
 //!   the records in flight ([`progress`]).
+//! - `streaming` holds the rows of streamed transactions until they commit, and `fallback` decides
+//!   how long to do without streaming.
 //! - `fork` decides whether a record in a topic proves that a stored row was published.
 //! - [`quarantine`] tracks parked and dead-lettered events, and [`dead_letter`] builds their
 //!   records.
@@ -24,6 +26,8 @@ pub mod driver;
 pub mod event;
 pub mod event_position;
 pub mod explanation;
+#[doc(hidden)]
+pub mod fallback;
 pub mod flush;
 #[doc(hidden)]
 pub mod fork;
@@ -46,6 +50,8 @@ pub mod row;
 pub mod session_state;
 pub mod start_check;
 pub mod startup;
+#[doc(hidden)]
+pub mod streaming;
 pub mod topics;
 #[doc(hidden)]
 pub mod window;

@@ -33,6 +33,8 @@ const ENVIRONMENT: &[(&str, &str, EnvType)] = {
         ("worker", "instance", Text),
         ("worker", "window_events", Literal),
         ("worker", "window_bytes", Literal),
+        ("worker", "streaming", Literal),
+        ("worker", "streaming_buffer_bytes", Literal),
         ("worker", "position_interval_ms", Literal),
         ("worker", "idle_interval_ms", Literal),
         ("worker", "shutdown_timeout_ms", Literal),

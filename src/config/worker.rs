@@ -16,6 +16,10 @@ pub struct WorkerConfig {
     /// same throughput with less memory.
     pub window_events: usize,
     pub window_bytes: usize,
+    /// Whether PostgreSQL sends large transactions while they are open.
+    pub streaming: bool,
+    /// The maximum memory for the outbox rows of those transactions.
+    pub streaming_buffer_bytes: usize,
     /// The minimum time between two writes of the position row.
     pub position_interval: Duration,
     /// The minimum time between two position writes that only advance past WAL without outbox
@@ -54,6 +58,8 @@ pub(super) struct RawWorker {
     instance: Option<String>,
     window_events: Option<usize>,
     window_bytes: Option<usize>,
+    streaming: Option<bool>,
+    streaming_buffer_bytes: Option<usize>,
     position_interval_ms: Option<u64>,
     idle_interval_ms: Option<u64>,
     shutdown_timeout_ms: Option<u64>,
@@ -91,6 +97,12 @@ pub(super) fn validate(raw: &RawWorker) -> Result<WorkerConfig> {
             raw.window_bytes.unwrap_or(16 << 20),
             1,
             "worker.window_bytes",
+        )?,
+        streaming: raw.streaming.unwrap_or(true),
+        streaming_buffer_bytes: at_least(
+            raw.streaming_buffer_bytes.unwrap_or(8 << 20),
+            1,
+            "worker.streaming_buffer_bytes",
         )?,
         position_interval: ms(raw.position_interval_ms, 100),
         idle_interval: ms(raw.idle_interval_ms, 10_000),

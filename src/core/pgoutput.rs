@@ -6,6 +6,8 @@
 //! allocation.
 
 pub mod encode;
+#[doc(hidden)]
+pub mod stream;
 pub mod texts;
 
 use crate::core::event_position::Lsn;
@@ -128,14 +130,7 @@ pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
             commit_time_micros: r.i64()?,
             xid: r.u32()?,
         }),
-        b'C' => {
-            r.u8()?; // flags, unused
-            Message::Commit(Commit {
-                commit_lsn: r.lsn()?,
-                end_lsn: r.lsn()?,
-                commit_time_micros: r.i64()?,
-            })
-        }
+        b'C' => Message::Commit(r.commit()?),
         b'O' => {
             r.lsn()?;
             r.string()?;
@@ -322,6 +317,16 @@ impl<'a> Cursor<'a> {
 
     fn lsn(&mut self) -> Result<Lsn, DecodeError> {
         Ok(Lsn::from(u64::from_be_bytes(self.array()?)))
+    }
+
+    #[inline(always)]
+    fn commit(&mut self) -> Result<Commit, DecodeError> {
+        self.u8()?; // flags, unused
+        Ok(Commit {
+            commit_lsn: self.lsn()?,
+            end_lsn: self.lsn()?,
+            commit_time_micros: self.i64()?,
+        })
     }
 
     /// Reads a NUL-terminated UTF-8 string.

@@ -20,7 +20,7 @@ pub use crate::compat::route::Table;
 use crate::core::driver::{Driver, IgnoreReason, Outcome};
 use crate::core::event_position::{EventPosition, Lsn};
 use crate::core::outbox::Owner;
-use crate::core::pgoutput::{self, Begin, Commit, Message, Tuple};
+use crate::core::pgoutput::{self, Begin, Commit, Message, Relation, Tuple};
 use crate::core::plan::Sources;
 use crate::core::progress::Position;
 use crate::core::published::{LastPublished, ReplayFilter};
@@ -64,6 +64,26 @@ impl std::ops::Add for Ignored {
             pollers: self.pollers + other.pollers,
             passed_over: self.passed_over + other.passed_over,
         }
+    }
+}
+
+/// Counts consecutive changes of a streamed transaction that were not held, because they produce no
+/// event.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct IgnoredChanges {
+    /// Inserts into tables that are not configured.
+    pub inserts: u64,
+    pub updates: u64,
+    pub deletes: u64,
+    pub truncates: u64,
+}
+
+impl IgnoredChanges {
+    pub(crate) fn add(&mut self, more: IgnoredChanges) {
+        self.inserts += more.inserts;
+        self.updates += more.updates;
+        self.deletes += more.deletes;
+        self.truncates += more.truncates;
     }
 }
 
@@ -253,6 +273,17 @@ impl Relay {
             .is_some_and(|transaction| transaction.events > 0)
     }
 
+    /// Returns whether the stream is between a Begin and a Commit message.
+    pub(crate) fn is_in_transaction(&self) -> bool {
+        self.transaction.is_some()
+    }
+
+    /// Returns whether the inserts into this table are ignored.
+    pub(crate) fn is_other_table(&self, relation: &Relation) -> bool {
+        let mut tables = self.driver.router.tables.iter();
+        !tables.any(|table| table.mapping.oid == relation.oid || table.is_named_as(relation))
+    }
+
     /// Returns what the pending event is waiting for, or `None` if no event is waiting.
     pub fn waiting_for(&self) -> Option<&Wait> {
         match &self.pending.as_ref()?.state {
@@ -357,6 +388,31 @@ impl Relay {
         *state = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored)
             .unwrap_or(PendingState::Settled);
         outcome
+    }
+
+    /// Has the same effect as reading the messages that `changes` counts. An insert into another
+    /// table still takes a row number, which the witness record uses.
+    pub(crate) fn ignore(&mut self, changes: IgnoredChanges) -> Result<(), RelayError> {
+        self.assert_settled();
+        let transaction = self
+            .transaction
+            .as_mut()
+            .ok_or_else(|| protocol("change outside a transaction"))?;
+        let mut inserts = changes.inserts;
+        while inserts > 0 && self.replay.filter.is_some() {
+            inserts -= 1;
+            transaction.rows += 1;
+            let earlier = self
+                .replay
+                .classify(transaction.begin, transaction.rows, None)?;
+            self.ignored.other_tables += u64::from(earlier != EarlierOutcome::Published);
+        }
+        transaction.rows += inserts;
+        self.ignored.other_tables += inserts;
+        self.ignored.updates += changes.updates;
+        self.ignored.deletes += changes.deletes;
+        self.ignored.truncates += changes.truncates;
+        Ok(())
     }
 
     /// Processes a primary keepalive, which means that the server has sent everything before

@@ -6,10 +6,12 @@ use std::time::Duration;
 use crate::core::driver::Outcome;
 pub use crate::core::driver::{DeliveryError, DeliveryFault, Report};
 use crate::core::event_position::Lsn;
+use crate::core::fallback::ReadProgress;
 use crate::core::flush::Flush;
 use crate::core::progress::{Position, Progress, Seq};
 use crate::core::relay::{Relay, RelayError};
 use crate::core::start_check::Checkpoint;
+use crate::core::streaming::{Replay, StreamedTransactions};
 use crate::core::window::{Window, WindowLimits};
 
 /// WAL without events advances the position only past this size, unless a commit waits for it.
@@ -159,6 +161,10 @@ pub struct SessionState {
     pub flush: Flush,
     /// The broker rejected a record for a reason outside the event, such as a missing ACL.
     pub untaken: bool,
+    #[doc(hidden)]
+    pub streams: StreamedTransactions,
+    /// Whether the caller has asked for a session with another protocol version.
+    is_switch_requested: bool,
     /// The checkpoint that was last requested for the witness.
     record: Checkpoint,
     limits: SessionLimits,
@@ -205,6 +211,8 @@ impl SessionState {
             relay,
             flush,
             untaken: false,
+            streams: StreamedTransactions::default(),
+            is_switch_requested: false,
             record: Checkpoint::empty(),
             limits,
             last_write: Duration::ZERO,
@@ -262,6 +270,9 @@ impl SessionState {
     pub fn next_action(&mut self, now: Duration) -> SessionAction {
         if self.over {
             return SessionAction::End;
+        }
+        if self.is_switching() && !self.is_ending() && self.is_drained() {
+            self.end(now, true);
         }
         let mut until = match self.write(now) {
             PositionWrite::Now(advance) => return SessionAction::Persist(advance),
@@ -369,7 +380,58 @@ impl SessionState {
 
     /// Returns whether another message of the replication stream may be decoded.
     pub fn has_room(&self, now: Duration) -> bool {
-        (!self.is_ending() || self.is_finishing(now)) && self.relay.driver.has_room()
+        (!self.is_ending() || self.is_finishing(now))
+            && self.streams.is_readable()
+            && (!self.is_switch_requested || self.relay.is_in_transaction())
+            && self.relay.driver.has_room()
+    }
+
+    /// Ends the session after the current transaction, so that the next one can use another
+    /// protocol version.
+    #[doc(hidden)]
+    pub fn switch_protocol(&mut self) {
+        self.is_switch_requested = true;
+    }
+
+    /// Returns whether the session is ending, or has ended, to switch the protocol version.
+    #[doc(hidden)]
+    pub fn is_switching(&self) -> bool {
+        self.is_switch_requested || self.streams.doubt().is_some()
+    }
+
+    /// Returns whether the position row covers every event that was read. A switch waits for that
+    /// without a timeout, so that it never causes duplicates.
+    fn is_drained(&self) -> bool {
+        !self.relay.is_in_transaction()
+            && self.progress().in_flight_events() == 0
+            && self.read_progress().events_end <= self.flush.position()
+    }
+
+    #[doc(hidden)]
+    pub fn read_progress(&self) -> ReadProgress {
+        let position = self.flush.position();
+        let acknowledged = self.progress().confirmable();
+        ReadProgress {
+            acknowledged: acknowledged.map_or(position, |at| at.lsn.max(position)),
+            events_end: acknowledged.map_or(Lsn::from(0), |at| at.events_end),
+            last_large: self.streams.last_large(),
+        }
+    }
+
+    /// Takes an XLogData message if it belongs to a streamed transaction. Otherwise returns
+    /// `false`, and the caller must pass it to [`SessionState::read`].
+    #[doc(hidden)]
+    #[inline]
+    pub fn hold(&mut self, data: &[u8]) -> Result<bool, RelayError> {
+        self.streams.hold(data, &self.relay)
+    }
+
+    /// Returns the next step of a streamed transaction that has committed. It precedes any further
+    /// message from the server, including keepalives.
+    #[doc(hidden)]
+    #[inline]
+    pub fn replay(&mut self) -> Result<Option<Replay>, RelayError> {
+        self.streams.replay(&mut self.relay)
     }
 
     /// Returns whether to read the replication stream. If not, it resets the silence timer.
@@ -406,7 +468,11 @@ impl SessionState {
     /// Handles a primary keepalive message.
     pub fn keepalive(&mut self, wal_end: Lsn, reply_requested: bool) -> Result<(), RelayError> {
         self.note_received(wal_end);
-        self.relay.keepalive(wal_end)?;
+        // As inside a transaction, the server may have sent only part of what it has decoded: this
+        // can be the last block before a Stream Commit.
+        if !self.streams.is_in_block() {
+            self.relay.keepalive(wal_end)?;
+        }
         self.status_due |= reply_requested;
         Ok(())
     }

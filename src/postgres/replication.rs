@@ -58,6 +58,15 @@ pub(crate) struct ReplicationSession {
     pub backend_pid: i32,
 }
 
+/// The pgoutput protocol version, with its options.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Protocol {
+    /// Version 1 sends only committed transactions, one at a time.
+    Committed,
+    /// Version 2 also sends large transactions while they are open.
+    Streaming,
+}
+
 impl ReplicationSession {
     /// Opens a walsender session to the configured database. `endpoint` is the host that the SQL
     /// session found to be the primary.
@@ -360,18 +369,33 @@ impl ReplicationSession {
             })?
     }
 
-    /// Starts streaming from a pgoutput slot in text format. Protocol version 1 sends only
-    /// committed transactions, one at a time.
-    ///
-    /// SQLSTATE 55006 (another worker is using the slot) is a transient error.
+    /// Starts reading committed transactions from a pgoutput slot, as [`Self::start_with`] does.
     pub(crate) async fn start(
-        mut self,
+        self,
         slot: &str,
         publication: &str,
         from: Lsn,
     ) -> Result<ReplicationStream> {
+        self.start_with(Protocol::Committed, slot, publication, from)
+            .await
+    }
+
+    /// Starts streaming from a pgoutput slot in text format.
+    ///
+    /// SQLSTATE 55006 (another worker is using the slot) is a transient error.
+    pub(crate) async fn start_with(
+        mut self,
+        protocol: Protocol,
+        slot: &str,
+        publication: &str,
+        from: Lsn,
+    ) -> Result<ReplicationStream> {
+        let options = match protocol {
+            Protocol::Committed => "proto_version '1'",
+            Protocol::Streaming => "proto_version '2', streaming 'on'",
+        };
         let command = format!(
-            "START_REPLICATION SLOT {} LOGICAL {from} (proto_version '1', publication_names {})",
+            "START_REPLICATION SLOT {} LOGICAL {from} ({options}, publication_names {})",
             escape_identifier(slot),
             option_value(&escape_identifier(publication)),
         );

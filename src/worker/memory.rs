@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::config::{Config, WitnessConfig};
+use crate::core::fallback::Fallback;
 use crate::core::startup::Startup;
 use crate::core::{Diagnostic, EventPosition};
 use crate::error::Error;
@@ -33,6 +34,7 @@ pub(crate) struct CrossSessionState {
     /// Whether to stream text in the database's encoding, because the server failed to convert a
     /// value to UTF-8.
     pub uses_database_encoding: bool,
+    pub fallback: Fallback,
     pub standby: StandbyCheck,
     pub reused_ids: ReusedIdsCheck,
 }
@@ -49,6 +51,7 @@ impl CrossSessionState {
             published: None,
             silences: 0,
             uses_database_encoding: false,
+            fallback: Fallback::default(),
             standby: StandbyCheck::default(),
             reused_ids: ReusedIdsCheck::default(),
         }
@@ -78,6 +81,7 @@ impl CrossSessionState {
             .err()
             .filter(|_| outcome.is_rejected)
             .map(Error::diagnostic);
+        self.fallback = outcome.fallback;
         self.witness_failed = outcome.witness_failed;
         self.published = outcome.published;
         self.uses_database_encoding |= outcome.result.as_ref().is_err_and(is_untranslatable);

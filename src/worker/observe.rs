@@ -25,6 +25,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::config::Config;
 use crate::core::convert::unexpanded::UnexpandedCounts;
+use crate::core::fallback::FallbackReason;
 use crate::core::{Diagnostic, Ignored, Lsn, quarantine};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 pub(crate) use crate::inspect::worker::document::WorkerState;
@@ -81,6 +82,9 @@ pub(crate) struct StreamProgress {
     pub confirmed: Lsn,
     pub in_flight_events: usize,
     pub in_flight_bytes: usize,
+    /// The memory that the rows of open streamed transactions take.
+    pub held_bytes: usize,
+    pub is_in_fallback: bool,
     pub parked_events: u64,
     /// The commit time of the oldest event in flight, in microseconds since 2000-01-01 UTC.
     pub oldest_commit_micros: Option<i64>,
@@ -98,6 +102,8 @@ impl Default for StreamProgress {
             confirmed: none,
             in_flight_events: 0,
             in_flight_bytes: 0,
+            held_bytes: 0,
+            is_in_fallback: false,
             parked_events: 0,
             oldest_commit_micros: None,
             counts: EventCounts::default(),
@@ -150,6 +156,7 @@ pub(crate) struct StatusSnapshot {
     earlier_counts: EventCounts,
     pub sessions: u64,
     pub refusals: BTreeMap<&'static str, u64>,
+    pub fallbacks: BTreeMap<FallbackReason, u64>,
     pub topics: BTreeMap<String, PartitionCounts>,
     /// The number of topics that have lost acknowledged events.
     pub lost_topics: usize,
@@ -195,6 +202,7 @@ impl SharedStatus {
             earlier_counts: EventCounts::default(),
             sessions: 0,
             refusals: BTreeMap::new(),
+            fallbacks: BTreeMap::new(),
             topics: BTreeMap::new(),
             lost_topics: 0,
             kafka: ProducerStatistics::default(),
@@ -243,6 +251,7 @@ impl SharedStatus {
         snapshot.progress = StreamProgress {
             in_flight_events: 0,
             in_flight_bytes: 0,
+            held_bytes: 0,
             oldest_commit_micros: None,
             ..snapshot.progress
         };
@@ -300,6 +309,10 @@ impl SharedStatus {
     /// Records that the stream has received data from PostgreSQL.
     pub(crate) fn record_received(&self) {
         self.lock().last_received = Instant::now();
+    }
+
+    pub(crate) fn record_fallback(&self, reason: FallbackReason) {
+        *self.lock().fallbacks.entry(reason).or_default() += 1;
     }
 
     pub(crate) fn set_lost_topics(&self, count: usize) {

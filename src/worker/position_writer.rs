@@ -15,6 +15,7 @@ use crate::catalog::descriptor::{
 };
 use crate::catalog::synchronous_standby::SyncCommitTracker;
 use crate::config::Config;
+use crate::core::fallback::ServerProgress;
 use crate::core::quarantine::{Quarantine, QuarantinedEvent};
 use crate::core::session_state::Advance;
 use crate::core::{EventPosition, Lsn};
@@ -28,6 +29,7 @@ mod invisible_commit;
 mod notes;
 mod publication_change;
 mod synchronous_commits;
+mod transaction_status;
 
 pub(crate) use notes::{NoteWriter, SessionNotes};
 
@@ -44,7 +46,10 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);
 pub(crate) enum WriterEvent {
     /// The position row is committed at `lsn`, which is unchanged if an optional update was not
     /// needed. `wal_end` is the last known end of the WAL.
-    Committed { lsn: Lsn, wal_end: Lsn },
+    Committed {
+        lsn: Lsn,
+        wal_end: Lsn,
+    },
     /// The position was not moved, because the row is locked or a publication change is in
     /// progress.
     Busy(String),
@@ -54,6 +59,19 @@ pub(crate) enum WriterEvent {
     ParkedRequest,
     /// An operator has skipped the event that blocks the stream.
     Skipped,
+    /// Whether it is certain that none of the queried subtransactions was rolled back.
+    Subtransactions {
+        is_intact: bool,
+    },
+    Fallback(ServerProgress),
+}
+
+/// A query about streamed transactions, which the [`WriterEvent`] of the same name answers.
+#[derive(Debug)]
+pub(crate) enum TransactionQuery {
+    Subtransactions(Vec<u32>),
+    /// The server's progress, and whether this transaction is still open.
+    Fallback(Option<u32>),
 }
 
 /// A new position, with the quarantined events that must be stored together with it.
@@ -68,6 +86,7 @@ pub(crate) struct PositionWriter {
     pub requests: mpsc::Sender<AdvanceRequest>,
     pub results: mpsc::Receiver<Result<WriterEvent>>,
     staging: mpsc::Sender<Vec<Arc<QuarantinedEvent>>>,
+    queries: mpsc::Sender<TransactionQuery>,
     /// Whether a write of quarantined events ahead of the position is in progress.
     pub is_staging: bool,
     /// `worker.window_events` and `worker.window_bytes`.
@@ -92,6 +111,7 @@ impl PositionWriter {
         let mut store = PositionStore::new(sql, config, epoch, confirmed, accepted).await?;
         let (requests, mut incoming) = mpsc::channel::<AdvanceRequest>(1);
         let (staging, mut to_stage) = mpsc::channel::<Vec<Arc<QuarantinedEvent>>>(1);
+        let (queries, mut to_answer) = mpsc::channel(1);
         let (done, results) = mpsc::channel(1);
         let mut epoch_poll = every(POLL_INTERVAL);
         let mut request_poll = every(POLL_INTERVAL);
@@ -118,6 +138,7 @@ impl PositionWriter {
                         Ok(()) => Ok(WriterEvent::Staged(asides[asides.len() - 1].place)),
                         Err(e) => Err(e.during("could not write to outbox_tailer.set_aside")),
                     },
+                    Some(query) = to_answer.recv() => store.answer(query).await,
                     _ = note_refresh.tick() => match store.in_time(notes.refresh(&store.sql.client, &store.slot)).await {
                         Ok(false) => continue,
                         Ok(true) => Ok(WriterEvent::Skipped),
@@ -156,9 +177,16 @@ impl PositionWriter {
             requests,
             results,
             staging,
+            queries,
             is_staging: false,
             window,
         })
+    }
+
+    /// Sends a query, unless one is waiting. That loses only a periodic `Fallback` query: a session
+    /// in a fallback verifies no subtransactions, and any other awaits each answer.
+    pub(crate) fn ask(&self, query: TransactionQuery) {
+        let _ = self.queries.try_send(query); // if the task has ended, its result says why
     }
 
     /// Returns whether the quarantined events that exist only in memory fill the in-flight window.

@@ -11,12 +11,14 @@ use crate::worker::missed_rows;
 /// Returns the publication definition to stream with. Fails with a refusal if a change might have
 /// excluded rows from the stream.
 ///
-/// `changed` is the error of the last session, if a publication change ended it.
+/// `changed` is the error of the last session, if a publication change ended it. `on_harmless_change`
+/// is called if there was a change that excluded no row.
 pub(crate) async fn check(
     sql: &SqlSession,
     config: &Config,
     row: &position::PositionRow,
     changed: &mut Option<Error>,
+    mut on_harmless_change: impl FnMut(),
 ) -> Result<Descriptor> {
     let publication = &config.postgres.publication;
     let mut accepted = row.descriptor.clone();
@@ -35,6 +37,7 @@ pub(crate) async fn check(
             "{what}; the WAL shows that no row was excluded from the stream, so the worker continues"
         );
         (accepted, *changed) = (settled, None);
+        on_harmless_change();
     }
     if let Some(error) = changed.take() {
         return Err(error); // the change was reverted, and rows written in between might be missing

@@ -13,6 +13,7 @@
 mod blocked;
 mod health;
 mod publish;
+mod streaming;
 pub(crate) mod transactions;
 
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::config::TableConfig;
+use crate::core::fallback::Fallback;
 use crate::core::session_state::{SessionAction, SessionState, SessionSummary, StatusUpdate};
 use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
@@ -55,6 +57,7 @@ pub(crate) struct Session {
     pub rejection: Option<Diagnostic>,
     /// The last event that might have caused that rejection. Later events are batched again.
     pub suspects_until: Option<EventPosition>,
+    pub fallback: Fallback,
     pub position_writer: PositionWriter,
     pub notes: SessionNotes,
     pub topic_resolver: TopicResolver,
@@ -97,8 +100,10 @@ pub(crate) struct SessionOutcome {
     pub witness_failed: bool,
     /// An event that the broker rejected, and that the next session must quarantine.
     pub rejected_event: Option<Box<UnpublishableEvent>>,
-    /// The session ended on purpose, so that the next one applies an operator's skip or retry.
+    /// The session ended on purpose, so that the next one applies an operator's skip or retry, or
+    /// uses another protocol version.
     pub restart_requested: bool,
+    pub fallback: Fallback,
 }
 
 /// What the session waits for when it has no action to perform.
@@ -214,6 +219,8 @@ impl Session {
             *error = Error::transient(event.append_to(error.diagnostic()));
         }
         self.log_unexpanded();
+        self.record_doubt();
+        stats.restart_requested |= self.state.is_switching();
         let undelivered = self.state.progress().in_flight_events();
         let in_transactions = self.transactions.is_some();
         let reads = self.stream.reads();
@@ -265,6 +272,7 @@ impl Session {
             witness_failed: stats.witness_failed,
             rejected_event: stats.rejected_event,
             restart_requested: stats.restart_requested && !*stop.borrow(),
+            fallback: self.fallback,
         }
     }
 
@@ -413,6 +421,10 @@ impl Session {
                 self.position_writer.is_staging = false;
                 self.state.relay.quarantine_mut().mark_staged(last);
             }
+            Ok(WriterEvent::Subtransactions { is_intact }) => {
+                self.state.streams.verified(is_intact)
+            }
+            Ok(WriterEvent::Fallback(server)) => self.on_server_progress(server),
             Ok(WriterEvent::ParkedRequest | WriterEvent::Skipped) if self.state.is_ending() => {}
             Ok(WriterEvent::Skipped) => {
                 tracing::info!(

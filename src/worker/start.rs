@@ -14,10 +14,12 @@ use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters;
 use crate::catalog::slot::{database, read_slot};
 use crate::config::{Config, WitnessConfig};
+use crate::core::fallback::{Doubt, FallbackReason};
 use crate::core::session_state::SessionLimits;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::start_check::{Checkpoint, Slot, StartError};
 use crate::core::startup::{Claim, Step};
+use crate::core::streaming::{StreamMode, StreamedTransactions};
 use crate::core::{EventPosition, Lsn, Relay};
 use crate::error::{Error, Result};
 use crate::kafka::transactions::{TRANSACTION_MAX, transactional_id};
@@ -25,7 +27,7 @@ use crate::kafka::witness::{self, WitnessRecord, WitnessSink, WitnessWriter};
 use crate::kafka::{self, Producer};
 use crate::ownership::{HELD_BACK, Ownership, OwnershipPhase};
 use crate::postgres::encoding::Utf8Converter;
-use crate::postgres::replication::{self, ReplicationStream};
+use crate::postgres::replication::{self, Protocol, ReplicationStream};
 use crate::postgres::{self, SqlSession};
 use crate::state::diagnosis;
 use crate::state::lost_topics::TopicNotes;
@@ -285,8 +287,21 @@ impl StartupDriver<'_> {
         let config = self.config;
         let client = &self.sql.client;
         let row = required(self.results.row.as_ref())?;
+        let CrossSessionState {
+            startup, fallback, ..
+        } = &mut *self.memory;
+        let fall_back = || {
+            if config.worker.streaming {
+                let reason = FallbackReason::Publication;
+                fallback.begin(
+                    Doubt { xid: None, reason },
+                    self.shared_status.started.elapsed(),
+                );
+                self.shared_status.record_fallback(reason);
+            }
+        };
         let accepted =
-            publication::check(&self.sql, config, row, &mut self.memory.startup.changed).await?;
+            publication::check(&self.sql, config, row, &mut startup.changed, fall_back).await?;
         self.results.accepted = Some(accepted);
         check_columns(client, &config.tables).await?;
         row_filters::check_keys(client, config).await?;
@@ -369,8 +384,12 @@ impl StartupDriver<'_> {
             Utf8Converter::disable_conversion(&mut replication).await?;
         }
         let settings = &self.config.postgres;
+        let protocol = match stream_mode(self.config, self.memory) {
+            StreamMode::On(_) => Protocol::Streaming,
+            StreamMode::Off | StreamMode::Fallback(_) => Protocol::Committed,
+        };
         let stream = replication
-            .start(&settings.slot, &settings.publication, start.from)
+            .start_with(protocol, &settings.slot, &settings.publication, start.from)
             .await?;
         self.results.stream = Some(stream);
         self.memory.startup.stream_started(walsender);
@@ -490,6 +509,7 @@ impl StartupDriver<'_> {
             results: found,
             ..
         } = self;
+        let mode = stream_mode(config, memory);
         let opening = &mut memory.startup;
         let slot = &config.postgres.slot;
         let position = opening.start().from;
@@ -567,6 +587,7 @@ impl StartupDriver<'_> {
             TopicResolver::new(ask, row.discovered_topics(config).len(), watched.clone());
         let bounds = bounds(config, &producer, found.sender_timeout, memory.silences);
         let mut line = opening.session_state(relay, taken, bounds);
+        line.streams = StreamedTransactions::new(mode);
         let limits = destination
             .kafka
             .topics
@@ -590,6 +611,7 @@ impl StartupDriver<'_> {
             published_before: memory.published,
             rejection: memory.blocked_reason.clone(),
             suspects_until: memory.suspects_until,
+            fallback: memory.fallback,
             tick_interval: (bounds.status_interval / 2).min(TICK_INTERVAL_MAX),
             tables: config.tables.clone(),
             state: line,
@@ -603,6 +625,15 @@ impl StartupDriver<'_> {
             encoding: found.encoding,
             server_end: system.wal_end,
         })
+    }
+}
+
+fn stream_mode(config: &Config, memory: &CrossSessionState) -> StreamMode {
+    let limit = config.worker.streaming_buffer_bytes;
+    match (config.worker.streaming, memory.fallback.is_active()) {
+        (false, _) => StreamMode::Off,
+        (true, false) => StreamMode::On(limit),
+        (true, true) => StreamMode::Fallback(limit),
     }
 }
 

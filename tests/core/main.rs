@@ -7,6 +7,7 @@
 )]
 
 mod driver;
+mod fallback;
 mod golden;
 mod histories;
 mod quarantine;

@@ -1,9 +1,22 @@
 //! Any bytes must decode to a message or give an error. A message must account for all of its
 //! bytes: encoding it gives them back, and one byte more or less is an error.
 
+use outbox_tailer::core::pgoutput::stream::{Change, Control, with_xid};
 use outbox_tailer::core::pgoutput::{Message, Value, decode, encode};
 
 pub fn check(bytes: &[u8]) {
+    if let Ok(Some(control)) = Control::decode(bytes) {
+        let again = control.encode();
+        assert_eq!(
+            (again.len(), Control::decode(&again)),
+            (bytes.len(), Ok(Some(control)))
+        );
+        assert!(Control::decode(&bytes[..bytes.len() - 1]).is_err());
+        assert!(Control::decode(&[bytes, &[0]].concat()).is_err());
+    }
+    if let Ok(change) = Change::decode(bytes) {
+        assert_eq!(with_xid(&change.to_plain(), change.xid), bytes);
+    }
     let Ok(message) = decode(bytes) else { return };
     for cut in [bytes.len() - 1, bytes.len() / 2] {
         assert!(

@@ -13,6 +13,7 @@ mod relay;
 mod seeds;
 #[cfg(feature = "worker")]
 mod stream;
+mod streaming;
 #[path = "../core/wire.rs"]
 mod wire;
 
@@ -24,6 +25,7 @@ const TARGETS: &[Target] = &[
     ("decode", decode::check, seeds::messages),
     ("record", record::check, seeds::none),
     ("relay", relay::check, seeds::none),
+    ("streaming", streaming::check, seeds::random),
     ("convert", convert::check, convert::seeds),
     #[cfg(feature = "worker")]
     ("config", config::check, seeds::configurations),

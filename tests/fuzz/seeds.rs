@@ -13,8 +13,23 @@ pub fn none() -> Vec<Vec<u8>> {
     Vec::new()
 }
 
+/// Returns random bytes, for a target that derives a history from them.
+pub fn random() -> Vec<Vec<u8>> {
+    let mut rng = fastrand::Rng::with_seed(1);
+    let input = |_| std::iter::repeat_with(|| rng.u8(..)).take(400).collect();
+    (0..1000).map(input).collect()
+}
+
 pub fn messages() -> Vec<Vec<u8>> {
-    CAPTURES.iter().flat_map(|file| capture(file)).collect()
+    let commit = [&b"c\0\0\0\x07\0"[..], &[1; 24]].concat();
+    let controls = [
+        &b"S\0\0\0\x07\x01"[..],
+        b"E",
+        &commit,
+        b"A\0\0\0\x07\0\0\0\x08",
+    ];
+    let captured = CAPTURES.iter().flat_map(|file| capture(file));
+    captured.chain(controls.map(<[u8]>::to_vec)).collect()
 }
 
 fn capture(file: &str) -> Vec<Vec<u8>> {

@@ -115,6 +115,7 @@ mod standbys;
 mod status;
 mod steady;
 mod stored;
+mod streaming;
 mod suggestions;
 mod tls;
 mod topics;

@@ -2,6 +2,7 @@
 //! with injected faults. Each seed determines one history.
 //!
 //! - [`server`]: PostgreSQL with its slot, walsender and position row.
+//! - [`streaming`]: subtransactions, and a walsender that streams open transactions.
 //! - [`broker`]: partitions, idempotent producers and delivery reports.
 //! - [`transactions`]: Kafka transactions, which only the `exactly_once` histories use.
 //! - [`worker`]: a process that follows the real `Startup` and `SessionState`.
@@ -18,6 +19,7 @@ mod broker;
 mod quarantine;
 mod recovery;
 mod server;
+mod streaming;
 mod transactions;
 #[path = "../core/wire.rs"]
 mod wire;
@@ -44,6 +46,8 @@ struct Totals {
     repeats: u64,
     sessions: u64,
     set_aside: u64,
+    stream_commits: u64,
+    fallbacks: u64,
     foreign: BTreeMap<ExternalChange, (u64, u64)>,
     violations: Vec<(u64, String)>,
 }
@@ -55,8 +59,16 @@ fn variable(name: &str, default: u64) -> u64 {
         .unwrap_or(default)
 }
 
-fn history(seed: u64, exactly_once: bool, trace: bool) -> Result<HistoryStats, String> {
-    let world = World::new(seed, exactly_once, trace);
+fn history(
+    seed: u64,
+    exactly_once: bool,
+    streaming: bool,
+    trace: bool,
+) -> Result<HistoryStats, String> {
+    let mut world = World::new(seed, exactly_once, trace);
+    if streaming {
+        world.enable_streaming();
+    }
     catch_unwind(AssertUnwindSafe(|| world.run()))
         .map_err(|_| LAST_PANIC.with_borrow(String::clone))
 }
@@ -108,19 +120,27 @@ fn the_seeds_of_fixed_bugs_pass() {
 
 #[test]
 fn every_history_satisfies_the_invariants() {
-    run_histories(variable("SEEDS", 5_000), false);
+    run_histories(variable("SEEDS", 5_000), false, false);
 }
 
 /// With `exactly_once`, the same seed gives a different history.
 #[test]
 fn every_history_with_exactly_once_satisfies_the_invariants() {
-    run_histories(variable("SEEDS", 5_000).div_ceil(4), true);
+    run_histories(variable("SEEDS", 5_000).div_ceil(4), true, false);
+}
+
+/// The server streams open transactions, and the application uses savepoints.
+#[test]
+fn every_history_with_streaming_satisfies_the_invariants() {
+    for exactly_once in [false, true] {
+        run_histories(variable("SEEDS", 5_000).div_ceil(4), exactly_once, true);
+    }
 }
 
 /// Serializes the runs, because each one uses all processors and replaces the panic hook.
 static RUN_LOCK: Mutex<()> = Mutex::new(());
 
-fn run_histories(seeds: u64, exactly_once: bool) {
+fn run_histories(seeds: u64, exactly_once: bool, streaming: bool) {
     let _guard = RUN_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let first = variable("SEED", 1);
     let trace = variable("TRACE", 0) > 0;
@@ -142,7 +162,7 @@ fn run_histories(seeds: u64, exactly_once: bool) {
                     if seed >= first + seeds {
                         return;
                     }
-                    let ended = history(seed, exactly_once, trace);
+                    let ended = history(seed, exactly_once, streaming, trace);
                     let mut totals = totals.lock().unwrap();
                     match ended {
                         Ok(ended) => {
@@ -151,6 +171,8 @@ fn run_histories(seeds: u64, exactly_once: bool) {
                             totals.repeats += ended.repeats;
                             totals.sessions += ended.sessions;
                             totals.set_aside += ended.set_aside;
+                            totals.stream_commits += ended.stream_commits;
+                            totals.fallbacks += ended.fallbacks;
                             if let Some(foreign) = ended.foreign {
                                 let counts = totals.foreign.entry(foreign).or_default();
                                 counts.0 += 1;
@@ -171,12 +193,14 @@ fn run_histories(seeds: u64, exactly_once: bool) {
     totals.violations.sort();
     let took = began.elapsed().as_secs_f64();
     println!(
-        "sim: exactly_once={exactly_once} seeds={seeds} first={first} steps={} events={} repeats={} sessions={} set_aside={} seeds_per_second={:.0} violations={}",
+        "sim: exactly_once={exactly_once} streaming={streaming} seeds={seeds} first={first} steps={} events={} repeats={} sessions={} set_aside={} stream_commits={} fallbacks={} seeds_per_second={:.0} violations={}",
         totals.steps,
         totals.events,
         totals.repeats,
         totals.sessions,
         totals.set_aside,
+        totals.stream_commits,
+        totals.fallbacks,
         seeds as f64 / took,
         totals.violations.len()
     );

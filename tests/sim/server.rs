@@ -12,6 +12,7 @@ use outbox_tailer::core::start_check::{self, Persisted, System};
 
 use crate::quarantine::{Parked, RejectedEvent};
 use crate::recovery::Counters;
+use crate::streaming::{Decoder, Record, Wal};
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
 
 /// The size of a commit record in the WAL.
@@ -38,6 +39,21 @@ impl Transaction {
     pub fn events(&self) -> impl Iterator<Item = Event> {
         self.rows.iter().filter_map(|(_, event)| *event)
     }
+}
+
+#[derive(Debug, Clone)]
+pub struct OpenTransaction {
+    pub xid: u32,
+    rows: Vec<(u64, Option<Event>)>,
+    savepoints: Vec<Savepoint>,
+}
+
+#[derive(Debug, Clone)]
+struct Savepoint {
+    xid: u32,
+    rows_before: usize,
+    /// The subtransactions that were released into this one.
+    children: Vec<u32>,
 }
 
 #[derive(Debug, Clone)]
@@ -68,7 +84,9 @@ pub struct Server {
     pub history: Vec<(u32, Lsn)>,
     /// The end of the WAL.
     pub end: u64,
-    pub open: Vec<Vec<(u64, Option<Event>)>>,
+    pub open: Vec<OpenTransaction>,
+    /// The WAL record by record, which only the histories with streaming need.
+    pub wal: Option<Wal>,
     pub committed: Vec<Rc<Transaction>>,
     /// The end of the last commit other than a position update. If the worker counts as a
     /// synchronous standby, that commit waits until the slot has confirmed this LSN.
@@ -97,6 +115,7 @@ impl Server {
             history: vec![],
             end: start,
             open: vec![],
+            wal: None,
             committed: vec![],
             awaited: start,
             slot: Some(Slot {
@@ -121,19 +140,77 @@ impl Server {
         }
     }
 
+    fn assign_xid(&mut self) -> u32 {
+        self.wal.as_mut().map_or(0, Wal::assign_xid)
+    }
+
+    fn write(&mut self, xid: u32, record: Record) {
+        if let Some(wal) = &mut self.wal {
+            wal.write(self.end, xid, record);
+        }
+    }
+
+    pub fn begin(&mut self) {
+        let xid = self.assign_xid();
+        self.open.push(OpenTransaction {
+            xid,
+            rows: vec![],
+            savepoints: vec![],
+        });
+    }
+
+    pub fn roll_back(&mut self, transaction: usize) {
+        let xid = self.open.swap_remove(transaction).xid;
+        self.write(xid, Record::Abort);
+    }
+
+    /// Defines a savepoint, releases one, or rolls back to one.
+    pub fn use_savepoint(&mut self, transaction: usize, rng: &mut Rng) {
+        let xid = self.assign_xid();
+        let open = &mut self.open[transaction];
+        let Some(mut last) = open.savepoints.pop_if(|_| rng.u8(..3) > 0) else {
+            let rows_before = open.rows.len();
+            return open.savepoints.push(Savepoint {
+                xid,
+                rows_before,
+                children: vec![],
+            });
+        };
+        if rng.u8(..3) > 0 {
+            open.rows.truncate(last.rows_before);
+            last.children.push(last.xid);
+            let top = open.xid;
+            self.write(top, Record::RollBackTo(last.children));
+            self.end += 30;
+        } else if let Some(parent) = open.savepoints.last_mut() {
+            parent.children.push(last.xid);
+            parent.children.append(&mut last.children);
+        }
+    }
+
     pub fn insert(&mut self, transaction: usize, event: Option<Event>) {
-        self.open[transaction].push((self.end, event));
+        let open = &mut self.open[transaction];
+        open.rows.push((self.end, event));
+        let xid = open.xid;
+        let subxid = open.savepoints.last().map_or(xid, |last| last.xid);
+        self.write(xid, Record::Insert { subxid, event });
         self.end += 50;
     }
 
     pub fn commit(&mut self, transaction: usize) {
-        let rows = self.open.swap_remove(transaction);
-        self.commit_rows(rows);
+        let open = self.open.swap_remove(transaction);
+        self.commit_rows(open.xid, open.rows);
         self.awaited = self.end;
     }
 
-    fn commit_rows(&mut self, rows: Vec<(u64, Option<Event>)>) {
+    fn commit_rows(&mut self, xid: u32, rows: Vec<(u64, Option<Event>)>) {
         let commit_lsn = self.end;
+        self.write(
+            xid,
+            Record::Commit {
+                end_lsn: commit_lsn + COMMIT_BYTES,
+            },
+        );
         self.end += COMMIT_BYTES;
         self.committed.push(Rc::new(Transaction {
             commit_lsn,
@@ -150,14 +227,15 @@ impl Server {
             self.row.position = to;
             self.position_moves();
             self.end += 100;
-            self.commit_rows(vec![]);
+            let xid = self.assign_xid();
+            self.commit_rows(xid, vec![]);
         }
         moves
     }
 
     /// Restarts the server. With `rewinds`, the slot loses the confirmations that were not saved.
     pub fn restart(&mut self, rewinds: bool) {
-        self.open.clear();
+        self.open.clear(); // no abort record is written
         self.incarnation += 1;
         if let Some(slot) = &mut self.slot {
             slot.active = None;
@@ -314,12 +392,14 @@ pub struct Connection {
     next: usize,
     rest: VecDeque<Message>,
     described: bool,
+    /// Replaces `next` and `described` if the server has a [`Wal`].
+    decoder: Option<Decoder>,
 }
 
 impl Connection {
     /// Runs `START_REPLICATION` from the requested LSN, the confirmed LSN or the consistent point,
     /// whichever is greatest.
-    pub fn start(server: &Server, index: usize, requested: u64) -> Self {
+    pub fn start(server: &Server, index: usize, requested: u64, streams: bool) -> Self {
         let start = server.slot.as_ref().map_or(requested, |slot| {
             slot.confirmed
                 .max(requested)
@@ -339,6 +419,7 @@ impl Connection {
             next: server.committed.partition_point(|t| t.commit_lsn < start),
             rest: VecDeque::new(),
             described: false,
+            decoder: server.wal.is_some().then(|| Decoder::new(streams)),
         }
     }
 
@@ -360,6 +441,9 @@ impl Connection {
             }
             self.socket.extend(self.rest.pop_front());
             return;
+        }
+        if let Some(wal) = &server.wal {
+            return self.decode(wal, server.end, reply_requested, rng);
         }
         while let Some(transaction) = server.committed.get(self.next)
             && transaction.rows.is_empty()
@@ -391,6 +475,42 @@ impl Connection {
         }
     }
 
+    /// Decodes WAL records until one produces messages. Between any two, also while transactions
+    /// are partly streamed, it may send a keepalive instead.
+    fn decode(&mut self, wal: &Wal, end: u64, reply_requested: bool, rng: &mut Rng) {
+        let decoder = self.decoder.as_mut().expect("the server has a WAL");
+        loop {
+            let next = decoder.next_lsn(wal);
+            let read_to = next.unwrap_or(end);
+            if read_to >= self.sent && (rng.u8(..) < 30 || (next.is_none() && self.sent < end)) {
+                self.sent = read_to;
+                self.confirmable.insert(read_to);
+                return self.socket.push_back(Message::Keepalive {
+                    wal_end: read_to,
+                    reply_requested,
+                });
+            }
+            if next.is_none() {
+                return;
+            }
+            let (messages, commit_end) = decoder.decode(wal, self.start, rng);
+            if let Some(commit_end) = commit_end.filter(|_| !messages.is_empty()) {
+                self.sent = commit_end;
+                self.confirmable.insert(commit_end);
+            }
+            match messages.first() {
+                None => {}
+                Some(Message::Wal { bytes, .. }) if bytes[0] == b'A' => {
+                    return self.socket.extend(messages);
+                }
+                Some(_) => {
+                    self.rest = messages.into();
+                    return self.socket.extend(self.rest.pop_front());
+                }
+            }
+        }
+    }
+
     /// Processes one status update, and returns the slot's new confirmed LSN if it has advanced.
     pub fn receive_status(&mut self, server: &mut Server, rng: &mut Rng) -> Option<u64> {
         let status = self.statuses.pop_front()?;
@@ -416,25 +536,10 @@ fn messages(transaction: &Transaction, describe: bool) -> VecDeque<Message> {
         bytes: wire::begin(commit_lsn),
     }]);
     if describe {
-        let outbox = wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]);
-        let other = wire::relation(OTHER_OID, "other", &["id", "key"]);
-        messages.extend([outbox, other].map(|bytes| Message::Wal { lsn: first, bytes }));
+        messages.extend(descriptions().map(|bytes| Message::Wal { lsn: first, bytes }));
     }
     for (lsn, event) in &transaction.rows {
-        let bytes = match event {
-            Some(Event { id, key, bytes }) => {
-                let payload = (*bytes > 0).then(|| "x".repeat((*bytes).into()));
-                wire::insert(
-                    OUTBOX_OID,
-                    &[
-                        Some(&id.to_string()),
-                        Some(&key.to_string()),
-                        payload.as_deref(),
-                    ],
-                )
-            }
-            None => wire::insert(OTHER_OID, &[Some("x"), Some("y")]),
-        };
+        let bytes = insert_message(*event);
         messages.push_back(Message::Wal { lsn: *lsn, bytes });
     }
     messages.push_back(Message::Wal {
@@ -442,4 +547,27 @@ fn messages(transaction: &Transaction, describe: bool) -> VecDeque<Message> {
         bytes: wire::commit(commit_lsn, end_lsn),
     });
     messages
+}
+
+/// Returns the Relation messages of both tables.
+pub fn descriptions() -> [Vec<u8>; 2] {
+    [
+        wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]),
+        wire::relation(OTHER_OID, "other", &["id", "key"]),
+    ]
+}
+
+pub fn insert_message(event: Option<Event>) -> Vec<u8> {
+    let Some(Event { id, key, bytes }) = event else {
+        return wire::insert(OTHER_OID, &[Some("x"), Some("y")]);
+    };
+    let payload = (bytes > 0).then(|| "x".repeat(bytes.into()));
+    wire::insert(
+        OUTBOX_OID,
+        &[
+            Some(&id.to_string()),
+            Some(&key.to_string()),
+            payload.as_deref(),
+        ],
+    )
 }

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use outbox_tailer::core::driver;
+use outbox_tailer::core::fallback::{Fallback, ServerProgress};
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::router::{Limits, Record, TopicMetadata};
@@ -19,6 +20,7 @@ use outbox_tailer::core::session_state::{
 use outbox_tailer::core::start_check::consistent_point::{ConsistencyCheck, Verdict};
 use outbox_tailer::core::start_check::{Checkpoint, Server, StartError};
 use outbox_tailer::core::startup::{Claim, Startup, Step};
+use outbox_tailer::core::streaming::{Replay, StreamMode, StreamedTransactions};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources, UnpublishableEvent};
 
@@ -37,6 +39,7 @@ pub struct Worker {
     pub phase: Phase,
     pub stalled: bool,
     startup: Startup<()>,
+    fallback: Fallback,
     /// The position that the previous session persisted, as far as this worker knows.
     published: Lsn,
     wait_until: Duration,
@@ -54,6 +57,7 @@ pub enum Phase {
 /// The state of a startup attempt that the core does not hold.
 pub struct Start {
     incarnation: u32,
+    fallback: Fallback,
     row: Option<Row>,
     witnessed: Lsn,
     connection: Option<usize>,
@@ -77,6 +81,9 @@ pub struct Session {
     pub witness_write: Option<Task<Checkpoint>>,
     pub commit: Option<Task<Checkpoint>>,
     buffer: VecDeque<Message>,
+    fallback: Fallback,
+    /// The subtransactions whose status the session has asked for.
+    unverified: Option<Vec<u32>>,
     /// The reason to report when the session ends.
     why: Option<End>,
     /// A rejected event that the next session must quarantine.
@@ -109,6 +116,7 @@ impl Worker {
             phase: Phase::Idle,
             stalled: false,
             startup: Startup::new("s", settings.witness).fencing(settings.exactly_once),
+            fallback: Fallback::default(),
             published: Lsn::from(0),
             wait_until: Duration::ZERO,
         }
@@ -122,7 +130,7 @@ impl Worker {
             Phase::Down | Phase::Refused => {}
             Phase::Idle => {
                 self.startup.begin();
-                self.phase = Phase::Starting(Box::new(Start::new(env, self.server)));
+                self.phase = Phase::Starting(Box::new(Start::new(env, self.server, self.fallback)));
             }
             Phase::Starting(start) => {
                 match start.step(env, self.server, &mut self.startup, self.published) {
@@ -167,7 +175,13 @@ impl Worker {
         self.startup.ended(session.state.ended());
         self.published = session.state.flush.position();
         let refused = session.refused.take();
-        let is_restarting = session.is_restarting;
+        let is_restarting = session.is_restarting || session.state.is_switching();
+        self.fallback = session.fallback;
+        if let Some(doubt) = session.state.streams.doubt() {
+            note!(env, "{} falls back: {doubt:?}", self.name);
+            self.fallback.begin(doubt, env.now);
+            env.fallbacks += 1;
+        }
         session.drop_all(env);
         if let Some(poison) = refused
             && !env.faulty(40)
@@ -236,10 +250,11 @@ impl Worker {
 }
 
 impl Start {
-    fn new(env: &Env, server: usize) -> Self {
+    fn new(env: &Env, server: usize, fallback: Fallback) -> Self {
         let incarnation = env.servers[server].incarnation;
         Start {
             incarnation,
+            fallback,
             row: None,
             witnessed: Lsn::from(0),
             connection: None,
@@ -247,6 +262,14 @@ impl Start {
             quarantine: None,
             delivery: None,
             producer: None,
+        }
+    }
+
+    fn mode(&self, env: &Env) -> StreamMode {
+        match env.settings.streaming_bytes {
+            None => StreamMode::Off,
+            Some(limit) if self.fallback.is_active() => StreamMode::Fallback(limit),
+            Some(limit) => StreamMode::On(limit),
         }
     }
 
@@ -337,7 +360,8 @@ impl Start {
                 {
                     return not_yet("the slot is gone or in use");
                 }
-                let connection = env.start_replication(at, opening.start().from.into());
+                let streams = matches!(self.mode(env), StreamMode::On(_));
+                let connection = env.start_replication(at, opening.start().from.into(), streams);
                 self.connection = Some(connection);
                 opening.stream_started(walsender(connection));
             }
@@ -435,6 +459,7 @@ impl Start {
         let epoch = taken.record.epoch;
         let position = taken.record.lsn.into();
         let mut line = opening.session_state(relay, taken, env.settings.bounds);
+        line.streams = StreamedTransactions::new(self.mode(env));
         if self.producer.is_some() {
             line.publish_in_transactions(Duration::from_millis(50));
         }
@@ -451,6 +476,8 @@ impl Start {
             witness_write: None,
             commit: None,
             buffer: VecDeque::new(),
+            fallback: self.fallback,
+            unverified: None,
             why: None,
             began: env.now,
             ticked: env.now,
@@ -484,6 +511,7 @@ enum Ready {
     Tick,
     Fill,
     SqlGone,
+    Verified,
 }
 
 impl Session {
@@ -494,7 +522,12 @@ impl Session {
         self.state
             .caught_up(self.buffer.is_empty() && self.state.relay.waiting_for().is_none());
         let reading = loop {
-            match self.state.next_action(now) {
+            let was_ending = self.state.is_ending();
+            let action = self.state.next_action(now);
+            if self.state.is_ending() && !was_ending {
+                self.check_switch();
+            }
+            match action {
                 SessionAction::Persist(advance) => self.persist(env, advance),
                 SessionAction::Witness(record) => {
                     self.witness_write = Some(Task {
@@ -565,6 +598,7 @@ impl Session {
                     self.is_restarting = true;
                     self.state.stop(now);
                 }
+                self.poll_fallback(env);
                 match self.state.tick(now) {
                     Ok(status) => status
                         .into_iter()
@@ -582,8 +616,70 @@ impl Session {
                 self.state.reset_silence(now);
             }
             Ready::SqlGone => return Some(End::Failed("the SQL session has ended".to_owned())),
+            Ready::Verified => {
+                let wal = env.servers[env.connections[self.connection].server]
+                    .wal
+                    .as_ref()?;
+                let is_intact = !self
+                    .unverified
+                    .take()?
+                    .iter()
+                    .any(|xid| wal.is_rolled_back(*xid));
+                self.state.streams.verified(is_intact && !env.faulty(20));
+            }
         }
         None
+    }
+
+    /// Checks that a session which ends to switch the protocol version leaves nothing to duplicate.
+    fn check_switch(&self) {
+        let progress = self.state.progress();
+        let events_end = progress.last_position().map(|last| last.events_end);
+        assert!(
+            progress.in_flight_events() == 0 && events_end <= Some(self.state.flush.position()),
+            "the protocol is switched before the position covers all published events"
+        );
+    }
+
+    fn poll_fallback(&mut self, env: &Env) {
+        let server = &env.servers[env.connections[self.connection].server];
+        let progress = ServerProgress {
+            is_running: server
+                .open
+                .iter()
+                .any(|open| Some(open.xid) == self.fallback.xid()),
+            wal_end: Lsn::from(server.end),
+            restart_lsn: Lsn::from(server.slot.as_ref().map_or(0, |slot| slot.saved)),
+        };
+        if self
+            .fallback
+            .try_end(progress, self.state.read_progress(), env.now)
+        {
+            self.state.switch_protocol();
+        }
+    }
+
+    /// Returns the next message for the relay: from a streamed transaction that has committed, or
+    /// else from the server. Returns `None` if there is none, or if the session may read no more.
+    fn next_message(&mut self, env: &mut Env) -> Result<Option<Message>, RelayError> {
+        while self.state.streams.is_readable() {
+            match self.state.replay()? {
+                Some(Replay::Message(lsn, bytes)) => {
+                    return Ok(Some(Message::Wal {
+                        lsn: lsn.into(),
+                        bytes,
+                    }));
+                }
+                Some(Replay::Verify(xids)) => self.unverified = Some(xids),
+                None => match self.buffer.pop_front() {
+                    Some(Message::Wal { bytes, .. }) if self.state.hold(&bytes)? => {
+                        env.stream_commits += u64::from(bytes[0] == b'c');
+                    }
+                    other => return Ok(other),
+                },
+            }
+        }
+        Ok(None)
     }
 
     fn persist(&mut self, env: &mut Env, advance: Advance) {
@@ -630,6 +726,10 @@ impl Session {
                 Ready::SqlGone,
                 env.servers[at].incarnation != self.incarnation,
             ),
+            (
+                Ready::Verified,
+                self.unverified.is_some() && env.servers[at].incarnation == self.incarnation,
+            ),
         ];
         candidates
             .iter()
@@ -645,16 +745,17 @@ impl Session {
             let outcome = if self.state.relay.waiting_for().is_some() {
                 Ok(Some(self.state.relay.resume(now)))
             } else {
-                match self.buffer.pop_front() {
-                    None => return,
-                    Some(Message::Wal { lsn, bytes }) => {
+                match self.next_message(env) {
+                    Err(error) => Err(error),
+                    Ok(None) => return,
+                    Ok(Some(Message::Wal { lsn, bytes })) => {
                         message = bytes;
                         self.state.read(Lsn::from(lsn), &message, now)
                     }
-                    Some(Message::Keepalive {
+                    Ok(Some(Message::Keepalive {
                         wal_end,
                         reply_requested,
-                    }) => self
+                    })) => self
                         .state
                         .keepalive(Lsn::from(wal_end), reply_requested)
                         .map(|()| None),

@@ -16,6 +16,7 @@ use crate::broker::{Broker, PARTITIONS};
 use crate::quarantine::UnpublishableEvents;
 use crate::recovery::recover;
 use crate::server::{Connection, Event, Server};
+use crate::streaming::Wal;
 use crate::transactions::{LateCommit, State};
 use crate::worker::{self, Outcome, Phase, Task, Worker};
 
@@ -68,6 +69,8 @@ pub struct Settings {
     pub witness: bool,
     /// Whether events are published in Kafka transactions.
     pub exactly_once: bool,
+    /// The memory for streamed transactions, if the server streams them.
+    pub streaming_bytes: Option<usize>,
     /// Whether the server counts the worker as a synchronous standby.
     standby: bool,
     foreign: Option<ExternalChange>,
@@ -130,6 +133,7 @@ impl Settings {
             bounds,
             witness: (rng.u8(..) < 200) | exactly_once,
             exactly_once,
+            streaming_bytes: None,
             standby,
             foreign,
             steps: rng.usize(200..1500),
@@ -180,6 +184,8 @@ pub struct Env {
     pub late_commits: Vec<LateCommit>,
     /// Each event's key, and the value that it got from its server's sequence.
     pub issued: HashMap<u32, (u8, u32)>,
+    pub stream_commits: u64,
+    pub fallbacks: u64,
     healing: bool,
     instances: u32,
     standby: Option<Server>,
@@ -239,6 +245,8 @@ pub struct HistoryStats {
     pub foreign: Option<ExternalChange>,
     pub refused: bool,
     pub set_aside: u64,
+    pub stream_commits: u64,
+    pub fallbacks: u64,
 }
 
 impl Env {
@@ -252,10 +260,11 @@ impl Env {
         format!("i{}", self.instances)
     }
 
-    pub fn start_replication(&mut self, at: usize, from: u64) -> usize {
+    pub fn start_replication(&mut self, at: usize, from: u64, streams: bool) -> usize {
         let index = self.connections.len();
         let server = &mut self.servers[at];
-        self.connections.push(Connection::start(server, at, from));
+        self.connections
+            .push(Connection::start(server, at, from, streams));
         if let Some(slot) = &mut server.slot {
             slot.active = Some(index);
         }
@@ -548,8 +557,11 @@ impl Env {
     fn work(&mut self) {
         let at = self.rng.usize(..self.servers.len());
         let server = &mut self.servers[at];
+        if server.wal.is_some() && !server.open.is_empty() && self.rng.u8(..3) == 0 {
+            server.use_savepoint(self.rng.usize(..server.open.len()), &mut self.rng);
+        }
         match self.rng.u8(..16) {
-            0..3 if server.open.len() < 3 => server.open.push(vec![]),
+            0..3 if server.open.len() < 3 => server.begin(),
             3..9 if !server.open.is_empty() => {
                 let transaction = self.rng.usize(..server.open.len());
                 for _ in 0..self.rng.usize(1..4) {
@@ -584,7 +596,7 @@ impl Env {
                     }
                 }
             }
-            11 if !server.open.is_empty() => drop(server.open.swap_remove(0)),
+            11 if !server.open.is_empty() => server.roll_back(0),
             12 => server.end += self.rng.u64(1..200_000),
             13 => {
                 if let Some(slot) = &mut server.slot {
@@ -820,6 +832,8 @@ impl World {
             late_witness: vec![],
             late_commits: vec![],
             issued: HashMap::new(),
+            stream_commits: 0,
+            fallbacks: 0,
             healing: false,
             instances: 0,
             standby: None,
@@ -828,6 +842,13 @@ impl World {
             oracle: Oracle::default(),
         };
         World { env, workers }
+    }
+
+    /// Makes the server stream open transactions. The same seed then gives a different history.
+    pub fn enable_streaming(&mut self) {
+        let env = &mut self.env;
+        env.servers[0].wal = Some(Wal::new());
+        env.settings.streaming_bytes = env.rng.choice([1500, 4000, 1 << 20, 1 << 20]);
     }
 
     /// Runs the history to its end, and panics if an invariant is violated.
@@ -879,6 +900,8 @@ impl World {
             foreign: self.env.oracle.foreign,
             refused: self.env.oracle.refusals > 0,
             set_aside: self.env.oracle.set_aside,
+            stream_commits: self.env.stream_commits,
+            fallbacks: self.env.fallbacks,
         }
     }
 

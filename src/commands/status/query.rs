@@ -274,6 +274,7 @@ pub(crate) mod tests {
             epoch: 1,
         };
         let sample = SlotSample {
+            decoding: slot::DecodingStats::default(),
             at: now,
             wal_end: Lsn::from(3_000_000),
             slot: Some(slot),

@@ -12,10 +12,12 @@ use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::registry::Registry;
 
 use crate::core::convert::unexpanded::UnexpandedReason;
+use crate::core::fallback::FallbackReason;
 use crate::error::Refusal;
 use crate::inspect::worker::document::SlotMetrics;
 use crate::worker::observe::latency::BOUNDS_S;
 use crate::worker::observe::sampler::SamplerState;
+use crate::worker::observe::slot::DecodingStats;
 use crate::worker::observe::{StatusSnapshot, WorkerState};
 
 const WAL_STATUS: [&str; 5] = ["reserved", "extended", "unreserved", "lost", "missing"];
@@ -31,6 +33,7 @@ struct Scrape {
     /// Unlike the status page's estimate, this one does not wait for a steady trend: gaps would reset the alert's `for` timer.
     seconds_until_lost: Option<f64>,
     slot: Option<SlotMetrics>,
+    decoding: DecodingStats,
 }
 
 /// Returns the response body for `/metrics`.
@@ -48,6 +51,7 @@ pub(crate) fn text(
             .and_then(|s| Some(s.slot.as_ref()?.safe_wal_bytes?.max(0).unsigned_abs())),
         seconds_until_lost: seen.until_lost(budget_bytes).map(|left| left.as_secs_f64()),
         slot: seen.slot_metrics(&snapshot, budget_bytes),
+        decoding: sample.map(|s| s.decoding).unwrap_or_default(),
         snapshot,
     };
     let mut registry = Registry::with_prefix("outbox_tailer");
@@ -130,6 +134,7 @@ impl Collector for Scrape {
         self.state(&mut to)?;
         self.slot(&mut to)?;
         self.stream(&mut to)?;
+        self.large_transactions(&mut to)?;
         self.kafka(&mut to)
     }
 }
@@ -372,6 +377,41 @@ impl Scrape {
         )?;
         let sum = latency.sum_micros as f64 / 1e6;
         metric.encode_histogram::<NoLabelSet>(sum, latency.count(), &buckets, None)
+    }
+
+    fn large_transactions(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
+        let snapshot = &self.snapshot;
+        for (name, help, value) in [
+            (
+                "slot_spilled_bytes",
+                "Decoded changes of any table that PostgreSQL has written to its disk for the slot (spill_bytes).",
+                known(self.decoding.spilled_bytes),
+            ),
+            (
+                "slot_streamed_bytes",
+                "Decoded changes of any table that PostgreSQL has processed before their commit (stream_bytes).",
+                known(self.decoding.streamed_bytes),
+            ),
+            (
+                "streaming_buffer_bytes",
+                "Memory that the outbox rows of open streamed transactions take.",
+                snapshot.progress.held_bytes as f64,
+            ),
+            (
+                "streaming_fallback",
+                "1 while the worker temporarily reads the slot without streamed transactions.",
+                f64::from(u8::from(snapshot.progress.is_in_fallback)),
+            ),
+        ] {
+            gauge(to, name, help, value)?;
+        }
+        let count = |reason| snapshot.fallbacks.get(&reason).copied().unwrap_or(0);
+        counters(
+            to,
+            ("streaming_fallbacks", "reason"),
+            "Times that the worker has switched to reading the slot without streamed transactions, by reason.",
+            FallbackReason::ALL.map(|reason| (reason.name(), count(reason))),
+        )
     }
 
     fn kafka(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {

@@ -38,6 +38,15 @@ pub(crate) struct SlotSample {
     pub idle_timeout: Option<Duration>,
     /// The position row, if it exists and could be read.
     pub row: Option<PositionView>,
+    pub decoding: DecodingStats,
+}
+
+/// The server's work for the slot. The totals are from `pg_stat_replication_slots`, and count the
+/// changes beyond `logical_decoding_work_mem`. A crash resets them.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct DecodingStats {
+    pub spilled_bytes: Option<u64>,
+    pub streamed_bytes: Option<u64>,
 }
 
 #[derive(Debug, Clone)]
@@ -61,8 +70,10 @@ SELECT pg_current_wal_lsn(), now(), s.slot_name IS NOT NULL, s.active_pid,
        extract(epoch FROM now() - (to_jsonb(s)->>'inactive_since')::timestamptz)::float8,
        pg_size_bytes(current_setting('max_slot_wal_keep_size')),
        extract(epoch FROM current_setting('idle_replication_slot_timeout', true)::interval)::float8,
-       (SELECT application_name FROM pg_stat_activity WHERE pid = s.active_pid)
-FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot_name = wanted.name";
+       (SELECT application_name FROM pg_stat_activity WHERE pid = s.active_pid),
+       stats.spill_bytes, stats.stream_bytes
+FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot_name = wanted.name
+LEFT JOIN pg_stat_replication_slots stats ON stats.slot_name = wanted.name";
 
 /// Takes a sample of the slot, which needs only the worker's privileges. An unreadable position row
 /// is treated as absent.
@@ -94,7 +105,12 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<SlotSample> {
     });
     // Read the ownership after the slot, because a handback records it before dropping the slot.
     let pollers_deliver = slot.is_none() && pollers_deliver(client, name).await;
+    let total = |column| u64::try_from(found.get::<_, Option<i64>>(column)?).ok();
     Ok(SlotSample {
+        decoding: DecodingStats {
+            spilled_bytes: total(12),
+            streamed_bytes: total(13),
+        },
         wal_end: found.get(0),
         at,
         slot,
@@ -332,6 +348,7 @@ pub(super) mod tests {
 
     pub(crate) fn sample() -> SlotSample {
         SlotSample {
+            decoding: DecodingStats::default(),
             at: at(100),
             wal_end: lsn(1_000_000),
             slot: Some(SampledSlot {

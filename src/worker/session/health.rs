@@ -33,6 +33,8 @@ impl Session {
             confirmed: self.state.flush.confirmed_flush_lsn(),
             in_flight_events: progress.in_flight_events(),
             in_flight_bytes: progress.in_flight_bytes(),
+            held_bytes: self.state.streams.held_bytes(),
+            is_in_fallback: self.fallback.is_active(),
             oldest_commit_micros: progress.front().map(|event| event.commit_time_micros),
             parked_events: relay.quarantine().parked_count(),
             counts: EventCounts {
@@ -94,6 +96,7 @@ impl Session {
             self.producer.check_topics(&self.kafka.borrow())?;
         }
         self.topic_resolver.tick();
+        self.poll_fallback();
         if self.topic_resolver.rejections_expired() {
             self.state.relay.driver.router.forget_rejected_topics();
         }

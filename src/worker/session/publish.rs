@@ -9,6 +9,7 @@ use crate::config::stream_error;
 use crate::core::driver::{DeliveryFault, IgnoreReason, Outcome, Report};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
+use crate::core::streaming::Replay;
 use crate::core::{Lsn, RelayError};
 use crate::error::{Error, ErrorKind, Result, from_relay_error};
 use crate::kafka::Producer;
@@ -18,6 +19,7 @@ use crate::postgres::time::postgres_micros;
 use crate::state::problem::StartProblem;
 use crate::worker::new_topic::TopicResolution;
 use crate::worker::observe::{PartitionCounts, RecentEvent};
+use crate::worker::position_writer::TransactionQuery;
 
 /// The maximum number of events added to the status page between two ticks.
 const SHOWN_EVENTS: usize = 20;
@@ -52,6 +54,7 @@ impl Session {
                 }
                 return Ok(more);
             }
+            Err(error) if self.falls_back_after(&error) => {}
             // The events in flight before the refusal can still be delivered and confirmed.
             Err(error)
                 if matches!(error.kind, ErrorKind::Refusal(_)) || is_untranslatable(&error) =>
@@ -110,10 +113,19 @@ impl Session {
             let outcome = if self.state.relay.waiting_for().is_some() {
                 self.state.relay.resume(now)
             } else {
-                let Some(received) = self.stream.take()? else {
-                    return Ok(false);
+                let next = match self.state.replay().map_err(from_relay_error)? {
+                    None => match self.stream.take()? {
+                        None => return Ok(false),
+                        Some(received) => self.wal_data(stats, received)?,
+                    },
+                    Some(Replay::Message(lsn, data)) => Some((lsn, data.into())),
+                    Some(Replay::Verify(xids)) => {
+                        let query = TransactionQuery::Subtransactions(xids);
+                        self.position_writer.ask(query);
+                        None
+                    }
                 };
-                let Some((lsn, data)) = self.wal_data(stats, received)? else {
+                let Some((lsn, data)) = next else {
                     continue;
                 };
                 message = match &self.encoding {
@@ -149,14 +161,19 @@ impl Session {
         Ok(true)
     }
 
-    /// Returns the LSN and payload of an XLogData message, and handles any other message itself.
+    /// Returns the LSN and payload of an XLogData message of a committed transaction, and handles
+    /// any other message itself.
     fn wal_data(
         &mut self,
         stats: &mut SessionStats,
         received: StreamMessage,
     ) -> Result<Option<(Lsn, Bytes)>> {
         match received {
-            StreamMessage::Wal { lsn, data } => return Ok(Some((lsn, data))),
+            StreamMessage::Wal { lsn, data } => {
+                if !self.state.hold(&data).map_err(from_relay_error)? {
+                    return Ok(Some((lsn, data)));
+                }
+            }
             StreamMessage::Keepalive {
                 wal_end,
                 reply_requested,
