@@ -11,11 +11,12 @@ use postgres::Client;
 use postgres::types::PgLsn;
 
 use crate::load::{self, Load};
-use crate::results::Results;
+use crate::results::{Results, final_report};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::test_env::{self, EVENTS, POSITIONS, TestEnv};
+use crate::support::verification::ConcurrentRuns;
 use crate::support::worker::Worker;
 
 const SETTINGS: &[&str] = &[
@@ -31,6 +32,7 @@ struct Cluster {
     open: VecDeque<Client>,
     /// A transaction that stays open until the failover.
     long: Option<Client>,
+    verifications: ConcurrentRuns,
     random: fastrand::Rng,
 }
 
@@ -69,6 +71,7 @@ pub fn run(
         worker,
         open: VecDeque::new(),
         long: None,
+        verifications: ConcurrentRuns::default(),
         random,
     };
     for _ in 0..failovers {
@@ -77,6 +80,7 @@ pub fn run(
         figures.copied_slots += 1;
         figures.gaps += usize::from(cluster.fail_over(standby));
     }
+    figures.verifications += cluster.verifications.finish();
     drop(load);
 
     let Cluster {
@@ -89,6 +93,7 @@ pub fn run(
         env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
         (env.positions().1 >= end.into()).then_some(())
     });
+    let report = final_report(&env);
     worker.stop();
     let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
     let event = |row: postgres::Row| Event {
@@ -111,7 +116,7 @@ pub fn run(
         Some(oracle::compare(&committed, &env.topic.read()))
             .filter(|found| found.lost.is_empty() || Instant::now() > deadline)
     });
-    figures.add(committed.events.len(), &found);
+    figures.add(committed.events.len(), &found, &report);
     figures.seconds += began.elapsed().as_secs_f64();
     if exactly_once && found.duplicates > 0 {
         figures
@@ -196,6 +201,7 @@ impl Cluster {
         env.client = env.connect();
         env.sql("SELECT pg_promote()");
         env.reload("RESET synchronized_standby_slots");
+        self.verifications.start(env);
         if dies {
             self.worker = env.start();
         }

@@ -12,12 +12,13 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use crate::load::{self, Load};
 use crate::promotion;
 use crate::requests;
-use crate::results::Results;
+use crate::results::{Results, final_report};
 use crate::support::eventually;
 use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::{self, Message};
 use crate::support::servers::{Kafka, Postgres};
 use crate::support::test_env::{self, Invariant, TestEnv};
+use crate::support::verification::ConcurrentRuns;
 use crate::support::worker::Worker;
 use crate::watch::Watch;
 
@@ -78,6 +79,8 @@ impl FaultKind {
 pub const LIMIT: Duration = Duration::from_secs(180);
 /// The topic's `max.message.bytes` in a round with unpublishable events.
 const LIMIT_BYTES: &str = "100000";
+/// One in this many faults overlaps with a run of `verify`, which reads the whole table and topic.
+const FAULTS_PER_VERIFICATION: usize = 10;
 /// The interval between progress lines.
 const PROGRESS: Duration = Duration::from_secs(30);
 
@@ -203,7 +206,11 @@ impl<'a> TortureEnv<'a> {
 
     pub fn run(&mut self, faults: &[FaultKind]) {
         let mut last_progress = Instant::now();
+        let mut verifications = ConcurrentRuns::default();
         for (number, kind) in faults.iter().enumerate() {
+            if number % FAULTS_PER_VERIFICATION == 0 {
+                verifications.start(&self.env);
+            }
             // Without retries, every order would eventually be parked.
             if self.poison.is_some() && number % 8 == 7 {
                 self.retry_parked();
@@ -226,6 +233,7 @@ impl<'a> TortureEnv<'a> {
                 );
             }
         }
+        self.figures.verifications += verifications.finish();
     }
 
     /// Raises the topic's size limit and retries the parked events, as an operator would. The next
@@ -434,12 +442,13 @@ impl<'a> TortureEnv<'a> {
         eventually("everything is confirmed", || {
             (self.env.positions().0 >= last).then_some(())
         });
+        let report = final_report(&self.env);
         let samples = self.env.stop_sampling();
         let messages = self.messages();
         self.figures.samples += samples.count();
         self.figures.seconds += self.began.elapsed().as_secs_f64();
         let found = oracle::compare(&committed, &messages);
-        self.figures.add(committed.events.len(), &found);
+        self.figures.add(committed.events.len(), &found, &report);
         if self.exactly_once && found.duplicates > 0 {
             self.figures
                 .broken

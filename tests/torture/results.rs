@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use serde_json::Value;
+
 use crate::environment::FaultKind;
 use crate::support::oracle::Findings;
+use crate::support::test_env::TestEnv;
 
 #[derive(Default)]
 pub struct Results {
@@ -26,6 +29,8 @@ pub struct Results {
     pub gaps: usize,
     /// How often the positions were sampled.
     pub samples: usize,
+    /// The runs of `verify` that overlapped with faults and reached a result.
+    pub verifications: usize,
     /// Descriptions of all other violations.
     pub broken: Vec<String>,
     pub by_kind: BTreeMap<FaultKind, FaultResults>,
@@ -40,8 +45,27 @@ pub struct FaultResults {
     pub recoveries: Vec<Duration>,
 }
 
+/// Runs `verify` at the end of a round, and returns its report whatever it has found.
+pub fn final_report(env: &TestEnv) -> Value {
+    let output = env.run_retrying_timeouts(&["verify", "--json", "--wait", "120"]);
+    serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:#?}"))
+}
+
 impl Results {
-    pub fn add(&mut self, events: usize, found: &Findings) {
+    /// Adds the findings of a round, with which the `report` of `verify` must agree.
+    pub fn add(&mut self, events: usize, found: &Findings, report: &Value) {
+        let verdicts = &report["verdicts"];
+        let is_intact = found.lost.is_empty() && found.inverted.is_empty();
+        let agrees = report["compared"] == events
+            && report["duplicates"] == found.duplicates
+            && verdicts["missing"] == found.lost.len()
+            && (verdicts["present"] == events) == is_intact;
+        if !agrees {
+            self.broken.push(format!(
+                "verify disagrees with {events} events, {} lost, {} inverted and {} duplicates: {report}",
+                found.lost.len(), found.inverted.len(), found.duplicates
+            ));
+        }
         self.events += events;
         self.lost += found.lost.len();
         self.inverted += found.inverted.len();
@@ -89,6 +113,7 @@ impl fmt::Display for Results {
             " events_per_s={:.0}",
             self.events as f64 / self.seconds.max(1.0)
         )?;
+        write!(f, " verifications={}", self.verifications)?;
         if self.retries > 0 {
             write!(f, " retries={}", self.retries)?;
         }
