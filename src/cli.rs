@@ -28,8 +28,8 @@ const EXIT_CODES: &str = "\
 For examples of a command, run: outbox-tailer help COMMAND
 
 Exit codes: 0 success; 1 internal error; 2 configuration or usage error (the publication and the slot are unchanged); \
-3 refusal (publishing is halted because events might be missing or an event cannot be published), or check or verify found a fault; \
-4 a server or another resource was unavailable; 5 terminated by a second signal; 6 lagging (status), only warnings (check), or incomplete (verify).";
+3 refusal (publishing is halted because events might be missing or an event cannot be published), or check, verify or locate found a fault; \
+4 a server or another resource was unavailable; 5 terminated by a second signal; 6 lagging (status), only warnings (check), or incomplete (verify, locate).";
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
@@ -131,6 +131,12 @@ pub enum Command {
     /// Republish the events that verify finds missing from their topic
     #[command(after_help = examples!["repair --dry-run", "repair", "repair --key 42 --different"])]
     Repair(Box<RepairArgs>),
+    /// Show where one event, or each event of one key, is in Kafka, or why it is not there
+    #[command(after_help = examples!["locate --id 4711", "locate --key 42 --group billing", "locate --id 4711 --at '2026-01-31 12:00'"])]
+    Locate(LocateArgs),
+    /// List the events that continuous verification could not verify, or release them for pruning
+    #[command(after_help = examples!["unverified", "unverified --release --verdict retention --reason 'older than the topic'"])]
+    Unverified(UnverifiedArgs),
     /// Migrate from pollers to WAL streaming; the pollers can keep running
     #[command(after_help = examples!["cutover --dry-run", "cutover", "cutover --flag status --pending NEW --delivered SENT", "cutover --after-id 100"])]
     Cutover(CutoverArgs),
@@ -302,6 +308,7 @@ impl clap::ValueEnum for Purpose {
             Self::Run,
             Self::Skip,
             Self::Prune,
+            Self::Verify,
             Self::Backfill,
             Self::Recover,
             Self::Cutover,
@@ -313,9 +320,10 @@ impl clap::ValueEnum for Purpose {
         Some(match self {
             Self::Init => named("init"),
             Self::Run => named("run").aliases(["status", "peek"]),
-            Self::Skip => named("skip").alias("parked"),
+            Self::Skip => named("skip").aliases(["parked", "unverified"]),
             Self::Prune => named("prune"),
-            Self::Backfill => named("backfill"),
+            Self::Verify => named("verify").alias("locate"),
+            Self::Backfill => named("backfill").alias("repair"),
             Self::Recover => named("recover"),
             Self::Cutover => {
                 named("cutover").aliases(["handback", "accept-gap", "adopt", "handover"])
@@ -540,6 +548,67 @@ pub struct VerifyArgs {
     /// Seconds to wait for the worker to catch up, and again for open Kafka transactions to end
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct LocateArgs {
+    /// ID of the event to find
+    #[arg(
+        long,
+        value_name = "EVENT_ID",
+        required_unless_present = "key",
+        allow_negative_numbers = true
+    )]
+    pub id: Option<String>,
+    /// Key whose events to find; with --id, the key of that event
+    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
+    pub key: Option<String>,
+    /// Search only for events from this table [default: all]
+    #[arg(long, value_name = "NAME")]
+    pub table: Option<String>,
+    /// Approximate time of the event, where the search starts [default: from its row]
+    #[arg(long, value_name = "TIME", requires = "id")]
+    pub at: Option<String>,
+    /// Also show whether this consumer group has committed past each record
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub group: Option<String>,
+    /// Read every partition from its beginning, to find all copies
+    #[arg(long, conflicts_with = "at")]
+    pub whole_topic: bool,
+    /// Maximum number of a key's newest events to list
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    pub limit: u32,
+    /// Print the result as a JSON object
+    #[arg(long)]
+    pub json: bool,
+    /// Seconds to wait for the worker to catch up if a record is not found
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct UnverifiedArgs {
+    /// Select only events from this table [default: all]
+    #[arg(long, value_name = "NAME")]
+    pub table: Option<String>,
+    /// Select only the event with this ID; can be repeated
+    #[arg(long, value_name = "EVENT_ID", allow_negative_numbers = true)]
+    pub id: Vec<String>,
+    /// Select only events with this verdict or reason, such as missing or retention; can be repeated
+    #[arg(long, value_name = "NAME")]
+    pub verdict: Vec<String>,
+    /// Let prune delete the rows of the selected events, although they are not verified
+    #[arg(long, requires = "reason")]
+    pub release: bool,
+    /// Reason to store in the audit record
+    #[arg(long, requires = "release")]
+    pub reason: Option<String>,
+    /// Maximum number of events to list
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(..=100_000))]
+    pub limit: u32,
+    /// Print the list as a JSON object
+    #[arg(long, conflicts_with = "release")]
+    pub json: bool,
 }
 
 #[derive(Debug, Args)]

@@ -22,6 +22,7 @@ mod text;
 mod tls_mode;
 pub(crate) mod token;
 mod validation;
+mod verify;
 mod witness;
 mod worker;
 
@@ -44,6 +45,7 @@ pub(crate) use postgres::{PostgresConfig, TlsConfig};
 pub(crate) use size::{check_size, read_limited};
 pub(crate) use text::decode;
 pub use tls_mode::TlsMode;
+pub(crate) use verify::VerifyConfig;
 pub(crate) use witness::WitnessConfig;
 pub(crate) use worker::{ObserveConfig, PruneConfig, WorkerConfig, duration};
 
@@ -56,6 +58,8 @@ pub struct Config {
     pub worker: WorkerConfig,
     pub observe: ObserveConfig,
     pub prune: PruneConfig,
+    /// `None` if continuous verification is off.
+    pub verify: Option<VerifyConfig>,
 }
 
 impl Config {
@@ -98,6 +102,7 @@ struct RawConfig {
     worker: worker::RawWorker,
     observe: worker::RawObserve,
     prune: worker::RawPrune,
+    verify: verify::RawVerify,
 }
 
 /// Reads the file, if there is one, applies the environment and the flags on top of it, and
@@ -180,6 +185,7 @@ fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
         witness: witness::validate(raw.witness)?,
         observe: worker::observe(raw.observe)?,
         prune: worker::prune(raw.prune)?,
+        verify: verify::validate(raw.verify)?,
         tables: if raw.outbox.is_empty() {
             vec![sample_table()?]
         } else {

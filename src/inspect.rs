@@ -25,6 +25,7 @@ pub(crate) mod standbys;
 pub(crate) mod subscription;
 pub(crate) mod topics;
 pub(crate) mod transactions;
+mod verification;
 pub(crate) mod worker;
 
 pub(crate) use finding::{Finding, Severity, without_advice_to_run};

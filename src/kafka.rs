@@ -11,7 +11,7 @@
 //! - [`topic_creation`]: creates topics. [`mod@collision`]: names that Kafka will not create.
 //! - [`offsets`]: detects topics that have lost acknowledged records.
 //! - [`polled_producer`]: librdkafka's producer and the thread that polls it.
-//! - [`reader`]: reads topics from given offsets.
+//! - [`reader`]: reads topics from given offsets. [`groups`]: reads the offsets of consumer groups.
 //! - [`tools`]: builds the commands for Kafka's own tools that hints suggest.
 //! - [`witness`]: the copy of the position that is stored outside the database.
 
@@ -21,6 +21,7 @@ pub(crate) mod broker_loss;
 pub(crate) mod client;
 pub(crate) mod collision;
 mod end_txn;
+pub(crate) mod groups;
 pub(crate) mod metadata_client;
 pub(crate) mod offsets;
 mod pause;

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use crate::cli::{Cli, Command, GlobalArgs, LogFormat};
 use crate::commands::{
-    accept_gap, adopt, backfill, check, cutover, demo, drop, handback, handover, init, manual,
-    parked, peek, prune, recover, repair, skip, status, verify,
+    accept_gap, adopt, backfill, check, cutover, demo, drop, handback, handover, init, locate,
+    manual, parked, peek, prune, recover, repair, skip, status, unverified, verify,
 };
 use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
@@ -92,6 +92,8 @@ async fn command(cli: Cli) -> Result<u8> {
         Command::Check(args) => return check::check(&config, &args).await,
         Command::Status(args) => return status::status(&config, &args).await,
         Command::Verify(args) => return verify::verify(&config, &args).await,
+        Command::Locate(args) => return locate::locate(&config, &args).await,
+        Command::Unverified(args) => unverified::unverified(&config, &args).await?,
         Command::Repair(args) => repair::repair(&config, &args).await?,
         Command::Peek(args) => peek::peek(&config, &args).await?,
         Command::Cutover(args) => cutover::cutover(&config, &args).await?,
@@ -132,6 +134,8 @@ fn prints_data(command: &Command) -> bool {
         Command::Parked(args) => args.json,
         Command::Check(args) => args.json,
         Command::Verify(args) => args.json,
+        Command::Locate(args) => args.json,
+        Command::Unverified(args) => args.json,
         Command::Status(args) => args.json,
         Command::Recover(args) => args.json,
         Command::Backfill(args) => args.json,
@@ -144,10 +148,10 @@ fn prints_data(command: &Command) -> bool {
 /// Returns whether Ctrl-C should print that the command can be rerun. `run` and `demo` handle
 /// signals themselves.
 fn changes_something(command: &Command) -> bool {
-    use Command::{Check, Demo, Manual, Peek, Run, Status, Verify};
+    use Command::{Check, Demo, Locate, Manual, Peek, Run, Status, Verify};
     !matches!(
         command,
-        Run(_) | Demo(_) | Check(_) | Status(_) | Verify(_) | Peek(_) | Manual(_)
+        Run(_) | Demo(_) | Check(_) | Status(_) | Verify(_) | Locate(_) | Peek(_) | Manual(_)
     )
 }
 

@@ -23,7 +23,7 @@ use crate::postgres::{self, sql_error};
 use crate::prune::limits::{LOCKED, PruneLimits, PruneReport, has_sqlstate, lock};
 use crate::prune::references::References;
 use crate::prune::rows::delete_rows;
-use crate::state::acknowledged::DeliveryProof;
+use crate::state::acknowledged::{DeliveryProof, VerifiedRows};
 use crate::state::diagnosis;
 use crate::state::heap::Heap;
 use crate::state::lost_topics::{self, TopicNotes, publishes_to};
@@ -83,8 +83,7 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
                     tracing::info!(rows = report.rows, partitions = ?report.partitions, "pruned delivered events from the outbox");
                 }
                 if report.before.is_some() {
-                    // An operator may accept a lost topic before the next watermark.
-                    done = (!report.has_lost_topics).then_some(report.xid);
+                    done = (!report.is_provisional).then_some(report.xid);
                     for text in report.kept.difference(&kept) {
                         tracing::warn!("could not prune some delivered events: {text}");
                     }
@@ -140,9 +139,12 @@ pub(crate) async fn pass(
             })?;
     }
     let slot_states = SlotState::all(client, &config.postgres.slot).await?;
-    let Some(proof) = DeliveryProof::new(client, &slot_states, limits.retention).await? else {
+    let Some(mut proof) = DeliveryProof::new(client, &slot_states, limits.retention).await? else {
         return Ok(report);
     };
+    let verified = proof
+        .require_verification(client, config.verify.is_some())
+        .await?;
     if done == Some(proof.watermark.xid) {
         return Ok(report);
     }
@@ -160,6 +162,11 @@ pub(crate) async fn pass(
             continue;
         }
         let heaps = Heap::of(client, table, &now).await?;
+        if let Some((verified, heap)) = verified.as_ref().zip(heaps.first())
+            && !is_verified(table, heap.root, verified, &mut report)
+        {
+            continue;
+        }
         if let Some(heap) = heaps.first() {
             heap.check_recorded_ids(client, &proof).await?;
         }
@@ -234,9 +241,38 @@ fn keeps_table(table: &TableConfig, lost: &BTreeSet<String>, report: &mut PruneR
         );
         report.kept.insert(text.clone());
         report.left.push(text);
-        report.has_lost_topics = true;
+        report.is_provisional = true;
     }
     report.left.len() > before
+}
+
+/// Returns whether continuous verification covers any rows of a table, and reports those that it does not.
+fn is_verified(
+    table: &TableConfig,
+    oid: u32,
+    verified: &VerifiedRows,
+    report: &mut PruneReport,
+) -> bool {
+    let name = table.name();
+    if !verified.tables.contains(&oid) {
+        let text = format!(
+            "{name}: no verification pass has covered it yet; each slot that streams it needs a worker with verify.interval"
+        );
+        report.kept.insert(text.clone());
+        report.left.push(text);
+        report.is_provisional = true;
+        return false;
+    }
+    if verified.is_behind {
+        report.left.push(format!(
+            "{name}: any events that are newer than the last verification pass"
+        ));
+    }
+    if verified.unverified_events > 0 {
+        report.left.push(format!("{name}: any events that could not be verified; run `outbox-tailer unverified` to list them"));
+        report.is_provisional = true;
+    }
+    true
 }
 
 /// Returns whether a partition's time range ended before the retention period began, so that it

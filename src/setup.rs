@@ -18,3 +18,4 @@ pub(crate) mod publication;
 mod tables;
 pub(crate) mod teardown;
 pub(crate) mod trigger;
+mod verification;

@@ -21,4 +21,6 @@ pub(crate) mod refusal;
 pub(crate) mod schema;
 pub(crate) mod slot_state;
 pub(crate) mod snapshot;
+pub(crate) mod unverified;
+pub(crate) mod verification;
 pub(crate) mod watermark;

@@ -10,6 +10,7 @@
 //!   and `memory` keeps state
 //!   between sessions.
 //! - [`observe`] serves the metrics, the health checks and the status page.
+//! - `verifier` runs continuous verification.
 
 mod destination;
 mod memory;
@@ -27,3 +28,4 @@ pub(crate) mod session;
 mod standby;
 mod start;
 mod task;
+mod verifier;

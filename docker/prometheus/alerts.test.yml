@@ -295,3 +295,35 @@ tests:
               summary: A topic has lost events that Kafka had acknowledged
               runbook: docs/operations.md#outboxtailertopiclost
       - { alertname: OutboxTailerTopicLost, eval_time: 15m }
+
+  - name: unverified events are reported until they are repaired or released
+    interval: 1m
+    input_series:
+      - { series: 'outbox_tailer_unverified_events{job="a", instance="x", verdict="missing"}', values: "0 2+0x10 0+0x10" }
+      - { series: 'outbox_tailer_unverified_events{job="a", instance="x", verdict="different"}', values: "0+0x20" }
+    alert_rule_test:
+      - alertname: OutboxTailerUnverified
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, verdict: missing }
+            exp_annotations:
+              summary: Some events could not be verified in Kafka, and their rows are not pruned
+              runbook: docs/operations.md#outboxtailerunverified
+      - { alertname: OutboxTailerUnverified, eval_time: 15m }
+
+  - name: verification that stands still is reported after an hour, and one that advances is not
+    interval: 1m
+    input_series:
+      - { series: 'outbox_tailer_verified_timestamp_seconds{job="a", instance="x"}', values: "60+0x120" }
+      - { series: 'outbox_tailer_verification_interval_seconds{job="a", instance="x"}', values: "600+0x120" }
+      - { series: 'outbox_tailer_verified_timestamp_seconds{job="b", instance="x"}', values: "0+60x120" }
+      - { series: 'outbox_tailer_verification_interval_seconds{job="b", instance="x"}', values: "600+0x120" }
+    alert_rule_test:
+      - { alertname: OutboxTailerVerificationLate, eval_time: 70m }
+      - alertname: OutboxTailerVerificationLate
+        eval_time: 100m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a }
+            exp_annotations:
+              summary: Continuous verification has fallen behind, so newer rows are not pruned
+              runbook: docs/operations.md#outboxtailerverificationlate

@@ -121,6 +121,23 @@ groups:
           summary: A topic has lost events that Kafka had acknowledged
           runbook: docs/operations.md#outboxtailertopiclost
 
+      - alert: OutboxTailerUnverified
+        expr: max by (job, verdict) (outbox_tailer_unverified_events > 0)
+        labels: { severity: warning }
+        annotations:
+          summary: Some events could not be verified in Kafka, and their rows are not pruned
+          runbook: docs/operations.md#outboxtailerunverified
+
+      - alert: OutboxTailerVerificationLate
+        expr: >-
+          time() - max by (job) (outbox_tailer_verified_timestamp_seconds >= 0)
+          > 2 * max by (job) (outbox_tailer_verification_interval_seconds >= 0)
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: Continuous verification has fallen behind, so newer rows are not pruned
+          runbook: docs/operations.md#outboxtailerverificationlate
+
       - alert: OutboxTailerSlotUnseen
         expr: time() - max by (job) (outbox_tailer_slot_sampled_timestamp_seconds) > 300
         for: 2m

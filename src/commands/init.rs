@@ -39,7 +39,9 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     if init.is_fresh().await? {
         inspect::postgres::require_privileges(config, Purpose::Init).await?;
     }
+    init.validate_verification().await?;
     init.set_up().await?;
+    init.set_up_verification().await?;
     if args.accept_kafka {
         init.accept_kafka().await?;
     }

@@ -28,6 +28,7 @@ use crate::kafka::ClusterMetadata;
 use crate::kafka::topics::is_other_cluster;
 use crate::output::{bytes, print_verbatim, seconds, visible};
 use crate::ownership::{HELD_BACK, OwnershipPhase};
+use crate::state::verification::VerificationStatus;
 
 /// The worker's sample of the slot is ignored if it is older than this.
 const FRESH_SECONDS: f64 = 15.0;
@@ -362,7 +363,14 @@ impl<'a> StatusReport<'a> {
             };
             line.push_str(&format!("; topic {topic} {which} lost acknowledged events, so their outbox rows are not pruned"));
         }
+        if let Some(problem) = self.verification().and_then(VerificationStatus::problem) {
+            line.push_str(&format!("; {}", problem.message()));
+        }
         (level, line)
+    }
+
+    fn verification(&self) -> Option<&VerificationStatus> {
+        self.server.as_ref().ok()?.verification.as_ref()
     }
 
     /// Returns the level and a summary of whether events are being published, and if not, why.

@@ -8,7 +8,6 @@ use crate::error::Result;
 use crate::output::print;
 use crate::stored::selection::Selection;
 use crate::verification;
-use crate::verification::summary::Conclusion;
 use crate::verification::verdict::Verdict;
 
 /// Returns the exit code.
@@ -37,9 +36,5 @@ pub(crate) async fn verify(config: &Config, args: &VerifyArgs) -> Result<u8> {
             )?;
         }
     }
-    Ok(match summary.conclusion() {
-        Conclusion::Verified => 0,
-        Conclusion::Discrepancies => 3,
-        Conclusion::Incomplete => 6,
-    })
+    Ok(summary.conclusion().exit_code())
 }

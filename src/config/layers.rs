@@ -46,6 +46,8 @@ const ENVIRONMENT: &[(&str, &str, EnvType)] = {
         ("observe", "listen", Text),
         ("observe", "wal_budget_bytes", Literal),
         ("prune", "retention", Text),
+        ("verify", "interval", Text),
+        ("verify", "rate", Literal),
     ]
 };
 
@@ -69,13 +71,14 @@ const SECRETS: &[(&str, &[&str])] = &[
     ("kafka", &["oauth_token_file", "oauth_token_command"]),
 ];
 
-const SECTIONS: [&str; 7] = [
+const SECTIONS: [&str; 8] = [
     "POSTGRES_",
     "KAFKA_",
     "WITNESS_",
     "WORKER_",
     "OBSERVE_",
     "PRUNE_",
+    "VERIFY_",
     "OUTBOX",
 ];
 pub(super) const ENV_PREFIX: &str = "OUTBOX_TAILER_";

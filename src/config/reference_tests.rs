@@ -16,8 +16,8 @@ struct DocumentedKey {
     variable: String,
 }
 
-const SECTIONS: [&str; 7] = [
-    "postgres", "kafka", "outbox", "witness", "worker", "prune", "observe",
+const SECTIONS: [&str; 8] = [
+    "postgres", "kafka", "outbox", "witness", "worker", "prune", "verify", "observe",
 ];
 
 fn page() -> String {

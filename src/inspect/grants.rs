@@ -10,6 +10,7 @@ use crate::inspect::finding::Finding;
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
 use crate::postgres::sql_error;
+use crate::state::schema;
 
 /// The privileges that a command needs in addition to reading the system catalogs.
 struct RequiredPrivileges {
@@ -91,6 +92,45 @@ const PRUNE: RequiredPrivileges = RequiredPrivileges {
     ..RUN_AND_PRUNE
 };
 
+const VERIFY: RequiredPrivileges = RequiredPrivileges {
+    command: "verify",
+    worker_tables: &[
+        ("audit", "SELECT"),
+        ("not_streamed", "SELECT"),
+        ("position", "SELECT"),
+        ("schema_version", "SELECT"),
+        ("ownership", "SELECT"),
+        ("set_aside", "SELECT"),
+        ("watermark", "SELECT"),
+    ],
+    outbox: &["SELECT"],
+    ..RUN
+};
+
+/// The privileges of `run` when `verify.interval` is set, besides those of [`verification_tables`].
+const RUN_AND_VERIFY: RequiredPrivileges = RequiredPrivileges {
+    outbox: &["SELECT"],
+    partitions: false,
+    ..RUN_AND_PRUNE
+};
+
+/// Returns the privileges that a command needs on the tables of continuous verification.
+fn verification_tables(purpose: Purpose) -> &'static [(&'static str, &'static str)] {
+    match purpose {
+        Purpose::Run => &[
+            ("verification", "INSERT, UPDATE"),
+            ("unverified", "SELECT, INSERT, UPDATE, DELETE"),
+        ],
+        Purpose::Init | Purpose::Cutover => &[
+            ("verification", "INSERT, DELETE"),
+            ("unverified", "SELECT, DELETE"),
+        ],
+        Purpose::Skip => &[("verification", "UPDATE"), ("unverified", "SELECT, DELETE")],
+        Purpose::Prune => &[("unverified", "SELECT")],
+        Purpose::Verify | Purpose::Backfill | Purpose::Recover => &[],
+    }
+}
+
 const BACKFILL: RequiredPrivileges = RequiredPrivileges {
     command: "backfill",
     worker_tables: &[
@@ -156,7 +196,9 @@ impl RequiredPrivileges {
     fn of(server: &InspectedServer<'_>, purpose: Purpose) -> &'static Self {
         match purpose {
             Purpose::Run if server.config.prune.retention.is_some() => &RUN_AND_PRUNE,
+            Purpose::Run if server.config.verify.is_some() => &RUN_AND_VERIFY,
             Purpose::Run => &RUN,
+            Purpose::Verify => &VERIFY,
             Purpose::Skip => &SKIP,
             Purpose::Prune => &PRUNE,
             Purpose::Backfill => &BACKFILL,
@@ -169,7 +211,10 @@ impl RequiredPrivileges {
 
 /// Returns whether the command opens a replication connection or reads a slot.
 pub(crate) fn replicates(purpose: Purpose) -> bool {
-    !matches!(purpose, Purpose::Skip | Purpose::Prune | Purpose::Backfill)
+    !matches!(
+        purpose,
+        Purpose::Skip | Purpose::Prune | Purpose::Verify | Purpose::Backfill
+    )
 }
 
 /// Lists the missing privileges on the worker's tables, given their names (`$1`) and privileges
@@ -265,11 +310,18 @@ pub(crate) async fn missing(
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;
     // Check `set_aside` if the schema exists. Otherwise the table will be created only if
-    // `on_poison` requires it.
-    let is_created = server.has_schema().await? || server.config.uses_quarantine();
+    // the configuration requires it.
+    let is_created = server.has_schema().await?
+        || schema::required_version(server.config) >= schema::QUARANTINE_VERSION;
+    let for_verification = server
+        .config
+        .verify
+        .iter()
+        .flat_map(|_| verification_tables(purpose));
     let own = needs
         .worker_tables
         .iter()
+        .chain(for_verification)
         .copied()
         .filter(|(name, _)| is_created || *name != SET_ASIDE.0);
     let (names, wanted): (Vec<&str>, Vec<&str>) = own.unzip();

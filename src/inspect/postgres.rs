@@ -13,6 +13,7 @@ use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
 use crate::inspect::{
     Finding, Severity, grants, not_streamed, publication, quarantine, rows, setup, slot, standbys,
+    verification,
 };
 use crate::ownership::{self, OwnershipPhase};
 use crate::postgres::{SqlSession, replication};
@@ -159,6 +160,7 @@ async fn check_primary(
     } else if !denied {
         findings.extend(quarantine::check(&server).await?);
         findings.extend(not_streamed::note(&server).await?);
+        findings.extend(verification::check(&server, purpose).await?);
         findings.extend(setup::row_filter_gaps(&server, &now).await?);
     }
     Ok(snapshot.row)

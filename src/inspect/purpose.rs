@@ -9,6 +9,7 @@ pub enum Purpose {
     Run,
     Skip,
     Prune,
+    Verify,
     Backfill,
     Recover,
     Cutover,

@@ -1,12 +1,12 @@
 //! Reads topics from given offsets, without committing offsets to a consumer group.
 
-use std::ops::{ControlFlow, Deref};
+use std::ops::{ControlFlow, Deref, Range};
 use std::time::{Duration, Instant};
 
-use rdkafka::TopicPartitionList;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::BorrowedMessage;
+use rdkafka::message::{BorrowedMessage, Message as _};
+use rdkafka::{Offset, TopicPartitionList};
 
 use super::broker_errors::ConnectionFailure;
 use super::client::{ErrorContext, QuietContext, property_error, with_properties};
@@ -79,6 +79,61 @@ impl PartitionReader {
                 Some(Err(e)) => return Err(e),
                 Some(Ok(message)) if take(&message).is_break() => return Ok(()),
                 Some(Ok(_)) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Works like [`Self::read`] for one range of offsets in each partition of one topic. It ends even
+    /// if records are appended faster than it reads, and passes no record twice.
+    pub(crate) fn read_ranges(
+        &self,
+        topic: &str,
+        ranges: &[Range<i64>],
+        idle_timeout: Duration,
+        mut take: impl FnMut(&BorrowedMessage<'_>) -> ControlFlow<()>,
+    ) -> Result<(), KafkaError> {
+        let mut left = ranges.to_vec();
+        let mut from = TopicPartitionList::new();
+        for (partition, range) in (0..).zip(ranges).filter(|(_, range)| !range.is_empty()) {
+            let start = if range.start == 0 {
+                Offset::Beginning
+            } else {
+                Offset::Offset(range.start)
+            };
+            from.add_partition_offset(topic, partition, start)?;
+        }
+        self.assign(&from)?;
+        let mut open = from.count();
+        while open > 0 {
+            let timed_out = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
+            let (partition, message) = match self.poll(idle_timeout).ok_or(timed_out)? {
+                Ok(message) => (message.partition(), Some(message)),
+                Err(KafkaError::PartitionEOF(partition)) => (partition, None),
+                Err(e) => return Err(e),
+            };
+            let Some(range) = left
+                .get_mut(partition as usize)
+                .filter(|range| !range.is_empty())
+            else {
+                continue;
+            };
+            match message {
+                // The consumer starts over if retention deletes the segment that it is reading.
+                Some(message) if message.offset() < range.start => {}
+                Some(message) if message.offset() < range.end => {
+                    range.start = message.offset() + 1;
+                    if take(&message).is_break() {
+                        return Ok(());
+                    }
+                }
+                _ => range.start = range.end,
+            }
+            if range.is_empty() {
+                open -= 1;
+                let mut finished = TopicPartitionList::new();
+                finished.add_partition(topic, partition);
+                self.pause(&finished)?;
             }
         }
         Ok(())

@@ -48,9 +48,10 @@ pub(crate) struct PruneReport {
     /// reason once.
     #[serde(skip)]
     pub kept: BTreeSet<String>,
-    /// A table was kept because one of its topics has lost events.
+    /// Rows were kept for a reason that can end before the next watermark: a topic has lost events,
+    /// or the rows are not verified.
     #[serde(skip)]
-    pub has_lost_topics: bool,
+    pub is_provisional: bool,
 }
 
 impl PruneReport {

@@ -269,11 +269,7 @@ impl Init<'_> {
     }
 
     pub(crate) async fn migrate(&mut self) -> Result<()> {
-        let version = if self.config.uses_quarantine() {
-            schema::QUARANTINE_VERSION
-        } else {
-            schema::VERSION
-        };
+        let version = schema::required_version(self.config);
         if schema::is_current(&self.sql.client, version).await? {
             return Ok(());
         }

@@ -10,7 +10,7 @@ use tokio_postgres::{Client, Transaction};
 use crate::error::{Error, Result};
 use crate::output::print_lines;
 use crate::postgres::sql_error;
-use crate::state::schema::QUARANTINE_VERSION;
+use crate::state::schema::{QUARANTINE_VERSION, VERIFICATION_VERSION};
 
 /// An ordered set of migration files that share one history table.
 pub(crate) struct Migrations {
@@ -48,6 +48,12 @@ pub(crate) const WORKER: Migrations = Migrations {
             name: "set_aside",
             checksum: 2_917_060_376_158_684_187,
             sql: include_str!("../../migrations/worker/V3__set_aside.sql"),
+        },
+        MigrationFile {
+            version: VERIFICATION_VERSION,
+            name: "verification",
+            checksum: 7_643_634_367_088_790_614,
+            sql: include_str!("../../migrations/worker/V4__verification.sql"),
         },
     ],
 };

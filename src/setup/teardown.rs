@@ -8,7 +8,7 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::output::outln;
 use crate::postgres::sql_error;
-use crate::state::{not_streamed, notes, position, quarantine, watermark};
+use crate::state::{not_streamed, notes, position, quarantine, verification, watermark};
 
 pub(crate) async fn teardown_sql(
     client: &Client,
@@ -25,6 +25,11 @@ pub(crate) async fn teardown_sql(
         quarantine::table_exists(client)
             .await?
             .then(|| quarantine::delete_sql(slot)),
+    );
+    statements.extend(
+        verification::read(client, slot)
+            .await?
+            .map(|_| verification::delete_sql(slot)),
     );
     statements
         .extend(publication.map(|name| format!("DROP PUBLICATION {}", escape_identifier(name))));

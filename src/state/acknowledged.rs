@@ -11,6 +11,8 @@
 //!   cannot show this, because an UPDATE or a rewriting ALTER gives an old row a new one.
 //! - **Its transaction ended before a watermark that the slot has confirmed** (see
 //!   [`crate::state::watermark`]).
+//!
+//! With continuous verification, `prune` also requires that a pass has found the row's record.
 
 use std::time::Duration;
 
@@ -27,7 +29,7 @@ use crate::state::not_streamed::is_recorded;
 use crate::state::position::PositionRow;
 use crate::state::slot_state::SlotState;
 use crate::state::watermark::Watermark;
-use crate::state::{audit, quarantine};
+use crate::state::{audit, quarantine, unverified, verification};
 
 /// The data needed to decide whether a stored row is certainly in Kafka.
 #[derive(Debug, Clone)]
@@ -41,6 +43,18 @@ pub(crate) struct DeliveryProof {
     /// The row filters of all the slots' publications. A row that matches none of them was never
     /// published.
     filters: RowFilters,
+    /// Whether the rows in `outbox_tailer.unverified` are unproven.
+    excludes_unverified: bool,
+}
+
+/// How continuous verification restricts a proof.
+pub(crate) struct VerifiedRows {
+    /// The tables that every slot has verified.
+    pub tables: Vec<u32>,
+    /// Whether the proof would cover newer rows without verification.
+    pub is_behind: bool,
+    /// The number of events that need an operator.
+    pub unverified_events: u64,
 }
 
 impl DeliveryProof {
@@ -94,6 +108,63 @@ impl DeliveryProof {
                 .map(|slot_state| slot_state.row.clone())
                 .collect(),
             filters: RowFilters::read(client, &publications).await?,
+            excludes_unverified: false,
+        }))
+    }
+
+    /// Restricts the proof to the rows that every slot has verified, if any of them verifies or
+    /// `is_configured`. The database decides, so that a command with another configuration file
+    /// cannot delete unverified rows.
+    pub(crate) async fn require_verification(
+        &mut self,
+        client: &Client,
+        is_configured: bool,
+    ) -> Result<Option<VerifiedRows>> {
+        let mut rows = Vec::new();
+        for slot in &self.slots {
+            rows.push(verification::read(client, slot).await?);
+        }
+        if !is_configured && rows.iter().all(Option::is_none) {
+            return Ok(None);
+        }
+        let unverified_events = rows
+            .iter()
+            .flatten()
+            .map(|row| row.status.unverified_total())
+            .sum();
+        let cursors = rows.into_iter().zip(&self.accepted).map(|(row, position)| {
+            let cursor = row.map(|row| row.cursor);
+            cursor
+                .filter(|cursor| cursor.system_identifier == position.system_identifier)
+                .unwrap_or_default()
+        });
+        let cursors = Vec::from_iter(cursors);
+        let is_verified = |table: &u32| {
+            let mut slots = cursors.iter().zip(&self.accepted);
+            slots.all(|(cursor, position)| {
+                let mut streamed = position.descriptor.tables.values().flatten();
+                cursor.tables.contains(table) || !streamed.any(|streamed| streamed.oid == *table)
+            })
+        };
+        let tables = cursors[0]
+            .tables
+            .iter()
+            .copied()
+            .filter(is_verified)
+            .collect();
+        // A slot without a pass has no verified tables.
+        let passed = cursors.iter().filter(|cursor| !cursor.tables.is_empty());
+        let verified_before = passed
+            .map(|cursor| cursor.verified_before)
+            .min()
+            .unwrap_or(0);
+        let is_behind = verified_before < self.watermark.xid;
+        self.watermark.xid = self.watermark.xid.min(verified_before);
+        self.excludes_unverified = true;
+        Ok(Some(VerifiedRows {
+            tables,
+            is_behind,
+            unverified_events,
         }))
     }
 
@@ -127,10 +198,15 @@ impl DeliveryProof {
             .owner_column
             .as_ref()
             .map_or("true".to_owned(), OwnerColumn::is_settled);
+        let is_unverified = if self.excludes_unverified {
+            unverified::is_listed("ANY ($1::text[])", "$2::oid", &format!("r.{id}"))
+        } else {
+            "false".to_owned()
+        };
         // Skipped ids are in the type's output format, which for some types differs from a cast to
         // text.
         format!(
-            "({} AND {} AND {settled} AND r.{id} IS NOT NULL AND format('%s', r.{id}) <> ALL ($3::text[]) AND NOT {})",
+            "({} AND {} AND {settled} AND r.{id} IS NOT NULL AND format('%s', r.{id}) <> ALL ($3::text[]) AND NOT {} AND NOT {is_unverified})",
             self.watermark.covers("r"),
             self.filters.condition(heap.root),
             is_recorded("ANY ($1::text[])", "$2::oid", &format!("r.{id}"))

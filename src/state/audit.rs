@@ -43,6 +43,10 @@ pub(crate) enum AuditAction {
     Handover,
     Drop,
     Prune,
+    /// `unverified --release` has let `prune` delete rows that could not be verified.
+    ReleaseUnverified,
+    /// `init` has turned continuous verification off.
+    StopVerifying,
 }
 
 /// The actions that reset the position, after which it must not be compared with what was published
@@ -98,6 +102,8 @@ impl AuditAction {
             AuditAction::Handover => "handover",
             AuditAction::Drop => "drop",
             AuditAction::Prune => "prune",
+            AuditAction::ReleaseUnverified => "release-unverified",
+            AuditAction::StopVerifying => "stop-verifying",
         }
     }
 

@@ -2,6 +2,7 @@
 
 use tokio_postgres::{Client, GenericClient};
 
+use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::core::quote::Command;
 use crate::error::{Error, Refusal, Result};
@@ -9,9 +10,22 @@ use crate::postgres::sql_error;
 
 /// The schema version that every database needs.
 pub(crate) const VERSION: i32 = 2;
-/// The schema version that quarantining events needs, which is also the newest that this program
-/// supports.
+/// The schema version that quarantining events needs.
 pub(crate) const QUARANTINE_VERSION: i32 = 3;
+/// The schema version that continuous verification needs.
+pub(crate) const VERIFICATION_VERSION: i32 = 4;
+const NEWEST_VERSION: i32 = VERIFICATION_VERSION;
+
+/// Returns the lowest schema version that has the tables which the configuration needs.
+pub(crate) fn required_version(config: &Config) -> i32 {
+    if config.verify.is_some() {
+        VERIFICATION_VERSION
+    } else if config.uses_quarantine() {
+        QUARANTINE_VERSION
+    } else {
+        VERSION
+    }
+}
 
 pub(crate) async fn exists(client: &Client) -> Result<bool> {
     // `to_regclass` would need USAGE on the schema.
@@ -47,11 +61,11 @@ pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
         .await
         .map_err(|e| sql_error("could not read outbox_tailer.schema_version", e))?;
     match row.get::<_, Option<i32>>(0) {
-        Some(VERSION..=QUARANTINE_VERSION) => Ok(()),
-        Some(newer) if newer > QUARANTINE_VERSION => Err(Error::refusal(
+        Some(VERSION..=NEWEST_VERSION) => Ok(()),
+        Some(newer) if newer > NEWEST_VERSION => Err(Error::refusal(
             Refusal::Schema,
             Diagnostic::new(format!(
-                "schema outbox_tailer has version {newer}, but this program supports only up to version {QUARANTINE_VERSION}"
+                "schema outbox_tailer has version {newer}, but this program supports only up to version {NEWEST_VERSION}"
             ))
             .with_hint("upgrade outbox-tailer"),
         )),

@@ -33,6 +33,15 @@ pub(crate) async fn take(client: &Client, slot: &str) -> Result<Lsn, tokio_postg
     Ok(client.query_one(TAKE_SQL, &[&slot]).await?.get(0))
 }
 
+/// Returns the `xmin` and the LSN of a watermark without recording it.
+pub(crate) async fn observe(client: &Client) -> Result<(i64, Lsn)> {
+    let sql =
+        "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint, pg_current_wal_insert_lsn()";
+    let row = client.query_one(sql, &[]).await;
+    let row = row.map_err(|e| sql_error("could not take a snapshot", e))?;
+    Ok((row.get(0), row.get(1)))
+}
+
 /// Returns the statement that deletes all watermarks of a slot.
 pub(crate) fn delete_sql(slot: &str) -> String {
     format!(

@@ -1,7 +1,7 @@
 //! Reads the records and offsets of Kafka topics.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::time::{Duration, SystemTime};
 
 use rdkafka::consumer::Consumer as _;
@@ -80,6 +80,9 @@ impl TopicReader {
         let settings = [
             ("isolation.level", "read_committed"),
             ("fetch.wait.max.ms", "10"),
+            // By default, librdkafka prefetches 64 MiB and then pauses for a second (CONFIGURATION.md).
+            ("queued.max.messages.kbytes", "16384"),
+            ("fetch.queue.backoff.ms", "5"),
         ];
         kafka::consumer(kafka, &settings).map(TopicReader)
     }
@@ -115,14 +118,58 @@ impl TopicReader {
         Ok(ends)
     }
 
-    /// Returns the log start offset of each partition of a topic, or nothing if it does not exist.
-    pub(crate) fn start_offsets(&self, topic: &str) -> Result<Vec<i64>> {
-        let Some(partitions) = self.partitions(topic)? else {
+    /// Returns the log start offset and the end offset of each of the first `partitions` of a topic.
+    pub(crate) fn bounds(&self, topic: &str, partitions: usize) -> Result<Vec<Range<i64>>> {
+        let starts = self.topic_offsets(topic, partitions, Offset::Beginning)?;
+        let ends = self.topic_offsets(topic, partitions, Offset::End)?;
+        Ok(starts
+            .into_iter()
+            .zip(ends)
+            .map(|(start, end)| start..end)
+            .collect())
+    }
+
+    /// Returns the offset of each partition's first record with this timestamp or a later one.
+    pub(crate) fn offsets_for_time(
+        &self,
+        topic: &str,
+        partitions: usize,
+        timestamp_ms: i64,
+    ) -> Result<Vec<Option<i64>>> {
+        let offsets = self.topic_offsets(topic, partitions, Offset::Offset(timestamp_ms.max(0)))?;
+        Ok(offsets
+            .into_iter()
+            .map(|offset| (offset >= 0).then_some(offset))
+            .collect())
+    }
+
+    fn topic_offsets(&self, topic: &str, partitions: usize, time: Offset) -> Result<Vec<i64>> {
+        if partitions == 0 {
             return Ok(Vec::new());
-        };
+        }
         Ok(self
-            .offsets(&[(topic, partitions)], |_| Offset::Beginning)?
+            .offsets(&[(topic, partitions as i32)], |_| time)?
             .concat())
+    }
+
+    /// Passes each record in these offset ranges, one for each partition, to `take` exactly once.
+    pub(crate) fn read_ranges(
+        &self,
+        topic: &str,
+        ranges: &[Range<i64>],
+        mut take: impl FnMut(&BorrowedMessage<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let mut result = Ok(());
+        let read = self.0.read_ranges(topic, ranges, IDLE_TIMEOUT, |message| {
+            result = take(message);
+            if result.is_ok() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        });
+        read.map_err(|e| failed(topic, e))?;
+        result
     }
 
     /// Calls `request` for batches of the topics that exist. A batch that fails is retried topic by topic, so that `on_error`

@@ -15,7 +15,7 @@ use crate::stored::catch_up::wait_until_published;
 
 /// The state of the stream at the time of the snapshot in which the rows are read.
 pub(super) struct StreamHistory {
-    /// Every row in the snapshot was committed before this LSN.
+    /// Every compared row was committed before this LSN.
     pub wal_end: Lsn,
     /// The position after waiting for the worker, or `None` if the slot is not set up.
     pub position: Option<Lsn>,
@@ -34,11 +34,13 @@ pub(super) struct StreamHistory {
 }
 
 impl StreamHistory {
-    /// Waits up to `wait` for a running worker to confirm every row in `snapshot`.
+    /// Waits up to `wait` for a running worker to confirm every row in `snapshot`, unless the caller
+    /// knows an LSN before which its rows were committed.
     pub(super) async fn read(
         client: &Client,
         snapshot: &Transaction<'_>,
         slot: &str,
+        committed_before: Option<Lsn>,
         wait: Duration,
     ) -> Result<Self> {
         let failed = |e| sql_error("could not read the state of the stream", e);
@@ -47,7 +49,7 @@ impl StreamHistory {
                           EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active)";
         let now = snapshot.query_one(sql, &[&slot]).await.map_err(failed)?;
         let mut history = StreamHistory {
-            wal_end: now.get(0),
+            wal_end: committed_before.unwrap_or(now.get(0)),
             position: None,
             partition_counts: BTreeMap::new(),
             were_keys_moved: false,
@@ -59,7 +61,8 @@ impl StreamHistory {
         if !now.get::<_, bool>(2) {
             return Ok(history);
         }
-        if now.get(3) && !wait.is_zero() && position::confirmed(client, slot).await?.is_some() {
+        let waits = now.get(3) && committed_before.is_none() && !wait.is_zero();
+        if waits && position::confirmed(client, slot).await?.is_some() {
             match wait_until_published(client, slot, history.wal_end, wait).await {
                 Err(e) if e.kind == ErrorKind::Transient => note(&e.line()),
                 waited => waited?,

@@ -84,7 +84,9 @@ pub(super) struct RowScan<'a> {
     config: &'a Config,
     history: &'a StreamHistory,
     hasher: &'a RecordHasher,
-    /// The current partition count of every topic in the cluster.
+    /// Returns a further SQL condition for the selected rows of a table.
+    condition: &'a (dyn Fn(&StoredTable) -> String + Sync),
+    /// The current partition count of every topic in the cluster, unless the history has all that are needed.
     cluster_topics: BTreeMap<String, i32>,
     topic_indexes: HashMap<String, u32>,
     tables_read: usize,
@@ -96,13 +98,25 @@ impl<'a> RowScan<'a> {
         config: &'a Config,
         history: &'a StreamHistory,
         hasher: &'a RecordHasher,
+        condition: &'a (dyn Fn(&StoredTable) -> String + Sync),
     ) -> Result<Self> {
         let kafka = config.kafka.clone();
-        let listed = spawn_blocking(move || TopicReader::new(&kafka)?.topics()).await;
+        let is_known = |table: &TableConfig| {
+            table
+                .topic
+                .fixed()
+                .is_some_and(|topic| history.partition_counts.contains_key(topic))
+        };
+        let listed = if config.tables.iter().all(is_known) {
+            Ok(Ok(BTreeMap::new()))
+        } else {
+            spawn_blocking(move || TopicReader::new(&kafka)?.topics()).await
+        };
         Ok(RowScan {
             config,
             history,
             hasher,
+            condition,
             cluster_topics: listed
                 .map_err(|e| Error::bug("the task that lists topics failed").with_source(e))??,
             topic_indexes: HashMap::new(),
@@ -137,6 +151,9 @@ impl<'a> RowScan<'a> {
             .unwrap_or(&Selection::default())
             .condition(client, &stored)
             .await?;
+        if selection.is_some() {
+            condition = format!("{condition} AND {}", (self.condition)(&stored));
+        }
         let probe = format!(
             "SELECT {} FROM {} WHERE {condition}",
             stored.order.join(", "),

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::history::StreamHistory;
 use super::names::{EventNames, NameRef};
+use super::sorter::{Sorted, Sorter};
 use super::topic_log::TopicLog;
 use super::verdict::{CLASSES, Verdict};
 use crate::core::plural::counted;
@@ -46,21 +47,60 @@ pub(crate) struct VerdictGroup {
     pub named: Vec<NamedEvent>,
 }
 
+/// An event whose verdict the caller of a comparison has asked for.
+pub(super) struct KeptEvent {
+    /// The index of its table in the configuration.
+    pub table: usize,
+    pub id: String,
+    pub key: String,
+    pub verdict: Verdict,
+}
+
+/// The kept events in the order in which their rows were read. They need not fit in memory.
+pub(super) struct KeptEvents {
+    names: EventNames,
+    verdicts: Sorted<[u64; 2]>,
+}
+
+impl KeptEvents {
+    pub(super) fn next(&mut self) -> Result<Option<KeptEvent>> {
+        let Some([name, verdict]) = self.verdicts.pop_if(|_| true)? else {
+            return Ok(None);
+        };
+        let (table, id, key) = self.names.get(name)?;
+        Ok(Some(KeptEvent {
+            table,
+            id,
+            key,
+            verdict: Verdict::from_stored(verdict as u8),
+        }))
+    }
+}
+
 /// Collects the verdicts during the comparison.
 pub(super) struct Tally {
     names: EventNames,
     tables: Vec<String>,
     limit: usize,
+    keep: fn(Verdict) -> bool,
+    kept: Sorter<[u64; 2]>,
     verdicts: BTreeMap<Verdict, VerdictGroup>,
     pub duplicates: u64,
 }
 
 impl Tally {
-    pub(super) fn new(names: EventNames, tables: Vec<String>, limit: usize) -> Self {
+    pub(super) fn new(
+        names: EventNames,
+        tables: Vec<String>,
+        limit: usize,
+        keep: fn(Verdict) -> bool,
+    ) -> Self {
         Tally {
             names,
             tables,
             limit,
+            keep,
+            kept: Sorter::new(),
             verdicts: BTreeMap::new(),
             duplicates: 0,
         }
@@ -75,6 +115,9 @@ impl Tally {
     ) -> Result<()> {
         let group = self.verdicts.entry(verdict).or_default();
         group.count += 1;
+        if (self.keep)(verdict) {
+            self.kept.push([name, verdict as u64])?;
+        }
         if verdict != Verdict::Present && group.named.len() < self.limit {
             let (table, id, key) = self.names.get(name)?;
             group.named.push(NamedEvent {
@@ -88,14 +131,18 @@ impl Tally {
         Ok(())
     }
 
-    pub(super) fn finish(self, history: &StreamHistory, logs: &[TopicLog]) -> Summary {
+    pub(super) fn finish(
+        self,
+        history: &StreamHistory,
+        logs: &[TopicLog],
+    ) -> Result<(Summary, KeptEvents)> {
         let offsets = |log: &TopicLog| {
             log.partitions
                 .iter()
-                .map(|partition| (partition.start, partition.end))
+                .map(|partition| (partition.start.max(partition.from), partition.end))
                 .collect()
         };
-        Summary {
+        let summary = Summary {
             verdicts: self.verdicts,
             duplicates: self.duplicates,
             tables: self.tables,
@@ -105,7 +152,12 @@ impl Tally {
                 .iter()
                 .map(|log| (log.name.clone(), offsets(log)))
                 .collect(),
-        }
+        };
+        let kept = KeptEvents {
+            names: self.names,
+            verdicts: self.kept.into_sorted()?,
+        };
+        Ok((summary, kept))
     }
 }
 
@@ -118,6 +170,16 @@ pub(crate) enum Conclusion {
     Incomplete,
 }
 
+impl Conclusion {
+    pub(crate) fn exit_code(self) -> u8 {
+        match self {
+            Conclusion::Verified => 0,
+            Conclusion::Discrepancies => 3,
+            Conclusion::Incomplete => 6,
+        }
+    }
+}
+
 /// The verdicts of a comparison, and what it covered.
 pub(crate) struct Summary {
     pub verdicts: BTreeMap<Verdict, VerdictGroup>,
@@ -126,7 +188,7 @@ pub(crate) struct Summary {
     wal_end: Lsn,
     position: Option<Lsn>,
     /// The start and end offset of each partition that was read, by topic.
-    offsets: BTreeMap<String, Vec<(i64, i64)>>,
+    pub(super) offsets: BTreeMap<String, Vec<(i64, i64)>>,
 }
 
 impl Summary {

@@ -21,10 +21,14 @@ pub(super) struct TopicLog {
 pub(super) struct PartitionLog {
     /// The log start offset after the read.
     pub start: i64,
-    /// The last stable offset before the read.
+    /// The offset at which the read started, or 0 if it started at the beginning.
+    pub from: i64,
+    /// The offset at which the read ended, which is at most the last stable offset.
     pub end: i64,
+    /// The number of offsets after `end`, at the end of the read.
+    pub later_offsets: i64,
     pub has_open_transaction: bool,
-    /// The number of committed records before `end`.
+    /// The number of committed records that were read.
     pub records: i64,
     /// An upper bound for the size of the records read, as the broker stores them.
     pub bytes: i64,
@@ -42,14 +46,14 @@ impl TopicLog {
     /// Returns whether retention or compaction can have removed any record of a partition.
     pub(super) fn might_have_holes(&self, partition: i32) -> bool {
         let log = self.partition(partition);
-        log.start > 0 || self.might_be_compacted(log)
+        log.start > log.from || self.might_be_compacted(log)
     }
 
     /// Transaction markers and aborted records also take offsets, so a gap is no proof.
     fn might_be_compacted(&self, log: PartitionLog) -> bool {
         self.retention
             .is_none_or(|retention| retention.is_compacted)
-            && log.records < log.end
+            && log.records < log.end - log.from
     }
 
     /// Returns the verdict for a confirmed event without a record, whose timestamp would be
@@ -64,7 +68,7 @@ impl TopicLog {
                 .saturating_add(CLOCK_MARGIN_MS);
             // A broker deletes a segment for its size only if the rest still reaches the limit
             // (`UnifiedLog.deleteRetentionSizeBreachedSegments`).
-            let unseen = (log.end - log.start - log.records).max(0);
+            let unseen = (log.end - log.start - log.records).max(0) + log.later_offsets;
             let size = log
                 .bytes
                 .saturating_add(unseen.saturating_mul(log.largest_record_bytes));

@@ -118,6 +118,22 @@ impl Verdict {
         matches!(self.class(), "pending" | "cannot_tell")
     }
 
+    /// Returns whether the topic has a record with the event's key, value and headers.
+    pub(crate) fn has_record(self) -> bool {
+        matches!(
+            self,
+            Verdict::Present
+                | Verdict::OutOfOrder
+                | Verdict::UnknownOrder
+                | Verdict::PartitionCountChanged
+        )
+    }
+
+    /// Returns whether the event's delivery is wrong or unproven, for a reason that is not on record.
+    pub(crate) fn needs_operator(self) -> bool {
+        self.is_discrepancy() || (self.class() == "cannot_tell" && !self.has_record())
+    }
+
     /// Converts `verdict as u8` back, which is how the sorted entries store a verdict.
     pub(super) fn from_stored(stored: u8) -> Self {
         bytemuck::checked::cast(stored)

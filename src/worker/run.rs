@@ -18,6 +18,7 @@ use crate::worker::refused::{store_refusal, wait_for_decision};
 use crate::worker::session::SessionOutcome;
 use crate::worker::start::start;
 use crate::worker::task::AbortOnDrop;
+use crate::worker::verifier;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
@@ -30,6 +31,7 @@ pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()>
     postgres::login::limit_retries();
     let shared_status = SharedStatus::new();
     observe::start(config, &shared_status)?;
+    verifier::start(config, &shared_status)?;
     let _heartbeat = AbortOnDrop(tokio::spawn(heartbeat(Arc::clone(&shared_status))));
     let pruning =
         |retention| AbortOnDrop(tokio::spawn(prune::keep_pruning(config.clone(), retention)));

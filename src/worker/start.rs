@@ -33,7 +33,7 @@ use crate::state::diagnosis;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
-use crate::state::{audit, facts, position, quarantine, refusal};
+use crate::state::{audit, facts, position, quarantine, refusal, verification};
 use crate::worker::destination::{Destination, PendingProducer, connect};
 use crate::worker::memory::CrossSessionState;
 use crate::worker::new_topic::{ResolverContext, TopicResolver};
@@ -230,6 +230,7 @@ impl StartupDriver<'_> {
             return Err(sealed.error());
         }
         quarantine::check(client, self.config).await?;
+        verification::check(client, self.config).await?;
         self.results.ownership = Ownership::read(client, slot).await?;
         if let Some(ownership) = &mut self.results.ownership {
             ownership.allows_stream(client).await?;

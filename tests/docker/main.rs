@@ -583,8 +583,8 @@ fn the_worker_is_granted_what_the_manual_says() {
     assert_eq!(given, grants(manual.split("```").nth(1).unwrap()));
     assert!(!given.is_empty());
     let migrations = std::fs::read_dir(root("migrations/worker")).unwrap();
-    // The third migration is only needed with `on_poison`, which also needs another privilege.
-    let all = migrations.filter(|file| file.as_ref().unwrap().file_name() != "V3__set_aside.sql");
+    // The later migrations are only needed with `on_poison` or `[verify]`, which need more privileges too.
+    let all = migrations.filter(|file| *file.as_ref().unwrap().file_name() < *"V3");
     for file in all.map(|f| f.unwrap().file_name().into_string().unwrap()) {
         assert!(
             read("docker/roles.sql").contains(&file),

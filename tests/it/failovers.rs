@@ -11,7 +11,7 @@ use crate::support::servers::{self, Postgres};
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
 
 /// Starts a primary and a streaming standby.
-fn primary_and_standby(settings: &[&str]) -> (TestEnv, Postgres) {
+pub fn primary_and_standby(settings: &[&str]) -> (TestEnv, Postgres) {
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     env.exempt(EVENTS, "the test's own slot is not on the standby");
     env.exempt(POSITIONS, "there are two slots and two rows");
@@ -22,7 +22,7 @@ fn primary_and_standby(settings: &[&str]) -> (TestEnv, Postgres) {
 }
 
 /// Stops the primary and promotes the standby, without waiting for it to catch up.
-fn promote(env: &mut TestEnv, standby: Postgres) {
+pub fn promote(env: &mut TestEnv, standby: Postgres) {
     env.postgres.stop("immediate");
     standby
         .connect("postgres")

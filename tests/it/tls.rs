@@ -219,8 +219,8 @@ fn a_server_without_tls_is_fatal_at_startup_and_transient_later() {
         let output = env.run(arguments);
         assert_eq!(output.code, Some(2), "{arguments:?}: {output:#?}");
         assert!(
-            (output.stdout + &output.stderr).contains("has no TLS"),
-            "does not support TLS"
+            (output.stdout + &output.stderr).contains("does not support TLS"),
+            "{arguments:?}"
         );
     }
     env.terminate("walsender");

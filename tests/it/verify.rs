@@ -29,7 +29,7 @@ fn edited_env() -> TestEnv {
     env
 }
 
-fn produce(topic: &Topic, messages: &[Message]) {
+pub fn produce(topic: &Topic, messages: &[Message]) {
     let mut config = ClientConfig::new();
     config
         .set("bootstrap.servers", &topic.brokers)

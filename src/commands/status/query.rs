@@ -16,6 +16,7 @@ use crate::postgres::replication::ReplicationSession;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::problem::StartProblem;
 use crate::state::snapshot::StateSnapshot;
+use crate::state::verification::{self, VerificationStatus};
 use crate::state::{not_streamed, quarantine};
 use crate::worker::observe::slot::{self, IDLE_BYTES, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
@@ -44,6 +45,8 @@ pub(crate) struct PostgresStatus {
     /// The id of the Kafka cluster that is recorded in the position row.
     pub cluster: Option<String>,
     pub topic_notes: TopicNotes,
+    /// `None` if continuous verification is off.
+    pub verification: Option<VerificationStatus>,
     pub refusal: Option<Error>,
     /// Set if the publication was altered but matches its recorded definition again. The worker
     /// verifies that automatically.
@@ -180,6 +183,11 @@ pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
             not_streamed: not_streamed::count(client, name).await.ok(),
             partition_counts: BTreeMap::new(),
             cluster: None,
+            verification: verification::read(client, name)
+                .await
+                .ok()
+                .flatten()
+                .map(|row| row.status),
             topic_notes: TopicNotes::read(client, config, name)
                 .await
                 .unwrap_or_default(),
@@ -292,6 +300,7 @@ pub(crate) mod tests {
             partition_counts: BTreeMap::new(),
             cluster: None,
             topic_notes: TopicNotes::default(),
+            verification: None,
             refusal: None,
             altered: None,
             phase: None,

@@ -14,6 +14,7 @@ use crate::inspect::standbys::FailoverRisk;
 use crate::inspect::worker::document::WorkerStatus;
 use crate::kafka::ClusterMetadata;
 use crate::output::{bytes, seconds, visible};
+use crate::state::verification::VerificationStatus;
 use crate::state::{lost_topics, not_streamed};
 
 /// The maximum number of names listed for topics that column values have selected.
@@ -91,6 +92,7 @@ impl StatusReport<'_> {
             "not_streamed_is_exact": not_streamed.map(|count| count.is_exact),
             "topics": topics,
             "lost_topics": self.lost_topics,
+            "verification": self.verification(),
             "worker": worker,
             "standbys": dangers,
             "errors": {
@@ -146,6 +148,9 @@ impl StatusReport<'_> {
         }
         for topic in &self.lost_topics {
             screen.line("kafka", lost_topics::describe(&self.config.tables, topic));
+        }
+        if let Some(verification) = self.verification() {
+            show_verification(verification, &mut screen);
         }
         match &self.worker {
             Ok(worker) => show_worker(worker, &mut screen),
@@ -297,6 +302,35 @@ impl StatusReport<'_> {
                 ),
             );
         }
+    }
+}
+
+fn show_verification(status: &VerificationStatus, screen: &mut Screen) {
+    let now = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_secs_f64();
+    let progress = status
+        .verified_until
+        .map_or("no pass is complete yet".to_owned(), |until| {
+            let compared = counted(status.compared_events, "event");
+            format!(
+                "compared {compared} with Kafka, up to {} ago",
+                seconds((now - until).max(0.0))
+            )
+        });
+    screen.line("verify", progress);
+    if status.nothing_to_compare {
+        screen.line(
+            "",
+            "there is nothing to compare, because the rows are deleted before a pass reads them",
+        );
+    }
+    if let Some(failure) = &status.failure {
+        screen.line("", format!("the current pass is not complete: {failure}"));
+    }
+    if let Some(problem) = status.problem() {
+        screen.line("", problem);
     }
 }
 

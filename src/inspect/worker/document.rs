@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use crate::core::Diagnostic;
+use crate::state::verification::VerificationStatus;
 
 /// The current activity of a worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +82,8 @@ pub(crate) struct WorkerStatus {
     pub dead_letters: Option<u64>,
     pub not_streamed_events: Option<u64>,
     pub unexpanded_payloads: Option<u64>,
+    /// `None` if continuous verification is off.
+    pub verification: Option<VerificationStatus>,
     pub published: u64,
     pub acknowledged: u64,
     pub repeated: u64,

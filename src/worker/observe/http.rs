@@ -230,6 +230,7 @@ impl Observer {
             dead_letters: Some(counts.quarantined.dead_letters),
             not_streamed_events: seen.not_streamed.map(|count| count.events),
             unexpanded_payloads: Some(counts.unexpanded.total()),
+            verification: seen.verification.as_ref().map(|(status, _)| status.clone()),
             published: counts.published,
             acknowledged: counts.acknowledged,
             repeated: counts.duplicates,

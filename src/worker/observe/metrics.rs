@@ -3,7 +3,7 @@
 //! `wal_status`.
 
 use std::fmt;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
@@ -15,6 +15,7 @@ use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::fallback::FallbackReason;
 use crate::error::Refusal;
 use crate::inspect::worker::document::SlotMetrics;
+use crate::state::verification::VerificationStatus;
 use crate::worker::observe::latency::BOUNDS_S;
 use crate::worker::observe::sampler::SamplerState;
 use crate::worker::observe::slot::DecodingStats;
@@ -29,6 +30,7 @@ struct Scrape {
     sampled_at: f64,
     failures: u64,
     not_streamed_events: Option<u64>,
+    verification: Option<(VerificationStatus, Duration)>,
     safe_wal_bytes: Option<u64>,
     /// Unlike the status page's estimate, this one does not wait for a steady trend: gaps would reset the alert's `for` timer.
     seconds_until_lost: Option<f64>,
@@ -46,6 +48,7 @@ pub(crate) fn text(
     let scrape = Scrape {
         sampled_at: sample.map_or(0.0, |s| since_1970(s.at)),
         failures: seen.failures,
+        verification: seen.verification.clone(),
         not_streamed_events: seen.not_streamed.map(|count| count.events),
         safe_wal_bytes: sample
             .and_then(|s| Some(s.slot.as_ref()?.safe_wal_bytes?.max(0).unsigned_abs())),
@@ -135,6 +138,7 @@ impl Collector for Scrape {
         self.slot(&mut to)?;
         self.stream(&mut to)?;
         self.large_transactions(&mut to)?;
+        self.verification(&mut to)?;
         self.kafka(&mut to)
     }
 }
@@ -412,6 +416,41 @@ impl Scrape {
             "Times that the worker has switched to reading the slot without streamed transactions, by reason.",
             FallbackReason::ALL.map(|reason| (reason.name(), count(reason))),
         )
+    }
+
+    fn verification(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
+        let status = self.verification.as_ref().map(|(status, _)| status);
+        let unverified = ["missing", "different", "out_of_order", "cannot_tell"].map(|verdict| {
+            let count =
+                status.map(|status| status.unverified_events.get(verdict).copied().unwrap_or(0));
+            (verdict, known(count))
+        });
+        let help = "Events that continuous verification could not verify in Kafka, by verdict.";
+        gauges(to, ("unverified_events", "verdict"), help, unverified)?;
+        for (name, help, value) in [
+            (
+                "verified_timestamp_seconds",
+                "Unix time before which all committed events have been compared with Kafka; 0 before the first pass.",
+                status.map_or(f64::NAN, |status| status.verified_until.unwrap_or(0.0)),
+            ),
+            (
+                "verification_compared_events",
+                "Events that the verification passes of all workers have compared with Kafka.",
+                known(status.map(|status| status.compared_events)),
+            ),
+            (
+                "verification_interval_seconds",
+                "The configured pause between two verification passes.",
+                known(
+                    self.verification
+                        .as_ref()
+                        .map(|(_, interval)| interval.as_secs()),
+                ),
+            ),
+        ] {
+            gauge(to, name, help, value)?;
+        }
+        Ok(())
     }
 
     fn kafka(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {

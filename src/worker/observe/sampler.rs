@@ -13,6 +13,7 @@ use crate::inspect::worker::document::{HistoryPoint, SlotMetrics};
 use crate::inspect::{self, Finding};
 use crate::postgres::{self, SqlSession};
 use crate::state::not_streamed::{self, NotStreamedCount};
+use crate::state::verification::{self, VerificationStatus};
 use crate::worker::observe::latency::LatencyHistogram;
 use crate::worker::observe::slot::{self, IDLE_BYTES, SlotSample, WalHistory, until_lost};
 use crate::worker::observe::trend::steady_rate;
@@ -57,6 +58,8 @@ pub(crate) struct SamplerState {
     latencies: VecDeque<(SystemTime, LatencyHistogram)>,
     pub findings: Vec<Finding>,
     pub not_streamed: Option<NotStreamedCount>,
+    /// The stored result of continuous verification, and the configured interval.
+    pub verification: Option<(VerificationStatus, Duration)>,
 }
 
 impl SamplerState {
@@ -288,6 +291,18 @@ impl Sampler {
                     self.state().not_streamed = Some(count);
                 }
                 next_count = began + (began.elapsed() * RECOUNT_FACTOR).min(FINDINGS_INTERVAL / 10);
+            }
+            if let Some((sql, verify)) = session.as_ref().zip(config.verify) {
+                let row = timeout(
+                    ANSWER_TIMEOUT,
+                    verification::read(&sql.client, &config.postgres.slot),
+                );
+                if let Ok(Ok(row)) = row.await {
+                    self.state().verification = Some((
+                        row.map(|row| row.status).unwrap_or_default(),
+                        verify.interval,
+                    ));
+                }
             }
             sleep(INTERVAL).await;
         }

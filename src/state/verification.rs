@@ -1,0 +1,206 @@
+//! Table `outbox_tailer.verification`: how far continuous verification has come, and its result.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use postgres_protocol::escape::escape_literal;
+use serde::{Deserialize, Serialize};
+use tokio_postgres::GenericClient;
+use tokio_postgres::types::Json;
+
+use crate::config::Config;
+use crate::core::Diagnostic;
+use crate::core::plural::counted_as;
+use crate::core::quote::Command;
+use crate::error::{Error, Result};
+use crate::postgres::sql_error;
+
+/// The point up to which rows have been compared with their topics.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct VerificationCursor {
+    pub system_identifier: String,
+    pub timeline: u32,
+    pub tables: Vec<u32>,
+    /// The rows of `tables` with a smaller transaction id have been compared.
+    pub verified_before: i64,
+    /// The records of all other rows are at or after these offsets.
+    pub offsets: BTreeMap<String, Vec<i64>>,
+}
+
+/// The result so far, as `status` and `/status.json` show it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct VerificationStatus {
+    /// The Unix time before which all committed events have been compared. `None` before the first pass.
+    pub verified_until: Option<f64>,
+    pub compared_events: u64,
+    pub last_pass_events: u64,
+    /// Events were published, but their rows were deleted before a pass could read them.
+    pub nothing_to_compare: bool,
+    /// The number of events that need an operator, by verdict.
+    pub unverified_events: BTreeMap<String, u64>,
+    pub failure: Option<String>,
+}
+
+impl VerificationStatus {
+    pub(crate) fn unverified_total(&self) -> u64 {
+        self.unverified_events.values().sum()
+    }
+
+    /// Describes the events that need an operator, if there are any.
+    pub(crate) fn problem(&self) -> Option<Diagnostic> {
+        let total = self.unverified_total();
+        let by_verdict = self.unverified_events.iter();
+        let by_verdict =
+            by_verdict.map(|(verdict, count)| format!("{count} {}", verdict.replace('_', " ")));
+        (total > 0).then(|| {
+            Diagnostic::new(format!(
+                "{} not be verified in Kafka ({})",
+                counted_as(total, "event could", "events could"),
+                Vec::from_iter(by_verdict).join(", ")
+            ))
+            .with_hint("run `outbox-tailer unverified` to list them")
+        })
+    }
+}
+
+/// A slot's row in `outbox_tailer.verification`.
+#[derive(Debug, Clone)]
+pub(crate) struct VerificationRow {
+    pub cursor: VerificationCursor,
+    pub status: VerificationStatus,
+    /// When the last complete pass ended, by the server's clock.
+    pub finished_at: Option<SystemTime>,
+}
+
+/// A complete pass.
+pub(crate) struct FinishedPass {
+    pub cursor: VerificationCursor,
+    pub started_at: SystemTime,
+    pub compared_events: u64,
+    /// Whether the worker is known to have published an event that the pass should have seen.
+    pub had_events: bool,
+}
+
+fn unreadable(e: tokio_postgres::Error) -> Error {
+    sql_error("could not read outbox_tailer.verification", e)
+}
+
+fn unwritable(e: tokio_postgres::Error) -> Error {
+    sql_error("could not write to outbox_tailer.verification", e)
+}
+
+async fn table_exists(client: &impl GenericClient) -> Result<bool> {
+    let sql = "SELECT to_regclass('outbox_tailer.verification') IS NOT NULL";
+    Ok(client.query_one(sql, &[]).await.map_err(unreadable)?.get(0))
+}
+
+/// Fails with a configuration error if `[verify]` needs the table and that is missing.
+pub(crate) async fn check(client: &impl GenericClient, config: &Config) -> Result<()> {
+    if config.verify.is_some() && !table_exists(client).await? {
+        let missing = Diagnostic::new(
+            "verify.interval requires table outbox_tailer.verification, which does not exist",
+        );
+        return Err(Error::usage(missing.run(Command::tailer("init"))));
+    }
+    Ok(())
+}
+
+/// Returns `None` if continuous verification is off for the slot.
+pub(crate) async fn read(
+    client: &impl GenericClient,
+    slot: &str,
+) -> Result<Option<VerificationRow>> {
+    if !table_exists(client).await? {
+        return Ok(None);
+    }
+    let sql = "SELECT system_identifier, timeline, table_oids, verified_before, offsets, extract(epoch FROM started_at)::float8,
+                      compared_events, last_pass_events, nothing_to_compare, unverified_events, failure, finished_at
+               FROM outbox_tailer.verification WHERE slot = $1";
+    let Some(row) = client.query_opt(sql, &[&slot]).await.map_err(unreadable)? else {
+        return Ok(None);
+    };
+    Ok(Some(VerificationRow {
+        cursor: VerificationCursor {
+            system_identifier: row.get(0),
+            timeline: row.get::<_, i64>(1).try_into().unwrap_or_default(),
+            tables: row.get(2),
+            verified_before: row.get(3),
+            offsets: row.try_get::<_, Json<_>>(4).map_err(unreadable)?.0,
+        },
+        status: VerificationStatus {
+            verified_until: row.get(5),
+            compared_events: row.get::<_, i64>(6).unsigned_abs(),
+            last_pass_events: row.get::<_, i64>(7).unsigned_abs(),
+            nothing_to_compare: row.get(8),
+            unverified_events: row.try_get::<_, Json<_>>(9).map_err(unreadable)?.0,
+            failure: row.get(10),
+        },
+        finished_at: row.get(11),
+    }))
+}
+
+/// Returns the statement that turns continuous verification on for a slot.
+pub(crate) fn insert_sql(slot: &str) -> String {
+    format!(
+        "INSERT INTO outbox_tailer.verification (slot) VALUES ({}) ON CONFLICT DO NOTHING",
+        escape_literal(slot)
+    )
+}
+
+/// Returns the statements that turn continuous verification off for a slot.
+pub(crate) fn delete_sql(slot: &str) -> String {
+    format!(
+        "DELETE FROM outbox_tailer.unverified WHERE slot = {0};\nDELETE FROM outbox_tailer.verification WHERE slot = {0}",
+        escape_literal(slot)
+    )
+}
+
+/// Advances the cursor. The pass's unverified rows must be stored first, because `prune` may then
+/// delete all others.
+pub(crate) async fn finish_pass(
+    client: &impl GenericClient,
+    slot: &str,
+    pass: &FinishedPass,
+) -> Result<()> {
+    let sql = "UPDATE outbox_tailer.verification
+               SET system_identifier = $2, timeline = $3, table_oids = $4, verified_before = $5, offsets = $6, started_at = $7,
+                   finished_at = now(), compared_events = compared_events + $8, last_pass_events = $8,
+                   nothing_to_compare = $8 = 0::bigint AND ($9 OR nothing_to_compare), failure = NULL
+               WHERE slot = $1";
+    let cursor = &pass.cursor;
+    let timeline = i64::from(cursor.timeline);
+    let compared = pass.compared_events.cast_signed();
+    client
+        .execute(
+            sql,
+            &[
+                &slot,
+                &cursor.system_identifier,
+                &timeline,
+                &cursor.tables,
+                &cursor.verified_before,
+                &Json(&cursor.offsets),
+                &pass.started_at,
+                &compared,
+                &pass.had_events,
+            ],
+        )
+        .await
+        .map(drop)
+        .map_err(unwritable)
+}
+
+/// Records why the current pass has failed or is waiting.
+pub(crate) async fn record_failure(
+    client: &impl GenericClient,
+    slot: &str,
+    failure: &str,
+) -> Result<()> {
+    let sql = "UPDATE outbox_tailer.verification SET failure = $2 WHERE slot = $1 AND failure IS DISTINCT FROM $2";
+    client
+        .execute(sql, &[&slot, &failure])
+        .await
+        .map(drop)
+        .map_err(unwritable)
+}

@@ -1,0 +1,80 @@
+//! Runs one comparison: scans the rows, reads the records, and matches them.
+
+use tokio::task::spawn_blocking;
+use tokio_postgres::IsolationLevel;
+
+use super::fingerprint::RecordHasher;
+use super::history::StreamHistory;
+use super::rows::RowScan;
+use super::scope::Scope;
+use super::summary::{KeptEvents, Summary, Tally};
+use super::verdict::Verdict;
+use super::{matching, order, records};
+use crate::config::{Config, TableConfig};
+use crate::error::{Error, Result};
+use crate::postgres;
+use crate::stored::reading::{disable_timeouts, unreadable};
+
+/// Gives every row in the scope one verdict.
+pub(super) async fn compare(config: &Config, scope: Scope<'_>) -> Result<(Summary, KeptEvents)> {
+    let all_tables = &config.tables;
+    let config = scope.selection.restrict(config)?;
+    let sql = postgres::connect(&config.postgres).await?;
+    let mut reader = postgres::connect(&config.postgres).await?;
+    let snapshot = reader
+        .client
+        .build_transaction()
+        .isolation_level(IsolationLevel::RepeatableRead);
+    let snapshot = snapshot.read_only(true).start().await.map_err(unreadable)?;
+    disable_timeouts(&snapshot).await?;
+
+    // Rows first and topics last, so that every confirmed row has its record before the end offsets.
+    let slot = &config.postgres.slot;
+    let history = StreamHistory::read(
+        &sql.client,
+        &snapshot,
+        slot,
+        scope.committed_before,
+        scope.wait,
+    )
+    .await?;
+    let hasher = RecordHasher::new(&sql.client, &config).await?;
+    let mut scan = RowScan::new(&config, &history, &hasher, scope.condition).await?;
+    for table in &config.tables {
+        scan.read_table(&sql.client, &snapshot, table, Some(scope.selection))
+            .await?;
+    }
+    for other in all_tables {
+        let shares_topic = |table: &TableConfig| {
+            table.name() != other.name()
+                && table
+                    .topic
+                    .fixed()
+                    .is_none_or(|topic| other.topic.may_route_to(topic))
+        };
+        if scope.selection.table.is_some() && config.tables.iter().any(shares_topic) {
+            scan.read_table(&sql.client, &snapshot, other, None).await?;
+        }
+    }
+    let scanned = scan.finish();
+    snapshot.rollback().await.map_err(unreadable)?;
+    drop((sql, reader));
+    let (records, logs) =
+        records::read(&config.kafka, &scanned, hasher, scope.records, scope.wait).await?;
+
+    let tables = config.tables.iter().map(|table| table.name()).collect();
+    let (limit, keep) = (scope.limit, scope.keep);
+    let compared = spawn_blocking(move || {
+        let mut tally = Tally::new(scanned.names, tables, limit, keep);
+        let mut decided = scanned.decided.into_sorted()?;
+        while let Some([name, verdict]) = decided.pop_if(|_| true)? {
+            tally.add(name, Verdict::from_stored(verdict as u8), None, false)?;
+        }
+        let ordered = matching::match_records(scanned.rows, records, &logs, &mut tally)?;
+        order::check(ordered, &mut tally)?;
+        tally.finish(&history, &logs)
+    });
+    compared
+        .await
+        .map_err(|e| Error::bug("the comparison task failed").with_source(e))?
+}

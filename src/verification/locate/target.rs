@@ -1,0 +1,272 @@
+//! What `locate` searches for in one outbox table: its rows, and the bytes of their records.
+
+use std::collections::BTreeMap;
+
+use postgres_protocol::escape::escape_literal;
+use rdkafka::message::{BorrowedMessage, Message as _};
+use tokio_postgres::Client;
+
+use crate::catalog::columns::{check_columns, read_columns};
+use crate::config::{Config, TableConfig, qualified};
+use crate::core::convert::{self, Column, Format, Written};
+use crate::core::router::partition;
+use crate::core::topics::TopicPattern;
+use crate::error::{ErrorKind, Result};
+use crate::state::{audit, position, schema};
+use crate::stored::reading::{text, unreadable};
+use crate::stored::rows::StoredTable;
+use crate::stored::selection::{Selection, selection_error};
+use crate::stored::topic::header;
+use crate::verification::accounted::AccountedEvents;
+use crate::verification::fingerprint::REPUBLISHED_HEADER;
+use crate::verification::verdict::Verdict;
+
+/// An event's id and key, as its record has them.
+pub(super) type RecordIdentity = (Option<Vec<u8>>, Option<Vec<u8>>);
+
+pub(super) struct FoundRow {
+    pub id: String,
+    pub key: String,
+    pub identity: RecordIdentity,
+    /// The value of the order column.
+    pub revision: Option<String>,
+    pub xid: i64,
+    pub committed_ms: Option<i64>,
+}
+
+pub(super) struct FoundRecord {
+    /// The index of the first table whose pattern matches.
+    pub table: usize,
+    pub identity: RecordIdentity,
+    pub revision: Option<Vec<u8>>,
+    pub place: RecordPlace,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct RecordPlace {
+    pub topic: String,
+    pub partition: i32,
+    pub offset: i64,
+    pub timestamp_ms: Option<i64>,
+    pub is_republished: bool,
+}
+
+/// Recognizes the wanted records, whether or not their rows still exist.
+#[derive(Clone)]
+pub(super) struct RecordPattern {
+    topic: TopicPattern,
+    id_header: String,
+    /// The header that numbers the events of a key consecutively.
+    pub number_header: Option<String>,
+    pub wanted: RecordIdentity,
+}
+
+impl RecordPattern {
+    pub(super) fn matches(
+        &self,
+        table: usize,
+        message: &BorrowedMessage<'_>,
+    ) -> Option<FoundRecord> {
+        let (id, key) = &self.wanted;
+        let is_wanted = key.as_deref().is_none_or(|key| message.key() == Some(key))
+            && id
+                .as_deref()
+                .is_none_or(|id| header(message, &self.id_header) == Some(id))
+            && self.topic.may_route_to(message.topic());
+        let value = |name: &str| header(message, name).map(<[u8]>::to_vec);
+        is_wanted.then(|| FoundRecord {
+            table,
+            identity: (value(&self.id_header), message.key().map(<[u8]>::to_vec)),
+            revision: self.number_header.as_deref().and_then(value),
+            place: RecordPlace {
+                topic: message.topic().to_owned(),
+                partition: message.partition(),
+                offset: message.offset(),
+                timestamp_ms: message.timestamp().to_millis(),
+                is_republished: value(REPUBLISHED_HEADER).is_some(),
+            },
+        })
+    }
+}
+
+pub(super) struct Target {
+    pub table: TableConfig,
+    pub rows: Vec<FoundRow>,
+    pub pattern: RecordPattern,
+    /// The wanted id, and why it has no record, if it was skipped or quarantined.
+    pub accounted: Option<(String, Verdict)>,
+    /// The topics that the worker has published to, with the partition count that it has always used.
+    partition_counts: BTreeMap<String, Option<i32>>,
+}
+
+impl Target {
+    /// Returns a target for each table whose columns can hold the wanted values. Fails if there is none.
+    pub(super) async fn all(
+        client: &Client,
+        config: &Config,
+        selection: &Selection,
+    ) -> Result<Vec<Self>> {
+        check_columns(client, &config.tables).await?;
+        let slot = &config.postgres.slot;
+        let mut partition_counts = None;
+        if schema::exists(client).await?
+            && let Some(row) = position::read(client, slot).await?
+        {
+            let (_, were_keys_moved) = audit::overview(client, slot).await?;
+            let counts = row
+                .partitions
+                .into_iter()
+                .map(|(topic, count)| (topic, (!were_keys_moved).then_some(count)));
+            partition_counts = Some(counts.collect());
+        }
+        let mut targets = Vec::new();
+        let mut rejected = None;
+        for table in &config.tables {
+            match Self::read(client, slot, table, selection, partition_counts.as_ref()).await {
+                Err(e) if e.kind == ErrorKind::Usage && e.sqlstate().is_none() => {
+                    rejected = Some(e)
+                }
+                target => targets.push(target?),
+            }
+        }
+        match rejected {
+            Some(e) if targets.is_empty() => Err(e),
+            _ => Ok(targets),
+        }
+    }
+
+    /// `partition_counts` is `None` if the slot is not set up.
+    async fn read(
+        client: &Client,
+        slot: &str,
+        table: &TableConfig,
+        selection: &Selection,
+        partition_counts: Option<&BTreeMap<String, Option<i32>>>,
+    ) -> Result<Self> {
+        let oid = client
+            .query_one("SELECT $1::text::regclass::oid", &[&qualified(table)])
+            .await;
+        let stored =
+            StoredTable::describe(client, slot, table, oid.map_err(unreadable)?.get(0)).await?;
+        let columns = read_columns(client, table).await?;
+        let encoder = |format: Format, at: usize| {
+            let column = columns
+                .iter()
+                .find(|column| column.name == stored.columns[at].name);
+            let column = column.cloned().unwrap_or_default();
+            move |value: Option<&[u8]>| encode(format, &column, value)
+        };
+        let encode_id = encoder(table.header_form, stored.id_at);
+        let encode_key = encoder(table.key_form, stored.key_at);
+        let id = canonical(client, &stored, &stored.id, selection.id.first()).await?;
+        let key = canonical(client, &stored, &stored.key, selection.key.first()).await?;
+        let wanted = (
+            id.as_deref().and_then(|id| encode_id(Some(id))),
+            key.as_deref().and_then(|key| encode_key(Some(key))),
+        );
+
+        let revision = match (stored.order_source.columns(), &stored.order[..]) {
+            ([_], [column]) => format!("{column}::text"),
+            _ => "NULL::text".to_owned(),
+        };
+        let sql = format!(
+            "SELECT {}, {}, {revision}, pg_snapshot_xmax(pg_current_snapshot())::text::bigint - age(r.xmin),
+                    CASE WHEN current_setting('track_commit_timestamp')::boolean
+                         THEN floor(extract(epoch FROM pg_xact_commit_timestamp(r.xmin)) * 1000)::bigint END
+             FROM {} WHERE {} ORDER BY {}",
+            text(&stored.id),
+            text(&stored.key),
+            stored.from,
+            selection.condition(client, &stored).await?,
+            Vec::from_iter(stored.order.iter().map(String::as_str).chain(["4"])).join(", ")
+        );
+        let lossy =
+            |value: Option<&[u8]>| String::from_utf8_lossy(value.unwrap_or_default()).into_owned();
+        let found = client.query(&sql, &[]).await.map_err(selection_error)?;
+        let rows = found.iter().map(|row| FoundRow {
+            id: lossy(row.get(0)),
+            key: lossy(row.get(1)),
+            identity: (encode_id(row.get(0)), encode_key(row.get(1))),
+            revision: row.get(2),
+            xid: row.get(3),
+            committed_ms: row.get(4),
+        });
+
+        let mut accounted = None;
+        if let (Some(id), Some(_)) = (&id, partition_counts) {
+            let events = AccountedEvents::read(client, slot, &stored, table.key_form).await?;
+            accounted = events
+                .get(id, key.as_deref())
+                .map(|verdict| (lossy(Some(id)), verdict));
+        }
+        Ok(Target {
+            table: table.clone(),
+            rows: rows.collect(),
+            pattern: RecordPattern {
+                topic: table.topic.clone(),
+                id_header: table.id_header.clone(),
+                number_header: stored.number_header.clone(),
+                wanted,
+            },
+            accounted,
+            partition_counts: partition_counts.cloned().unwrap_or_default(),
+        })
+    }
+
+    /// Returns the topics that can hold records whose rows are gone, each with the key's partition if that is known.
+    pub(super) fn places(&self) -> Vec<(String, Option<i32>)> {
+        let (id, key) = &self.pattern.wanted;
+        if id.is_some() && !self.rows.is_empty() {
+            return Vec::new();
+        }
+        let topic = &self.table.topic;
+        let used = self.partition_counts.keys().map(String::as_str);
+        let topics = used.chain(topic.fixed()).chain(topic.allowed());
+        let place = |name: &str| {
+            let count = self.partition_counts.get(name).copied().flatten();
+            let key = key.as_deref().filter(|_| self.table.partition.is_none());
+            (
+                name.to_owned(),
+                key.zip(count).map(|(key, count)| partition(key, count)),
+            )
+        };
+        topics
+            .filter(|name| topic.may_route_to(name))
+            .map(place)
+            .collect()
+    }
+}
+
+/// Returns a value that the user typed as its column prints it.
+async fn canonical(
+    client: &Client,
+    table: &StoredTable,
+    column: &str,
+    value: Option<&String>,
+) -> Result<Option<Vec<u8>>> {
+    let Some(value) = value else {
+        return Ok(None);
+    };
+    // UNION gives the literal the type of the column.
+    let sql = format!(
+        "SELECT {} FROM (SELECT {column} FROM {} WHERE false UNION ALL SELECT {}) typed (value)",
+        text("value"),
+        table.from,
+        escape_literal(value)
+    );
+    Ok(client
+        .query_one(&sql, &[])
+        .await
+        .map_err(selection_error)?
+        .get(0))
+}
+
+/// Returns a column value as a record's key or header has it. A value that cannot be converted stays as it is.
+fn encode(format: Format, column: &Column, value: Option<&[u8]>) -> Option<Vec<u8>> {
+    let mut encoded = Vec::new();
+    match convert::write(format, column, value, &mut encoded) {
+        Ok(Written::Appended) => Some(encoded),
+        Ok(Written::Null) => None,
+        Ok(Written::AsIs) | Err(_) => value.map(<[u8]>::to_vec),
+    }
+}

@@ -1,0 +1,118 @@
+//! Runs the passes of continuous verification in the background of the worker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::config::{Config, VerifyConfig};
+use crate::core::plural::counted;
+use crate::core::quote;
+use crate::error::{Error, ErrorKind, Result};
+use crate::output::Throttle;
+use crate::postgres;
+use crate::state::{position, verification};
+use crate::verification::pass::{self, PassReport};
+use crate::worker::observe::SharedStatus;
+
+/// How often the verifier looks at the worker's state.
+const TICK: Duration = Duration::from_millis(250);
+/// A failed pass is retried after this long, unless the interval is shorter.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// The verifier's scheduling priority, as for `nice`.
+const NICENESS: i32 = 10;
+
+/// Starts the verifier if `[verify]` is configured. It has a thread of its own, because hashing and
+/// sorting would delay the stream.
+pub(crate) fn start(config: &Config, shared_status: &Arc<SharedStatus>) -> Result<()> {
+    let Some(settings) = config.verify else {
+        return Ok(());
+    };
+    let failed = |e| Error::bug("could not start the verification thread").with_source(e);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(failed)?;
+    let config = config.clone();
+    let shared_status = Arc::clone(shared_status);
+    let verify = move || {
+        // On Linux this affects only the calling thread and those that it starts (setpriority(2)).
+        let _ = rustix::process::nice(NICENESS);
+        runtime.block_on(keep_verifying(&config, settings, &shared_status));
+    };
+    let thread = std::thread::Builder::new().name("verifier".to_owned());
+    thread.spawn(verify).map(drop).map_err(failed)
+}
+
+async fn keep_verifying(config: &Config, settings: VerifyConfig, shared_status: &SharedStatus) {
+    let mut failures = Throttle::default();
+    let mut session = 0;
+    let mut due = Instant::now();
+    loop {
+        sleep(TICK).await;
+        let snapshot = shared_status.snapshot();
+        if !snapshot.state.is_ready() {
+            continue;
+        }
+        if snapshot.sessions != session {
+            session = snapshot.sessions;
+            due = Instant::now()
+                + time_to_next_pass(config, settings.interval)
+                    .await
+                    .unwrap_or_default();
+        }
+        if Instant::now() < due {
+            continue;
+        }
+        let mut pause = settings.interval.min(RETRY_AFTER);
+        match pass::run(config, settings.rate).await {
+            Ok(report) => {
+                log(&report);
+                failures.reset();
+                pause = settings.interval;
+            }
+            Err(e) if e.kind != ErrorKind::Standby && failures.allows(&e.line()) => {
+                tracing::warn!("could not verify the published events: {}", e.line());
+            }
+            Err(_) => {}
+        }
+        due = Instant::now() + pause;
+    }
+}
+
+/// Continues the schedule of the last pass, whichever worker ran it. After a failover, a pass is due at once.
+async fn time_to_next_pass(config: &Config, interval: Duration) -> Result<Duration> {
+    let sql = postgres::connect(&config.postgres).await?;
+    let slot = &config.postgres.slot;
+    let row = position::read(&sql.client, slot).await?;
+    let stored = verification::read(&sql.client, slot).await?;
+    let finished_at = row.zip(stored).and_then(|(row, stored)| {
+        let is_same_server = row.system_identifier == stored.cursor.system_identifier
+            && row.timeline == stored.cursor.timeline;
+        stored.finished_at.filter(|_| is_same_server)
+    });
+    Ok(finished_at.map_or(Duration::ZERO, |at| {
+        interval.saturating_sub(at.elapsed().unwrap_or_default())
+    }))
+}
+
+fn log(report: &PassReport) {
+    match &report.first_unverified {
+        Some(first) => tracing::error!(
+            compared = report.compared_events,
+            unverified = report.unverified_events,
+            "{} could not be verified in Kafka, such as event {} of {} ({}); run `outbox-tailer unverified` to list them",
+            counted(report.unverified_events, "event"),
+            quote::value(&first.id),
+            quote::text(&first.table),
+            first.reason.as_deref().unwrap_or(&first.verdict),
+        ),
+        None if report.compared_events > 0 => {
+            tracing::info!(
+                compared = report.compared_events,
+                "verified the published events"
+            );
+        }
+        None => tracing::debug!("found no new events to verify"),
+    }
+}
