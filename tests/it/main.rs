@@ -256,7 +256,10 @@ fn print_slowest() {
         took.len(),
         all.as_secs()
     );
-    for (time, name) in took.iter().rev().take(15) {
-        eprintln!("{:4} s  {name}", time.as_secs());
-    }
+    let line = |(time, name): &(Duration, String)| format!("{:4} s  {name}\n", time.as_secs());
+    let lines = Vec::from_iter(took.iter().rev().map(line));
+    eprint!("{}", lines[..lines.len().min(15)].concat());
+    // The complete list shows where the suite's time goes.
+    let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/test-durations.txt");
+    let _ = std::fs::write(path, lines.concat());
 }
