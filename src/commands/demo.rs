@@ -1,11 +1,13 @@
 //! `demo`: runs the whole pipeline on a temporary sample database. A producer updates orders, the
-//! worker streams their events, and a consumer verifies them. The database, slot and topic are
-//! removed at the end.
+//! worker streams their events, and a consumer checks them. At the end, `verify` compares the table with
+//! the topic, and the database, slot and topic are removed.
 
 mod database;
 mod orders;
 mod topic;
 mod verifier;
+
+use std::time::Duration;
 
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
@@ -21,9 +23,11 @@ use crate::commands::init;
 use crate::config::{self, Config};
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
-use crate::output::outln;
+use crate::output::{outln, print};
 use crate::postgres::{self, sql_error};
 use crate::setup::init::InitOptions;
+use crate::stored::selection::Selection;
+use crate::verification::{self, summary::Conclusion};
 use crate::worker::run;
 
 /// Runs the demo. Fails if an event is lost or out of order, or a server is unreachable.
@@ -160,5 +164,21 @@ async fn run_pipeline(
         produced.map_err(|e| Error::bug("the demo's producer task failed").with_source(e))?;
     let worked = worked.map_err(|e| Error::bug("the demo's worker task failed").with_source(e))?;
     watched.and(produced).and(worked)?;
-    verifier.summary()
+    verifier.summary()?;
+    verify(config).await
+}
+
+/// Does what `outbox-tailer verify` does. The worker has stopped, so there is nothing to wait for.
+async fn verify(config: &Config) -> Result<()> {
+    const EVENTS_LISTED: usize = 3;
+    outln!("comparing the outbox table with the topic, as `outbox-tailer verify` does");
+    let summary =
+        verification::verify(config, &Selection::default(), Duration::ZERO, EVENTS_LISTED).await?;
+    print(&summary.text())?;
+    if summary.conclusion() == Conclusion::Discrepancies {
+        return Err(Error::bug(
+            "the demo's topic does not match its outbox table",
+        ));
+    }
+    Ok(())
 }

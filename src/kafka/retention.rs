@@ -42,7 +42,7 @@ pub(crate) async fn read(
     topics: &[String],
 ) -> Result<BTreeMap<String, Retention>> {
     // The admin client cannot use an OAuth token from a file or a command: see `admin`.
-    if kafka.tokens.is_some() || topics.is_empty() {
+    if kafka.tokens.is_some() || !kafka.brokers_report_limits || topics.is_empty() {
         return Ok(BTreeMap::new());
     }
     let resources = Vec::from_iter(topics.iter().map(|topic| ResourceSpecifier::Topic(topic)));

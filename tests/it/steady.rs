@@ -282,6 +282,7 @@ fn the_demo_ends_by_itself_and_counts() {
         text.contains("broker: Kafka at") && text.contains("slot lag"),
         "{text}"
     );
+    assert!(text.contains("VERIFIED: compared 2000 events"), "{text}");
 }
 
 #[apply(test)]
@@ -307,6 +308,7 @@ fn the_demo_without_kafka_uses_the_mock_broker_and_says_so() {
         String::from_utf8_lossy(&output.stderr)
     );
     assert!(text.contains("mock broker"), "{text}");
+    assert!(text.contains("VERIFIED: compared 300 events"), "{text}");
     assert_eq!(
         summary(&text)[..4],
         [
