@@ -122,6 +122,8 @@ const PROGRESS_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::fro
 /// The remaining time is estimated only after this long, and once 1% of the work is done.
 const ESTIMATE_AFTER: Duration = Duration::from_secs(5);
 
+const BAR_WIDTH: usize = 20;
+
 /// Prints a remark about the work in progress to standard error.
 pub(crate) fn note(text: &str) {
     sink().note(&visible(text));
@@ -131,6 +133,7 @@ pub(crate) fn note(text: &str) {
 pub(crate) struct ProgressMeter {
     label: String,
     total: Option<u64>,
+    is_estimate: bool,
     began: Instant,
     last_printed: Instant,
     on_terminal: bool,
@@ -143,10 +146,18 @@ impl ProgressMeter {
         ProgressMeter {
             label: what.into(),
             total,
+            is_estimate: false,
             began: now,
             last_printed: now,
             on_terminal,
         }
+    }
+
+    /// Creates a meter whose total is only an estimate, which the work might exceed.
+    pub(crate) fn estimated(what: impl Into<String>, total: u64) -> Self {
+        let mut meter = ProgressMeter::new(what, Some(total));
+        meter.is_estimate = true;
+        meter
     }
 
     pub(crate) fn update(&mut self, done: u64) {
@@ -160,15 +171,25 @@ impl ProgressMeter {
     fn line(&self, done: u64, took: Duration) -> String {
         let per_second = done as f64 / took.as_secs_f64().max(0.001);
         let what = visible(&self.label);
-        match self.total {
-            // An estimate from the first few seconds, or from the first few items, would be noise.
-            Some(total) if took >= ESTIMATE_AFTER && done.saturating_mul(100) >= total.max(1) => {
-                let left = seconds(total.saturating_sub(done) as f64 / per_second);
-                format!("{what}: {done} of {total}, {per_second:.0}/s, {left} left")
-            }
-            Some(total) => format!("{what}: {done} of {total}"),
-            None => format!("{what}: {done}, {per_second:.0}/s"),
+        let Some(total) = self
+            .total
+            .filter(|total| done <= *total || !self.is_estimate)
+        else {
+            return format!("{what}: {done}, {per_second:.0}/s");
+        };
+        let about = if self.is_estimate { "about " } else { "" };
+        let mut line = format!("{what}: {done} of {about}{total}");
+        // An estimate from the first few seconds, or from the first few items, would be noise.
+        if took >= ESTIMATE_AFTER && done.saturating_mul(100) >= total.max(1) {
+            let left = seconds(total.saturating_sub(done) as f64 / per_second);
+            line = format!("{line}, {per_second:.0}/s, {left} left");
         }
+        if self.on_terminal {
+            let share = (done as f64 / total.max(1) as f64).min(1.0);
+            let filled = "#".repeat((share * BAR_WIDTH as f64) as usize);
+            line = format!("[{filled:-<BAR_WIDTH$}] {line}");
+        }
+        line
     }
 }
 
@@ -210,5 +231,18 @@ mod tests {
         assert_eq!(progress(Some(60_000)), "published: 500 of 60000");
         let early = ProgressMeter::new("published", Some(1500)).line(500, Duration::from_secs(1));
         assert_eq!(early, "published: 500 of 1500");
+    }
+
+    #[test]
+    fn a_terminal_gets_a_bar_until_the_estimate_is_exceeded() {
+        let mut meter = ProgressMeter::estimated("read", 1000);
+        meter.on_terminal = true;
+        let line = |done| meter.line(done, Duration::from_secs(1));
+        assert_eq!(line(250), "[#####---------------] read: 250 of about 1000");
+        assert_eq!(
+            line(1000),
+            "[####################] read: 1000 of about 1000"
+        );
+        assert_eq!(line(1001), "read: 1001, 1001/s");
     }
 }

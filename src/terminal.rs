@@ -39,7 +39,8 @@ impl Sink for Terminal {
 
     fn progress(&self, line: &str) {
         let _ = if self.is_interactive() {
-            write!(stderr(), "\r\x1b[K{line}")
+            // Turns off wrapping (DECAWM) meanwhile, because a carriage return could not replace a wrapped line.
+            stderr().write_all(format!("\r\x1b[K\x1b[?7l{line}\x1b[?7h").as_bytes())
         } else {
             writeln!(stderr(), "{line}")
         };

@@ -13,7 +13,6 @@
 //! `comparison` runs these steps for a `scope`. [`verify`] compares a selection with its whole topics,
 //! [`pass`] the rows that are new since the last pass, and [`locate`] one event or one key.
 
-mod accounted;
 mod comparison;
 mod fingerprint;
 mod history;
@@ -35,7 +34,6 @@ use std::time::Duration;
 use crate::config::Config;
 use crate::error::Result;
 use crate::stored::selection::Selection;
-pub(crate) use fingerprint::REPUBLISHED_HEADER;
 use scope::Scope;
 use summary::Summary;
 

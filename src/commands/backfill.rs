@@ -40,10 +40,10 @@ use crate::stored::catch_up::wait_until_published;
 use crate::stored::omitted::BackfillCounts;
 use crate::stored::publisher::{Publisher, producer};
 use crate::stored::reading::{self, disable_timeouts, unreadable};
+use crate::stored::records::REPUBLISHED_HEADER as HEADER;
 use crate::stored::rows::StoredTable;
 use crate::stored::selection::{Selection, selection_error};
 use crate::stored::topics::topics_of_matching_rows;
-use crate::verification::REPUBLISHED_HEADER as HEADER;
 
 /// How long one snapshot is used. The limit rises to ten times the time to sort the rows, if that
 /// is longer.

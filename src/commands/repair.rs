@@ -9,7 +9,7 @@ use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::core::plural::counted;
 use crate::error::{Error, Result};
-use crate::output::outln;
+use crate::output::{outln, print};
 use crate::verification;
 use crate::verification::verdict::Verdict;
 
@@ -46,6 +46,7 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
             counted(others, "event")
         );
     }
+    print(&summary.unmatched_lines())?;
     if count == 0 {
         outln!(
             "nothing to repair among {}",
@@ -69,7 +70,7 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
             events
                 .entry(&event.table)
                 .or_default()
-                .push((event.id.clone(), event.key.clone()));
+                .push((event.id.clone(), event.key.clone().unwrap_or_default()));
         }
     }
     for (table, events) in events {

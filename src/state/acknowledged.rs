@@ -90,7 +90,7 @@ impl DeliveryProof {
                     .map(|(_, id)| id),
             );
             skipped.extend(
-                quarantine::ids(client, &slot_state.slot, true)
+                quarantine::stored_ids(client, &slot_state.slot)
                     .await?
                     .into_iter()
                     .map(|(_, id)| id),

@@ -108,22 +108,17 @@ pub(crate) async fn last_stored_lsn(
         .get(0))
 }
 
-/// Returns the table OID and the id of each quarantined event. `only_stored` omits those whose dead
-/// letter has the full content.
-pub(crate) async fn ids(
+/// Returns the table OID and the id of each quarantined event, except those whose dead letter has the full content.
+pub(crate) async fn stored_ids(
     client: &impl GenericClient,
     slot: &str,
-    only_stored: bool,
 ) -> Result<Vec<(u32, String)>> {
     if !table_exists(client).await? {
         return Ok(Vec::new());
     }
     let sql = "SELECT table_oid::oid, event_id FROM outbox_tailer.set_aside
-               WHERE slot = $1 AND way <> 'refused' AND (message IS NOT NULL OR NOT $2)";
-    let found = client
-        .query(sql, &[&slot, &only_stored])
-        .await
-        .map_err(unreadable)?;
+               WHERE slot = $1 AND way <> 'refused' AND message IS NOT NULL";
+    let found = client.query(sql, &[&slot]).await.map_err(unreadable)?;
     Ok(found.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 

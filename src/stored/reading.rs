@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use futures_util::TryStreamExt as _;
+use serde_json::Value;
 use tokio_postgres::{GenericClient, Row, RowStream, Transaction};
 
 use crate::error::{Error, Result};
@@ -11,6 +12,17 @@ use crate::postgres::{rows_as_streamed, sql_error};
 /// Runs a query without parameters, and streams its rows at the pace of the caller.
 pub(crate) async fn rows(client: &Transaction<'_>, sql: &str) -> Result<RowStream> {
     rows_as_streamed(client, sql).await.map_err(unreadable)
+}
+
+/// Returns the planner's estimate of the number of rows that a query returns.
+pub(crate) async fn estimate(client: &Transaction<'_>, sql: &str) -> Result<u64> {
+    let explain = format!("EXPLAIN (FORMAT JSON) {sql}");
+    let plan: Value = client
+        .query_one(&explain, &[])
+        .await
+        .map_err(unreadable)?
+        .get(0);
+    Ok(plan[0]["Plan"]["Plan Rows"].as_f64().unwrap_or(0.0) as u64)
 }
 
 pub(crate) async fn next(rows: &mut Pin<&mut RowStream>) -> Result<Option<Row>> {

@@ -1,7 +1,7 @@
 //! Selects stored events by table, key, id, revision or time.
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
-use tokio_postgres::Client;
+use tokio_postgres::{Client, GenericClient};
 
 use crate::config::{Config, TableConfig, split_name};
 use crate::core::Diagnostic;
@@ -28,7 +28,53 @@ pub(crate) struct Selection {
     pub time_column: Option<String>,
 }
 
+/// `id` or `key`, with one value of that option as the user typed it.
+pub(crate) type SelectedValue = (&'static str, String);
+
 impl Selection {
+    /// Returns the ids and the keys that are listed one by one.
+    pub(crate) fn values(&self) -> impl Iterator<Item = SelectedValue> {
+        let ids = self.id.iter().map(|id| ("id", id.clone()));
+        ids.chain(self.key.iter().map(|key| ("key", key.clone())))
+    }
+
+    /// Returns those of [`Selection::values`] that a selected row of `table` has. At least one row must match `condition`.
+    pub(crate) async fn matched(
+        &self,
+        client: &impl GenericClient,
+        table: &StoredTable,
+        condition: &str,
+    ) -> Result<Vec<SelectedValue>> {
+        let mut matched = Vec::new();
+        for (option, column, values) in
+            [("id", &table.id, &self.id), ("key", &table.key, &self.key)]
+        {
+            if values.len() <= 1 {
+                matched.extend(values.iter().map(|value| (option, value.clone())));
+                continue;
+            }
+            let quoted = |value: &String| {
+                format!("\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\""))
+            };
+            let array = format!(
+                "{{{}}}",
+                Vec::from_iter(values.iter().map(quoted)).join(",")
+            );
+            // The empty array gives the literal the column's type. With a NULL, `coalesce` turns a domain into its base type
+            // (PostgreSQL's manual, "UNION, CASE, and Related Constructs").
+            let sql = format!(
+                "SELECT n FROM unnest(array_cat(ARRAY(SELECT coalesce({column}, NULL) FROM {from} LIMIT 0), {})) WITH ORDINALITY u (v, n)
+                 WHERE v IN (SELECT {column} FROM {from} WHERE {condition})",
+                escape_literal(&array),
+                from = table.from
+            );
+            for row in client.query(&sql, &[]).await.map_err(selection_error)? {
+                matched.push((option, values[row.get::<_, i64>(0) as usize - 1].clone()));
+            }
+        }
+        Ok(matched)
+    }
+
     /// Returns a copy of the configuration with only the selected table.
     pub(crate) fn restrict(&self, config: &Config) -> Result<Config> {
         let mut config = config.clone();

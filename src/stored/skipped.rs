@@ -32,7 +32,7 @@ struct SkippedEvent {
 pub(crate) struct SkippedEvents(HashMap<String, Vec<SkippedEvent>>);
 
 impl SkippedEvents {
-    pub(super) async fn read(
+    pub(crate) async fn read(
         client: &impl GenericClient,
         slot: &str,
         table: &TableConfig,

@@ -172,6 +172,21 @@ impl TopicReader {
         result
     }
 
+    /// Returns the log start offsets of these topics, partition by partition. Each topic comes with its number of partitions.
+    pub(crate) fn start_offsets_of<'a>(
+        &self,
+        topics: impl Iterator<Item = (&'a str, usize)>,
+    ) -> Result<Vec<i64>> {
+        let existing = topics.filter(|(_, partitions)| *partitions > 0);
+        let existing =
+            Vec::from_iter(existing.map(|(topic, partitions)| (topic, partitions as i32)));
+        let mut starts = Vec::new();
+        for batch in existing.chunks(BATCH_TOPICS) {
+            starts.extend(self.offsets(batch, |_| Offset::Beginning)?.concat());
+        }
+        Ok(starts)
+    }
+
     /// Calls `request` for batches of the topics that exist. A batch that fails is retried topic by topic, so that `on_error`
     /// learns which topic has failed.
     fn in_batches(

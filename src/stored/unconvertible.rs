@@ -22,7 +22,7 @@ pub(crate) struct UnconvertibleEvent {
     pub id: String,
     /// The id in the database's encoding.
     stored_id: Vec<u8>,
-    key: String,
+    pub key: String,
     column: String,
 }
 

@@ -64,6 +64,11 @@ pub(super) async fn compare(config: &Config, scope: Scope<'_>) -> Result<(Summar
 
     let tables = config.tables.iter().map(|table| table.name()).collect();
     let (limit, keep) = (scope.limit, scope.keep);
+    let unmatched = scope
+        .selection
+        .values()
+        .filter(|value| !scanned.matched.contains(value))
+        .collect();
     let compared = spawn_blocking(move || {
         let mut tally = Tally::new(scanned.names, tables, limit, keep);
         let mut decided = scanned.decided.into_sorted()?;
@@ -72,7 +77,7 @@ pub(super) async fn compare(config: &Config, scope: Scope<'_>) -> Result<(Summar
         }
         let ordered = matching::match_records(scanned.rows, records, &logs, &mut tally)?;
         order::check(ordered, &mut tally)?;
-        tally.finish(&history, &logs)
+        tally.finish(&history, &logs, unmatched)
     });
     compared
         .await

@@ -8,8 +8,7 @@ use tokio_postgres::Client;
 use crate::catalog::columns::read_columns;
 use crate::config::Config;
 use crate::error::Result;
-pub(crate) use crate::stored::records::REPUBLISHED_HEADER;
-use crate::stored::records::{RecordHeader, RecordIdentity, is_event_header};
+use crate::stored::records::{REPUBLISHED_HEADER, RecordHeader, RecordIdentity, is_event_header};
 
 /// The hashes of a record. Records that differ have equal hashes with a probability of 2^-64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]

@@ -12,6 +12,8 @@ pub(super) type NameRef = u64;
 
 /// The table's index in the configuration, the length of the id, and the length of the key.
 type NameHeader = [u64; 3];
+/// The length that stands for a NULL key.
+const NULL: usize = usize::MAX;
 
 pub(super) struct EventNames {
     file: BufWriter<File>,
@@ -27,10 +29,11 @@ impl EventNames {
         })
     }
 
-    pub(super) fn add(&mut self, table: usize, id: &[u8], key: &[u8]) -> Result<NameRef> {
+    pub(super) fn add(&mut self, table: usize, id: &[u8], key: Option<&[u8]>) -> Result<NameRef> {
         let name = self.len;
-        let header: NameHeader = [table, id.len(), key.len()].map(|number| number as u64);
-        for part in [bytemuck::bytes_of(&header), id, key] {
+        let header: NameHeader =
+            [table, id.len(), key.map_or(NULL, <[u8]>::len)].map(|number| number as u64);
+        for part in [bytemuck::bytes_of(&header), id, key.unwrap_or_default()] {
             self.file.write_all(part).map_err(temporary_file_error)?;
             self.len += part.len() as u64;
         }
@@ -38,23 +41,23 @@ impl EventNames {
     }
 
     /// Returns the table's index, the id and the key.
-    pub(super) fn get(&mut self, name: NameRef) -> Result<(usize, String, String)> {
+    pub(super) fn get(&mut self, name: NameRef) -> Result<(usize, String, Option<String>)> {
         self.read(name).map_err(temporary_file_error)
     }
 
-    fn read(&mut self, name: NameRef) -> io::Result<(usize, String, String)> {
+    fn read(&mut self, name: NameRef) -> io::Result<(usize, String, Option<String>)> {
         self.file.flush()?;
         let file = self.file.get_ref();
         let mut header = NameHeader::default();
         file.read_exact_at(bytemuck::bytes_of_mut(&mut header), name)?;
         let [table, id_len, key_len] = header.map(|number| number as usize);
-        let mut bytes = vec![0; id_len + key_len];
+        let mut bytes = vec![0; id_len + if key_len == NULL { 0 } else { key_len }];
         file.read_exact_at(&mut bytes, name + size_of::<NameHeader>() as u64)?;
         let (id, key) = bytes.split_at(id_len);
         Ok((
             table,
             String::from_utf8_lossy(id).into(),
-            String::from_utf8_lossy(key).into(),
+            (key_len != NULL).then(|| String::from_utf8_lossy(key).into()),
         ))
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytemuck::{Pod, Zeroable};
-use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
+use rdkafka::message::{BorrowedMessage, Message as _};
 use tokio::task::spawn_blocking;
 
 use super::fingerprint::{Fingerprint, RecordHasher};
@@ -18,6 +18,7 @@ use crate::error::{Error, Result};
 use crate::kafka::retention;
 use crate::output::ProgressMeter;
 use crate::stored::offsets::{high_watermarks, wait_until_stable};
+use crate::stored::records::headers_of;
 use crate::stored::topic::TopicReader;
 
 /// More than the framing of a record and of a batch that holds only that record, and than that of one
@@ -92,10 +93,12 @@ pub(super) async fn read(
                 read_at_ms: 0,
             });
         }
-        let offsets = logs
-            .iter()
-            .flat_map(|log| &log.partitions)
-            .map(|partition| partition.end - partition.from);
+        // The offsets before the log start hold no records any more.
+        let starts =
+            reader.start_offsets_of(logs.iter().map(|log| (&*log.name, log.partitions.len())))?;
+        let partitions = logs.iter().flat_map(|log| &log.partitions).zip(starts);
+        let offsets =
+            partitions.map(|(partition, start)| (partition.end - partition.from.max(start)).max(0));
         let mut collector = RecordCollector {
             hasher,
             wanted,
@@ -104,9 +107,9 @@ pub(super) async fn read(
             rate: scope.rate,
             began: Instant::now(),
             count: 0,
-            progress: ProgressMeter::new(
+            progress: ProgressMeter::estimated(
                 "records read from Kafka",
-                Some(offsets.sum::<i64>().unsigned_abs()),
+                offsets.sum::<i64>().unsigned_abs(),
             ),
         };
         logs.iter_mut()
@@ -240,13 +243,8 @@ impl RecordCollector {
 
     fn add(&mut self, message: &BorrowedMessage<'_>, partition: &mut PartitionLog) -> Result<()> {
         let mut bytes = RECORD_OVERHEAD + message.key_len() + message.payload_len();
-        let headers = message
-            .headers()
-            .into_iter()
-            .flat_map(|headers| headers.iter());
-        let headers = headers.map(|header| {
-            bytes += HEADER_OVERHEAD + header.key.len() + header.value.map_or(0, <[u8]>::len);
-            (header.key, header.value)
+        let headers = headers_of(message).inspect(|(name, value)| {
+            bytes += HEADER_OVERHEAD + name.len() + value.map_or(0, <[u8]>::len);
         });
         let (fingerprint, is_republished) =
             self.hasher

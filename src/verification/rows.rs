@@ -1,6 +1,6 @@
 //! Scans the selected rows, and builds the record of each with the worker's own router.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::pin::pin;
 
 use bytemuck::{Pod, Zeroable};
@@ -9,7 +9,6 @@ use tokio::task::spawn_blocking;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Transaction};
 
-use super::accounted::AccountedEvents;
 use super::fingerprint::{Fingerprint, RecordHasher};
 use super::history::StreamHistory;
 use super::names::{EventNames, NameRef};
@@ -18,11 +17,9 @@ use super::verdict::Verdict;
 use crate::catalog::columns::read_columns;
 use crate::catalog::row_filters::RowFilters;
 use crate::config::{Config, TableConfig, qualified};
-use crate::core::driver::Driver;
 use crate::core::event::Time;
-use crate::core::router::{Limits, TopicMetadata, murmur2};
-use crate::core::routing::{Router, RouterOptions, RoutingDecision};
-use crate::core::row::{Event, EventOrigin, RawRow};
+use crate::core::router::{TopicMetadata, murmur2};
+use crate::core::row::EventOrigin;
 use crate::core::{Source, Sources};
 use crate::error::{Error, Result};
 use crate::output::ProgressMeter;
@@ -31,8 +28,9 @@ use crate::postgres::sql_error;
 use crate::state::not_streamed;
 use crate::stored::order::EventOrder;
 use crate::stored::reading::{self, text, unreadable};
+use crate::stored::records::{NoRecord, RecordBuilder, unlimited_topic};
 use crate::stored::rows::StoredTable;
-use crate::stored::selection::{Selection, selection_error};
+use crate::stored::selection::{SelectedValue, Selection, selection_error};
 use crate::stored::topic::TopicReader;
 use crate::stored::topics::check_topic_count;
 
@@ -78,6 +76,8 @@ pub(super) struct ScannedRows {
     pub topics: Vec<String>,
     /// The name and the verdict of each event that has no record to search for.
     pub decided: Sorter<[u64; 2]>,
+    /// The selected ids and keys that a row has.
+    pub matched: HashSet<SelectedValue>,
 }
 
 pub(super) struct RowScan<'a> {
@@ -126,6 +126,7 @@ impl<'a> RowScan<'a> {
                 names: EventNames::new()?,
                 topics: Vec::new(),
                 decided: Sorter::new(),
+                matched: HashSet::new(),
             },
         })
     }
@@ -146,7 +147,7 @@ impl<'a> RowScan<'a> {
         let table_index = self.tables_read;
         self.tables_read += 1;
         let storage = TableStorage::read(client, table).await?;
-        let (mut stored, accounted) = self.describe(client, table, storage.oid).await?;
+        let mut stored = self.describe(client, table, storage.oid).await?;
         let mut condition = selection
             .unwrap_or(&Selection::default())
             .condition(client, &stored)
@@ -167,19 +168,20 @@ impl<'a> RowScan<'a> {
                 .find_unconvertible(self.config, &encoding, &condition)
                 .await?
             {
-                let verdict = accounted
-                    .get(event.id.as_bytes(), None)
-                    .unwrap_or(Verdict::Unpublishable);
-                let name = self
-                    .scanned
-                    .names
-                    .add(table_index, event.id.as_bytes(), b"")?;
+                let verdict = stored
+                    .skipped
+                    .reason(event.id.as_bytes(), None)
+                    .map_or(Verdict::Unpublishable, Verdict::from);
+                let name = self.scanned.names.add(
+                    table_index,
+                    event.id.as_bytes(),
+                    Some(event.key.as_bytes()),
+                )?;
                 if selection.is_some() {
                     self.scanned.decided.push([name, verdict as u64])?;
                 }
                 stored.exclude(event);
             }
-            condition = stored.without_unconvertible(&condition);
         }
 
         let columns = read_columns(client, table).await?;
@@ -193,34 +195,38 @@ impl<'a> RowScan<'a> {
             tables: vec![source],
             topics: Vec::new(),
         };
-        let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
-        let format = driver
-            .router
-            .bind(stored.relation())
-            .expect("the router has this table");
-        let format = format.map_err(|why| {
+        let mut builder = RecordBuilder::new(sources, stored.relation()).map_err(|why| {
             Error::usage(format!(
                 "rows of {} cannot be published: {why}",
                 stored.name
             ))
         })?;
 
-        let sql = self.query(snapshot, &stored, &order, &condition).await?;
+        let sql = self
+            .query(
+                snapshot,
+                &stored,
+                &order,
+                &stored.without_unconvertible(&condition),
+            )
+            .await?;
         let extra = stored.columns.len();
+        let estimate = reading::estimate(snapshot, &sql).await?;
+        let mut progress =
+            ProgressMeter::estimated(format!("rows of {} read", stored.name), estimate);
         let mut rows = pin!(reading::rows(snapshot, &sql).await?);
-        let mut progress = ProgressMeter::new(format!("rows of {} read", stored.name), None);
         let mut count = 0;
         while let Some(row) = reading::next(&mut rows).await? {
             count += 1;
             progress.update(count);
             let id = stored.id_of(&row).unwrap_or_default();
-            let name =
-                self.scanned
-                    .names
-                    .add(table_index, id, stored.key_of(&row).unwrap_or_default())?;
+            let name = self
+                .scanned
+                .names
+                .add(table_index, id, stored.key_of(&row))?;
             let xid = self.history.widen(row.get(extra));
-            let if_absent = match accounted.get(id, stored.key_of(&row)) {
-                Some(verdict) => verdict,
+            let if_absent = match stored.skipped.reason(id, stored.key_of(&row)) {
+                Some(reason) => reason.into(),
                 None if self.history.position.is_none() => Verdict::NotSetUp,
                 None if row.get(extra + 2) => Verdict::Pollers,
                 None if row.get(extra + 3) => Verdict::NotStreamed,
@@ -229,20 +235,11 @@ impl<'a> RowScan<'a> {
             };
 
             let values = stored.values(&row);
-            let event = Event::new(
-                &format,
-                RawRow::Values(&values),
-                EventOrigin::stored(count, 0),
-            );
-            let event = event.expect("the row has a value for each column");
             let record = loop {
-                match driver.preview(&event) {
-                    RoutingDecision::Publish(routed) => break Some(routed.record),
-                    RoutingDecision::Unpublishable(_) => break None,
-                    RoutingDecision::NeedsTopic(topic) => {
-                        driver.router.add_topic(self.add_topic(topic)?)
-                    }
-                    _ => unreachable!("no event is skipped, quarantined or blocked"),
+                match builder.build(&values, EventOrigin::stored(count, 0)) {
+                    Ok(record) => break Some(record),
+                    Err(NoRecord::Unpublishable(_)) => break None,
+                    Err(NoRecord::NeedsTopic(topic)) => builder.add_topic(self.add_topic(topic)?),
                 }
             };
             let Some(record) = record else {
@@ -292,29 +289,28 @@ impl<'a> RowScan<'a> {
                 _padding: [0; 2],
             })?;
         }
+        if let Some(selection) = selection.filter(|_| count > 0 || !stored.unconvertible.is_empty())
+        {
+            let matched = selection.matched(snapshot, &stored, &condition).await?;
+            self.scanned.matched.extend(matched);
+        }
         Ok(())
     }
 
-    /// Describes a table, and returns the ids of its skipped and quarantined events.
+    /// Describes a table. Before `init`, no row is skipped or filtered out.
     async fn describe(
         &self,
         client: &Client,
         table: &TableConfig,
         oid: u32,
-    ) -> Result<(StoredTable, AccountedEvents)> {
+    ) -> Result<StoredTable> {
         let slot = &self.config.postgres.slot;
         if self.history.position.is_none() {
-            return Ok((
-                StoredTable::describe(client, slot, table, oid).await?,
-                AccountedEvents::default(),
-            ));
+            return StoredTable::describe(client, slot, table, oid).await;
         }
         let filters = RowFilters::read(client, &[&self.config.postgres.publication]).await?;
-        let stored = StoredTable::read(client, slot, table, oid)
-            .await?
-            .with_row_filters(&filters);
-        let accounted = AccountedEvents::read(client, slot, &stored, table.key_form).await?;
-        Ok((stored, accounted))
+        let stored = StoredTable::read(client, slot, table, oid).await?;
+        Ok(stored.with_row_filters(&filters))
     }
 
     /// Returns the query for the rows. After the event's columns come its `xmin`, its rank, whether
@@ -366,16 +362,8 @@ impl<'a> RowScan<'a> {
             .partition_counts
             .get(&name)
             .or(self.cluster_topics.get(&name));
-        Ok(TopicMetadata {
-            partitions: partitions.copied().unwrap_or(1).max(1),
-            name,
-            // The limits that applied when an event was published are unknown.
-            limits: Limits {
-                topic: None,
-                client: usize::MAX,
-                compressed: false,
-            },
-        })
+        let partitions = partitions.copied().unwrap_or(1).max(1);
+        Ok(unlimited_topic(name, partitions))
     }
 }
 

@@ -13,12 +13,13 @@ use super::verdict::{CLASSES, Verdict};
 use crate::core::plural::counted;
 use crate::core::{Lsn, quote};
 use crate::error::Result;
+use crate::stored::selection::SelectedValue;
 
 /// An event that is named in the output, because it is not present.
 pub(crate) struct NamedEvent {
     pub table: String,
     pub id: String,
-    pub key: String,
+    pub key: Option<String>,
     /// The partition and offset of the record that differs or is out of order.
     pub record: Option<(i32, i64)>,
     /// Whether a newer selected event with the same key is in the topic.
@@ -32,7 +33,7 @@ impl fmt::Display for NamedEvent {
             "event {} of {}, key {}",
             quote::value(&self.id),
             quote::text(&self.table),
-            quote::value(&self.key)
+            quote::value(self.key.as_deref().unwrap_or("NULL"))
         )?;
         self.record.map_or(Ok(()), |(partition, offset)| {
             write!(f, ", partition {partition}, offset {offset}")
@@ -71,7 +72,7 @@ impl KeptEvents {
         Ok(Some(KeptEvent {
             table,
             id,
-            key,
+            key: key.unwrap_or_default(),
             verdict: Verdict::from_stored(verdict as u8),
         }))
     }
@@ -135,6 +136,7 @@ impl Tally {
         self,
         history: &StreamHistory,
         logs: &[TopicLog],
+        unmatched: Vec<SelectedValue>,
     ) -> Result<(Summary, KeptEvents)> {
         let offsets = |log: &TopicLog| {
             log.partitions
@@ -144,6 +146,7 @@ impl Tally {
         };
         let summary = Summary {
             verdicts: self.verdicts,
+            unmatched,
             duplicates: self.duplicates,
             tables: self.tables,
             wal_end: history.wal_end,
@@ -166,7 +169,7 @@ impl Tally {
 pub(crate) enum Conclusion {
     Verified,
     Discrepancies,
-    /// Nothing is known to be wrong, but some events could not be decided, or none was selected.
+    /// Nothing is known to be wrong, but some events could not be decided, or the selection named some that do not exist.
     Incomplete,
 }
 
@@ -183,6 +186,8 @@ impl Conclusion {
 /// The verdicts of a comparison, and what it covered.
 pub(crate) struct Summary {
     pub verdicts: BTreeMap<Verdict, VerdictGroup>,
+    /// The selected ids and keys that no row has.
+    pub unmatched: Vec<SelectedValue>,
     duplicates: u64,
     tables: Vec<String>,
     wal_end: Lsn,
@@ -203,7 +208,10 @@ impl Summary {
     pub(crate) fn conclusion(&self) -> Conclusion {
         if self.count(Verdict::is_discrepancy) > 0 {
             Conclusion::Discrepancies
-        } else if self.count(Verdict::is_inconclusive) > 0 || self.verdicts.is_empty() {
+        } else if self.count(Verdict::is_inconclusive) > 0
+            || self.verdicts.is_empty()
+            || !self.unmatched.is_empty()
+        {
             Conclusion::Incomplete
         } else {
             Conclusion::Verified
@@ -247,7 +255,17 @@ impl Summary {
                 let _ = writeln!(text, "  and {unnamed} more; raise --limit to list them");
             }
         }
-        text
+        text + &self.unmatched_lines()
+    }
+
+    pub(crate) fn unmatched_lines(&self) -> String {
+        let line = |(option, value): &SelectedValue| {
+            format!(
+                "not compared: no selected row has {option} {}\n",
+                quote::value(value)
+            )
+        };
+        self.unmatched.iter().map(line).collect()
     }
 
     pub(crate) fn json(&self) -> Value {
@@ -276,7 +294,15 @@ impl Summary {
             .iter()
             .map(|(topic, offsets)| (topic.clone(), Value::from_iter(offsets.iter().map(range))))
             .collect();
+        let unmatched = |wanted: &str| {
+            let values = self
+                .unmatched
+                .iter()
+                .filter(|(option, _)| *option == wanted);
+            Value::from_iter(values.map(|(_, value)| value.as_str()))
+        };
         json!({
+            "unmatched": { "ids": unmatched("id"), "keys": unmatched("key") },
             "result": self.conclusion_name(), "compared": self.count(|_| true), "verdicts": counts, "reasons": reasons,
             "duplicates": self.duplicates, "events": events, "tables": self.tables, "topics": topics,
             "lsn": self.wal_end.to_string(), "position": self.position.map(|lsn| lsn.to_string()),

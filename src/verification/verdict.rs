@@ -2,6 +2,8 @@
 
 use bytemuck::{CheckedBitPattern, NoUninit};
 
+use crate::stored::skipped::SkipReason;
+
 /// The result for one event, together with its reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, NoUninit, CheckedBitPattern)]
 #[repr(u8)]
@@ -38,6 +40,16 @@ pub(crate) const CLASSES: [&str; 7] = [
     "accounted_for",
     "cannot_tell",
 ];
+
+impl From<SkipReason> for Verdict {
+    fn from(reason: SkipReason) -> Self {
+        match reason {
+            SkipReason::DeadLetter => Verdict::DeadLetter,
+            SkipReason::Parked => Verdict::Parked,
+            SkipReason::Operator => Verdict::Skipped,
+        }
+    }
+}
 
 impl Verdict {
     /// Returns the verdict's class, the name of its reason, and a description for people.

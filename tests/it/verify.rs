@@ -98,6 +98,22 @@ fn each_planted_discrepancy_is_named_and_repair_leaves_nothing_missing() {
     assert_eq!(report["duplicates"], 1);
     assert_eq!(verify(&env, &["--key", "2"], 3)["compared"], 5);
     assert_eq!(verify(&env, &["--id", &ids[4]], 0)["compared"], 1);
+    // Values are compared in the column's type, in which these spellings are equal.
+    let absent = "00000000-0000-0000-0000-000000000000";
+    let listed = [
+        "--id",
+        &ids[4].to_uppercase(),
+        "--id",
+        absent,
+        "--key",
+        "01",
+        "--key",
+        "9",
+    ];
+    assert_eq!(
+        verify(&env, &listed, 6)["unmatched"],
+        json!({ "ids": [absent], "keys": ["9"] })
+    );
     let text = env.run(&["verify"]).stdout;
     assert!(
         text.starts_with("DISCREPANCIES") && text.contains(&ids[9]),
@@ -260,6 +276,12 @@ fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
     env.run_ok(&["repair", "--id", "5"]);
     assert_eq!(env.topic.count(), before + 1);
     assert_eq!(verify(&env, &["--id", "5"], 0)["compared"], 2);
+
+    let unmatched = env.run(&["verify", "--key", "z", "--key", r#"a,"b\"#]);
+    assert!(
+        unmatched.code == Some(6) && unmatched.stdout.contains("no selected row has key 'a,"),
+        "{unmatched:#?}"
+    );
 
     // Id 1 was skipped with key x, which says nothing about key y.
     let dry_run = env.run_ok(&[

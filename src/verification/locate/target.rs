@@ -14,11 +14,11 @@ use crate::core::topics::TopicPattern;
 use crate::error::{ErrorKind, Result};
 use crate::state::{audit, position, schema};
 use crate::stored::reading::{text, unreadable};
+use crate::stored::records::REPUBLISHED_HEADER;
 use crate::stored::rows::StoredTable;
 use crate::stored::selection::{Selection, selection_error};
+use crate::stored::skipped::SkippedEvents;
 use crate::stored::topic::header;
-use crate::verification::accounted::AccountedEvents;
-use crate::verification::fingerprint::REPUBLISHED_HEADER;
 use crate::verification::verdict::Verdict;
 
 /// An event's id and key, as its record has them.
@@ -194,10 +194,10 @@ impl Target {
 
         let mut accounted = None;
         if let (Some(id), Some(_)) = (&id, partition_counts) {
-            let events = AccountedEvents::read(client, slot, &stored, table.key_form).await?;
+            let events = SkippedEvents::read(client, slot, table, stored.oid).await?;
             accounted = events
-                .get(id, key.as_deref())
-                .map(|verdict| (lossy(Some(id)), verdict));
+                .reason(id, key.as_deref())
+                .map(|reason| (lossy(Some(id)), reason.into()));
         }
         Ok(Target {
             table: table.clone(),

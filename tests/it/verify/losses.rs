@@ -298,7 +298,11 @@ fn events_without_a_key_are_found_in_any_partition_and_repaired() {
     env.run_ok(&["init", "--accept-kafka"]);
 
     let mut worker = env.start_streaming();
-    assert_eq!(verify(&env, WAIT, 3)["events"][0]["key"], json!(""));
+    assert_eq!(
+        verify(&env, WAIT, 3)["events"][0].get("key"),
+        Some(&json!(null))
+    );
+    assert!(env.run(&["verify"]).stdout.contains(", key NULL\n"));
     assert_found_and_repaired(&mut env, "missing -", "event_type = 'Lost'", &[]);
     worker.stop();
 }
