@@ -8,6 +8,10 @@
 //! throughput. Once the remaining WAL shows that the session has caught up, every byte is read
 //! immediately.
 //!
+//! A read reopens the window by up to 64 KiB. If the server has queued less than that, it fills the
+//! rest message by message, which slows it down further. TLS alone slows it enough for that. So if
+//! the window was slow to close, the reader waits longer, and the server can get ahead again.
+//!
 //! A Unix socket has no window. It holds about 160 messages, a millisecond's worth, and wakes the
 //! reader for each one on the CPU that the server needs. There a lagging reader sleeps for less
 //! than a millisecond, and also reads while it processes earlier messages.
@@ -39,6 +43,12 @@ const WINDOW_CLOSED_MIN_BYTES: usize = 16 << 10;
 /// more.
 const WINDOW_CLOSED_MAX_BYTES: usize = 512 << 10;
 const COALESCE_DELAY: Duration = Duration::from_millis(1);
+/// The extra delay after a window that was slow to close. A longer one can fill the server's send
+/// buffer, and the walsender then blocks.
+const HEAD_START: Duration = Duration::from_millis(8);
+/// Events that trickle in, because the server is decoding other tables, never close the window.
+/// They are read after this time.
+const COALESCE_DELAY_MAX: Duration = Duration::from_millis(20);
 const UNIX_COALESCE_DELAY: Duration = Duration::from_micros(400);
 const RECEIVE_BUFFER_BYTES: usize = 128 << 10;
 /// From this round-trip time on, a small receive buffer would limit throughput, so the system
@@ -59,19 +69,48 @@ pub(crate) struct Socket {
     pub reads: ReadCounts,
 }
 
-/// A short pause before a read, during which bytes accumulate in the kernel.
+/// A short pause before a read, during which bytes accumulate in the kernel. It continues in steps
+/// for as long as the receive queue grows.
+#[derive(Debug, Clone, Copy)]
 struct CoalesceDelay {
+    began: Instant,
+    /// The end of the current step.
     until: Instant,
-    /// The size of the receive queue when the pause began.
+    /// The size of the receive queue when the current step began.
     queued_bytes: usize,
+    /// The number of steps in which the queue has grown.
+    growing_steps: u32,
 }
 
 impl CoalesceDelay {
-    fn new(queued_bytes: usize) -> Self {
+    fn new(queued_bytes: usize, now: Instant) -> Self {
         CoalesceDelay {
-            until: Instant::now() + COALESCE_DELAY,
+            began: now,
+            until: now + COALESCE_DELAY,
             queued_bytes,
+            growing_steps: 0,
         }
+    }
+
+    /// Returns the next step, or `None` if it is time to read.
+    fn next(self, queued_bytes: usize, now: Instant) -> Option<Self> {
+        if queued_bytes >= WINDOW_CLOSED_MAX_BYTES || now >= self.began + COALESCE_DELAY_MAX {
+            return None;
+        }
+        // Growth in only one step can be a full window that needed a round trip to arrive.
+        let (pause, growing_steps) = if queued_bytes > self.queued_bytes {
+            (COALESCE_DELAY, self.growing_steps + 1)
+        } else if self.growing_steps >= 2 && queued_bytes >= WINDOW_CLOSED_MIN_BYTES {
+            (HEAD_START, 0)
+        } else {
+            return None;
+        };
+        Some(CoalesceDelay {
+            until: now + pause,
+            queued_bytes,
+            growing_steps,
+            ..self
+        })
     }
 }
 
@@ -179,20 +218,18 @@ impl Socket {
         if self.delay.is_none() && self.bytes_since_queue_check >= READ_BYTES {
             self.bytes_since_queue_check = 0;
             let queued = self.transport.queued_bytes()?;
-            self.delay = (queued < self.window_closed_bytes).then(|| CoalesceDelay::new(queued));
+            self.delay = (queued < self.window_closed_bytes)
+                .then(|| CoalesceDelay::new(queued, Instant::now()));
             self.reads.coalesced += u64::from(self.delay.is_some());
         }
-        while let Some(delay) = &self.delay {
+        while let Some(delay) = self.delay {
             tokio::time::sleep_until(delay.until).await;
             let queued = self.transport.queued_bytes()?;
-            if queued > delay.queued_bytes && queued < WINDOW_CLOSED_MAX_BYTES {
-                self.delay = Some(CoalesceDelay::new(queued));
-                continue;
-            }
-            if queued >= WINDOW_CLOSED_MIN_BYTES {
+            let is_growing = queued > delay.queued_bytes && queued < WINDOW_CLOSED_MAX_BYTES;
+            if !is_growing && queued >= WINDOW_CLOSED_MIN_BYTES {
                 self.window_closed_bytes = queued - queued / 8;
             }
-            self.delay = None;
+            self.delay = delay.next(queued, Instant::now());
         }
         self.fill(buffer).await
     }
@@ -405,5 +442,36 @@ impl AsyncWrite for Transport {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         each!(self, stream => Pin::new(stream).poll_shutdown(cx))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns how long a read is delayed if the receive queue has `queued(t)` bytes after `t` ms.
+    fn delay_ms(queued: impl Fn(usize) -> usize) -> usize {
+        let began = Instant::now();
+        let mut delay = CoalesceDelay::new(queued(0), began);
+        loop {
+            let ms = (delay.until - began).as_millis() as usize;
+            match delay.next(queued(ms), delay.until) {
+                Some(next) => delay = next,
+                None => return ms,
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_window_that_closes_slowly_gives_the_server_a_head_start() {
+        assert_eq!(delay_ms(|_| 100_000), 1);
+        assert_eq!(delay_ms(|ms| 100_000 + ms.min(1) * 60_000), 2);
+        assert_eq!(delay_ms(|ms| 100_000 + ms.min(3) * 20_000), 4 + 8);
+        assert_eq!(delay_ms(|ms| ms.min(3) * 400), 4, "the server went idle");
+    }
+
+    #[test]
+    fn events_that_trickle_in_do_not_wait_for_the_window_to_close() {
+        assert_eq!(delay_ms(|ms| ms * 400), 20);
     }
 }
