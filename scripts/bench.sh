@@ -1,18 +1,19 @@
 #!/usr/bin/env bash
-# make bench: builds the worker in release mode and benchmarks it.
-#   QUICK=1      200,000 events and one round
-#   ONLY=paths   run only these parts, such as drain/tcp/single or drain/*/batched/outbox-tailer or latency
-#   EVENTS=n     backlog size (2,000,000); ROUNDS=n (3)
-# Writes target/bench/results.json, benchmarks.md and charts. Exits with 1 if any run lost an event.
+# make bench: builds the worker in release mode and benchmarks it; see docs/benchmarks.md.
+# Writes target/bench/. Exits with 1 if any run failed or lost an event.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 features=$(scripts/cargo-features.sh)
-target=${CARGO_TARGET_DIR:-$PWD/target}
-cargo build --quiet --release --features "$features"
-# Copy the binary, because building the benchmark overwrites it with one that unwinds on panic.
-mkdir -p "$target/bench"
-cp "$target/release/outbox-tailer" "$target/bench/outbox-tailer"
-export OUTBOX_TAILER_PROGRAM=$target/bench/outbox-tailer
-# The benchmark harness does not need LTO, and builds in half the time without it.
-CARGO_PROFILE_BENCH_LTO=off cargo bench --quiet --bench bench --features "$features,real-servers"
+if [ -z "${OUTBOX_TAILER_PROGRAM:-}" ]; then
+    cargo build --quiet --release --features "$features"
+    OUTBOX_TAILER_PROGRAM=$(realpath "${CARGO_TARGET_DIR:-target}/release/outbox-tailer")
+    export OUTBOX_TAILER_PROGRAM
+fi
+# The harness shares the tests' build, which saves compiling librdkafka a third time. Only the crates that
+# generate the load and read the topics are optimized, because they compete with the contenders for CPU time.
+optimized=()
+for package in outbox-tailer postgres tokio-postgres tokio bytes rdkafka; do
+    optimized+=(--config "profile.dev.package.$package.opt-level=1")
+done
+cargo test --quiet --bench bench --features "$features,real-servers" "${optimized[@]}" "$@" -- --bench

@@ -8,7 +8,6 @@ pub use crate::kafka::witness::{WitnessRecord, WitnessSink, WitnessWriter, newer
 pub use crate::postgres::replication::{StreamMessage, take};
 pub use crate::program::main;
 pub use crate::stored::topic::{ReadStart, read_topic};
-pub use crate::worker::run::run;
 
 pub mod cli {
     pub use crate::cli::{Cli, Command};

@@ -26,7 +26,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 ///
 /// Fails on a configuration error before the first session, or on a refusal if `exit_on_refusal` is
 /// set.
-pub async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()> {
+pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()> {
     announce(config);
     postgres::login::limit_retries();
     let shared_status = SharedStatus::new();

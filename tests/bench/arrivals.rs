@@ -23,6 +23,8 @@ pub fn consumer(topics: &[Topic]) -> BaseConsumer {
         .set("enable.auto.commit", "false")
         .set("fetch.min.bytes", "1")
         .set("fetch.wait.max.ms", "100")
+        // By default, librdkafka stops fetching for a second whenever its queue is full.
+        .set("fetch.queue.backoff.ms", "10")
         .create()
         .unwrap();
     consumer

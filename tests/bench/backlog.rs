@@ -3,6 +3,7 @@
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -10,6 +11,7 @@ use std::time::Instant;
 use postgres::Client;
 use postgres::types::PgLsn;
 
+use crate::processes;
 use crate::site::Veth;
 use crate::support::servers::Postgres;
 use crate::support::{tally, test_env};
@@ -22,16 +24,45 @@ const BASE: &str = "base";
 #[derive(Debug, Clone, Copy)]
 pub struct Workload {
     pub name: &'static str,
-    pub description: &'static str,
     pub events: u64,
     pub transaction_events: u64,
     /// The bytes of random text in the payload. 214 bytes yield a 330-byte row in the stream.
     pub fill_bytes: usize,
     /// The number of event types. All events of an order have the same type.
     pub types: u64,
+    /// The number of rows that each transaction also inserts into a table that is not published.
+    pub other_rows: u64,
+}
+
+/// With this many other rows per event, the outbox is about 5 % of the WAL.
+pub const OLTP_ROWS: u64 = 60;
+
+/// Returns a statement that inserts rows into the table that is not published.
+pub fn insert_other_rows(rows: u64) -> String {
+    format!("INSERT INTO ledger SELECT g, repeat('x', 100) FROM generate_series(1, {rows}) g")
 }
 
 impl Workload {
+    /// Returns a workload of small events with one transaction each.
+    pub fn single(name: &'static str, events: u64) -> Self {
+        Workload {
+            name,
+            events,
+            transaction_events: 1,
+            fill_bytes: 180,
+            types: 1,
+            other_rows: 0,
+        }
+    }
+
+    /// Returns a workload of small events in transactions of 1,000.
+    pub fn batched(name: &'static str, events: u64) -> Self {
+        Workload {
+            transaction_events: 1_000,
+            ..Self::single(name, events)
+        }
+    }
+
     /// Returns the number of keys (orders) over which the events are spread round-robin.
     pub fn keys(&self) -> u64 {
         self.events.clamp(1, 10_000)
@@ -50,7 +81,9 @@ pub struct Backlog {
 
 /// Server settings that keep checkpoints and vacuum out of the measurement, and that make commits
 /// wait for the disk as in production.
-const SETTINGS: [&str; 8] = [
+const SETTINGS: [&str; 10] = [
+    "ssl=on",
+    "track_commit_timestamp=on",
     "fsync=on",
     "shared_buffers=512MB",
     "max_wal_size=64GB",
@@ -70,6 +103,9 @@ impl Backlog {
             .unwrap();
         let mut client = server.connect(DATABASE);
         client.batch_execute(test_env::OUTBOX).unwrap();
+        client
+            .batch_execute("CREATE TABLE ledger (id bigint, note text)")
+            .unwrap();
         let publish = format!(
             "CREATE PUBLICATION {PUBLICATION} FOR TABLE outbox_event WITH (publish = 'insert', publish_via_partition_root = true)"
         );
@@ -99,52 +135,75 @@ impl Backlog {
     pub fn load(server: Postgres, workload: Workload) -> Self {
         let began = Instant::now();
         let mut backlog = Self::empty(server, workload);
+        let outbox_share = backlog.insert(0..workload.events);
+        // Imitate a pruned outbox: the WAL has all events, and adopting the slot does not have to
+        // read the rows.
+        backlog
+            .client
+            .batch_execute("TRUNCATE outbox_event, ledger; CHECKPOINT")
+            .unwrap();
+        println!(
+            "loaded {} events ({}) in {:.0} s; the outbox is {:.1} % of the WAL",
+            workload.events,
+            workload.name,
+            began.elapsed().as_secs_f64(),
+            outbox_share * 100.0
+        );
+        backlog
+    }
+
+    /// Commits the workload's events with these numbers, and returns their share of the WAL that
+    /// this wrote.
+    pub fn insert(&mut self, numbers: Range<u64>) -> f64 {
+        let Range { start, end } = numbers;
         let Workload {
-            events,
             transaction_events,
             fill_bytes,
             types,
+            other_rows,
             ..
-        } = workload;
+        } = self.workload;
         let event_type = match types {
             1 => "'OrderPaid'".to_owned(),
             _ => format!("'Order' || lpad((n % keys % {types})::text, 4, '0')"),
         };
-        let client = &mut backlog.client;
-        client
+        let other = match other_rows {
+            0 => String::new(),
+            rows => format!(
+                "mark := pg_current_wal_insert_lsn(); {};
+                 other_bytes := other_bytes + (pg_current_wal_insert_lsn() - mark);",
+                insert_other_rows(rows)
+            ),
+        };
+        self.client
             .batch_execute("SET synchronous_commit = off")
             .unwrap();
-        client
+        self.client
             .batch_execute(&format!(
                 "DO $do$ DECLARE
                    keys bigint := {keys};
                    fill text := (SELECT left(string_agg(md5(g::text), ''), {fill_bytes}) FROM generate_series(0, {fill_bytes} / 32) g);
+                   began pg_lsn := pg_current_wal_insert_lsn();
+                   mark pg_lsn;
+                   other_bytes numeric := 0;
                  BEGIN
-                   FOR i IN 0..{events} - 1 BY {transaction_events} LOOP
+                   FOR i IN {start}..{end} - 1 BY {transaction_events} LOOP
+                     {other}
                      INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload)
                      SELECT {numbered}, {event_type}, jsonb_build_object('orderId', n % keys, 'note', fill)
-                     FROM generate_series(i, least(i + {transaction_events}, {events}) - 1) n;
+                     FROM generate_series(i, least(i + {transaction_events}, {end}) - 1) n;
                      COMMIT;
                    END LOOP;
+                   PERFORM set_config('bench.share', (1 - other_bytes / (pg_current_wal_insert_lsn() - began))::text, false);
                  END $do$",
-                keys = workload.keys(),
+                keys = self.workload.keys(),
                 numbered = tally::NUMBERED,
             ))
             .unwrap();
-        backlog.end = client
-            .query_one("SELECT pg_current_wal_insert_lsn()", &[])
-            .unwrap()
-            .get(0);
-        // Imitate a pruned outbox: the WAL has all events, and adopting the slot does not have to
-        // read the rows.
-        client.batch_execute("TRUNCATE outbox_event").unwrap();
-        client.batch_execute("CHECKPOINT").unwrap();
-        println!(
-            "loaded {events} events ({}) in {:.0} s",
-            workload.description,
-            began.elapsed().as_secs_f64()
-        );
-        backlog
+        let result = "SELECT pg_current_wal_insert_lsn(), current_setting('bench.share')::float8";
+        let row = self.client.query_one(result, &[]).unwrap();
+        self.end = row.get(0);
+        row.get(1)
     }
 
     /// Copies the base slot for one run. The copy starts at the beginning of the backlog.
@@ -156,11 +215,15 @@ impl Backlog {
         slot
     }
 
+    /// Drops a run's slot and the worker's tables, whose schema version can differ between builds.
     pub fn drop_slot(&mut self, slot: &str) {
         let drop = "SELECT pg_drop_replication_slot($1::text::name)";
         crate::support::eventually("the slot is dropped", || {
             self.client.execute(drop, &[&slot]).ok()
         });
+        self.client
+            .batch_execute("DROP SCHEMA IF EXISTS outbox_tailer CASCADE")
+            .unwrap();
     }
 
     /// Returns the PID of the walsender that is using the slot.
@@ -174,9 +237,11 @@ impl Backlog {
         self.client.query_one(sql, &[&slot]).unwrap().get(0)
     }
 
-    pub fn postmaster(&self) -> i32 {
+    /// Returns the CPU time of the server's processes that have ended.
+    pub fn ended_cpu_s(&self) -> f64 {
         let file = std::fs::read_to_string(self.server.data.join("postmaster.pid")).unwrap();
-        file.lines().next().unwrap().parse().unwrap()
+        let postmaster = file.lines().next().unwrap().parse().unwrap();
+        processes::usage(postmaster).map_or(0.0, |usage| usage.children_cpu_s)
     }
 
     pub fn database(&self) -> &'static str {
@@ -184,26 +249,19 @@ impl Backlog {
     }
 }
 
-/// Starts a server for a backlog. With `veth`, it is also reachable from the other network
-/// namespace.
+/// Starts a server that accepts connections with and without TLS. Clients do not verify its
+/// self-signed certificate. With `veth`, it is also reachable from the other network namespace.
 pub fn server(veth: Option<&Veth>) -> Postgres {
-    let Some(veth) = veth else {
-        return Postgres::start(&SETTINGS);
-    };
-    let listen = format!("listen_addresses=127.0.0.1,{}", veth.address);
-    let server = Postgres::stopped("18", &[&SETTINGS[..], &[&listen]].concat());
-    append(
-        &server,
-        "pg_hba.conf",
-        "host all,replication all samenet trust\n",
-    );
-    server.start_again();
-    server
-}
-
-/// Starts a server with TLS and a self-signed certificate, which clients do not verify.
-pub fn tls_server() -> Postgres {
-    let server = Postgres::stopped("18", &[&SETTINGS[..], &["ssl=on"]].concat());
+    let listen = veth.map(|veth| format!("listen_addresses=127.0.0.1,{}", veth.address));
+    let settings: Vec<&str> = SETTINGS.into_iter().chain(listen.as_deref()).collect();
+    let server = Postgres::stopped("18", &settings);
+    if veth.is_some() {
+        append(
+            &server,
+            "pg_hba.conf",
+            "host all,replication all samenet trust\n",
+        );
+    }
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     append(&server, "server.crt", &made.cert.pem());
     append(&server, "server.key", &made.signing_key.serialize_pem());

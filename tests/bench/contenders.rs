@@ -1,10 +1,11 @@
 //! The programs under comparison, each started as its users would start it.
 
+use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use crate::backlog::{Backlog, PUBLICATION};
@@ -19,16 +20,23 @@ pub enum Contender {
     /// `pg_recvlogical` writing to /dev/null, which measures only the server's decoding and
     /// sending.
     Floor,
+    /// A client that neither decrypts nor parses the stream; see [`crate::discard`].
+    Discard,
+    /// `pg_recvlogical` with streamed transactions, piped into a producer; see [`crate::bare`].
+    Bare,
     Tailer,
+    /// Another build of the worker, which `BASELINE` names.
+    Baseline,
+    /// The worker with streamed transactions turned off.
+    TailerUnstreamed,
+    /// The worker with continuous verification every second.
+    TailerVerifying,
     /// The worker, with its metrics scraped once a second.
     TailerScraped,
     /// The worker, with one topic for each event type.
     TailerTopics,
     /// The worker with `delivery = "exactly_once"`.
     TailerOnce,
-    /// The worker publishing to librdkafka's mock broker, so that no real broker competes for CPU
-    /// time.
-    TailerMock,
     Debezium,
 }
 
@@ -40,7 +48,11 @@ impl Contender {
             Contender::TailerScraped => "outbox-tailer-scraped",
             Contender::TailerTopics => "outbox-tailer-topics",
             Contender::TailerOnce => "outbox-tailer-exactly-once",
-            Contender::TailerMock => "outbox-tailer-mock",
+            Contender::TailerUnstreamed => "outbox-tailer-unstreamed",
+            Contender::TailerVerifying => "outbox-tailer-verifying",
+            Contender::Baseline => "baseline",
+            Contender::Discard => "discarding-reader",
+            Contender::Bare => "bare-producer",
             Contender::Debezium => "debezium",
         }
     }
@@ -54,7 +66,7 @@ pub enum Transport {
     /// The contender runs in its own network namespace, and reaches PostgreSQL and Kafka over a
     /// veth pair.
     Veth,
-    /// Loopback, with a server that has TLS.
+    /// Loopback, with TLS to PostgreSQL.
     Tls,
     /// Loopback, with a proxy that makes the round trip to Kafka 5 ms.
     Remote,
@@ -68,6 +80,13 @@ impl Transport {
             Transport::Veth => "veth",
             Transport::Tls => "tls",
             Transport::Remote => "remote",
+        }
+    }
+
+    fn sslmode(self) -> &'static str {
+        match self {
+            Transport::Tls => "require",
+            _ => "disable",
         }
     }
 }
@@ -89,128 +108,84 @@ impl Job<'_> {
     /// Performs the setup that an operator would do beforehand, and returns the command to measure.
     pub fn prepare(&self, contender: Contender, folder: &Path) -> Command {
         let command = match contender {
-            Contender::Floor => self.pg_recvlogical(),
-            Contender::Tailer | Contender::TailerScraped => worker::program(
-                &self.adopt(folder, "kafka", self.topic),
-                &["--log-format", "json", "run"],
-            ),
-            Contender::TailerTopics => {
-                let topic = format!("{}.{{event_type}}", self.topic);
-                worker::program(
-                    &self.adopt(folder, "kafka", &topic),
-                    &["--log-format", "json", "run"],
-                )
-            }
-            Contender::TailerOnce => {
-                let config = self.adopt(folder, "kafka", self.topic);
-                let mut command = worker::program(&config, &["--log-format", "json", "run"]);
-                command.env("OUTBOX_TAILER_KAFKA_DELIVERY", "exactly_once");
+            Contender::Floor => {
+                let mut command = self.pg_recvlogical("/dev/null", &["proto_version=1"]);
+                command.args(["--endpos", &self.backlog.end.to_string()]);
                 command
             }
-            Contender::TailerMock => {
-                let mut command = Command::new(std::env::current_exe().unwrap());
-                command
-                    .arg("worker-for-the-mock-broker")
-                    .arg(self.adopt(folder, "none", self.topic));
-                command
-            }
+            Contender::Bare => self.pg_recvlogical("-", &["proto_version=2", "streaming=on"]),
+            Contender::Discard => unreachable!("it runs in this process"),
             Contender::Debezium => self.connect(folder),
+            _ => {
+                let config = self.configure(contender, folder);
+                // Only the first call for a slot adopts it. Later calls find its position row.
+                let init = program(contender, &config, &["init", "--adopt-slot", self.slot]);
+                let output = self.in_namespace(init).output().unwrap();
+                let stderr = String::from_utf8_lossy(&output.stderr);
+                assert!(output.status.success(), "init: {stderr}");
+                program(contender, &config, &["--log-format", "json", "run"])
+            }
         };
+        self.in_namespace(command)
+    }
+
+    fn in_namespace(&self, command: Command) -> Command {
         match (self.transport, &self.site.veth) {
             (Transport::Veth, Ok(veth)) => veth.enter(&command),
             _ => command,
         }
     }
 
-    /// Returns a command that exits by itself at the end of the backlog.
-    fn pg_recvlogical(&self) -> Command {
+    fn pg_recvlogical(&self, file: &str, options: &[&str]) -> Command {
         let mut command = Command::new(Postgres::programs().join("pg_recvlogical"));
         command
-            .args([
-                "--start",
-                "--no-loop",
-                "-f",
-                "/dev/null",
-                "-U",
-                "postgres",
-                "-d",
-                self.backlog.database(),
-            ])
-            .args([
-                "-h",
-                &self.host(),
-                "-p",
-                &self.backlog.server.port.to_string(),
-            ])
-            .args([
-                "--slot",
-                self.slot,
-                "--endpos",
-                &self.backlog.end.to_string(),
-            ])
-            .args([
-                "-o",
-                "proto_version=1",
-                "-o",
-                &format!("publication_names={PUBLICATION}"),
-            ]);
-        if self.transport == Transport::Tls {
-            command.env("PGSSLMODE", "require");
-        }
+            .env("PGSSLMODE", self.transport.sslmode())
+            .args(["--start", "--no-loop", "--fsync-interval=0", "-f", file])
+            .args(["-U", "postgres", "-d", self.backlog.database()])
+            .args(["-h", &self.host()])
+            .args(["-p", &self.backlog.server.port.to_string()])
+            .args(["--slot", self.slot])
+            .arg(format!("--option=publication_names={PUBLICATION}"))
+            .args(options.iter().map(|option| format!("--option={option}")));
         command
     }
 
-    /// Writes the worker's configuration, with no tuning, and adopts the slot. `witness` must be
-    /// "none" for the mock broker, which cannot hold a witness topic.
-    fn adopt(&self, folder: &Path, witness: &str, topic: &str) -> PathBuf {
-        let config = folder.join("outbox-tailer.toml");
-        let mut text = String::new();
+    /// Writes the worker's configuration, with no tuning, and returns its path.
+    pub fn configure(&self, contender: Contender, folder: &Path) -> PathBuf {
+        let Job { slot, brokers, .. } = self;
         let url = format!(
             "host={} port={} user=postgres dbname={}",
             self.host(),
             self.backlog.server.port,
             self.backlog.database()
         );
-        let tls_mode = if self.transport == Transport::Tls {
-            "require"
-        } else {
-            "disable"
-        };
-        let slot = self.slot;
-        writeln!(
-            text,
-            "[postgres]\nurl = {url:?}\nslot = {slot:?}\npublication = {PUBLICATION:?}"
-        )
-        .unwrap();
-        writeln!(
-            text,
-            "tls_mode = {tls_mode:?}\n[kafka]\nbrokers = {:?}",
-            self.brokers
-        )
-        .unwrap();
-        writeln!(
-            text,
-            "[witness]\nkind = {witness:?}\n[observe]\nlisten = '127.0.0.1:0'"
-        )
-        .unwrap();
-        writeln!(
-            text,
-            "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {topic:?}"
-        )
-        .unwrap();
-        std::fs::write(&config, text).unwrap();
-        // Only the first call for a slot adopts it. Later calls find its position row.
-        let init = worker::program(&config, &["init", "--adopt-slot", slot]);
-        let mut init = match (self.transport, &self.site.veth) {
-            (Transport::Veth, Ok(veth)) => veth.enter(&init),
-            _ => init,
-        };
-        let output = init.output().unwrap();
-        assert!(
-            output.status.success(),
-            "init: {}",
-            String::from_utf8_lossy(&output.stderr)
+        let tls_mode = self.transport.sslmode();
+        let only = |wanted, text| if contender == wanted { text } else { "" };
+        let streaming = only(Contender::TailerUnstreamed, "streaming = false");
+        let delivery = only(Contender::TailerOnce, "delivery = 'exactly_once'");
+        let verify = only(Contender::TailerVerifying, "[verify]\ninterval = '1s'");
+        let topic = self.topic.to_owned() + only(Contender::TailerTopics, ".{event_type}");
+        let text = format!(
+            "[postgres]
+url = {url:?}
+slot = {slot:?}
+publication = {PUBLICATION:?}
+tls_mode = {tls_mode:?}
+[worker]
+{streaming}
+[kafka]
+brokers = {brokers:?}
+{delivery}
+{verify}
+[observe]
+listen = '127.0.0.1:0'
+[[outbox]]
+table = 'public.outbox_event'
+topic = {topic:?}
+"
         );
+        let config = folder.join("outbox-tailer.toml");
+        std::fs::write(&config, text).unwrap();
         config
     }
 
@@ -240,6 +215,7 @@ tasks.max=1
 database.hostname={host}
 database.port={port}
 database.user=postgres
+database.sslmode={sslmode}
 database.dbname={database}
 topic.prefix=bench
 plugin.name=pgoutput
@@ -264,6 +240,7 @@ transforms.outbox.route.topic.replacement={topic}
             host = self.host(),
             port = self.backlog.server.port,
             database = self.backlog.database(),
+            sslmode = self.transport.sslmode(),
             slot = self.slot,
             topic = self.topic,
         );
@@ -290,6 +267,21 @@ transforms.outbox.route.topic.replacement={topic}
     }
 }
 
+/// Returns the path of the build to compare with, if there is one.
+pub fn baseline() -> Option<OsString> {
+    std::env::var_os("BASELINE").filter(|path| !path.is_empty())
+}
+
+fn program(contender: Contender, config: &Path, arguments: &[&str]) -> Command {
+    let command = worker::program(config, arguments);
+    let Some(path) = baseline().filter(|_| contender == Contender::Baseline) else {
+        return command;
+    };
+    let mut other = Command::new(path);
+    other.env_clear().args(command.get_args());
+    other
+}
+
 /// A child process whose output goes to a file. It is killed when dropped.
 pub struct Running {
     child: Child,
@@ -297,17 +289,38 @@ pub struct Running {
 }
 
 impl Running {
-    pub fn start(mut command: Command, folder: &Path) -> Self {
+    pub fn start(command: Command, folder: &Path) -> Self {
+        Self::spawn(command, folder, |log| log.try_clone().unwrap().into())
+    }
+
+    /// Starts a process, and also returns a pipe from its standard output.
+    pub fn piped(command: Command, folder: &Path) -> (Self, ChildStdout) {
+        let mut running = Self::spawn(command, folder, |_| Stdio::piped());
+        let output = running.child.stdout.take().unwrap();
+        (running, output)
+    }
+
+    fn spawn(mut command: Command, folder: &Path, stdout: fn(&File) -> Stdio) -> Self {
         let log = folder.join("log");
         let file = File::create(&log).unwrap();
         command
             .stdin(Stdio::null())
-            .stdout(file.try_clone().unwrap())
+            .stdout(stdout(&file))
             .stderr(file);
         Running {
             child: command.spawn().unwrap(),
             log,
         }
+    }
+
+    /// Waits for the process to exit without reaping it, and returns its peak memory.
+    pub fn watch(&self) -> Option<u64> {
+        let mut rss_peak_bytes = None;
+        while !self.has_ended() {
+            rss_peak_bytes = processes::rss_peak_bytes(self.pid()).or(rss_peak_bytes);
+            std::thread::sleep(Duration::from_millis(5)); // polls a condition
+        }
+        rss_peak_bytes
     }
 
     pub fn pid(&self) -> i32 {
@@ -379,7 +392,8 @@ pub fn versions(site: &BenchEnv) -> String {
     let commit = ["describe", "--always", "--dirty"];
     let commit = first_line(Command::new("git").args(commit).current_dir(servers::ROOT));
     let postgres = first_line(Command::new(Postgres::programs().join("postgres")).arg("--version"));
-    let mut text = format!("outbox-tailer {commit}, {postgres}, Apache Kafka 4.4.0");
+    let postgres = postgres.replace("postgres (PostgreSQL)", "PostgreSQL");
+    let mut text = format!("commit `{commit}`, {postgres}, Kafka 4.4.0");
     if let Ok(connect) = &site.connect {
         let plugin = std::fs::read_dir(connect.join("plugins/debezium-connector-postgres"))
             .into_iter()

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::arrivals::{self, Arrivals, Counter};
 use crate::backlog::Backlog;
 use crate::contenders::{Contender, Job, Running, Transport};
+use crate::discard;
 use crate::figures::Figure;
-use crate::mock::MockBroker;
 use crate::processes::{self, Host};
 use crate::scrape::Scraper;
 use crate::site::BenchEnv;
@@ -19,8 +19,6 @@ use crate::support::within;
 /// A drain fails if it makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const REMOTE_ROUND_TRIP: Duration = Duration::from_millis(5);
-/// The number of initial events whose rate is reported separately, to show a cold start.
-const COLD_EVENTS: u64 = 100_000;
 
 pub fn drain(
     contender: Contender,
@@ -54,35 +52,8 @@ pub fn drain(
                 Running::start(command, &folder)
             });
         }
-        Contender::TailerMock => {
-            let mock = MockBroker::start(&topic);
-            let topics = [Topic::at(&mock.brokers, &topic, arrivals::PARTITIONS)];
-            let [topic] = &topics;
-            let job = Job {
-                site,
-                backlog,
-                transport,
-                slot: &slot,
-                brokers: &mock.brokers,
-                topic: &topic.name,
-                linger_ms: 0,
-            };
-            let command = job.prepare(contender, &folder);
-            let streaming = publish(&mut figure, backlog, &slot, &topics, mock.pid(), || {
-                Running::start(command, &folder)
-            });
-            // The mock broker keeps only the newest records, so they can be counted but not read.
-            let count = topic.count().cast_unsigned();
-            figure.events_per_s =
-                Some(figure.events as f64 / streaming.until_complete.as_secs_f64());
-            figure.lost = Some(figure.events.saturating_sub(count));
-            figure.repeats = Some(count.saturating_sub(figure.events));
-        }
-        Contender::Tailer
-        | Contender::TailerScraped
-        | Contender::TailerTopics
-        | Contender::TailerOnce
-        | Contender::Debezium => {
+        Contender::Discard => discard::drain(&mut figure, transport, backlog, &slot),
+        _ => {
             let plain = site.kafka.brokers();
             let types = backlog.workload.types;
             let topics = if contender == Contender::TailerTopics {
@@ -142,16 +113,11 @@ pub fn drain(
 
 /// Measures `pg_recvlogical`, which reads to the end of the backlog and exits without publishing.
 fn floor(figure: &mut Figure, backlog: &mut Backlog, slot: &str, start: impl FnOnce() -> Running) {
-    let postmaster = backlog.postmaster();
-    let children_cpu_s = || processes::usage(postmaster).map_or(0.0, |u| u.children_cpu_s);
-    let children_before = children_cpu_s();
+    let ended_before = backlog.ended_cpu_s();
     let began = Instant::now();
     let mut process = start();
     let streaming = Streaming::wait(backlog, slot, &process, began);
-    while !process.has_ended() {
-        figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid()).or(figure.rss_peak_bytes);
-        std::thread::sleep(Duration::from_millis(5)); // polls a condition
-    }
+    figure.rss_peak_bytes = process.watch();
     let events = figure.events as f64;
     figure.events_per_s = Some(events / streaming.since.elapsed().as_secs_f64());
     figure.stolen_share = Some(streaming.host.stolen_since());
@@ -166,7 +132,7 @@ fn floor(figure: &mut Figure, backlog: &mut Backlog, slot: &str, start: impl FnO
             .is_none()
             .then_some(())
     });
-    figure.walsender_cpu_us_per_event = Some((children_cpu_s() - children_before) * 1e6 / events);
+    figure.walsender_cpu_us_per_event = Some((backlog.ended_cpu_s() - ended_before) * 1e6 / events);
 }
 
 /// Measures a contender until it has published the whole backlog, and then stops it.
@@ -178,10 +144,11 @@ pub fn publish(
     broker: i32,
     start: impl FnOnce() -> Running,
 ) -> Streaming {
+    let ended_before = backlog.ended_cpu_s();
     let broker_before = processes::usage(broker).map_or(0.0, |u| u.cpu_s);
     let began = Instant::now();
     let mut process = start();
-    let mut streaming = Streaming::wait(backlog, slot, &process, began);
+    let streaming = Streaming::wait(backlog, slot, &process, began);
     let counter = Counter::new(topics);
     let mut count = 0;
     let mut last_progress = Instant::now();
@@ -196,16 +163,15 @@ pub fn publish(
             (count, last_progress) = (now, Instant::now());
         }
     }
-    streaming.until_complete = streaming.since.elapsed();
     figure.stolen_share = Some(streaming.host.stolen_since());
     figure.slot_after_ms = Some(streaming.after.as_secs_f64() * 1e3);
     let events = figure.events as f64;
     let per_event = |pid, before| processes::usage(pid).map(|u| (u.cpu_s - before) * 1e6 / events);
     figure.cpu_us_per_event = per_event(process.pid(), 0.0);
-    figure.walsender_cpu_us_per_event = per_event(streaming.walsender, 0.0);
-    if figure.walsender_cpu_us_per_event.is_none() {
-        figure.fail("it lost its replication connection during the run");
-    }
+    // A worker that reconnects to read a large transaction without streaming has had several.
+    let walsender = backlog.walsender(slot).and_then(|pid| per_event(pid, 0.0));
+    let ended = (backlog.ended_cpu_s() - ended_before) * 1e6 / events;
+    figure.walsender_cpu_us_per_event = walsender.map(|current| current + ended);
     figure.broker_cpu_us_per_event = per_event(broker, broker_before);
     figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid());
     if figure.contender == Contender::TailerOnce.name() {
@@ -225,7 +191,7 @@ pub fn publish(
 pub fn outage(backlog: &mut Backlog, site: &BenchEnv, seconds: u64) -> Figure {
     let kafka = Kafka::start_for_load(&[]);
     let contender = Contender::Tailer;
-    let transport = Transport::Tcp;
+    let transport = Transport::Tls;
     let slot = backlog.copy_slot();
     let mut figure = Figure::new(
         "outage",
@@ -283,10 +249,15 @@ pub fn check(figure: &mut Figure, backlog: &Backlog, topics: &[Topic], since_ms:
     let arrived = Arrivals::read(topics, &mut tally);
     figure.count(tally.counts());
     if let Some(since_ms) = since_ms {
-        let rate =
-            |events: u64| Some(events as f64 * 1e3 / (arrived.nth_ms(events)? - since_ms) as f64);
-        figure.events_per_s = rate(figure.events);
-        figure.first_100_000_events_per_s = rate(COLD_EVENTS);
+        let rate = |events: u64, since_ms: i64| {
+            Some(events as f64 * 1e3 / (arrived.nth_ms(figure.events)? - since_ms) as f64)
+        };
+        let first = figure.events / 10;
+        let sustained = arrived
+            .nth_ms(first)
+            .and_then(|ms| rate(figure.events - first, ms));
+        (figure.events_per_s, figure.sustained_events_per_s) =
+            (rate(figure.events, since_ms), sustained);
     }
 }
 
@@ -299,8 +270,6 @@ pub struct Streaming {
     host: Host,
     /// The time from starting the process to acquiring the slot.
     after: Duration,
-    /// The time from acquiring the slot until the topic has as many records as there are events.
-    pub until_complete: Duration,
 }
 
 impl Streaming {
@@ -313,7 +282,6 @@ impl Streaming {
                     since_ms: now_ms(),
                     host: Host::now(),
                     after: began.elapsed(),
-                    until_complete: Duration::ZERO,
                 };
             }
             let ended = process.has_ended();

@@ -15,21 +15,13 @@ pub struct Figure {
     pub rounds: usize,
     /// The rate from acquiring the slot to the last event.
     pub events_per_s: Option<f64>,
+    /// The rate of the last nine tenths of the events, which excludes the contender's start.
+    pub sustained_events_per_s: Option<f64>,
     pub events_per_s_of_each_round: Vec<f64>,
-    /// The throughput relative to `pg_recvlogical` in the same round, as the median over all
-    /// rounds.
-    pub ratio_to_floor: Option<f64>,
-    pub ratio_to_debezium: Option<f64>,
-    /// The throughput relative to the worker with one topic that has the same total number of
-    /// partitions.
-    pub ratio_to_one_topic: Option<f64>,
-    pub first_100_000_events_per_s: Option<f64>,
     /// The time from starting the process to acquiring the slot.
     pub slot_after_ms: Option<f64>,
     /// The user and system time of the contender's process, including its startup.
     pub cpu_us_per_event: Option<f64>,
-    pub cpu_ratio_to_walsender: Option<f64>,
-    pub cpu_ratio_to_debezium: Option<f64>,
     pub walsender_cpu_us_per_event: Option<f64>,
     pub broker_cpu_us_per_event: Option<f64>,
     pub rss_peak_bytes: Option<u64>,
@@ -47,9 +39,16 @@ pub struct Figure {
     pub p50_ms: Option<f64>,
     pub p99_ms: Option<f64>,
     pub max_ms: Option<f64>,
-    /// The latency measured from the moment when the INSERT was sent.
-    pub p50_from_send_ms: Option<f64>,
-    pub p99_from_send_ms: Option<f64>,
+    /// The duration of the writer's INSERT and COMMIT, which precedes the latency.
+    pub p99_commit_ms: Option<f64>,
+    /// The part of the latency that ends when the broker appends the record.
+    pub p99_appended_ms: Option<f64>,
+    /// The bytes that the slot's walsender wrote to the server's disk.
+    pub spilled_bytes: Option<u64>,
+    /// The duration of a command.
+    pub seconds: Option<f64>,
+    /// The CPU time of the server's backends for a command.
+    pub server_cpu_s: Option<f64>,
     /// The reason why the run is invalid, if it is.
     pub failed: Option<String>,
 }
@@ -80,33 +79,19 @@ impl Figure {
         }
     }
 
-    /// Sets the ratios to the other contenders on the same workload in `round`, and to this run's
-    /// walsender.
-    pub fn compare(&mut self, round: &[Figure]) {
-        let other = |contender: &str, transport: &str| {
-            let same = |f: &&Figure| {
-                f.contender == contender && f.transport == transport && f.workload == self.workload
-            };
-            round.iter().find(same)
-        };
-        let ratio = |mine: Option<f64>, other: Option<f64>| Some(mine? / other?);
-        let floor = other("pg_recvlogical", &self.transport).and_then(|f| f.events_per_s);
-        let debezium = other("debezium", "tcp");
-        self.ratio_to_floor = ratio(self.events_per_s, floor);
-        let one = other("outbox-tailer", &self.transport)
-            .filter(|_| self.contender == "outbox-tailer-topics");
-        self.ratio_to_one_topic = ratio(self.events_per_s, one.and_then(|f| f.events_per_s));
-        self.ratio_to_debezium = ratio(self.events_per_s, debezium.and_then(|f| f.events_per_s));
-        self.cpu_ratio_to_debezium = ratio(
-            self.cpu_us_per_event,
-            debezium.and_then(|f| f.cpu_us_per_event),
+    /// Returns the throughput relative to `other`, as the median of the ratios within each round
+    /// that both took part in.
+    pub fn ratio_to(&self, other: &Figure) -> Option<f64> {
+        let rounds = std::iter::zip(
+            &self.events_per_s_of_each_round,
+            &other.events_per_s_of_each_round,
         );
-        self.cpu_ratio_to_walsender = ratio(self.cpu_us_per_event, self.walsender_cpu_us_per_event);
+        median(&rounds.map(|(own, other)| own / other).collect::<Vec<_>>())
     }
 
     /// Formats the result as one line of progress output.
     pub fn line(&self) -> String {
-        let mut line = format!("{:<44}", self.key());
+        let mut line = format!("{:<44}", self.key().trim_end_matches('/'));
         let mut add = |what: &str, number: Option<f64>, unit: &str| {
             if let Some(number) = number {
                 let digits = if number < 100.0 { 2 } else { 0 };
@@ -114,16 +99,25 @@ impl Figure {
             }
         };
         add("", self.events_per_s, " events/s");
-        add("", self.ratio_to_floor, " × floor");
-        add("", self.ratio_to_one_topic, " × one topic");
+        add("sustained ", self.sustained_events_per_s, "");
+        add("", self.seconds, " s");
+        add("server ", self.server_cpu_s, " s");
         add("cpu ", self.cpu_us_per_event, " µs");
         add("walsender ", self.walsender_cpu_us_per_event, " µs");
         add("broker ", self.broker_cpu_us_per_event, " µs");
         add("", self.rss_peak_bytes.map(|b| b as f64 / 1e6), " MB");
         add("stolen ", self.stolen_share.map(|s| s * 100.0), " %");
+        add("", self.rate_per_s, " commits/s");
         add("p50 ", self.p50_ms, " ms");
         add("p99 ", self.p99_ms, " ms");
         add("max ", self.max_ms, " ms");
+        add("p99 commit ", self.p99_commit_ms, " ms");
+        add("p99 appended ", self.p99_appended_ms, " ms");
+        add(
+            "spilled ",
+            self.spilled_bytes.map(|b| b as f64 / 1e6),
+            " MB",
+        );
         if let Some(why) = &self.failed {
             line.push_str(&format!("  FAILED: {why}"));
         }
@@ -137,7 +131,7 @@ impl Figure {
         )
     }
 
-    /// Combines rounds into one result: the maximum for error counts and memory, and the median for
+    /// Combines rounds into one result: the maximum for error counts, sizes and maxima, and the median for
     /// everything else.
     pub fn of_rounds(rounds: &[Figure]) -> Figure {
         let numbers = |get: fn(&Figure) -> Option<f64>| -> Option<f64> {
@@ -148,14 +142,9 @@ impl Figure {
             rounds: rounds.len(),
             events_per_s: numbers(|f| f.events_per_s),
             events_per_s_of_each_round: rounds.iter().filter_map(|f| f.events_per_s).collect(),
-            ratio_to_floor: numbers(|f| f.ratio_to_floor),
-            ratio_to_debezium: numbers(|f| f.ratio_to_debezium),
-            ratio_to_one_topic: numbers(|f| f.ratio_to_one_topic),
-            first_100_000_events_per_s: numbers(|f| f.first_100_000_events_per_s),
+            sustained_events_per_s: numbers(|f| f.sustained_events_per_s),
             slot_after_ms: numbers(|f| f.slot_after_ms),
             cpu_us_per_event: numbers(|f| f.cpu_us_per_event),
-            cpu_ratio_to_walsender: numbers(|f| f.cpu_ratio_to_walsender),
-            cpu_ratio_to_debezium: numbers(|f| f.cpu_ratio_to_debezium),
             walsender_cpu_us_per_event: numbers(|f| f.walsender_cpu_us_per_event),
             broker_cpu_us_per_event: numbers(|f| f.broker_cpu_us_per_event),
             rss_peak_bytes: worst(|f| f.rss_peak_bytes),
@@ -167,9 +156,12 @@ impl Figure {
             rate_per_s: numbers(|f| f.rate_per_s),
             p50_ms: numbers(|f| f.p50_ms),
             p99_ms: numbers(|f| f.p99_ms),
-            max_ms: numbers(|f| f.max_ms),
-            p50_from_send_ms: numbers(|f| f.p50_from_send_ms),
-            p99_from_send_ms: numbers(|f| f.p99_from_send_ms),
+            max_ms: rounds.iter().filter_map(|f| f.max_ms).reduce(f64::max),
+            p99_commit_ms: numbers(|f| f.p99_commit_ms),
+            p99_appended_ms: numbers(|f| f.p99_appended_ms),
+            spilled_bytes: worst(|f| f.spilled_bytes),
+            seconds: numbers(|f| f.seconds),
+            server_cpu_s: numbers(|f| f.server_cpu_s),
             failed: rounds.iter().find_map(|f| f.failed.clone()),
             ..rounds[0].clone()
         }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::arrivals;
+use crate::backlog::Workload;
 use crate::contenders::{Contender, Transport};
 use crate::figures::{Figure, median};
 use crate::site::BenchEnv;
@@ -20,13 +21,13 @@ const BETWEEN: Duration = Duration::from_secs(4);
 
 pub fn kills(
     contender: Contender,
-    (standby, workload): (bool, &str),
+    (standby, workload): (bool, &'static str),
     times: u32,
     site: &BenchEnv,
 ) -> Figure {
     let events = RATE_PER_S * u64::from(times + 1) * BETWEEN.as_secs();
-    let mut bench = Bench::new(events, site);
-    let mut figure = Figure::new("kill", contender.name(), Transport::Tcp.name(), workload);
+    let mut bench = Bench::new(Workload::single(workload, events), site);
+    let mut figure = Figure::new("kill", contender.name(), Transport::Tls.name(), workload);
     figure.events = times.into();
     let mut ready: Vec<_> = (0..=times + 1)
         .map(|_| bench.prepare(contender, site))

@@ -8,7 +8,10 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
+use rdkafka::Message as _;
+
 use crate::arrivals;
+use crate::backlog::{OLTP_ROWS, Workload};
 use crate::contenders::{Contender, Transport};
 use crate::figures::Figure;
 use crate::processes;
@@ -18,27 +21,59 @@ use crate::support::tally::Tally;
 
 /// The workload name of the startup experiment.
 pub const FIRST_MESSAGE: &str = "first_message";
-pub const RATES_PER_S: [(u64, &str); 3] = [
-    (100, "100_per_s"),
-    (1_000, "1000_per_s"),
-    (5_000, "5000_per_s"),
-];
+
+/// A steady load of single-event transactions.
+#[derive(Debug, Clone, Copy)]
+pub struct Load {
+    pub name: &'static str,
+    pub rate_per_s: u64,
+    /// The number of rows that each transaction also inserts into a table that is not published.
+    pub other_rows: u64,
+}
+
+pub const LIGHT: Load = Load {
+    name: "1000_per_s",
+    rate_per_s: 1_000,
+    other_rows: 0,
+};
+pub const HEAVY: Load = Load {
+    name: "5000_per_s",
+    rate_per_s: 5_000,
+    other_rows: 0,
+};
+pub const OLTP: Load = Load {
+    name: "oltp",
+    rate_per_s: 500,
+    other_rows: OLTP_ROWS,
+};
 
 pub fn latency(
     contender: Contender,
-    (rate_per_s, workload): (u64, &str),
+    load: Load,
     seconds: u64,
     warm_up_s: u64,
     site: &BenchEnv,
 ) -> Figure {
+    let Load {
+        name: workload,
+        rate_per_s,
+        other_rows,
+    } = load;
     let events = rate_per_s * (warm_up_s + seconds);
-    let mut bench = Bench::new(events, site);
-    let mut figure = Figure::new("latency", contender.name(), Transport::Tcp.name(), workload);
+    let mut bench = Bench::new(
+        Workload {
+            other_rows,
+            ..Workload::single(workload, events)
+        },
+        site,
+    );
+    let mut figure = Figure::new("latency", contender.name(), Transport::Tls.name(), workload);
     figure.events = events;
     let process = bench.start(contender, site);
     bench.wait_until_streaming(&process);
 
     let mut readable = vec![-1_i64; events as usize];
+    let mut appended = readable.clone();
     let consumer = arrivals::consumer(std::slice::from_ref(&bench.topic));
     let mut tally = Tally::new(events, KEYS);
     let _ = consumer.poll(Duration::from_secs(1)); // lets the consumer fetch its metadata
@@ -55,6 +90,8 @@ pub fn latency(
                     && readable[n as usize] < 0
                 {
                     readable[n as usize] = times.micros(last_progress);
+                    let timestamp_ms = message.timestamp().to_millis().unwrap_or(0);
+                    appended[n as usize] = times.micros_of_timestamp(timestamp_ms);
                     open -= 1;
                 }
             }
@@ -67,34 +104,23 @@ pub fn latency(
     bench.end(process, &mut figure);
 
     let counted = (rate_per_s * warm_up_s) as usize..events as usize;
-    let since = |times: &[AtomicI64]| -> Vec<f64> {
-        let since = |n: usize| (readable[n] - times[n].load(Ordering::Relaxed)) as f64 / 1e3;
-        let mut all: Vec<f64> = counted.clone().map(since).collect();
-        all.sort_by(f64::total_cmp);
-        all
+    let load_all = |times: &[AtomicI64]| -> Vec<i64> {
+        times.iter().map(|t| t.load(Ordering::Relaxed)).collect()
     };
-    let committed = since(&times.committed);
-    let sent = since(&times.sent);
-    let quantile =
-        |sorted: &[f64], of: f64| Some(sorted[((sorted.len() - 1) as f64 * of).round() as usize]);
-    figure.p50_ms = quantile(&committed, 0.5);
-    figure.p99_ms = quantile(&committed, 0.99);
-    figure.max_ms = quantile(&committed, 1.0);
-    figure.p50_from_send_ms = quantile(&sent, 0.5);
-    figure.p99_from_send_ms = quantile(&sent, 0.99);
-    let last = times
-        .committed
-        .iter()
-        .map(|t| t.load(Ordering::Relaxed))
-        .max()
-        .unwrap_or(0);
+    let (sent, committed) = (load_all(&times.sent), load_all(&times.committed));
+    let quantile_ms = |from: &[i64], to: &[i64], quantile: f64| {
+        let mut all: Vec<i64> = counted.clone().map(|n| to[n] - from[n]).collect();
+        all.sort_unstable();
+        Some(all[((all.len() - 1) as f64 * quantile).round() as usize] as f64 / 1e3)
+    };
+    figure.p50_ms = quantile_ms(&committed, &readable, 0.5);
+    figure.p99_ms = quantile_ms(&committed, &readable, 0.99);
+    figure.max_ms = quantile_ms(&committed, &readable, 1.0);
+    figure.p99_commit_ms = quantile_ms(&sent, &committed, 0.99);
+    figure.p99_appended_ms = quantile_ms(&committed, &appended, 0.99);
+    let last = committed.iter().copied().max().unwrap_or(0);
     let reached_per_s = events as f64 * 1e6 / last as f64;
     figure.rate_per_s = Some(reached_per_s);
-    if reached_per_s < 0.95 * rate_per_s as f64 {
-        figure.fail(&format!(
-            "the writers reached only {reached_per_s:.0} commits a second"
-        ));
-    }
     figure
 }
 
@@ -104,15 +130,15 @@ pub fn start_up(contender: Contender, times: u64, site: &BenchEnv) -> Figure {
     let mut figure = Figure::new(
         "startup",
         contender.name(),
-        Transport::Tcp.name(),
+        Transport::Tls.name(),
         FIRST_MESSAGE,
     );
     figure.events = times;
-    let mut bench = Bench::new(times, site);
+    let mut bench = Bench::new(Workload::single(FIRST_MESSAGE, times), site);
     let consumer = arrivals::consumer(std::slice::from_ref(&bench.topic));
     let mut tally = Tally::new(times, KEYS);
     let mut all = Vec::new();
-    let insert = bench.backlog.client.prepare(&insert()).unwrap();
+    let insert = bench.backlog.client.prepare(&insert(0)).unwrap();
     for n in 0..times {
         bench
             .backlog

@@ -31,21 +31,6 @@ pub fn has_ended(pid: i32) -> bool {
     stat(pid).is_none_or(|fields| fields.first().is_some_and(|state| state == "Z"))
 }
 
-/// Returns the CPU time of the threads whose name starts with `name`.
-pub fn threads_cpu_s(pid: i32, name: &str) -> f64 {
-    let threads = fs::read_dir(format!("/proc/{pid}/task"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let ticks = threads.filter_map(|thread| {
-        let stat = fs::read_to_string(thread.path().join("stat")).ok()?;
-        let (named, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
-        let time = |at: usize| fields.split_whitespace().nth(at - 3)?.parse::<f64>().ok();
-        named.starts_with(name).then_some(time(14)? + time(15)?)
-    });
-    ticks.sum::<f64>() / TICKS_PER_S
-}
-
 /// The machine's total CPU time, and the steal time that the hypervisor gave to other guests.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Host {

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread::Scope;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::arrivals;
 use crate::backlog::{self, Backlog, Workload};
+use crate::bare::BareProducer;
 use crate::contenders::{Contender, Job, Running, Transport};
 use crate::figures::Figure;
 use crate::site::BenchEnv;
@@ -16,15 +17,22 @@ use crate::support::oracle::Topic;
 use crate::support::servers;
 use crate::support::tally::NUMBERED;
 
+/// The number of connections. On a saturated machine, more would only take CPU time from the
+/// walsender.
 const WRITERS: u64 = 8;
 /// The number of keys. Writers must not share a key, so that each key's events are committed in the
 /// order of their numbers.
 pub const KEYS: u64 = WRITERS * 100;
 
-/// Returns the statement that inserts event number `$1`.
-pub fn insert() -> String {
+/// Returns the statement that inserts event number `$1`, and `other_rows` rows that are not
+/// published.
+pub fn insert(other_rows: u64) -> String {
+    let other = match other_rows {
+        0 => String::new(),
+        rows => format!("WITH other AS ({}) ", backlog::insert_other_rows(rows)),
+    };
     format!(
-        "INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload)
+        "{other}INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload)
          SELECT {NUMBERED}, 'OrderPaid', jsonb_build_object('orderId', n, 'note', repeat('x', 180))
          FROM (SELECT $1::bigint AS n, {KEYS}::bigint AS keys)"
     )
@@ -34,6 +42,8 @@ pub fn insert() -> String {
 /// it has not happened yet.
 pub struct Schedule {
     began: Instant,
+    /// The wall-clock time of `began`, in microseconds since 1970.
+    began_unix_micros: i64,
     rate_per_s: u64,
     pub sent: Vec<AtomicI64>,
     pub committed: Vec<AtomicI64>,
@@ -43,9 +53,11 @@ impl Schedule {
     /// Creates a schedule that starts in 100 ms.
     pub fn new(events: u64, rate_per_s: u64) -> Self {
         let none = || (0..events).map(|_| AtomicI64::new(-1)).collect();
-        let began = Instant::now() + Duration::from_millis(100);
+        let lead = Duration::from_millis(100);
+        let since_1970 = (SystemTime::now() + lead).duration_since(SystemTime::UNIX_EPOCH);
         Schedule {
-            began,
+            began: Instant::now() + lead,
+            began_unix_micros: since_1970.unwrap().as_micros() as i64,
             rate_per_s,
             sent: none(),
             committed: none(),
@@ -56,12 +68,18 @@ impl Schedule {
         at.saturating_duration_since(self.began).as_micros() as i64
     }
 
+    /// Converts a record's timestamp, which is rounded down to milliseconds, to this clock.
+    pub fn micros_of_timestamp(&self, unix_ms: i64) -> i64 {
+        unix_ms * 1_000 + 500 - self.began_unix_micros
+    }
+
     pub fn write<'s>(&'s self, scope: &'s Scope<'s, '_>, backlog: &Backlog) {
         for writer in 0..WRITERS as usize {
             let mut client = backlog.server.connect(backlog.database());
+            let insert = insert(backlog.workload.other_rows);
             scope.spawn(move || {
                 client.batch_execute("SET synchronous_commit = on").unwrap();
-                let insert = client.prepare(&insert()).unwrap();
+                let insert = client.prepare(&insert).unwrap();
                 for n in (writer..self.sent.len()).step_by(WRITERS as usize) {
                     let due = self.began
                         + Duration::from_nanos(n as u64 * 1_000_000_000 / self.rate_per_s);
@@ -78,28 +96,22 @@ impl Schedule {
 /// A server with an empty outbox, a slot and a topic.
 pub struct Bench {
     pub backlog: Backlog,
-    slot: String,
+    pub slot: String,
     pub topic: Topic,
     /// The duration of the operator's setup, which is excluded from the startup time.
     pub prepared_in: Duration,
 }
 
 impl Bench {
-    pub fn new(events: u64, site: &BenchEnv) -> Self {
-        let workload = Workload {
-            name: "steady",
-            description: "",
-            events,
-            transaction_events: 1,
-            fill_bytes: 180,
-            types: 1,
-        };
+    pub fn new(workload: Workload, site: &BenchEnv) -> Self {
         let mut backlog = Backlog::empty(backlog::server(None), workload);
         let slot = backlog.copy_slot();
         let topic = arrivals::create_topic(
             &site.kafka.brokers(),
             &format!("bench_{}_steady", backlog.server.port),
         );
+        // Otherwise the kernel writes back the files of earlier runs during this one.
+        let _ = Command::new("sync").status();
         Bench {
             backlog,
             slot,
@@ -115,20 +127,24 @@ impl Bench {
         ready.start()
     }
 
-    pub fn prepare(&self, contender: Contender, site: &BenchEnv) -> Ready {
-        let folder = servers::folder(contender.name());
-        let job = Job {
+    pub fn job<'a>(&'a self, site: &'a BenchEnv) -> Job<'a> {
+        Job {
             site,
             backlog: &self.backlog,
-            transport: Transport::Tcp,
+            transport: Transport::Tls,
             slot: &self.slot,
             brokers: &self.topic.brokers,
             topic: &self.topic.name,
             linger_ms: 0,
-        };
+        }
+    }
+
+    pub fn prepare(&self, contender: Contender, site: &BenchEnv) -> Ready {
+        let folder = servers::folder(contender.name());
         Ready {
-            command: job.prepare(contender, &folder),
+            command: self.job(site).prepare(contender, &folder),
             folder,
+            bare: (contender == Contender::Bare).then(|| BareProducer::new(&self.topic)),
         }
     }
 
@@ -158,10 +174,17 @@ impl Bench {
 pub struct Ready {
     command: Command,
     folder: PathBuf,
+    /// The producer that publishes the command's output.
+    bare: Option<BareProducer>,
 }
 
 impl Ready {
     pub fn start(self) -> Running {
-        Running::start(self.command, &self.folder)
+        let Some(bare) = self.bare else {
+            return Running::start(self.command, &self.folder);
+        };
+        let (running, output) = Running::piped(self.command, &self.folder);
+        std::thread::spawn(move || bare.publish(output));
+        running
     }
 }

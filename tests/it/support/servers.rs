@@ -376,6 +376,11 @@ impl Kafka {
         Self::start_in(Vec::new(), properties)
     }
 
+    /// Starts a broker that neither runs the optimizing compiler nor pauses to grow its heap.
+    pub fn start_for_latency() -> Self {
+        Self::start_in(vec![SHARED], &[])
+    }
+
     fn start_in(environment: Vec<(&'static str, &'static str)>, properties: &[&str]) -> Self {
         let port = free_port();
         let properties = properties

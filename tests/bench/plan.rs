@@ -1,0 +1,183 @@
+//! Selects the runs and their sizes. The defaults give every figure in `docs/benchmarks.md`.
+
+use std::path::{Path, PathBuf};
+
+use crate::backlog::{OLTP_ROWS, Workload};
+use crate::contenders::{self, Contender, Transport};
+use crate::support::servers;
+
+pub struct Plan {
+    /// Whether the experiments that last a fixed time are shortened.
+    pub quick: bool,
+    /// Whether to add the runs that the manual does not report.
+    pub all: bool,
+    pub rounds: u64,
+    /// The number of events in a backlog of small events. The other sizes are proportional to it.
+    pub events: u64,
+    /// Path prefixes that select runs, such as `drain/tls/single/outbox-tailer`. `*` matches any
+    /// one segment.
+    pub only: Vec<String>,
+    pub output: PathBuf,
+    pub command: String,
+}
+
+/// A contender's part in an experiment.
+#[derive(Debug, Clone, Copy)]
+pub struct Entry {
+    pub transport: Transport,
+    pub contender: Contender,
+    /// Whether it runs in every round. A slow one that differs by far more than the noise runs once.
+    pub repeats: bool,
+}
+
+pub fn repeated(transport: Transport, contender: Contender) -> Entry {
+    Entry {
+        transport,
+        contender,
+        repeats: true,
+    }
+}
+
+pub fn once(transport: Transport, contender: Contender) -> Entry {
+    Entry {
+        repeats: false,
+        ..repeated(transport, contender)
+    }
+}
+
+impl Entry {
+    pub fn path(&self, experiment: &str, workload: &str) -> String {
+        let (transport, contender) = (self.transport.name(), self.contender.name());
+        format!("{experiment}/{transport}/{workload}/{contender}")
+    }
+}
+
+impl Plan {
+    pub fn from_environment() -> Self {
+        let text = |name| std::env::var(name).ok().filter(|v| !v.is_empty());
+        let number = |name| {
+            text(name).map(|v: String| v.parse::<u64>().unwrap_or_else(|_| panic!("{name}={v}")))
+        };
+        let quick = number("QUICK").is_some_and(|n| n != 0);
+        let given = ["QUICK", "ALL", "EVENTS", "ROUNDS", "ONLY"]
+            .into_iter()
+            .filter_map(|name| Some(format!(" {name}='{}'", text(name)?)));
+        Plan {
+            quick,
+            all: number("ALL").is_some_and(|n| n != 0),
+            rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 2 }),
+            events: number("EVENTS").unwrap_or(if quick { 100_000 } else { 1_000_000 }),
+            only: text("ONLY")
+                .unwrap_or_default()
+                .split([' ', ','])
+                .filter(|path| !path.is_empty())
+                .map(str::to_owned)
+                .collect(),
+            output: Path::new(servers::ROOT).join("target/bench"),
+            command: format!("make bench{}", given.collect::<String>()),
+        }
+    }
+
+    pub fn wants(&self, path: &str) -> bool {
+        let matches = |only: &String| {
+            std::iter::zip(only.split('/'), path.split('/'))
+                .all(|(wanted, part)| wanted == "*" || part == "*" || wanted == part)
+        };
+        self.only.is_empty() || self.only.iter().any(matches)
+    }
+
+    /// Returns each backlog with the contenders that drain it. Those that are compared with each
+    /// other are neighbours, because the machine's speed drifts.
+    pub fn drains(&self) -> Vec<(Workload, Vec<Entry>)> {
+        use Contender::{
+            Baseline, Debezium, Discard, Floor, Tailer, TailerOnce, TailerScraped, TailerTopics,
+            TailerUnstreamed,
+        };
+        use Transport::{Remote, Tcp, Tls, Unix, Veth};
+        let events = self.events;
+        let mut single = vec![
+            once(Tcp, Baseline),
+            repeated(Tcp, Tailer),
+            repeated(Tls, Discard),
+            repeated(Tls, Tailer),
+            once(Tls, Baseline),
+            once(Tls, TailerOnce),
+            once(Tls, Debezium),
+        ];
+        let mut batched = vec![
+            once(Tls, Baseline),
+            repeated(Tls, Tailer),
+            once(Tls, Debezium),
+        ];
+        if self.all {
+            for entries in [&mut single, &mut batched] {
+                entries.extend([repeated(Tls, TailerScraped), repeated(Tls, Floor)]);
+                for transport in [Unix, Veth] {
+                    entries.extend([repeated(transport, Floor), repeated(transport, Tailer)]);
+                }
+            }
+        }
+        let large = Workload {
+            fill_bytes: 10_000,
+            ..Workload::single("large", events / 20)
+        };
+        let one = Workload {
+            transaction_events: events,
+            ..Workload::single("one", events)
+        };
+        let oltp = Workload {
+            other_rows: OLTP_ROWS,
+            ..Workload::single("oltp", events / 10)
+        };
+        let mut drains = vec![
+            (Workload::single("single", events), single),
+            (Workload::batched("batched", events), batched),
+            (
+                large,
+                vec![once(Tls, Baseline), once(Tls, Tailer), once(Tls, Debezium)],
+            ),
+            (
+                one,
+                vec![
+                    repeated(Tls, TailerUnstreamed),
+                    repeated(Tls, Tailer),
+                    once(Tls, Baseline),
+                ],
+            ),
+            (
+                oltp,
+                vec![
+                    repeated(Tls, Floor),
+                    repeated(Tls, Tailer),
+                    once(Tls, Debezium),
+                ],
+            ),
+        ];
+        if self.all {
+            let typed = |name, types| Workload {
+                types,
+                ..Workload::batched(name, events)
+            };
+            drains.extend([
+                (
+                    typed("types", 100),
+                    vec![repeated(Tls, Tailer), repeated(Tls, TailerTopics)],
+                ),
+                (
+                    typed("wide", 200),
+                    vec![repeated(Remote, Tailer), repeated(Remote, TailerOnce)],
+                ),
+                (
+                    Workload::batched("long", events * 5),
+                    vec![repeated(Tls, Tailer)],
+                ),
+            ]);
+        }
+        if contenders::baseline().is_none() {
+            for (_, entries) in &mut drains {
+                entries.retain(|entry| entry.contender != Baseline);
+            }
+        }
+        drains
+    }
+}
