@@ -143,7 +143,7 @@ impl Run<'_> {
                 latency::latency(Tailer, latency::LIGHT, 8, 0, site)
             });
         }
-        let seconds = if plan.quick { 3 } else { 15 };
+        let seconds = if plan.quick { 3 } else { 10 };
         let debezium = once(Tls, Debezium);
         for (load, entries) in [
             (
@@ -187,7 +187,7 @@ impl Run<'_> {
             let mut entries = vec![once(Tls, Tailer)];
             entries.extend(plan.all.then_some(once(Tls, TailerOnce)));
             self.rounds("kill", next.1, &entries, |entry| {
-                kills::kills(entry.contender, next, if plan.quick { 1 } else { 5 }, site)
+                kills::kills(entry.contender, next, if plan.quick { 1 } else { 3 }, site)
             });
         }
     }
