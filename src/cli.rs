@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::PossibleValue;
+use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Args, Parser, Subcommand};
 
 use crate::config::{Overrides, duration};
@@ -13,6 +13,7 @@ use crate::recovery::RecoverOptions;
 use crate::setup::init::InitOptions;
 use crate::setup::trigger::FlagColumn;
 use crate::stored::selection::Selection;
+use crate::verification::verdict::Verdict;
 
 /// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.
 #[derive(Debug, Parser)]
@@ -595,7 +596,7 @@ pub struct UnverifiedArgs {
     #[arg(long, value_name = "EVENT_ID", allow_negative_numbers = true)]
     pub id: Vec<String>,
     /// Select only events with this verdict or reason, such as missing or retention; can be repeated
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(Verdict::unverified_names()), hide_possible_values = true)]
     pub verdict: Vec<String>,
     /// Let prune delete the rows of the selected events, although they are not verified
     #[arg(long, requires = "reason")]

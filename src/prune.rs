@@ -29,6 +29,7 @@ use crate::state::heap::Heap;
 use crate::state::lost_topics::{self, TopicNotes, publishes_to};
 use crate::state::position;
 use crate::state::slot_state::SlotState;
+use crate::state::verification::VerifiedTable;
 
 /// The retention period if neither `--retention` nor `prune.retention` is set.
 pub(crate) const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -163,7 +164,12 @@ pub(crate) async fn pass(
         }
         let heaps = Heap::of(client, table, &now).await?;
         if let Some((verified, heap)) = verified.as_ref().zip(heaps.first())
-            && !is_verified(table, heap.root, verified, &mut report)
+            && !is_verified(
+                table,
+                &VerifiedTable::of(client, table, heap.root).await?,
+                verified,
+                &mut report,
+            )
         {
             continue;
         }
@@ -249,12 +255,12 @@ fn keeps_table(table: &TableConfig, lost: &BTreeSet<String>, report: &mut PruneR
 /// Returns whether continuous verification covers any rows of a table, and reports those that it does not.
 fn is_verified(
     table: &TableConfig,
-    oid: u32,
+    identity: &VerifiedTable,
     verified: &VerifiedRows,
     report: &mut PruneReport,
 ) -> bool {
     let name = table.name();
-    if !verified.tables.contains(&oid) {
+    if !verified.tables.contains(identity) {
         let text = format!(
             "{name}: no verification pass has covered it yet; each slot that streams it needs a worker with verify.interval"
         );
@@ -268,8 +274,8 @@ fn is_verified(
             "{name}: any events that are newer than the last verification pass"
         ));
     }
-    if verified.unverified_events > 0 {
-        report.left.push(format!("{name}: any events that could not be verified; run `outbox-tailer unverified` to list them"));
+    for slot in &verified.slots_with_problems {
+        report.left.push(format!("{name}: any events that could not be verified for replication slot {slot}; `outbox-tailer unverified` lists them"));
         report.is_provisional = true;
     }
     true

@@ -8,7 +8,8 @@ CREATE TABLE IF NOT EXISTS outbox_tailer.verification (
     system_identifier  text NOT NULL DEFAULT '',
     timeline           bigint NOT NULL DEFAULT 0,
     -- Every row of these tables with a smaller transaction id is in Kafka, is accounted for, or is listed in `unverified`.
-    table_oids         oid[] NOT NULL DEFAULT '{}',
+    -- Each table has its OID, and the name of the column by which `unverified` lists its rows.
+    tables             jsonb NOT NULL DEFAULT '[]',
     verified_before    bigint NOT NULL DEFAULT 0,
     -- For each topic, the offsets before which no later row can have its record.
     offsets            jsonb NOT NULL DEFAULT '{}',
@@ -34,14 +35,15 @@ CREATE TABLE IF NOT EXISTS outbox_tailer.unverified (
     table_oid regclass NOT NULL,
     event_id  text NOT NULL,
     key       text NOT NULL,
-    -- A key can be too long for an index.
+    -- An id or a key can be too long for an index.
+    id_hash   bigint GENERATED ALWAYS AS (hashtextextended(event_id, 0)) STORED,
     key_hash  bigint GENERATED ALWAYS AS (hashtextextended(key, 0)) STORED,
     -- As `verify` names them. `accounted_for`: parked or not streamed, and verified once it is published. `due`: that is now.
     verdict   text NOT NULL,
     reason    text,
     found_at  timestamptz NOT NULL DEFAULT now(),
     id        bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-    UNIQUE (slot, table_oid, event_id, key_hash)
+    UNIQUE (slot, table_oid, id_hash, key_hash)
 );
 CREATE INDEX IF NOT EXISTS unverified_verdict ON outbox_tailer.unverified (slot, verdict);
 

@@ -71,13 +71,13 @@ async fn selected_tables(
     config: &Config,
     args: &UnverifiedArgs,
 ) -> Result<Vec<u32>> {
+    if args.table.is_none() {
+        return Ok(Vec::new());
+    }
     let slot = &config.postgres.slot;
     let row = position::read(client, slot)
         .await?
         .ok_or_else(|| no_position_row(slot))?;
-    if args.table.is_none() {
-        return Ok(Vec::new());
-    }
     let selection = Selection {
         table: args.table.clone(),
         ..Selection::default()

@@ -52,7 +52,7 @@ pub(crate) const WORKER: Migrations = Migrations {
         MigrationFile {
             version: VERIFICATION_VERSION,
             name: "verification",
-            checksum: 7_643_634_367_088_790_614,
+            checksum: 6_396_698_457_338_886_086,
             sql: include_str!("../../migrations/worker/V4__verification.sql"),
         },
     ],

@@ -26,11 +26,13 @@ pub(crate) async fn teardown_sql(
             .await?
             .then(|| quarantine::delete_sql(slot)),
     );
-    statements.extend(
-        verification::read(client, slot)
-            .await?
-            .map(|_| verification::delete_sql(slot)),
-    );
+    if let Some(row) = verification::read(client, slot).await? {
+        // Known losses outlast the slot, so that a later `prune` still keeps their rows.
+        match row.status.problem() {
+            Some(problem) => outln!("keeping the result of continuous verification: {problem}"),
+            None => statements.push(verification::delete_sql(slot)),
+        }
+    }
     statements
         .extend(publication.map(|name| format!("DROP PUBLICATION {}", escape_identifier(name))));
     Ok(statements.join(";\n"))

@@ -28,6 +28,7 @@ use crate::state::heap::Heap;
 use crate::state::not_streamed::is_recorded;
 use crate::state::position::PositionRow;
 use crate::state::slot_state::SlotState;
+use crate::state::verification::VerifiedTable;
 use crate::state::watermark::Watermark;
 use crate::state::{audit, quarantine, unverified, verification};
 
@@ -50,11 +51,11 @@ pub(crate) struct DeliveryProof {
 /// How continuous verification restricts a proof.
 pub(crate) struct VerifiedRows {
     /// The tables that every slot has verified.
-    pub tables: Vec<u32>,
+    pub tables: Vec<VerifiedTable>,
     /// Whether the proof would cover newer rows without verification.
     pub is_behind: bool,
-    /// The number of events that need an operator.
-    pub unverified_events: u64,
+    /// The slots that have events which need an operator.
+    pub slots_with_problems: Vec<String>,
 }
 
 impl DeliveryProof {
@@ -127,11 +128,14 @@ impl DeliveryProof {
         if !is_configured && rows.iter().all(Option::is_none) {
             return Ok(None);
         }
-        let unverified_events = rows
-            .iter()
-            .flatten()
-            .map(|row| row.status.unverified_total())
-            .sum();
+        let mut slots_with_problems = Vec::new();
+        for (slot, row) in self.slots.iter().zip(&rows) {
+            slots_with_problems.extend(
+                row.as_ref()
+                    .and_then(|row| row.status.problem())
+                    .map(|_| slot.clone()),
+            );
+        }
         let cursors = rows.into_iter().zip(&self.accepted).map(|(row, position)| {
             let cursor = row.map(|row| row.cursor);
             cursor
@@ -139,18 +143,18 @@ impl DeliveryProof {
                 .unwrap_or_default()
         });
         let cursors = Vec::from_iter(cursors);
-        let is_verified = |table: &u32| {
+        let is_verified = |table: &VerifiedTable| {
             let mut slots = cursors.iter().zip(&self.accepted);
             slots.all(|(cursor, position)| {
                 let mut streamed = position.descriptor.tables.values().flatten();
-                cursor.tables.contains(table) || !streamed.any(|streamed| streamed.oid == *table)
+                cursor.tables.contains(table) || !streamed.any(|streamed| streamed.oid == table.oid)
             })
         };
         let tables = cursors[0]
             .tables
             .iter()
-            .copied()
-            .filter(is_verified)
+            .filter(|table| is_verified(table))
+            .cloned()
             .collect();
         // A slot without a pass has no verified tables.
         let passed = cursors.iter().filter(|cursor| !cursor.tables.is_empty());
@@ -164,7 +168,7 @@ impl DeliveryProof {
         Ok(Some(VerifiedRows {
             tables,
             is_behind,
-            unverified_events,
+            slots_with_problems,
         }))
     }
 

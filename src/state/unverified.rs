@@ -58,11 +58,18 @@ impl Recheck {
     pub(crate) fn rows(self, slot: &str, table: u32, id: &str, key: &str) -> String {
         format!(
             "EXISTS (SELECT FROM outbox_tailer.unverified u WHERE u.slot = {} AND u.table_oid = {table}::oid AND {}
-                       AND u.event_id = format('%s', {id}) COLLATE \"default\" AND u.key = format('%s', {key}) COLLATE \"default\")",
+                       AND u.id_hash = {} AND u.key_hash = {})",
             escape_literal(slot),
-            self.condition()
+            self.condition(),
+            hash(id),
+            hash(key)
         )
     }
+}
+
+/// Returns the SQL expression for the `id_hash` or `key_hash` of a column.
+fn hash(column: &str) -> String {
+    format!("hashtextextended(format('%s', {column}) COLLATE \"default\", 0)")
 }
 
 fn failed(e: tokio_postgres::Error) -> Error {
@@ -74,7 +81,8 @@ fn failed(e: tokio_postgres::Error) -> Error {
 pub(crate) fn is_listed(slot: &str, table: &str, id: &str) -> String {
     format!(
         "EXISTS (SELECT FROM outbox_tailer.unverified u
-                 WHERE u.slot = {slot} AND u.table_oid = {table} AND u.event_id = format('%s', {id}) COLLATE \"default\")"
+                 WHERE u.slot = {slot} AND u.table_oid = {table} AND u.id_hash = {})",
+        hash(id)
     )
 }
 
@@ -121,7 +129,7 @@ pub(crate) async fn store(client: &Client, slot: &str, events: &[UnverifiedEvent
                SELECT DISTINCT ON (e.table_oid, e.id, e.key) $1::text, e.*
                FROM unnest($2::oid[], $3::text[], $4::text[], $5::text[], $6::text[]) e (table_oid, id, key, verdict, reason)
                ORDER BY e.table_oid, e.id, e.key, e.verdict DESC
-               ON CONFLICT (slot, table_oid, event_id, key_hash) DO UPDATE SET verdict = excluded.verdict, reason = excluded.reason";
+               ON CONFLICT (slot, table_oid, id_hash, key_hash) DO UPDATE SET verdict = excluded.verdict, reason = excluded.reason";
     let (tables, ids, keys) = identities(events);
     let verdicts = Vec::from_iter(events.iter().map(|event| &*event.verdict));
     let reasons = Vec::from_iter(events.iter().map(|event| event.reason.as_deref()));
@@ -134,7 +142,7 @@ pub(crate) async fn store(client: &Client, slot: &str, events: &[UnverifiedEvent
 /// Deletes the entries of events whose records have been found.
 pub(crate) async fn delete(client: &Client, slot: &str, events: &[UnverifiedEvent]) -> Result<()> {
     let sql = "DELETE FROM outbox_tailer.unverified u USING unnest($2::oid[], $3::text[], $4::text[]) e (table_oid, id, key)
-               WHERE u.slot = $1 AND u.table_oid = e.table_oid AND u.event_id = e.id AND u.key = e.key";
+               WHERE u.slot = $1 AND u.table_oid = e.table_oid AND u.id_hash = hashtextextended(e.id, 0) AND u.key_hash = hashtextextended(e.key, 0)";
     let (tables, ids, keys) = identities(events);
     client
         .execute(sql, &[&slot, &tables, &ids, &keys])

@@ -8,19 +8,41 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::GenericClient;
 use tokio_postgres::types::Json;
 
-use crate::config::Config;
+use crate::catalog::columns::read_columns;
+use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
 use crate::core::plural::counted_as;
 use crate::core::quote::Command;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
+/// A table that passes have covered. With another id column it counts as another table, because
+/// the ids in `outbox_tailer.unverified` no longer identify its rows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VerifiedTable {
+    pub oid: u32,
+    id_column: Option<String>,
+}
+
+impl VerifiedTable {
+    pub(crate) async fn of(
+        client: &impl GenericClient,
+        table: &TableConfig,
+        oid: u32,
+    ) -> Result<Self> {
+        let columns = read_columns(client, table).await?;
+        let exists = |name: &&String| columns.iter().any(|column| column.name == **name);
+        let id_column = table.id.0.iter().find(exists).cloned();
+        Ok(VerifiedTable { oid, id_column })
+    }
+}
+
 /// The point up to which rows have been compared with their topics.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct VerificationCursor {
     pub system_identifier: String,
     pub timeline: u32,
-    pub tables: Vec<u32>,
+    pub tables: Vec<VerifiedTable>,
     /// The rows of `tables` with a smaller transaction id have been compared.
     pub verified_before: i64,
     /// The records of all other rows are at or after these offsets.
@@ -114,7 +136,7 @@ pub(crate) async fn read(
     if !table_exists(client).await? {
         return Ok(None);
     }
-    let sql = "SELECT system_identifier, timeline, table_oids, verified_before, offsets, extract(epoch FROM started_at)::float8,
+    let sql = "SELECT system_identifier, timeline, tables, verified_before, offsets, extract(epoch FROM started_at)::float8,
                       compared_events, last_pass_events, nothing_to_compare, unverified_events, failure, finished_at
                FROM outbox_tailer.verification WHERE slot = $1";
     let Some(row) = client.query_opt(sql, &[&slot]).await.map_err(unreadable)? else {
@@ -124,7 +146,7 @@ pub(crate) async fn read(
         cursor: VerificationCursor {
             system_identifier: row.get(0),
             timeline: row.get::<_, i64>(1).try_into().unwrap_or_default(),
-            tables: row.get(2),
+            tables: row.try_get::<_, Json<_>>(2).map_err(unreadable)?.0,
             verified_before: row.get(3),
             offsets: row.try_get::<_, Json<_>>(4).map_err(unreadable)?.0,
         },
@@ -164,7 +186,7 @@ pub(crate) async fn finish_pass(
     pass: &FinishedPass,
 ) -> Result<()> {
     let sql = "UPDATE outbox_tailer.verification
-               SET system_identifier = $2, timeline = $3, table_oids = $4, verified_before = $5, offsets = $6, started_at = $7,
+               SET system_identifier = $2, timeline = $3, tables = $4, verified_before = $5, offsets = $6, started_at = $7,
                    finished_at = now(), compared_events = compared_events + $8, last_pass_events = $8,
                    nothing_to_compare = $8 = 0::bigint AND ($9 OR nothing_to_compare), failure = NULL
                WHERE slot = $1";
@@ -178,7 +200,7 @@ pub(crate) async fn finish_pass(
                 &slot,
                 &cursor.system_identifier,
                 &timeline,
-                &cursor.tables,
+                &Json(&cursor.tables),
                 &cursor.verified_before,
                 &Json(&cursor.offsets),
                 &pass.started_at,

@@ -24,7 +24,7 @@ use crate::core::Lsn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::{self, sql_error};
 use crate::state::unverified::{self, Recheck, UnverifiedEvent};
-use crate::state::verification::{self, FinishedPass, VerificationCursor};
+use crate::state::verification::{self, FinishedPass, VerificationCursor, VerifiedTable};
 use crate::state::{position, watermark};
 use crate::stored::catch_up::wait_until_published;
 use crate::stored::offsets::EndOffsets;
@@ -32,8 +32,10 @@ use crate::stored::rows::StoredTable;
 use crate::stored::selection::Selection;
 use crate::stored::topic::TopicReader;
 
-/// The limit for a wait that should be short: for an idle worker, or for a Kafka transaction.
-const SHORT_WAIT: Duration = Duration::from_secs(90);
+/// How long to wait for an idle worker to advance its position, besides `worker.idle_interval_ms`.
+const WORKER_WAIT: Duration = Duration::from_secs(60);
+/// How long to wait for an open Kafka transaction before the pass fails and says why.
+const TRANSACTION_WAIT: Duration = Duration::from_secs(15);
 /// After this long, `status` shows what a pass is waiting for.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(60);
 /// An idle worker's position stays less than this behind the end of the WAL.
@@ -96,11 +98,13 @@ async fn run_locked(config: &Config, client: &Client, rate: u32) -> Result<PassR
     let last_event_at = position::read_view(client, slot, |at| at)
         .await
         .and_then(|view| view.committed_at);
-    let tables = config.tables.iter().map(|table| {
-        let recorded = row.descriptor.table(&table.name()).map(|table| table.oid);
-        recorded.ok_or_else(|| Error::usage(format!("table {} is not set up", table.name())))
-    });
-    let tables = tables.collect::<Result<Vec<u32>>>()?;
+    let mut tables = Vec::new();
+    for table in &config.tables {
+        let recorded = row.descriptor.table(&table.name());
+        let recorded = recorded
+            .ok_or_else(|| Error::usage(format!("table {} is not set up", table.name())))?;
+        tables.push(VerifiedTable::of(client, table, recorded.oid).await?);
+    }
     let topics = row
         .partitions
         .keys()
@@ -246,7 +250,9 @@ impl Pass<'_> {
         // `age()` counts back from one transaction id, which is fixed for the whole transaction.
         let age = |xid: i64| format!("(SELECT age('{}'::xid))", xid as u32);
         let newest = age(self.next.verified_before);
-        if self.previous.tables.contains(&table) {
+        let is_known =
+            |known: &VerifiedTable| known.oid == table && self.next.tables.contains(known);
+        if self.previous.tables.iter().any(is_known) {
             format!(
                 "age(r.xmin) > {newest} AND age(r.xmin) <= {}",
                 age(self.previous.verified_before)
@@ -288,7 +294,13 @@ impl Pass<'_> {
             } else if has(Verdict::NotSetUp) || (has(Verdict::Pending) && has_waited) {
                 return Err(Error::transient("the position row changed during the pass"));
             } else if has(Verdict::Pending) {
-                wait_until_published(self.client, slot, self.committed_before, SHORT_WAIT).await?;
+                wait_until_published(
+                    self.client,
+                    slot,
+                    self.committed_before,
+                    WORKER_WAIT + self.config.worker.idle_interval,
+                )
+                .await?;
                 has_waited = true;
             } else if summary.count(Verdict::needs_operator) > 0
                 && !matches!(span, RecordSpan::Whole)
@@ -326,7 +338,7 @@ impl Pass<'_> {
                 ..RecordScope::default()
             },
             keep,
-            ..Scope::new(&selection, SHORT_WAIT)
+            ..Scope::new(&selection, TRANSACTION_WAIT)
         };
         compare(self.config, scope).await
     }
@@ -338,7 +350,7 @@ impl Pass<'_> {
         {
             let (verdict, reason, _) = event.verdict.describe();
             events.push(UnverifiedEvent {
-                table_oid: self.next.tables[event.table],
+                table_oid: self.next.tables[event.table].oid,
                 table: self.config.tables[event.table].name(),
                 id: event.id,
                 key: event.key,

@@ -1,5 +1,7 @@
 //! The possible results of comparing one event with its topic.
 
+use std::collections::BTreeSet;
+
 use bytemuck::{CheckedBitPattern, NoUninit};
 
 use crate::stored::skipped::SkipReason;
@@ -144,6 +146,17 @@ impl Verdict {
     /// Returns whether the event's delivery is wrong or unproven, for a reason that is not on record.
     pub(crate) fn needs_operator(self) -> bool {
         self.is_discrepancy() || (self.class() == "cannot_tell" && !self.has_record())
+    }
+
+    /// Returns the names of the classes and reasons of the verdicts that need an operator.
+    pub(crate) fn unverified_names() -> BTreeSet<&'static str> {
+        let all = (0..=Verdict::Present as u8).map(Verdict::from_stored);
+        let described = all
+            .filter(|verdict| verdict.needs_operator())
+            .map(Verdict::describe);
+        described
+            .flat_map(|(class, reason, _)| reason.into_iter().chain([class]))
+            .collect()
     }
 
     /// Converts `verdict as u8` back, which is how the sorted entries store a verdict.

@@ -290,6 +290,58 @@ fn events_that_are_published_late_are_verified_then() {
 }
 
 #[apply(test)]
+fn a_known_loss_outlasts_another_id_column_and_a_dropped_slot() {
+    let mut env = calm();
+    env.exempt(EVENTS, "the test edits the topic");
+    env.exempt(POSITIONS, "the slot is dropped");
+    let identify_by = |env: &mut TestEnv, id: &str, verify: &str| {
+        env.settings.outbox = format!(
+            "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nid = '{id}'\n",
+            env.topic.name
+        );
+        configure(env, verify);
+    };
+    // This id is too long for a B-tree index, even when compressed.
+    env.sql("ALTER TABLE outbox_event ADD long_id text");
+    identify_by(&mut env, "long_id", "");
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload, long_id)
+             SELECT 1, 1, 'T', '1', string_agg(md5(n::text), '') FROM generate_series(1, 200) n",
+    );
+    watermark_passed(&mut env);
+    worker.stop();
+    delete_records(&env, 0);
+    identify_by(&mut env, "long_id", EVERY_SECOND);
+    env.run_ok(&["init"]);
+    let mut worker = env.start_streaming();
+    assert_eq!(
+        next_pass(&mut env)["unverified_events"],
+        json!({ "missing": 1 })
+    );
+    worker.stop();
+
+    for id in ["long_id", "event_id"] {
+        identify_by(&mut env, id, EVERY_SECOND);
+        prune(&env, &[]);
+        assert_eq!(stored(&mut env).len(), 1);
+    }
+    env.wait_slot_released();
+    assert!(
+        env.run_ok(&["drop"])
+            .stdout
+            .contains("1 event could not be verified")
+    );
+    assert_eq!(unverified_ids(&env).len(), 1);
+    let output = env.run(&["unverified", "--verdict", "misssing"]);
+    assert!(
+        output.code == Some(2) && output.stderr.contains("missing"),
+        "{output:#?}"
+    );
+}
+
+#[apply(test)]
 fn kills_under_load_raise_no_alarm_and_every_event_is_compared_once() {
     for delivery in ["at_least_once", "exactly_once"] {
         let mut env = calm();

@@ -120,7 +120,13 @@ impl Story {
             });
             events[at].records.push(record.place);
         }
-        // Rows are deleted oldest first.
+        // Rows are deleted oldest first. Only timestamps order the records of different partitions.
+        if events[with_rows..]
+            .iter()
+            .any(|event| event.records[0].partition != events[with_rows].records[0].partition)
+        {
+            events[with_rows..].sort_by_key(|event| event.records[0].timestamp_ms);
+        }
         events.rotate_left(with_rows);
         for (table, target) in targets.iter().enumerate() {
             if let Some((id, verdict)) = &target.accounted
