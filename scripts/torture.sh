@@ -4,6 +4,7 @@
 #   REQUESTS=n                           inject each Kafka request fault n times, with short producer expiry
 #   COPIED_SLOTS=n                       number of failovers with a slot copied as Patroni does
 #   POISON=n                             one in n events is initially unpublishable, and its key is parked
+#   STREAMING=1                          PostgreSQL streams some transactions (logical_decoding_work_mem = 64kB)
 #   SEED=n                               repeat the random choices of an earlier run
 #   ROWS=n                               instead, measure memory for one transaction of n rows
 #   BACKLOG=n                            instead, measure memory for n rows committed while Kafka is down

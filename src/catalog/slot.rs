@@ -6,6 +6,17 @@ use crate::core::start_check::Slot;
 use crate::error::Result;
 use crate::postgres::sql_error;
 
+/// Must run in a session before it decodes with `test_decoding`, which can otherwise crash
+/// PostgreSQL 18.
+///
+/// That version discards a large transaction early if it is rolled back, and then reports its
+/// subtransactions to `pg_decode_stream_abort`, which dereferences a null pointer. This setting
+/// disables the early discard (`ReorderBufferCheckAndTruncateAbortedTXN` in `reorderbuffer.c`), at
+/// the price of spilling each change.
+pub(crate) const PREPARE_TEST_DECODING_SQL: &str =
+    "SELECT set_config('debug_logical_replication_streaming', 'immediate', false)
+     WHERE current_setting('server_version_num')::integer >= 180000";
+
 pub(crate) async fn database(client: &Client) -> Result<String> {
     let row = client
         .query_one("SELECT current_database()::text", &[])

@@ -43,6 +43,9 @@ const LOST_SOON_SECONDS: f64 = 3600.0;
 /// predict weeks.
 const ESTIMATE_MAX_SECONDS: f64 = 7.0 * 86_400.0;
 
+const DECODING_OTHER_WAL: &str =
+    "PostgreSQL is decoding WAL that yields no events, such as a batch job on other tables";
+
 /// Prints the status once, or repeatedly until Ctrl-C with `--watch`. Returns the exit code.
 pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
     let Some(pause) = args.watch else {
@@ -453,6 +456,11 @@ impl<'a> StatusReport<'a> {
         let inactivity = server.inactivity();
         let stalled = self.stalled(server);
         let holder = stalled.as_deref().unwrap_or("streaming");
+        let holder = if self.is_decoding_other_wal(server) {
+            DECODING_OTHER_WAL
+        } else {
+            holder
+        };
         let lag = self.lag_seconds();
         let behind = lag.map_or("lag unknown".to_owned(), |lag| {
             format!("{} behind", seconds(lag))
@@ -527,6 +535,16 @@ impl<'a> StatusReport<'a> {
                 format!("{holder}{}", self.remarks(server)),
             ),
         }
+    }
+
+    /// Returns whether the lag is the server's: the worker has nothing to do although it is behind,
+    /// while its walsender is busy.
+    fn is_decoding_other_wal(&self, server: &PostgresStatus) -> bool {
+        let is_idle = |worker: &WorkerStatus| worker.ready && worker.in_flight_events == 0;
+        let noticeable = STALLED_AFTER.as_secs_f64().min(self.lag_seconds_max);
+        server.sample.decoding.is_busy
+            && self.worker.as_ref().is_ok_and(is_idle)
+            && self.lag_seconds().is_some_and(|lag| lag >= noticeable)
     }
 
     /// Returns why publishing has stalled or cannot be verified, or `None` if the slot is
@@ -651,6 +669,23 @@ mod tests {
         assert_eq!(level(sampled("streaming", 3, 61)), StatusLevel::Lagging);
         assert_eq!(level(sampled("streaming", 60, 61)), StatusLevel::Fine);
         assert_eq!(level(sampled("standby", 3, 61)), StatusLevel::Fine);
+    }
+
+    #[test]
+    fn lag_is_attributed_to_decoding_only_if_the_walsender_is_busy_and_the_worker_idle() {
+        let is_attributed = |is_busy, in_flight_events: u32, lag_seconds| {
+            let mut server = query::tests::server(KEEPS_UP, Some(1));
+            server.sample.decoding.is_busy = is_busy;
+            server.sample.row.as_mut().unwrap().instance = Some("/1".to_owned());
+            let mut worker = sampled("catching_up", 3, lag_seconds);
+            worker["ready"] = json!(true);
+            worker["in_flight_events"] = json!(in_flight_events);
+            summarize(server, worker).1.contains(DECODING_OTHER_WAL)
+        };
+        assert!(is_attributed(true, 0, 90) && is_attributed(true, 0, 15));
+        assert!(!is_attributed(false, 0, 90));
+        assert!(!is_attributed(true, 500, 90));
+        assert!(!is_attributed(true, 0, 1));
     }
 
     #[test]

@@ -20,6 +20,7 @@ pub enum Message<'a> {
     Commit(Commit),
     Origin,
     Relation(Relation),
+    /// A Type message, or a stray Stream Abort. Neither has any effect on the changes.
     Type,
     Insert {
         relation: u32,
@@ -178,6 +179,14 @@ pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
             let len = r.u32()? as usize;
             r.take(len)?;
             Message::Logical { transactional }
+        }
+        // PostgreSQL 18 can send a Stream Abort although streaming is off. When it discards the
+        // changes of a transaction that it knows to be rolled back, it marks its subtransactions as
+        // streamed (`ReorderBufferCheckAndTruncateAbortedTXN` calls `ReorderBufferTruncateTXN` in
+        // `reorderbuffer.c`). None of those changes was sent. `Message` cannot get a new variant.
+        b'A' => {
+            r.take(8)?; // the ids of the transaction and the subtransaction
+            Message::Type
         }
         other => return Err(DecodeError::UnknownType(other)),
     };

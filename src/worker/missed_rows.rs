@@ -12,6 +12,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use crate::catalog::descriptor::Descriptor;
+use crate::catalog::slot::PREPARE_TEST_DECODING_SQL;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::output::Waiter;
@@ -153,6 +154,10 @@ async fn missed(
     let writers = wait_for_writers(client, &heaps).await?;
     // An asynchronous commit can be decoded only after the WAL is flushed.
     position::flush_wal(client, slot).await.map_err(failed)?;
+    client
+        .batch_execute(PREPARE_TEST_DECODING_SQL)
+        .await
+        .map_err(failed)?;
     let copy = format!("outbox_tailer_look_{:016x}", fastrand::u64(..));
     // The temporary copy is dropped explicitly below, because the worker keeps this SQL session.
     let make = "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, true, 'test_decoding')";

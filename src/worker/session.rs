@@ -405,10 +405,12 @@ impl Session {
             .unwrap_or_else(|| Err(Error::bug("the position writer task ended unexpectedly")))
         {
             Ok(WriterEvent::Committed { lsn, wal_end }) => {
+                if lsn > self.state.flush.position() {
+                    stats.busy_log.reset(); // a skipped write does not show that the row is free
+                }
                 self.state.persisted(lsn, stats.now());
                 self.server_end = wal_end;
                 stats.busy = None;
-                stats.busy_log.reset();
             }
             Ok(WriterEvent::Busy(why)) => {
                 self.state.not_persisted(stats.now());

@@ -127,7 +127,7 @@ pub fn queried() -> BTreeSet<String> {
 
 /// Returns the worker's metrics that the manual lists.
 pub fn documented() -> BTreeSet<String> {
-    let manual = text("docs/operations.md") + &text("docs/large-transactions.md");
+    let manual = text("docs/operations.md");
     let rows = manual
         .lines()
         .filter_map(|line| line.strip_prefix("| `outbox_tailer_"));

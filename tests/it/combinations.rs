@@ -22,7 +22,7 @@ const DEFAULT_SEED: u64 = 1;
 const AT_ONCE: usize = 3;
 
 /// Runs the selected configurations, and fails at the end if any of them has failed.
-fn run(mut is_selected: impl FnMut(&Options) -> bool) {
+fn run(is_streamed: bool, mut is_selected: impl FnMut(&Options) -> bool) {
     let seed = env_number("OUTBOX_SEED", DEFAULT_SEED);
     let only = std::env::var("OUTBOX_COMBINATION")
         .ok()
@@ -30,7 +30,15 @@ fn run(mut is_selected: impl FnMut(&Options) -> bool) {
     let mut rng = Rng::with_seed(seed);
     let drawn = covering_set(&mut rng)
         .into_iter()
-        .map(|options| (options, rng.fork()))
+        .map(|options| {
+            (
+                Options {
+                    is_streamed,
+                    ..options
+                },
+                rng.fork(),
+            )
+        })
         .enumerate();
     let selected: Vec<_> = drawn
         .filter(|(index, (options, _))| {
@@ -67,11 +75,20 @@ fn run(mut is_selected: impl FnMut(&Options) -> bool) {
 #[apply(test)]
 fn one_configuration_for_each_on_poison_loses_nothing() {
     let mut seen = std::collections::HashSet::new();
-    run(|options| seen.insert(options.on_poison));
+    run(false, |options| seen.insert(options.on_poison));
 }
 
 #[apply(test)]
 #[before_release]
 fn every_pair_of_options_loses_nothing() {
-    run(|_| true);
+    run(false, |_| true);
+}
+
+#[apply(test)]
+#[before_release]
+fn streamed_transactions_lose_nothing_with_each_delivery_and_on_poison() {
+    let mut seen = std::collections::HashSet::new();
+    run(true, |options| {
+        seen.insert((options.delivery, options.on_poison))
+    });
 }

@@ -184,6 +184,33 @@ fn unreported_rollback(server: &Arc<Postgres>) {
     assert_eq!(scene.metric(fallbacks), 1.0);
 }
 
+/// PostgreSQL 18 sends a Stream Abort for this transaction even with protocol version 1, if it
+/// decodes it after the rollback.
+fn stray_abort(server: &Arc<Postgres>) {
+    let mut scene = Scene::new(server);
+    scene.worker.stop();
+    let savepoint = "BEGIN; SAVEPOINT a; INSERT INTO ledger VALUES (0); RELEASE a;";
+    scene.env.sql(&[savepoint, FILL, "ROLLBACK"].concat());
+    scene.env.sql(&event(1));
+    let aborts = format!(
+        "SELECT count(*) FROM pg_logical_slot_peek_binary_changes('{}', NULL, NULL, 'proto_version', '1',
+           'publication_names', '{}') WHERE get_byte(data, 0) = ascii('A')",
+        scene.env.observer(),
+        scene.env.publication
+    );
+    assert_eq!(scene.env.value::<i64>(&aborts) > 0, server.version == "18");
+    scene.env.run_ok(&["peek"]);
+    // The worker checks this change with `test_decoding`, which the same message would crash.
+    let publication = &scene.env.publication;
+    let alter = format!("ALTER PUBLICATION {publication} SET (publish = 'insert')");
+    scene.env.sql(&alter);
+    scene.env.settings.worker = "streaming = false".to_owned();
+    scene.env.write_config();
+    scene.worker = scene.env.start_streaming();
+    scene.worker.wait_for_log("no row was excluded");
+    scene.assert_published(&[1]);
+}
+
 fn reconnects(server: &Arc<Postgres>) {
     let mut scene = Scene::new(server);
     let mut open = scene.begin(&[&event(1), FILL]);
@@ -403,6 +430,8 @@ scenarios! {
     interleaved_transactions_are_published_in_commit_order => interleaving,
     a_rollback_to_a_savepoint_discards_its_children_too => savepoints,
     a_rollback_without_a_stream_abort_is_detected => unreported_rollback,
+    a_stream_abort_without_streaming_is_ignored => stray_abort,
+    #[before_release]
     a_reconnect_inside_a_transaction_loses_nothing => reconnects,
     #[before_release]
     a_prepared_transaction_is_held_until_it_ends => prepared_transactions,

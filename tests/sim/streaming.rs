@@ -120,6 +120,9 @@ impl Decoder {
                 open.is_described &= messages.is_empty();
             }
             Record::Abort => {
+                // PostgreSQL 18 can report a subtransaction that it never sent, in any protocol.
+                let unsent = open.rows.iter().find(|(_, subxid, _)| *subxid != xid);
+                messages.extend(unsent.map(|(_, subxid, _)| abort(*subxid)));
                 messages.extend(open.streamed.contains(&xid).then(|| abort(xid)));
                 self.open.remove(&xid);
             }

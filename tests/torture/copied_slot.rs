@@ -64,7 +64,7 @@ pub fn run(
     }
     env.write_config();
     env.run_ok(&["init"]);
-    let load = Load::start(&env.primary_url, None, &mut random);
+    let load = Load::start(&env.primary_url, Default::default(), &mut random);
     let worker = env.start_streaming();
     let mut cluster = Cluster {
         env,

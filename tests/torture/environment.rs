@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use postgres::types::PgLsn;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
-use crate::load::{self, Load};
+use crate::load::{self, Load, Mix};
 use crate::promotion;
 use crate::requests;
 use crate::results::{Results, final_report};
@@ -124,11 +124,12 @@ impl<'a> TortureEnv<'a> {
         cluster: Vec<Arc<Kafka>>,
         faults: &[FaultKind],
         mixed: bool,
-        poison: Option<u32>,
+        mix: Mix,
         exactly_once: bool,
         mut random: fastrand::Rng,
         figures: &'a mut Results,
     ) -> Self {
+        let poison = mix.poison;
         let with_standby = faults.contains(&FaultKind::Promotion);
         let tables = format!(
             "CREATE TABLE sales_order (order_id bigint PRIMARY KEY, revision bigint NOT NULL DEFAULT 0);
@@ -155,6 +156,9 @@ impl<'a> TortureEnv<'a> {
         if poison.is_some() {
             enable_parking(&mut env);
         }
+        if mix.is_streamed {
+            enable_streamed_load(&mut env);
+        }
         if exactly_once {
             env.settings.kafka = "delivery = 'exactly_once'".to_owned();
             env.exempt(
@@ -174,7 +178,7 @@ impl<'a> TortureEnv<'a> {
         }
         let standby = with_standby.then(|| promotion::first_standby(&mut env));
         let watch = Watch::start(&env.topic);
-        let load = Some(Load::start(&env.primary_url, poison, &mut random));
+        let load = Some(Load::start(&env.primary_url, mix, &mut random));
         let worker = env.start_streaming();
         let mut ground = TortureEnv {
             env,
@@ -517,4 +521,15 @@ fn enable_parking(env: &mut TestEnv) {
         &[Invariant::PositionBehindTopic],
         "the position passes quarantined events",
     );
+}
+
+/// Makes the server stream the load's larger transactions. The largest of them do not fit in the
+/// worker's buffer, so that it also falls back.
+fn enable_streamed_load(env: &mut TestEnv) {
+    env.sql(&format!(
+        "CREATE TABLE ledger (note text); ALTER DATABASE {} SET logical_decoding_work_mem = '64kB'",
+        env.database
+    ));
+    env.settings.worker += "\nstreaming_buffer_bytes = 2600";
+    env.write_config();
 }

@@ -29,19 +29,31 @@ const POISON: &str =
 /// the second.
 const POISON_SIZES: [i32; 2] = [40_000, 6_250];
 
+/// Exceeds `logical_decoding_work_mem = 64kB`, so that the transaction is streamed.
+const FILL: &str = "INSERT INTO ledger SELECT repeat('x', 1000) FROM generate_series(1, 70)";
+
+/// The unusual transactions that the load includes.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct Mix {
+    /// One in this many events is unpublishable.
+    pub poison: Option<u32>,
+    /// Whether some transactions also write much to table `ledger`.
+    pub is_streamed: bool,
+}
+
 pub struct Load {
     stop: Arc<AtomicBool>,
     writers: Vec<JoinHandle<()>>,
 }
 
 impl Load {
-    pub fn start(url: &str, poison: Option<u32>, random: &mut fastrand::Rng) -> Self {
+    pub fn start(url: &str, mix: Mix, random: &mut fastrand::Rng) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = |_| {
             let stop = Arc::clone(&stop);
             let url = url.to_owned();
             let random = random.fork();
-            std::thread::spawn(move || write(&url, poison, random, &stop))
+            std::thread::spawn(move || write(&url, mix, random, &stop))
         };
         let writers = (0..WRITERS).map(writer).collect();
         Load { stop, writers }
@@ -57,7 +69,7 @@ impl Drop for Load {
     }
 }
 
-fn write(url: &str, poison: Option<u32>, mut random: fastrand::Rng, stop: &AtomicBool) {
+fn write(url: &str, mix: Mix, mut random: fastrand::Rng, stop: &AtomicBool) {
     const PERIOD: Duration = Duration::from_secs(1)
         .checked_div(TRANSACTIONS_PER_S / WRITERS)
         .unwrap();
@@ -70,7 +82,7 @@ fn write(url: &str, poison: Option<u32>, mut random: fastrand::Rng, stop: &Atomi
                 Some((client, event))
             });
         }
-        let is_poison = poison.is_some_and(|one_of| random.u32(0..one_of) == 0);
+        let is_poison = mix.poison.is_some_and(|one_of| random.u32(0..one_of) == 0);
         let written = session.as_mut().map(|(client, event)| match is_poison {
             true => client
                 .execute(
@@ -81,7 +93,7 @@ fn write(url: &str, poison: Option<u32>, mut random: fastrand::Rng, stop: &Atomi
                     ],
                 )
                 .map(drop),
-            false => transaction(client, event, &mut random),
+            false => transaction(client, event, mix.is_streamed, &mut random),
         });
         if !matches!(written, Some(Ok(()))) {
             session = None; // the server may be restarting
@@ -96,6 +108,7 @@ fn write(url: &str, poison: Option<u32>, mut random: fastrand::Rng, stop: &Atomi
 fn transaction(
     client: &mut Client,
     event: &Statement,
+    is_streamed: bool,
     random: &mut fastrand::Rng,
 ) -> Result<(), postgres::Error> {
     let order = random.i64(1..=ORDERS);
@@ -104,7 +117,13 @@ fn transaction(
         return client.execute(event, &[&order]).map(drop);
     }
     let mut transaction = client.transaction()?;
+    let fill = if is_streamed && random.u8(..3) == 0 {
+        FILL
+    } else {
+        ""
+    };
     transaction.execute(event, &[&order])?;
+    transaction.batch_execute(fill)?;
     match shape {
         0 => {
             // Orders are locked in ascending order, so that two writers never deadlock.
@@ -117,7 +136,12 @@ fn transaction(
         _ => {
             let mut savepoint = transaction.transaction()?;
             savepoint.execute(event, &[&order])?;
-            savepoint.rollback()?;
+            savepoint.batch_execute(fill)?;
+            if is_streamed && random.bool() {
+                savepoint.commit()?;
+            } else {
+                savepoint.rollback()?;
+            }
             transaction.execute(event, &[&order])?;
         }
     }

@@ -36,6 +36,8 @@ struct Plan {
     poison: Option<u32>,
     /// `EXACTLY_ONCE`: events are published in Kafka transactions, and no duplicates are allowed.
     exactly_once: bool,
+    /// `STREAMING`: `logical_decoding_work_mem` is 64 kB, and some transactions exceed it.
+    is_streamed: bool,
     /// `ROWS`: instead of injecting faults, measures the worker's memory for one transaction of
     /// this many rows.
     rows: Option<u64>,
@@ -68,6 +70,7 @@ impl Plan {
             seed: number("SEED").unwrap_or_else(|| fastrand::u64(..)),
             poison: number("POISON").map(|one_of| one_of.try_into().expect("POISON is small")),
             exactly_once: number("EXACTLY_ONCE").is_some_and(|n| n != 0),
+            is_streamed: number("STREAMING").is_some_and(|n| n != 0),
             rows: number("ROWS"),
             backlog: number("BACKLOG"),
         }
@@ -149,7 +152,10 @@ fn torture(plan: &Plan, figures: &mut Results) -> bool {
                 cluster.clone(),
                 &round.faults,
                 mixed,
-                plan.poison,
+                load::Mix {
+                    poison: plan.poison,
+                    is_streamed: plan.is_streamed,
+                },
                 plan.exactly_once,
                 random.fork(),
                 figures,

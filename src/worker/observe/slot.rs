@@ -47,6 +47,9 @@ pub(crate) struct SlotSample {
 pub(crate) struct DecodingStats {
     pub spilled_bytes: Option<u64>,
     pub streamed_bytes: Option<u64>,
+    /// Whether the walsender is computing or using the disk, rather than waiting for WAL, a standby
+    /// or its client. It is false if this role may not see that.
+    pub is_busy: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -71,7 +74,9 @@ SELECT pg_current_wal_lsn(), now(), s.slot_name IS NOT NULL, s.active_pid,
        pg_size_bytes(current_setting('max_slot_wal_keep_size')),
        extract(epoch FROM current_setting('idle_replication_slot_timeout', true)::interval)::float8,
        (SELECT application_name FROM pg_stat_activity WHERE pid = s.active_pid),
-       stats.spill_bytes, stats.stream_bytes
+       stats.spill_bytes, stats.stream_bytes,
+       EXISTS (SELECT FROM pg_stat_activity WHERE pid = s.active_pid AND state = 'active'
+               AND coalesce(wait_event_type, 'IO') IN ('IO', 'LWLock'))
 FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot_name = wanted.name
 LEFT JOIN pg_stat_replication_slots stats ON stats.slot_name = wanted.name";
 
@@ -110,6 +115,7 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<SlotSample> {
         decoding: DecodingStats {
             spilled_bytes: total(12),
             streamed_bytes: total(13),
+            is_busy: found.get(14),
         },
         wal_end: found.get(0),
         at,

@@ -8,6 +8,7 @@
 
 use tokio_postgres::{Client, Error};
 
+use crate::catalog::slot::PREPARE_TEST_DECODING_SQL;
 use crate::core::Lsn;
 
 /// Lists the transactions that are running, or are committed and waiting. A transaction id lock is
@@ -54,6 +55,7 @@ pub(crate) async fn first_invisible(
     to: Lsn,
 ) -> Result<Option<InvisibleCommit>, Error> {
     let running: Vec<String> = client.query_one(RUNNING_SQL, &[]).await?.get(0);
+    client.batch_execute(PREPARE_TEST_DECODING_SQL).await?;
     let copy: String = client.query_one(COPY_SQL, &[&slot]).await?.get(0);
     let first = client
         .query_opt(FIRST_SQL, &[&copy, &to, &from, &running])

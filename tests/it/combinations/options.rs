@@ -29,6 +29,8 @@ pub struct Options {
     pub window: &'static str,
     /// The topics' `max.message.bytes`, until it is raised.
     pub limit_bytes: usize,
+    /// Whether every transaction is large enough to be streamed. It is not part of the pairs.
+    pub is_streamed: bool,
 }
 
 type Row = [&'static str; VALUES.len()];
@@ -83,6 +85,7 @@ pub fn covering_set(rng: &mut Rng) -> Vec<Options> {
             compression,
             window,
             limit_bytes: limit.parse().unwrap(),
+            is_streamed: false,
         });
     }
     set

@@ -18,6 +18,8 @@ use crate::support::{eventually, poll, servers};
 /// If an event is not accounted for after this time, it is lost or the worker hangs.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 const PARTITIONS: i32 = 3;
+/// Exceeds `logical_decoding_work_mem = 64kB`.
+const FILL: &str = "INSERT INTO ledger SELECT repeat('x', 1000) FROM generate_series(1, 70);";
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -107,6 +109,12 @@ impl Scenario {
         env.settings.url = env.postgres.url(&name);
         env.client = env.connect();
         env.sql(TABLE);
+        if options.is_streamed {
+            env.sql("CREATE TABLE ledger (note text)");
+            env.sql(&format!(
+                "ALTER DATABASE {name} SET logical_decoding_work_mem = '64kB'"
+            ));
+        }
         env.settings.kafka = format!("delivery = '{delivery}'");
         env.settings.properties = format!("'compression.type' = '{compression}'");
         env.settings.witness = format!("topic = '{name}-witness'");
@@ -167,10 +175,18 @@ impl Scenario {
             let mut statements = String::new();
             for kind in transaction {
                 let event = Event::draw(self.events.len() + 1, *kind, &self.options, &mut self.rng);
-                statements += &event.insert_statement();
+                let insert = event.insert_statement();
+                if self.options.is_streamed {
+                    // The event is first inserted and rolled back, and then kept in a subtransaction.
+                    statements +=
+                        &format!("SAVEPOINT a; {insert} {FILL} ROLLBACK TO a; {insert} {FILL}");
+                } else {
+                    statements += &insert;
+                }
                 self.events.push(event);
             }
-            self.env.client.batch_execute(&statements).unwrap();
+            let transaction = format!("BEGIN; {statements} COMMIT");
+            self.env.client.batch_execute(&transaction).unwrap();
         }
     }
 
