@@ -942,6 +942,7 @@ fn a_slot_that_debezium_takes_back_is_detected() {
 }
 
 #[apply(test)]
+#[before_release]
 fn returning_to_debezium_requires_a_complete_publication() {
     let mut env = calm();
     assert_eq!(env.run(&["init"]).code, Some(0));

@@ -164,6 +164,7 @@ fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_worker_init_and_check_report_the_same_connection_failure() {
     let [lost, nowhere, login] = [(); 3].map(|()| servers::free_port());
     let jaas =
@@ -242,6 +243,7 @@ fn the_worker_init_and_check_report_the_same_connection_failure() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_outage_is_logged_when_it_begins_and_when_it_ends() {
     let kafka = Arc::new(Kafka::start(&[]));
     let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&kafka));

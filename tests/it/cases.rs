@@ -50,6 +50,7 @@ const PARTITIONS: i32 = 6;
 const CONCURRENCY: usize = 5;
 
 #[apply(test)]
+#[before_release]
 fn every_connector_becomes_a_configuration_that_publishes_the_same() {
     let folder = Path::new(ROOT).join("tests/cases");
     let there = std::fs::read_dir(&folder)

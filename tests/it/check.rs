@@ -713,6 +713,7 @@ fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
 }
 
 #[apply(test)]
+#[before_release]
 fn standbys_poolers_and_multiple_primaries_are_reported() {
     let server = Arc::new(Postgres::start(&[]));
     let mut env = TestEnv::on(Arc::clone(&server), servers::shared_kafka());

@@ -342,6 +342,7 @@ fn a_known_loss_outlasts_another_id_column_and_a_dropped_slot() {
 }
 
 #[apply(test)]
+#[before_release]
 fn kills_under_load_raise_no_alarm_and_every_event_is_compared_once() {
     for delivery in ["at_least_once", "exactly_once"] {
         let mut env = calm();

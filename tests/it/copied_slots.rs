@@ -242,6 +242,7 @@ fn commands_find_the_gap_before_a_worker_has_started() {
 /// While the walsender waits for the transaction, it sends nothing and keeps the slot even after
 /// its client has disconnected.
 #[apply(test)]
+#[before_release]
 fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
     let mut env = after_a_lossy_failover("15", "", true);
     let owner = env.settings.url.clone();

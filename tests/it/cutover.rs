@@ -347,6 +347,7 @@ fn a_row_with_a_pending_flag_and_a_timestamp_is_not_treated_as_delivered() {
 }
 
 #[apply(test)]
+#[before_release]
 fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
     let mut env = with_a_flag(servers::short_transaction_postgres());
     env.sql("ALTER TABLE outbox_event ALTER sent TYPE text USING CASE order_id WHEN 1 THEN 'FAILED' ELSE 'SENT' END");
@@ -413,6 +414,7 @@ fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_constraint_that_ties_the_flag_to_the_timestamp_holds_through_cutover_and_handback() {
     let mut env = with_a_flag(servers::short_transaction_postgres());
     env.sql(
@@ -707,6 +709,7 @@ fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_partitioned_outbox_is_handed_back_before_and_after_streaming_has_started() {
     let part = |n| {
         format!(
@@ -905,6 +908,7 @@ fn an_interrupted_handback_is_reported_until_it_is_finished() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
     let mut env = shop(poller::TABLES);
     env.run_ok(&["cutover"]);
@@ -997,6 +1001,7 @@ fn a_handback_reports_blocking_sessions_and_can_be_resumed() {
 }
 
 #[apply(test)]
+#[before_release]
 fn after_a_handback_no_slot_is_reported_missing_and_only_cutover_creates_one() {
     let (mut env, mut worker) = taken_over(shop(poller::TABLES));
     env.exempt(POSITIONS, "there are several slots, one after the other");
@@ -1302,6 +1307,7 @@ fn a_table_that_never_had_pollers_is_not_handed_back() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_outbox_that_routes_by_a_column_is_handed_back() {
     let mut env = shop(poller::TABLES);
     let topic =
@@ -1386,6 +1392,7 @@ fn rows_that_a_policy_hides_are_not_treated_as_delivered() {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
     let table = |name: &str, column: &str, rest: &str| {
         format!(
@@ -1606,6 +1613,7 @@ fn unpublished_events_are_not_handed_back_as_delivered() {
 }
 
 #[apply(test)]
+#[before_release]
 fn cutover_after_id_works_after_a_handback() {
     let mut env = shop(poller::TABLES);
     env.exempt(
@@ -1679,6 +1687,7 @@ fn a_drain_marks_rows_with_fixed_length_ids() {
 }
 
 #[apply(test)]
+#[before_release]
 fn cutover_works_with_a_custom_schema_and_ownership_column() {
     let tables = "CREATE SCHEMA sales;
                   CREATE TABLE sales.events (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, order_id bigint NOT NULL,

@@ -67,6 +67,7 @@ impl Drop for Disk {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(missing)]
 fn the_worker_survives_a_full_postgresql_disk() {
     let disk = Disk::new(160).unwrap();

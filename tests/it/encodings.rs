@@ -185,6 +185,7 @@ fn parked(env: &mut TestEnv, count: i64) -> Vec<String> {
 }
 
 #[apply(test)]
+#[before_release]
 fn parked_events_that_are_not_utf8_are_listed_stay_parked_and_can_be_given_up() {
     for encoding in ["SQL_ASCII", "WIN1252"] {
         let mut env = env_with_on_poison(encoding, "park_key");

@@ -108,6 +108,7 @@ fn throttling_parks_no_event_in_kafka_transactions() {
 
 /// One broker serves both cases, because starting it takes longer than they do.
 #[apply(test)]
+#[before_release]
 fn a_broker_that_closes_the_connection_or_has_no_transaction_topic_is_named() {
     let limits = [
         "socket.request.max.bytes=200000",
@@ -278,6 +279,7 @@ fn small_limit_is_respected(kafka: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn batches_fit_a_small_limit_of_a_topic_that_a_column_names() {
     small_limit_is_respected("");
 }

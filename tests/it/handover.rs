@@ -148,6 +148,7 @@ fn a_logical_replica_is_accepted_once_its_subscription_is_disabled() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_upgrade_that_keeps_the_slot_resumes_from_it() {
     let (mut env, mut worker) = streaming("18", PARTITIONED);
     seals(&env, &mut worker);
@@ -222,6 +223,7 @@ fn a_restored_dump_of_15_resumes_with_a_new_slot() {
 }
 
 #[apply(test)]
+#[before_release]
 fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     let (mut env, mut worker) = streaming("18", OUTBOX);
     hands_over(&env, &["--seal"]);

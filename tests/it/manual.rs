@@ -204,7 +204,7 @@ fn prepare_section(
             stage.insert(3);
             stage.sql("SELECT pg_replication_slot_advance('outbox_tailer', pg_current_wal_lsn())");
         }
-        ("docs/commands.md", "backfill") => {
+        ("docs/commands.md", "verify" | "backfill") => {
             stage.set_up(TABLE);
             stage.start_worker();
             stage.insert(3);

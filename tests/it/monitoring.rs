@@ -284,6 +284,7 @@ fn the_lag_grows_while_disconnected_but_not_with_the_wal_of_other_tables() {
 }
 
 #[apply(test)]
+#[before_release]
 fn readiness_names_the_unreachable_server_and_recovers_automatically() {
     let (mut env, proxy) = kafka_through_a_proxy();
     let load = Load::start(&env, 1, Duration::from_millis(5));
@@ -460,6 +461,7 @@ fn a_listen_address_in_use_does_not_delay_events() {
 }
 
 #[apply(test)]
+#[before_release]
 fn http_clients_cannot_exhaust_the_workers_file_descriptors() {
     let mut env = TestEnv::new();
     env.init();

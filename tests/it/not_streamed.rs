@@ -22,6 +22,7 @@ fn wait_for_metric(worker: &mut Worker, line: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
     let mut env = text_outbox("");
     let before = env.run(&["check"]);

@@ -153,6 +153,7 @@ fn noise(env: &mut TestEnv) {
 
 /// Online schema-change tools replace a table in this way.
 #[apply(test)]
+#[before_release]
 fn following_the_hint_resumes_after_the_outbox_is_replaced_by_a_copy() {
     let (mut env, mut worker) = delivering();
     env.sql(
@@ -235,6 +236,7 @@ fn an_outbox_renamed_while_no_worker_runs_is_recognized_as_the_same_table() {
 }
 
 #[apply(test)]
+#[before_release]
 fn following_the_hint_resumes_after_a_publication_change() {
     let (mut env, mut worker) = delivering();
     let changes = [

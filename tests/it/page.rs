@@ -125,6 +125,7 @@ fn the_page_shows_state_positions_and_events_and_no_payload() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(missing)]
 fn the_page_is_drawn_in_light_and_dark() {
     let address = serve(&status("streaming", ""), usize::MAX);
@@ -164,6 +165,7 @@ fn the_page_escapes_data_and_tolerates_unknown_values() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(missing)]
 fn backticks_in_a_fix_and_in_a_hint_are_rendered_as_code() {
     let mut refused = status("refused", "halted");
@@ -180,6 +182,7 @@ fn backticks_in_a_fix_and_in_a_hint_are_rendered_as_code() {
 }
 
 #[apply(test)]
+#[before_release]
 #[unless(missing)]
 fn the_time_to_catch_up_is_shown_only_with_a_measured_rate() {
     let meaning = |rate: Value| {

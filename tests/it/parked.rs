@@ -49,6 +49,7 @@ fn insert_2_mb_rows(env: &mut TestEnv, rows: i64) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_transaction_of_large_rows_is_parked_and_retried_in_bounded_memory() {
     let mut env = small_limit("");
     let mut worker = start(&mut env);

@@ -179,6 +179,7 @@ fn commits_wait_only_briefly_for_a_worker_that_is_a_synchronous_standby() {
 
 /// The worker cannot distinguish an open transaction from a commit that is waiting for it.
 #[apply(test)]
+#[before_release]
 fn an_open_transaction_does_not_cause_constant_position_writes() {
     let (mut env, mut worker) = quiet(&Arc::new(Postgres::start(&["autovacuum=off"])), OUTBOX, "");
     env.sql("CREATE TABLE other (n int); SET synchronous_commit = local");

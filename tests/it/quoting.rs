@@ -76,6 +76,7 @@ fn paste(env: &TestEnv, shell: &str, line: &str) -> String {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_printed_skip_command_works_in_a_shell_for_any_id() {
     let long = "9".repeat(2000);
     let ids = [

@@ -304,6 +304,7 @@ fn rows_that_exist_are_refused_or_recorded_and_never_published() {
 }
 
 #[apply(test)]
+#[before_release]
 fn init_killed_at_any_moment_can_be_run_again() {
     let mut env = TestEnv::new();
     env.exempt(
@@ -366,6 +367,7 @@ fn init_killed_at_any_moment_can_be_run_again() {
 
 /// Simulates replicas of a deployment that start together, each running `init` before `run`.
 #[apply(test)]
+#[before_release]
 fn several_inits_at_once_do_not_disturb_each_other() {
     for round in 0..5 {
         let mut env = TestEnv::new();

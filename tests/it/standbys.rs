@@ -52,6 +52,7 @@ fn wait_for_slot_sync(env: &mut TestEnv) {
 }
 
 #[apply(test)]
+#[before_release]
 fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
     let mut env = TestEnv::on(
         Arc::new(Postgres::start(&["max_slot_wal_keep_size=10GB"])),

@@ -166,6 +166,7 @@ fn without_a_worker_the_status_goes_from_waiting_to_lagging() {
 /// The WAL distance cannot reveal this case, because one event is smaller than what a healthy
 /// worker leaves unconfirmed. The server never disconnects this worker.
 #[apply(test)]
+#[before_release]
 fn a_frozen_worker_is_not_fine_with_or_without_its_page() {
     let server = Postgres::start(&["wal_sender_timeout=0", "autovacuum=off"]);
     let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
@@ -294,6 +295,7 @@ fn a_refusal_is_shown_with_the_command_that_clears_it() {
 }
 
 #[apply(test)]
+#[before_release]
 fn unreserved_comes_before_lost() {
     let settings = [
         "max_slot_wal_keep_size=16MB",
@@ -478,6 +480,7 @@ fn a_changed_publication_is_reported_while_the_worker_still_streams() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_status_is_fine_after_a_handback() {
     let mut env = TestEnv::with(
         servers::short_transaction_postgres(),

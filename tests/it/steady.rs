@@ -329,6 +329,7 @@ fn the_demo_without_kafka_uses_the_mock_broker_and_says_so() {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_demo_stops_at_ctrl_c_and_leaves_nothing_running() {
     // Use a new process group, as a terminal does, so that the signal reaches every process of the
     // demo.

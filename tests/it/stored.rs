@@ -224,6 +224,7 @@ fn with_uuids(server: Arc<Postgres>, column: &str) -> TestEnv {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_unreliable_order_column_causes_a_warning() {
     for (column, why) in [
         ("at", "the transaction's start time"),

@@ -443,6 +443,7 @@ fn route_replication(server: u16, route: Route) -> (u16, std::sync::mpsc::Receiv
 }
 
 #[apply(test)]
+#[before_release]
 fn the_replication_connection_enforces_channel_binding() {
     let mut env = env(&certify("root.example", None));
     let rules = "local all all trust\nhost all postgres 127.0.0.1/32 trust\nhostssl all app 127.0.0.1/32 scram-sha-256\n\

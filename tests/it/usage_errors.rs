@@ -571,6 +571,7 @@ fn owner_with_password(env: &mut TestEnv, password: &str) -> String {
 }
 
 #[apply(test)]
+#[before_release]
 fn passwords_of_any_characters_log_in() {
     let server = server_with_passwords("18", &[]);
     server.start_again();
@@ -1036,6 +1037,7 @@ fn a_missing_topic_is_waited_for() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_unreachable_server_is_waited_for() {
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), shared_kafka());
     env.init();
@@ -1068,6 +1070,7 @@ fn an_unreachable_server_is_waited_for() {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_unreachable_broker_is_waited_for() {
     let kafka = Arc::new(Kafka::start(&[]));
     let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&kafka));

@@ -210,6 +210,7 @@ fn parked_events_are_accounted_for_and_an_unknown_order_is_not_verified() {
 }
 
 #[apply(test)]
+#[before_release]
 fn kills_under_load_raise_no_false_alarm() {
     for delivery in ["at_least_once", "exactly_once"] {
         let mut env = TestEnv::new();

@@ -43,6 +43,7 @@ fn both_refuse(env: &mut TestEnv, arguments: &[&str], expected: &str) {
 }
 
 #[apply(test)]
+#[before_release]
 fn a_flag_that_would_make_inserts_fail_is_refused() {
     let mut env = env();
     let by = |key: &str, parent: &str| {

@@ -28,6 +28,7 @@ fn assert_slow(from: usize, more: usize, count: impl Fn() -> usize) {
 }
 
 #[apply(test)]
+#[before_release]
 fn an_empty_password_file_is_mentioned_only_when_a_login_fails() {
     let server = server_with_passwords("18", &[]);
     server.start_again();
@@ -57,6 +58,7 @@ fn an_empty_password_file_is_mentioned_only_when_a_login_fails() {
 }
 
 #[apply(test)]
+#[before_release]
 fn postgres_gets_fewer_than_one_rejected_login_a_second() {
     let server = server_with_passwords("18", &[]);
     server.start_again();

@@ -98,6 +98,7 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
 }
 
 #[apply(test)]
+#[before_release]
 fn the_number_of_statements_and_requests_is_linear() {
     let work = recover(servers::shared_kafka(), 50, 20);
     // One statement for each pair of tables would be 2,450; one request for each table and topic 1,000.
@@ -105,6 +106,7 @@ fn the_number_of_statements_and_requests_is_linear() {
 }
 
 #[apply(test)]
+#[before_release]
 fn missing_topics_are_checked_and_created_in_batches() {
     let mut env = TestEnv::new();
     env.exempt(EVENTS, "they are in topics of their own");

@@ -100,6 +100,7 @@ fn events_that_only_the_broker_rejects_are_parked_with_their_keys() {
 }
 
 #[apply(test)]
+#[before_release]
 fn large_rows_are_parked_in_bounded_memory() {
     let (mut env, _) = environment("park_key", "", "");
     env.settings.worker = "window_bytes = 4000000\nset_aside_max_bytes = 500000000".to_owned();
@@ -205,6 +206,7 @@ fn repeated_dead_letters_are_not_reported_as_out_of_order() {
 }
 
 #[apply(test)]
+#[before_release]
 fn backfill_does_not_apply_on_poison_and_names_the_event_that_the_broker_rejects() {
     let (mut env, large) = environment("park_key", LZ4, EXACTLY_ONCE);
     report(&env);
@@ -293,6 +295,7 @@ fn check_rejected_batches(code: i16, records: i32, events: i64) {
 }
 
 #[apply(test)]
+#[before_release]
 fn batches_shrink_to_a_limit_that_cannot_be_read() {
     check_rejected_batches(MESSAGE_TOO_LARGE, 50, 300);
 }

@@ -223,6 +223,7 @@ fn the_events_with_reused_ids_that_recover_skipped_are_different() {
 
 /// The topic has records that the promoted standby has no rows for, and some of their ids are used again.
 #[apply(test)]
+#[before_release]
 fn a_failover_raises_no_false_alarm_and_hides_no_loss() {
     let mut env = reused_ids::environment(IDENTITY, "", "at_least_once");
     reused_ids::fail_over(&mut env, Failure::Promotion, 20);
@@ -241,6 +242,7 @@ fn a_failover_raises_no_false_alarm_and_hides_no_loss() {
 }
 
 #[apply(test)]
+#[before_release]
 fn added_partitions_move_keys_without_a_false_alarm() {
     let is_moved = |key: &i64| {
         let key = key.to_string();
