@@ -121,7 +121,8 @@ impl<'a> Stored<'a> {
     fn start_verifying(&mut self) -> Running {
         let ready = self.bench.prepare(Contender::TailerVerifying, self.site);
         let skip = "INSERT INTO outbox_tailer.verification (slot) SELECT slot FROM outbox_tailer.position ON CONFLICT DO NOTHING;
-            UPDATE outbox_tailer.verification SET finished_at = NULL, table_oids = ARRAY['outbox_event'::regclass::oid],
+            UPDATE outbox_tailer.verification SET finished_at = NULL,
+                tables = jsonb_build_array(jsonb_build_object('oid', 'outbox_event'::regclass::oid::bigint, 'id_column', 'event_id')),
                 system_identifier = (SELECT system_identifier::text FROM pg_control_system()),
                 verified_before = pg_snapshot_xmax(pg_current_snapshot())::text::bigint";
         let client = &mut self.bench.backlog.client;
