@@ -77,7 +77,7 @@ pub(super) async fn compare(config: &Config, scope: Scope<'_>) -> Result<(Summar
         }
         let ordered = matching::match_records(scanned.rows, records, &logs, &mut tally)?;
         order::check(ordered, &mut tally)?;
-        tally.finish(&history, &logs, unmatched)
+        tally.finish(&history, &logs, unmatched, scanned.scan_time)
     });
     compared
         .await

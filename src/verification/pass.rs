@@ -51,6 +51,8 @@ pub(crate) struct PassReport {
     /// The number of events that this pass could not verify, and the first of them.
     pub unverified_events: u64,
     pub first_unverified: Option<UnverifiedEvent>,
+    /// How long the pass has kept PostgreSQL scanning the outbox tables.
+    pub scan_time: Duration,
 }
 
 /// Runs a pass and stores its result. Fails with [`ErrorKind::Standby`] if another process runs one.
@@ -219,18 +221,20 @@ impl Pass<'_> {
             compared_events: 0,
             unverified_events: 0,
             first_unverified: None,
+            scan_time: Duration::ZERO,
         };
         let listed = |recheck: Recheck| {
             move |table: &StoredTable| recheck.rows(slot, table.oid, &table.id, &table.key)
         };
         if Recheck::Repairable.has_any(client, slot).await? {
-            let (_, mut found) = self
+            let (summary, mut found) = self
                 .compare(
                     &listed(Recheck::Repairable),
                     self.new_records(),
                     Verdict::has_record,
                 )
                 .await?;
+            report.scan_time += summary.scan_time;
             while let Some(events) = self.next_batch(&mut found)? {
                 unverified::delete(client, slot, &events).await?;
             }
@@ -286,6 +290,7 @@ impl Pass<'_> {
         let mut has_waited = false;
         let (summary, mut kept) = loop {
             let (summary, kept) = self.compare(rows, span.clone(), must_keep).await?;
+            report.scan_time += summary.scan_time;
             let has = |verdict| summary.verdicts.contains_key(&verdict);
             if has(Verdict::OpenTransaction) {
                 return Err(Error::transient(

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::pin::pin;
+use std::time::{Duration, Instant};
 
 use bytemuck::{Pod, Zeroable};
 use postgres_protocol::escape::escape_identifier;
@@ -78,6 +79,8 @@ pub(super) struct ScannedRows {
     pub decided: Sorter<[u64; 2]>,
     /// The selected ids and keys that a row has.
     pub matched: HashSet<SelectedValue>,
+    /// How long the queries for the rows took.
+    pub scan_time: Duration,
 }
 
 pub(super) struct RowScan<'a> {
@@ -127,6 +130,7 @@ impl<'a> RowScan<'a> {
                 topics: Vec::new(),
                 decided: Sorter::new(),
                 matched: HashSet::new(),
+                scan_time: Duration::ZERO,
             },
         })
     }
@@ -214,6 +218,7 @@ impl<'a> RowScan<'a> {
         let estimate = reading::estimate(snapshot, &sql).await?;
         let mut progress =
             ProgressMeter::estimated(format!("rows of {} read", stored.name), estimate);
+        let began = Instant::now();
         let mut rows = pin!(reading::rows(snapshot, &sql).await?);
         let mut count = 0;
         while let Some(row) = reading::next(&mut rows).await? {
@@ -289,6 +294,7 @@ impl<'a> RowScan<'a> {
                 _padding: [0; 2],
             })?;
         }
+        self.scanned.scan_time += began.elapsed();
         if let Some(selection) = selection.filter(|_| count > 0 || !stored.unconvertible.is_empty())
         {
             let matched = selection.matched(snapshot, &stored, &condition).await?;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -137,6 +138,7 @@ impl Tally {
         history: &StreamHistory,
         logs: &[TopicLog],
         unmatched: Vec<SelectedValue>,
+        scan_time: Duration,
     ) -> Result<(Summary, KeptEvents)> {
         let offsets = |log: &TopicLog| {
             log.partitions
@@ -147,6 +149,7 @@ impl Tally {
         let summary = Summary {
             verdicts: self.verdicts,
             unmatched,
+            scan_time,
             duplicates: self.duplicates,
             tables: self.tables,
             wal_end: history.wal_end,
@@ -192,6 +195,8 @@ pub(crate) struct Summary {
     tables: Vec<String>,
     wal_end: Lsn,
     position: Option<Lsn>,
+    /// How long the queries for the rows took.
+    pub(super) scan_time: Duration,
     /// The start and end offset of each partition that was read, by topic.
     pub(super) offsets: BTreeMap<String, Vec<(i64, i64)>>,
 }

@@ -19,6 +19,9 @@ use crate::worker::observe::SharedStatus;
 const TICK: Duration = Duration::from_millis(250);
 /// A failed pass is retried after this long, unless the interval is shorter.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// Passes start at least this many times their scan time apart, but need not be further apart than `PERIOD_MAX`.
+const PERIOD_PER_SCAN: u32 = 20;
+const PERIOD_MAX: Duration = Duration::from_secs(1800);
 /// The verifier's scheduling priority, as for `nice`.
 const NICENESS: i32 = 10;
 
@@ -64,12 +67,13 @@ async fn keep_verifying(config: &Config, settings: VerifyConfig, shared_status: 
         if Instant::now() < due {
             continue;
         }
+        let began = Instant::now();
         let mut pause = settings.interval.min(RETRY_AFTER);
         match pass::run(config, settings.rate).await {
             Ok(report) => {
                 log(&report);
                 failures.reset();
-                pause = settings.interval;
+                pause = pause_after(settings.interval, began.elapsed(), report.scan_time);
             }
             Err(e) if e.kind != ErrorKind::Standby && failures.allows(&e.line()) => {
                 tracing::warn!("could not verify the published events: {}", e.line());
@@ -78,6 +82,13 @@ async fn keep_verifying(config: &Config, settings: VerifyConfig, shared_status: 
         }
         due = Instant::now() + pause;
     }
+}
+
+/// Returns the pause after a pass. Each pass scans whole tables, so a short interval must not keep
+/// PostgreSQL scanning a large one all the time.
+fn pause_after(interval: Duration, pass_time: Duration, scan_time: Duration) -> Duration {
+    let period = (scan_time * PERIOD_PER_SCAN).min(PERIOD_MAX);
+    interval.max(period.saturating_sub(pass_time))
 }
 
 /// Continues the schedule of the last pass, whichever worker ran it. After a failover, a pass is due at once.
@@ -114,5 +125,22 @@ fn log(report: &PassReport) {
             );
         }
         None => tracing::debug!("found no new events to verify"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_scan_stretches_a_short_interval() {
+        let pause = |interval, pass, scan| {
+            let [interval, pass, scan] = [interval, pass, scan].map(Duration::from_secs);
+            pause_after(interval, pass, scan).as_secs()
+        };
+        assert_eq!(pause(600, 5, 2), 600);
+        assert_eq!(pause(1, 5, 2), 35);
+        assert_eq!(pause(1, 100, 2), 1);
+        assert_eq!(pause(1, 300, 200), 1500);
     }
 }
