@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::servers::{self, Postgres};
@@ -799,7 +799,9 @@ fn the_flush_position_never_goes_back() {
     env.init();
     let mut worker = env.start_streaming();
     let stop = Arc::new(AtomicBool::new(false));
+    let seen = Arc::new(AtomicUsize::new(0));
     let watcher = {
+        let seen = Arc::clone(&seen);
         let stop = Arc::clone(&stop);
         let slot = env.slot.clone();
         let mut client = env.connect();
@@ -816,10 +818,15 @@ fn the_flush_position_never_goes_back() {
                         "flush_lsn of PID {pid} went from {before} to {flushed}"
                     );
                 }
+                seen.store(last.len(), Ordering::Relaxed);
                 std::thread::sleep(Duration::from_millis(5)); // the rate of sampling
             }
-            last.len()
         })
+    };
+    let wait_until_seen = |connections: usize| {
+        eventually("the watcher has seen this connection", || {
+            (seen.load(Ordering::Relaxed) >= connections || watcher.is_finished()).then_some(())
+        });
     };
     let load = Load::start(&env, 3, Duration::from_millis(2));
     for reconnect in 2..=4 {
@@ -828,14 +835,16 @@ fn the_flush_position_never_goes_back() {
         eventually("events flow", || {
             (env.topic.count() > before + 200).then_some(())
         });
+        wait_until_seen(reconnect - 1);
         env.terminate("walsender");
         worker.wait_for_session(reconnect);
     }
     load.stop();
     let (_, _) = env.wait_delivered();
     env.wait_confirmed();
+    wait_until_seen(4);
     stop.store(true, Ordering::Relaxed);
-    assert!(watcher.join().unwrap() >= 4, "four connections were seen");
+    watcher.join().unwrap();
     worker.stop();
 }
 
