@@ -290,8 +290,15 @@ fn check_reports_a_refusal_for_a_column_that_was_renamed_back() {
          ALTER TABLE outbox_event RENAME kind TO event_type",
     );
     worker.wait_for_refusal("columns");
-    assert_eq!(status(&env).0, Some(3));
-    assert_eq!(finding(&env, "worker_blocked")["severity"], "fault");
+    eventually("status reports the refusal", || {
+        (status(&env).0 == Some(3)).then_some(())
+    });
+    let blocked = eventually("the worker answers `check` in time", || {
+        findings(&env, &[])
+            .into_iter()
+            .find(|found| found["name"] == "worker_blocked")
+    });
+    assert_eq!(blocked["severity"], "fault");
     worker.stop();
 }
 

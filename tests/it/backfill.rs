@@ -401,14 +401,16 @@ fn a_killed_backfill_resumes_among_events_without_a_key() {
     env.init();
     let mut worker = env.start_streaming();
     env.insert(1, 10);
-    env.sql("INSERT INTO outbox_event (revision, event_type, payload) SELECT n, 'a', '{}' FROM generate_series(1, 500) n");
-    env.topic.wait_for_count(510);
+    env.sql("INSERT INTO outbox_event (revision, event_type, payload) SELECT n, 'a', '{}' FROM generate_series(1, 2000) n");
+    env.topic.wait_for_count(2010);
     let other = Topic::create(&env.brokers, &format!("{}.other", env.topic.name), 3, &[]);
     let mut killed = worker::spawn(
         &env.config,
         &["backfill", "--topic", &other.name, "--rate", "100"],
     );
-    eventually("half is published", || (other.count() >= 250).then_some(()));
+    eventually("some are published", || {
+        (other.count() >= 250).then_some(())
+    });
     killed.kill().unwrap();
     killed.wait().unwrap();
     let published = other.count();
@@ -420,7 +422,7 @@ fn a_killed_backfill_resumes_among_events_without_a_key() {
     );
     let messages = other.read();
     let ids: HashSet<String> = messages.iter().map(Message::id).collect();
-    assert_eq!(ids.len(), 510);
+    assert_eq!(ids.len(), 2010);
     let repeats = i64::try_from(messages.len() - ids.len()).unwrap();
     assert!(
         repeats < published - 50,

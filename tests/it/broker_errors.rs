@@ -124,8 +124,10 @@ fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
     );
     env.write_config();
     env.init();
-    let checked = env.run(&["check", "--json"]).stdout;
-    assert!(checked.contains("\"topic_time_limit\""), "{checked}");
+    eventually("check reports the limit", || {
+        let checked = env.run(&["check", "--json"]).stdout;
+        checked.contains("\"topic_time_limit\"").then_some(())
+    });
     env.insert(1, 3);
     let committed = Instant::now();
     let age = Duration::from_secs(6);

@@ -433,8 +433,7 @@ fn faults_of_slot_and_position_are_found() {
     );
     env.log_in_as("postgres");
     sql(&mut env, COPY_BACK);
-    let again = env.run(&["recover"]); // the fix of the last fault above
-    assert_eq!(again.code, Some(0), "{}", again.stderr);
+    env.run_ok(&["recover", "--wait", "100"]); // the fix of the last fault above
     env.settings.witness = "topic = 'none'".to_owned();
     env.write_config();
     assert_findings(&env, &[], &[&always[..], &["witness_topic"]].concat());

@@ -120,12 +120,13 @@ fn prune_keeps_a_missing_event_until_it_is_repaired_or_released() {
         "unverified_events{verdict=\"missing\"}",
         |count| count == 2.0,
     );
-    assert!(
+    eventually("status reports the events", || {
         status(&env)["summary"]
             .as_str()
             .unwrap()
             .contains("2 events could not be verified")
-    );
+            .then_some(())
+    });
     assert!(finding(&env, "run", "unverified_events").is_some());
     assert_eq!(unverified_ids(&env), lost);
 

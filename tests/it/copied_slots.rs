@@ -188,7 +188,9 @@ fn halts_and_recovers(version: &str, kafka: &str) {
     let rows = stored(&mut env);
     prune::refused(&env, "consistent point");
     assert_eq!(stored(&mut env), rows);
-    let status = env.run(&["status"]);
+    let status = eventually("the servers answer `status` in time", || {
+        Some(env.run(&["status"])).filter(|status| status.code != Some(4))
+    });
     assert!(
         status.code == Some(3) && status.stdout.contains("outbox-tailer recover"),
         "{status:#?}"

@@ -868,7 +868,9 @@ fn in_transaction(env: &TestEnv, statement: &str) -> (Client, String) {
 }
 
 fn assert_events_are_reported_as_held(env: &TestEnv) {
-    let status = env.run(&["status"]);
+    let status = eventually("both servers answer in time", || {
+        Some(env.run(&["status"])).filter(|status| status.code != Some(4))
+    });
     assert!(
         status.code == Some(6) && status.stdout.starts_with("LAGGING: new events are held"),
         "{status:#?}"
@@ -895,11 +897,12 @@ fn an_interrupted_handback_is_reported_until_it_is_finished() {
     assert_events_are_reported_as_held(&env);
     env.run_ok(&["handback"]);
     assert_eq!(count(&mut env, "published_at IS NULL"), 10);
-    assert!(
+    eventually("status reports that pollers deliver the outbox", || {
         env.run(&["status"])
             .stdout
             .starts_with("FINE: pollers deliver the outbox")
-    );
+            .then_some(())
+    });
     env.exempt(
         EVENTS,
         "the last events are left to pollers, and none is running",

@@ -42,9 +42,7 @@ fn not_streamed(env: &mut TestEnv) -> BTreeSet<String> {
 
 fn accept(env: &mut TestEnv, arguments: &[&str]) -> CommandOutput {
     env.wait_slot_released();
-    let output = env.run(&[&["accept-gap"], arguments].concat());
-    assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
-    output
+    env.run_ok(&[&["accept-gap"], arguments].concat())
 }
 
 /// Asserts that exactly the events in `left_out` are recorded as not streamed, and that all others

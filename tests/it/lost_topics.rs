@@ -43,7 +43,12 @@ pub fn recreate(env: &mut TestEnv, partitions: i32) {
 }
 
 fn status(env: &TestEnv) -> Value {
-    serde_json::from_str(&env.run(&["status", "--json"]).stdout).unwrap()
+    eventually("both servers answer in time", || {
+        let json: Value = serde_json::from_str(&env.run(&["status", "--json"]).stdout).unwrap();
+        let kafka = json["errors"]["kafka"].as_str();
+        let answered = kafka.is_none_or(|error| error.contains("does not exist"));
+        (answered && json["errors"]["postgres"].is_null()).then_some(json)
+    })
 }
 
 fn assert_rows_are_kept(env: &mut TestEnv) {
@@ -174,7 +179,9 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
     worker.wait_for_log(advice);
     for message in [
         prune(&env, &[]).stdout,
-        env.run(&["status"]).stdout,
+        eventually("status reports the loss", || {
+            Some(env.run(&["status"]).stdout).filter(|screen| screen.contains("last copy"))
+        }),
         env.run(&["check"]).stdout,
     ] {
         assert!(
@@ -319,7 +326,9 @@ fn a_witness_topic_that_expires_or_is_deleted_is_reported() {
         "{found:#?}"
     );
     delete(&witness);
-    let output = env.run(&["status"]);
+    let output = eventually("both servers answer in time", || {
+        Some(env.run(&["status"])).filter(|output| output.stdout.contains("does not exist"))
+    });
     let first = output.stdout.lines().next().unwrap();
     assert!(
         output.code == Some(4) && first.contains(&format!("{} does not exist", witness.name)),

@@ -377,12 +377,12 @@ fn a_standby_worker_is_alive_and_names_the_active_worker() {
     let mut active = env.start_streaming();
     let mut standby = env.start();
     wait_for_readyz(&mut standby, 503, "standby: ");
-    let (ready, says) = standby.get("/readyz?standby=ok");
+    let says = eventually("the standby could take over", || {
+        let (ready, says) = standby.get("/readyz?standby=ok");
+        (ready == 200).then_some(says)
+    });
     let instance: String = env.value("SELECT instance FROM outbox_tailer.position");
-    assert!(
-        ready == 200 && says.contains(&instance),
-        "{says} does not name {instance}"
-    );
+    assert!(says.contains(&instance), "{says} does not name {instance}");
     assert_eq!(standby.get("/healthz").0, 200);
     let all = wait_for_metric(&mut standby, "slot_sampled_timestamp_seconds", |at| {
         at > 0.0

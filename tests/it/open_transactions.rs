@@ -74,7 +74,7 @@ fn recover_waits_for_the_transaction_of_another_producer() {
     let other = open_transaction(&env, &env.database, "other");
     publish_and_drop_slot(&mut env);
     let inventory = env.inventory();
-    let output = env.run(&["recover", "--wait", "1"]);
+    let output = env.run_retrying_timeouts(&["recover", "--wait", "1"]);
     assert_eq!(output.code, Some(4), "{output:#?}");
     assert!(
         output

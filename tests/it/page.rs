@@ -223,7 +223,10 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
         let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
         (status["slot_sample"]["wal_status"] == "missing").then_some(status)
     });
-    let page = dom(&format!("http://{}/", worker.address()));
+    let url = format!("http://{}/", worker.address());
+    let page = eventually("the page shows the refusal", || {
+        Some(dom(&url)).filter(|page| page.contains("recover</code></li>"))
+    });
     let page = page.split("<script").next().unwrap();
     assert!(
         page.contains("<strong>unknown</strong>") && !page.contains("under 1 s"),
@@ -256,7 +259,10 @@ fn row_data_becomes_no_command_on_the_page_and_does_not_mirror_it() {
     env.topic.wait_for_count(1);
     insert_too_large(&mut env, "x; echo INJECTED", ODD_KEY);
     worker.wait_for_refusal("poison");
-    let page = dom(&format!("http://{}/", worker.address()));
+    let url = format!("http://{}/", worker.address());
+    let page = eventually("the page shows the refusal", || {
+        Some(dom(&url)).filter(|page| page.contains("</code></li></ul>"))
+    });
     let only = "<li class=\"\"><code class=\"\">outbox-tailer skip 'x; echo INJECTED'</code></li>";
     assert!(
         page.contains(&format!("<ul id=\"commands\">{only}</ul>")),

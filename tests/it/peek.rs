@@ -15,11 +15,16 @@ use crate::support::worker::{self, CommandOutput};
 /// Counts the temporary slot copies that `peek` has created in this database.
 const COPIES: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '^outbox_tailer_peek_' AND database = current_database()";
 
-fn peek(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
-    let output = eventually("Kafka answers in time", || {
-        let output = env.run(&[&["peek", "--json"], arguments].concat());
+/// Reruns a command until Kafka answers in time. Without an answer, `peek` can succeed with a note.
+fn run_with_kafka(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
+    eventually("Kafka answers in time", || {
+        let output = env.run(arguments);
         (!output.stderr.contains("no answer from Kafka")).then_some(output)
-    });
+    })
+}
+
+fn peek(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
+    let output = run_with_kafka(env, &[&["peek", "--json"], arguments].concat());
     assert_eq!(
         (output.code, output.stderr.as_str()),
         (Some(0), ""),
@@ -82,7 +87,7 @@ fn peek_shows_the_records_that_are_then_published() {
         shown,
         "nothing was consumed"
     );
-    let for_people = env.run(&["peek", "--limit", "100"]);
+    let for_people = run_with_kafka(&env, &["peek", "--limit", "100"]);
     assert_eq!(for_people.code, Some(0), "{for_people:#?}");
     assert!(!for_people.stdout.contains('\x1b'), "{}", for_people.stdout);
     for message in &shown {
@@ -151,7 +156,7 @@ fn peek_reports_that_no_records_are_pending() {
     assert_eq!(peek(&env, &[]), [] as [Value; 0]);
     // The WAL of other tables produces no records.
     env.sql("CREATE TABLE other AS SELECT n FROM generate_series(1, 1000) n");
-    let output = env.run(&["peek"]);
+    let output = run_with_kafka(&env, &["peek"]);
     assert_eq!(output.code, Some(0), "{output:#?}");
     assert!(
         output.stdout.starts_with("no pending records"),
@@ -175,7 +180,7 @@ fn peek_filters_by_key_and_respects_the_limit() {
         .collect();
     assert_eq!(revisions, ["1", "2", "3", "4", "5", "6", "7"]);
     assert!(shown.iter().all(|m| m["key"] == "2"));
-    let none = env.run(&["peek", "--key", "3"]);
+    let none = run_with_kafka(&env, &["peek", "--key", "3"]);
     assert!(
         none.stdout.starts_with("no pending records with key 3"),
         "{none:#?}"
@@ -198,7 +203,7 @@ fn peek_stops_at_an_unpublishable_event() {
          VALUES (7, 1, 'x', to_jsonb(repeat('x', 20000)))",
     );
     env.insert(1, 2);
-    let output = env.run(&["peek", "--json"]);
+    let output = run_with_kafka(&env, &["peek", "--json"]);
     assert_eq!(
         (output.code, messages(&output).len()),
         (Some(3), 2),
@@ -219,7 +224,7 @@ fn peek_shows_pending_events_despite_a_refusal() {
     env.sql(&format!(
         "ALTER PUBLICATION {publication} DROP TABLE outbox_event; ALTER PUBLICATION {publication} ADD TABLE outbox_event"
     ));
-    let output = env.run(&["peek", "--json"]);
+    let output = run_with_kafka(&env, &["peek", "--json"]);
     assert_eq!(
         (output.code, messages(&output).len()),
         (Some(0), 2),
@@ -246,7 +251,7 @@ fn peek_reports_a_renamed_column_once() {
          ALTER TABLE outbox_event RENAME renamed TO revision; COMMIT",
     );
     worker.wait_for_refusal("columns");
-    let output = env.run(&["peek"]);
+    let output = run_with_kafka(&env, &["peek"]);
     assert_eq!(
         (output.code, output.stderr.matches("has no column").count()),
         (Some(3), 1),
@@ -324,7 +329,7 @@ fn peek_reports_that_no_slot_is_free() {
     let server = Postgres::start(&["max_replication_slots=2"]);
     let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
     env.init();
-    let output = env.run(&["peek"]);
+    let output = run_with_kafka(&env, &["peek"]);
     assert_eq!(
         (output.code, output.stdout.as_str()),
         (Some(4), ""),

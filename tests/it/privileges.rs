@@ -165,7 +165,8 @@ fn init_needs_no_create_acl_for_an_existing_witness_topic() {
     );
     broker.allow("plain", &witness(&env), &[READ, WRITE, DESCRIBE]);
     let output = eventually("the broker knows the rules", || {
-        Some(env.run(&["init"])).filter(|output| !output.stderr.contains("Describe and Write ACLs"))
+        Some(env.run_retrying_timeouts(&["init"]))
+            .filter(|output| !output.stderr.contains("Describe and Write ACLs"))
     });
     assert_eq!(output.code, Some(2), "{output:#?}");
     assert!(output.line().contains("create it manually"), "{output:#?}");

@@ -198,6 +198,7 @@ fn a_dry_run_counts_and_deletes_nothing() {
     let mut env = calm();
     let mut worker = delivered(&mut env, 100);
     worker.stop();
+    env.wait_slot_released();
     env.insert(2, 10);
     let before = (env.inventory(), stored(&mut env));
     let dry = prune(&env, &["--dry-run"]);

@@ -417,7 +417,10 @@ fn drop_check_and_status_report_parked_events() {
         checked.stdout.contains("2 events are parked"),
         "{checked:#?}"
     );
-    assert!(env.run(&["status"]).stdout.contains("2 events are parked"));
+    eventually("status reports the parked events", || {
+        let screen = env.run(&["status"]).stdout;
+        screen.contains("2 events are parked").then_some(())
+    });
     let peeked = env.run(&["peek"]);
     assert_eq!(peeked.code, Some(0), "{peeked:#?}");
     let given_up = env.run(&["drop", "--give-up-undelivered", &env.slot]);

@@ -990,8 +990,7 @@ fn events_that_only_the_slot_has_are_not_discarded() {
             "outbox-tailer accept-gap",
         ],
     );
-    let output = env.run(&["accept-gap"]);
-    assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
+    env.run_ok(&["accept-gap"]);
     worker.wait_for_session(1);
     let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (8, 0));

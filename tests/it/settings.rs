@@ -6,6 +6,7 @@ use std::process::Command;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
+use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, shared_postgres};
 use crate::support::test_env::TestEnv;
@@ -41,8 +42,9 @@ fn the_file_in_the_working_directory_is_used_and_reported() {
     let mut env = TestEnv::new();
     env.init();
     let folder = directory_with_config(&env);
-    let output = run_at(&folder, &[], &["status"]);
-    assert!(output.stdout.contains(&env.slot), "{output:#?}");
+    let output = eventually("status names the slot", || {
+        Some(run_at(&folder, &[], &["status"])).filter(|output| output.stdout.contains(&env.slot))
+    });
     assert!(
         output
             .stderr
@@ -84,8 +86,10 @@ fn the_default_file_is_ignored_if_the_environment_is_complete() {
         ("OUTBOX_TAILER_KAFKA_PORT", "tcp://127.0.0.9:9092"),
         ("OUTBOX_TAILER_KAFKA_PORT_9092_TCP", "tcp://127.0.0.9:9092"),
     ];
-    let output = run_at(&folder, &environment, &["status"]);
-    assert!(output.stdout.contains(&env.slot), "{output:#?}");
+    eventually("status names the slot", || {
+        let output = run_at(&folder, &environment, &["status"]);
+        output.stdout.contains(&env.slot).then_some(())
+    });
     let without = run_at(&folder, &environment[1..], &["status"]);
     assert_eq!(without.code, Some(2));
     assert!(

@@ -20,8 +20,7 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
     let mut env = TestEnv::new();
     let slot = env.slot.clone();
     let publication = env.publication.clone();
-    let created = env.run(&["init"]);
-    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    let created = env.run_ok(&["init", "--wait", "100"]);
     let lines = [
         "created schema outbox_tailer, version 2".to_owned(),
         format!("created publication {publication} for \"public\".\"outbox_event\""),
@@ -92,8 +91,7 @@ fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
     );
     assert_ne!(slot, env.slot);
     // Follow the error's hint.
-    let again = env.run(&["init", "--start-over", "--from-now"]);
-    assert_eq!(again.code, Some(0), "{}", again.stderr);
+    env.run_ok(&["init", "--start-over", "--from-now", "--wait", "100"]);
     let _worker = env.start_streaming();
     env.insert(1, 1);
     env.topic.wait_for_count(1);
@@ -179,8 +177,7 @@ fn an_equivalent_existing_publication_is_kept() {
     let identity =
         format!("SELECT oid || ' ' || xmin FROM pg_publication WHERE pubname = '{publication}'");
     let before: String = env.value(&identity);
-    let created = env.run(&["init"]);
-    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    let created = env.run_ok(&["init", "--wait", "100"]);
     assert!(
         created
             .stdout
@@ -233,8 +230,7 @@ fn a_publication_for_all_tables_is_accepted_with_a_note() {
     env.sql(&format!(
         "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish_via_partition_root = true)"
     ));
-    let created = env.run(&["init"]);
-    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    let created = env.run_ok(&["init", "--wait", "100"]);
     assert!(created.stdout.contains("note: "), "{}", created.stdout);
     let mut worker = env.start_streaming();
     let warned = worker
@@ -281,8 +277,7 @@ fn rows_that_exist_are_refused_or_recorded_and_never_published() {
             "delete them",
         ],
     );
-    let created = env.run(&["init", "--from-now"]);
-    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    let created = env.run_ok(&["init", "--from-now", "--wait", "100"]);
     assert!(
         created
             .stdout
@@ -862,8 +857,7 @@ fn a_table_that_was_dropped_can_be_removed() {
         ],
     );
     // The event can never be published, so the operator must start over.
-    let again = env.run(&["init", "--start-over", "--from-now"]);
-    assert_eq!(again.code, Some(0), "{}", again.stderr);
+    env.run_ok(&["init", "--start-over", "--from-now", "--wait", "100"]);
     let mut worker = env.start_streaming();
     env.insert(1, 1);
     env.topic.wait_for_count(1);

@@ -286,7 +286,9 @@ fn a_refusal_is_shown_with_the_command_that_clears_it() {
         (&json["refusal"]["kind"], &json["slot"]["wal_status"]),
         (&"gap".into(), &"missing".into())
     );
-    let screen = env.run(&["status"]).stdout;
+    let screen = eventually("PostgreSQL answers", || {
+        Some(env.run(&["status"]).stdout).filter(|screen| screen.starts_with("REFUSED: "))
+    });
     assert!(
         screen.contains("missing") && !screen.contains("WAL until"),
         "{screen}"

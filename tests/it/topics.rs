@@ -183,7 +183,7 @@ fn init_creates_the_configured_topics_if_new_topics_is_set() {
         "{dry:#?}"
     );
     assert!(!created.exists());
-    let init = env.run_ok(&["init"]);
+    let init = env.run_ok(&["init", "--wait", "100"]);
     assert!(
         init.stdout.contains(&format!("created topic {name}")),
         "{init:#?}"
@@ -365,11 +365,11 @@ fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
         "{message}"
     );
     assert!(!message.contains(&name("a")), "{message}");
-    let found = env.run(&["check"]);
+    let missing = format!("topic {prefix}.c does not exist, but rows in the outbox");
+    let found = eventually("check reports the missing topic", || {
+        Some(env.run(&["check"])).filter(|found| found.stdout.contains(&missing))
+    });
     assert_eq!(found.code, Some(3), "{}", found.stdout);
-    assert!(found.stdout.contains(&format!(
-        "topic {prefix}.c does not exist, but rows in the outbox"
-    )));
     let last = topic(&env, &name("c"), 2);
     let mut worker = env.start();
     for topic in topics.iter().chain([&last]) {
@@ -385,6 +385,7 @@ fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
     let placed = "SELECT count(*) FROM outbox_tailer.position p, jsonb_object_keys(p.partitions)";
     assert_eq!(env.value::<i64>(placed), 3);
     last.delete();
+    eventually("it is gone", || (!last.exists()).then_some(()));
     env.run_ok(&["init", "--accept-kafka"]);
     assert_eq!(env.value::<i64>(placed), 2);
     topics.iter().for_each(Topic::delete);

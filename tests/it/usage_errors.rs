@@ -460,8 +460,7 @@ fn only_exact_names_are_used() {
     env.slot = format!("{database}_1_x");
     env.publication = "p_ub".to_owned();
     outbox(&mut env, "a_b.outbox_event", "");
-    let init = env.run(&["init", "--wait", "100"]);
-    assert_eq!(init.code, Some(0), "{}", init.stderr);
+    env.run_ok(&["init", "--wait", "100"]);
     let mut worker = env.start_streaming();
     let insert = |schema: &str, key: i64| {
         format!(
@@ -474,8 +473,7 @@ fn only_exact_names_are_used() {
     assert_eq!(messages.iter().map(|m| m.key()).collect::<Vec<_>>(), ["2"]);
     worker.stop();
     env.run(&["skip", "none"]);
-    let again = env.run(&["init", "--start-over", "--from-now", "--wait", "100"]);
-    assert_eq!(again.code, Some(0), "{}", again.stderr);
+    env.run_ok(&["init", "--start-over", "--from-now", "--wait", "100"]);
     assert_eq!(of_sibling(&mut env), before);
 }
 

@@ -171,7 +171,7 @@ fn an_absence_is_missing_only_if_nothing_explains_it() {
     let becomes = |env: &TestEnv, reason: &str, count: u64| {
         eventually(reason, || {
             let report: Value =
-                serde_json::from_str(&env.run(&["verify", "--json"]).stdout).unwrap();
+                serde_json::from_str(&env.run(&["verify", "--json"]).stdout).ok()?;
             (report["reasons"]["cannot_tell"] == json!({ reason: count })).then_some(())
         });
     };

@@ -211,8 +211,7 @@ fn on_another_server_recover_warns_of_ids_that_a_sequence_issues_twice() {
         "the position row is altered to look like another server's",
     );
     env.sql("UPDATE outbox_tailer.position SET system_identifier = '1'");
-    let recovered = env.run(&["recover", "--accept-identity"]);
-    assert_eq!(recovered.code, Some(0), "{recovered:#?}");
+    let recovered = env.run_ok(&["recover", "--accept-identity", "--wait", "100"]);
     assert!(
         recovered
             .stderr

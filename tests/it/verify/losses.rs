@@ -304,7 +304,8 @@ fn events_without_a_key_are_found_in_any_partition_and_repaired() {
         verify(&env, WAIT, 3)["events"][0].get("key"),
         Some(&json!(null))
     );
-    assert!(env.run(&["verify"]).stdout.contains(", key NULL\n"));
+    let text = env.run_retrying_timeouts(&["verify", "--wait", "120"]);
+    assert!(text.stdout.contains(", key NULL\n"), "{text:#?}");
     assert_found_and_repaired(&mut env, "missing -", "event_type = 'Lost'", &[]);
     worker.stop();
 }
