@@ -7,6 +7,7 @@
 //!   and times.
 //! - `column`, `value`, `schema` and `default` implement Debezium's mapping of each column type.
 //! - `document` parses JSON as Jackson does, and `expand` implements `table.expand.json.payload`.
+//! - `json` reads the members of a JSON object.
 //! - `text` and `digits` format strings and numbers as Java does. `array` parses PostgreSQL arrays.
 //!
 //! `tests/golden/connect*` contains Debezium's actual output for every type and format.
@@ -19,6 +20,7 @@ mod document;
 mod expand;
 mod format;
 mod headers;
+mod json;
 mod schema;
 mod text;
 mod time;
@@ -38,4 +40,5 @@ pub use write::{is_blank, write, write_envelope};
 
 #[allow(deprecated)]
 pub use crate::compat::names::Form;
+pub(super) use json::{JsonObject, JsonType, JsonValue};
 pub(super) use write::{write_payload, write_payload_envelope};

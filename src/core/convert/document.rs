@@ -89,6 +89,22 @@ impl<'a> JsonDocument<'a> {
         &self.source[span.start as usize..span.end as usize]
     }
 
+    /// Returns the source text of node `at`, with the quotes of a string.
+    pub(super) fn source_of(&self, at: u32) -> &'a [u8] {
+        let JsonNode { kind, text, .. } = self.node(at);
+        let quote = usize::from(*kind == JsonKind::String);
+        &self.source[text.start as usize - quote..text.end as usize + quote]
+    }
+
+    /// Returns whether only whitespace follows the parsed value.
+    pub(super) fn is_complete(&self) -> bool {
+        let root = self.node(0);
+        let end = root.text.end as usize + usize::from(root.kind == JsonKind::String);
+        self.source[end..]
+            .iter()
+            .all(|byte| matches!(byte, b' ' | b'\n' | b'\r' | b'\t'))
+    }
+
     /// Returns the elements of an array or the members of an object. A duplicate key appears once,
     /// at its first position and with its last value.
     pub(super) fn children(&self, at: u32) -> Children<'_, 'a> {

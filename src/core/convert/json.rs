@@ -1,0 +1,103 @@
+//! Reads the members of a JSON object without copying them.
+
+use std::borrow::Cow;
+
+use super::document::{JsonDocument, JsonKind, decoded};
+use super::format::{ConvertError, excerpt};
+use super::unexpanded::UnexpandedReason;
+
+/// A parsed JSON object. As in PostgreSQL's `jsonb`, a duplicate name has its last value.
+pub(in crate::core) struct JsonObject<'a>(JsonDocument<'a>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::core) enum JsonType {
+    Null,
+    Boolean,
+    Number,
+    String,
+    Array,
+    Object,
+}
+
+/// The value of a member, borrowed from the source text.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::core) struct JsonValue<'a> {
+    pub kind: JsonType,
+    source: &'a [u8],
+}
+
+impl<'a> JsonObject<'a> {
+    /// Parses `source`, which must be one object with only whitespace around it. The limits are
+    /// 1000 levels of nesting, 1000 digits in a number and 50000 characters in a name.
+    ///
+    /// The error continues a sentence whose subject is the source, such as a column.
+    pub(in crate::core) fn parse(source: &'a [u8]) -> Result<Self, ConvertError> {
+        let problem = match JsonDocument::parse(source, false) {
+            Ok(document) if document.node(0).kind != JsonKind::Object => {
+                "does not contain a JSON object"
+            }
+            Ok(document) if document.is_complete() => return Ok(JsonObject(document)),
+            Err(UnexpandedReason::TooDeep) => "contains JSON with more than 1000 levels of nesting",
+            Err(UnexpandedReason::TooLong) => {
+                "contains JSON with a number of more than 1000 digits or a name of more than 50000 characters"
+            }
+            Ok(_) | Err(_) => "does not contain valid JSON",
+        };
+        Err(ConvertError::new(format!("{problem}: {}", excerpt(source))))
+    }
+
+    /// Returns the decoded name and the value of each member, in source order.
+    pub(in crate::core) fn members(&self) -> impl Iterator<Item = (Cow<'a, [u8]>, JsonValue<'a>)> {
+        self.0
+            .children(0)
+            .map(|at| (self.0.name(self.0.node(at).name), self.value(at)))
+    }
+
+    /// Returns the value at `path`, which has one member name for each level of nesting. Returns
+    /// `None` if a member is missing or its parent is not an object.
+    pub(in crate::core) fn get(&self, path: &[String]) -> Option<JsonValue<'a>> {
+        let document = &self.0;
+        let child = |parent: u32, name: &String| {
+            if document.node(parent).kind != JsonKind::Object {
+                return None;
+            }
+            let mut members = document.children(parent);
+            members.find(|at| *document.name(document.node(*at).name) == *name.as_bytes())
+        };
+        path.iter().try_fold(0, child).map(|at| self.value(at))
+    }
+
+    fn value(&self, at: u32) -> JsonValue<'a> {
+        let kind = match self.0.node(at).kind {
+            JsonKind::Null => JsonType::Null,
+            JsonKind::True | JsonKind::False => JsonType::Boolean,
+            JsonKind::Int | JsonKind::Long | JsonKind::BigInteger | JsonKind::Double => {
+                JsonType::Number
+            }
+            JsonKind::String => JsonType::String,
+            JsonKind::Array => JsonType::Array,
+            JsonKind::Object => JsonType::Object,
+        };
+        JsonValue {
+            kind,
+            source: self.0.source_of(at),
+        }
+    }
+}
+
+impl<'a> JsonValue<'a> {
+    /// Returns the value as PostgreSQL's `->>` operator does: `None` for null, a string's decoded
+    /// content, and otherwise the source text.
+    pub(in crate::core) fn text(&self) -> Option<Cow<'a, [u8]>> {
+        match self.kind {
+            JsonType::Null => None,
+            JsonType::String => Some(decoded(&self.source[1..self.source.len() - 1])),
+            _ => Some(Cow::Borrowed(self.source)),
+        }
+    }
+
+    /// Returns the value's source text, which for a string includes the quotes.
+    pub(in crate::core) fn json(&self) -> &'a [u8] {
+        self.source
+    }
+}
