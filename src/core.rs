@@ -55,6 +55,8 @@ pub mod start_check;
 pub mod startup;
 #[doc(hidden)]
 pub mod streaming;
+#[doc(hidden)]
+pub mod subject;
 pub mod topics;
 #[doc(hidden)]
 pub mod window;

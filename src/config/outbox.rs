@@ -1,5 +1,7 @@
 //! The `[[outbox]]` sections: the outbox tables, and how their columns map to Kafka records.
 
+mod avro;
+
 use std::ops::Deref;
 
 use postgres_protocol::escape::escape_identifier;
@@ -121,10 +123,14 @@ pub(super) struct RawTable {
     id_header: Option<String>,
     key: Option<ColumnNames>,
     key_format: RawFormat,
+    key_subject: Option<String>,
+    key_schema_version: Option<avro::RawVersion>,
     null_key: RawNullKey,
     partition: Option<ColumnNames>,
     payload: Option<ColumnNames>,
     payload_format: RawFormat,
+    payload_subject: Option<String>,
+    payload_schema_version: Option<avro::RawVersion>,
     expanded_keeps: Vec<ExpandedKeep>,
     empty_payload: EmptyPayload,
     envelope: Vec<RawHeader>,
@@ -188,6 +194,7 @@ enum RawFormat {
     Expanded,
     ExpandedSchema,
     ExpandedJava,
+    Avro,
 }
 
 /// The fields that an expanded payload keeps, although Debezium omits them by default.
@@ -335,6 +342,8 @@ impl RawFormat {
         match self {
             // The text format already writes a `bytea` column as raw bytes.
             RawFormat::Text | RawFormat::Bytes => Format::Text,
+            // The text is encoded afterwards, with the schema that the event's subject has.
+            RawFormat::Avro => Format::Text,
             RawFormat::Connect => Format::Connect(precision),
             RawFormat::Integer => Format::Integer,
             RawFormat::Json => Format::Json {
@@ -511,6 +520,25 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
     outbox.key_form = raw.key_format.to_format(precision, &raw.expanded_keeps);
     outbox.payload_form = raw.payload_format.to_format(precision, &raw.expanded_keeps);
     outbox.header_form = raw.header_format.to_format(precision, &raw.expanded_keeps);
+    if raw.header_format == RawFormat::Avro {
+        return Err(Error::usage(format!(
+            "{context}: header_format cannot be \"avro\", which is only for keys and payloads"
+        )));
+    }
+    let key_schema = avro::RawSchema {
+        part: "key",
+        is_avro: raw.key_format == RawFormat::Avro,
+        subject: raw.key_subject,
+        version: raw.key_schema_version,
+    };
+    let payload_schema = avro::RawSchema {
+        part: "payload",
+        is_avro: raw.payload_format == RawFormat::Avro,
+        subject: raw.payload_subject,
+        version: raw.payload_schema_version,
+    };
+    outbox.key_schema = key_schema.validate(&context)?;
+    outbox.payload_schema = payload_schema.validate(&context)?;
     outbox.null_key = match raw.null_key {
         RawNullKey::Refuse => NullKey::Refuse,
         RawNullKey::Spread => NullKey::Spread,

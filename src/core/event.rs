@@ -6,6 +6,7 @@ use std::ops::Range;
 use crate::core::convert::{self, Column, Format, Unit};
 use crate::core::outbox::{BYTEA_OID, ColumnName};
 use crate::core::router::ID_HEADER;
+use crate::core::subject::SchemaChoice;
 use crate::core::topics::TopicPattern;
 
 /// The configuration of one outbox table: which columns make up a record, in which format, and for
@@ -21,11 +22,17 @@ pub struct Outbox {
     pub id_header: String,
     pub key: ColumnName,
     pub key_form: Format,
+    /// The schema with which the key is encoded as Avro.
+    #[doc(hidden)]
+    pub key_schema: Option<SchemaChoice>,
     pub null_key: NullKey,
     /// The column that holds the record's partition number, overriding the partitioner.
     pub partition: Option<ColumnName>,
     pub payload: ColumnName,
     pub payload_form: Format,
+    /// The schema with which the record value is encoded as Avro.
+    #[doc(hidden)]
+    pub payload_schema: Option<SchemaChoice>,
     /// Whether a NULL or blank payload becomes a tombstone (a record with a null value).
     pub tombstones: bool,
     /// The field name and column of each extra field that is placed next to the payload in the
@@ -106,10 +113,12 @@ impl Outbox {
             id_header: ID_HEADER.to_owned(),
             key: ColumnName::new("aggregateid"),
             key_form: Format::Text,
+            key_schema: None,
             null_key: NullKey::Refuse,
             partition: None,
             payload: ColumnName::new("payload"),
             payload_form: Format::Text,
+            payload_schema: None,
             tombstones: false,
             envelope: Vec::new(),
             envelope_schema: String::new(),
@@ -153,6 +162,11 @@ impl Outbox {
         format!("{}.{}", self.schema, self.table)
     }
 
+    /// Returns whether the key or the value is encoded as Avro.
+    pub(crate) fn uses_avro(&self) -> bool {
+        self.key_schema.is_some() || self.payload_schema.is_some()
+    }
+
     /// Returns every column that publishing reads, each with whether it is optional.
     pub fn columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
         let own = [&self.id, &self.key, &self.payload].into_iter().cloned();
@@ -170,7 +184,13 @@ impl Outbox {
             Time::Column(column, _) => Some(column.clone()),
             Time::Produce | Time::Commit => None,
         };
-        let routing = topic.chain(self.partition.clone()).chain(time);
+        let subjects = subject_columns(&self.key_schema)
+            .chain(subject_columns(&self.payload_schema))
+            .map(ColumnName::new);
+        let routing = topic
+            .chain(self.partition.clone())
+            .chain(time)
+            .chain(subjects);
         headers
             .chain(envelope)
             .map(move |column| (column, may_miss))
@@ -178,7 +198,11 @@ impl Outbox {
     }
 }
 
-/// The indexes of the header, envelope, topic, partition and timestamp columns within
+fn subject_columns(schema: &Option<SchemaChoice>) -> impl Iterator<Item = &str> {
+    schema.iter().flat_map(|schema| schema.subject.columns())
+}
+
+/// The indexes of the header, envelope, topic, partition, timestamp and subject columns within
 /// [`Outbox::extra_columns`].
 #[derive(Debug, Clone)]
 pub(super) struct ColumnLayout {
@@ -187,6 +211,8 @@ pub(super) struct ColumnLayout {
     pub topic: Range<usize>,
     pub partition: Option<usize>,
     pub time: Option<usize>,
+    pub key_subject: Range<usize>,
+    pub payload_subject: Range<usize>,
 }
 
 impl ColumnLayout {
@@ -202,6 +228,8 @@ impl ColumnLayout {
             topic: take(outbox.topic.columns().count()),
             partition: outbox.partition.as_ref().map(|_| take(1).start),
             time: matches!(outbox.timestamp, Time::Column(..)).then(|| take(1).start),
+            key_subject: take(subject_columns(&outbox.key_schema).count()),
+            payload_subject: take(subject_columns(&outbox.payload_schema).count()),
         }
     }
 }

@@ -89,6 +89,34 @@ impl BoundColumns {
     }
 }
 
+/// A record whose key and value can still be encoded, because it is not partitioned or measured yet.
+pub(super) struct DraftRecord<'a> {
+    id: &'a [u8],
+    pub key: Option<&'a [u8]>,
+    pub value: Option<&'a [u8]>,
+    headers: Vec<(&'a str, Option<&'a [u8]>)>,
+    /// The value of the partition column.
+    partition: Option<i32>,
+    timestamp_ms: Option<i64>,
+}
+
+impl<'a> DraftRecord<'a> {
+    /// Returns the record, with the size that counts against the in-flight window.
+    #[inline(always)]
+    pub(super) fn finish(
+        self,
+        topic: &'a TopicMetadata,
+    ) -> Result<(Record<'a>, usize), Unpublishable> {
+        let spread = || partition(self.key.unwrap_or(self.id), topic.partitions);
+        let placement = Placement {
+            topic,
+            partition: self.partition.unwrap_or_else(spread),
+            timestamp_ms: self.timestamp_ms,
+        };
+        record(placement, self.key, self.value, self.headers)
+    }
+}
+
 /// The result of looking up an event's topic among the known topics.
 pub(super) enum TopicLookup {
     Known(TopicIndex),
@@ -217,13 +245,12 @@ impl TablePlan {
         })
     }
 
-    /// Builds an event's record, and returns it with the size that counts against the in-flight
-    /// window.
+    /// Builds the parts of an event's record.
     ///
     /// `buffer` receives the converted values. `unexpanded` is set if the payload stays a string
     /// although its format is an expanded one.
     #[inline(always)]
-    pub(crate) fn record<'a>(
+    pub(crate) fn draft<'a>(
         &'a self,
         bound: &'a BoundColumns,
         topic: &'a TopicMetadata,
@@ -231,7 +258,7 @@ impl TablePlan {
         commit_time_micros: i64,
         buffer: &'a mut Vec<u8>,
         unexpanded: &mut Option<UnexpandedReason>,
-    ) -> Result<(Record<'a>, usize), Unpublishable> {
+    ) -> Result<DraftRecord<'a>, Unpublishable> {
         let Some(id) = event.id else {
             return Err(Unpublishable::NullId);
         };
@@ -262,13 +289,14 @@ impl TablePlan {
                 .insert(0, (self.outbox.id_header.as_str(), Some(id)));
             (event.key, event.payload, event.headers)
         };
-        let spread = || partition(key.unwrap_or(id), topic.partitions);
-        let placement = Placement {
-            topic,
-            partition: explicit.unwrap_or_else(spread),
+        Ok(DraftRecord {
+            id,
+            key,
+            value,
+            headers,
+            partition: explicit,
             timestamp_ms,
-        };
-        record(placement, key, value, headers)
+        })
     }
 
     /// Returns the table's qualified name.

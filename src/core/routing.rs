@@ -227,7 +227,7 @@ impl Router {
         };
         let mut unexpanded = None;
         let time = event.origin.commit_time_micros;
-        let (record, bytes) = plan.record(
+        let draft = plan.draft(
             &event.format.bound,
             self.topics.get(topic),
             fields,
@@ -235,6 +235,7 @@ impl Router {
             buffer,
             &mut unexpanded,
         )?;
+        let (record, bytes) = draft.finish(self.topics.get(topic))?;
         if !blocked.is_empty() && blocked.contains(&(topic, record.partition)) {
             return Ok(RoutingDecision::Blocked((topic, record.partition)));
         }
