@@ -1,15 +1,20 @@
 //! Runs one comparison: scans the rows, reads the records, and matches them.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio_postgres::IsolationLevel;
 
 use super::fingerprint::RecordHasher;
 use super::history::StreamHistory;
+use super::records::RecordReader;
 use super::rows::RowScan;
 use super::scope::Scope;
 use super::summary::{KeptEvents, Summary, Tally};
 use super::verdict::Verdict;
-use super::{matching, order, records};
+use super::{matching, order};
 use crate::config::{Config, TableConfig};
 use crate::error::{Error, Result};
 use crate::postgres;
@@ -28,7 +33,7 @@ pub(super) async fn compare(config: &Config, scope: Scope<'_>) -> Result<(Summar
     let snapshot = snapshot.read_only(true).start().await.map_err(unreadable)?;
     disable_timeouts(&snapshot).await?;
 
-    // Rows first and topics last, so that every confirmed row has its record before the end offsets.
+    // The position is read before any end offset, so that every confirmed row has its record before those.
     let slot = &config.postgres.slot;
     let history = StreamHistory::read(
         &sql.client,
@@ -38,29 +43,56 @@ pub(super) async fn compare(config: &Config, scope: Scope<'_>) -> Result<(Summar
         scope.wait,
     )
     .await?;
-    let hasher = RecordHasher::new(&sql.client, &config).await?;
-    let mut scan = RowScan::new(&sql.client, &config, &history, &hasher, scope.condition).await?;
-    for table in &config.tables {
-        scan.read_table(&sql.client, &snapshot, table, Some(scope.selection))
-            .await?;
-    }
-    for other in all_tables {
-        let shares_topic = |table: &TableConfig| {
-            table.name() != other.name()
-                && table
-                    .topic
-                    .fixed()
-                    .is_none_or(|topic| other.topic.may_route_to(topic))
-        };
-        if scope.selection.table.is_some() && config.tables.iter().any(shares_topic) {
-            scan.read_table(&sql.client, &snapshot, other, None).await?;
+    let hasher = Arc::new(RecordHasher::new(&sql.client, &config).await?);
+    let is_scanning = Arc::new(AtomicBool::new(true));
+    let records = RecordReader::new(
+        &config.kafka,
+        &hasher,
+        scope.records,
+        scope.wait,
+        &is_scanning,
+    );
+    let (on_spill, spilled) = oneshot::channel();
+    // A few rows narrow down which records to read. Many do not, so the topics are then read during the scan.
+    let read_ahead = async {
+        match spilled.await {
+            Ok(topics) => records.read_ahead(topics).await,
+            Err(_) => Ok(records),
         }
-    }
-    let scanned = scan.finish();
-    snapshot.rollback().await.map_err(unreadable)?;
+    };
+    let scan = async {
+        let mut scan = RowScan::new(
+            &sql.client,
+            &config,
+            &history,
+            &hasher,
+            scope.condition,
+            on_spill,
+        )
+        .await?;
+        for table in &config.tables {
+            scan.read_table(&sql.client, &snapshot, table, Some(scope.selection))
+                .await?;
+        }
+        for other in all_tables {
+            let shares_topic = |table: &TableConfig| {
+                table.name() != other.name()
+                    && table
+                        .topic
+                        .fixed()
+                        .is_none_or(|topic| other.topic.may_route_to(topic))
+            };
+            if scope.selection.table.is_some() && config.tables.iter().any(shares_topic) {
+                scan.read_table(&sql.client, &snapshot, other, None).await?;
+            }
+        }
+        snapshot.rollback().await.map_err(unreadable)?;
+        is_scanning.store(false, Ordering::Relaxed);
+        Ok(scan.finish())
+    };
+    let (scanned, records) = tokio::try_join!(scan, read_ahead)?;
     drop((sql, reader));
-    let (records, logs) =
-        records::read(&config.kafka, &scanned, hasher, scope.records, scope.wait).await?;
+    let (records, logs) = records.finish(&scanned).await?;
 
     let tables = config.tables.iter().map(|table| table.name()).collect();
     let (limit, keep) = (scope.limit, scope.keep);

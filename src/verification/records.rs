@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytemuck::{Pod, Zeroable};
@@ -10,7 +12,7 @@ use tokio::task::spawn_blocking;
 
 use super::fingerprint::{Fingerprint, RecordHasher};
 use super::rows::{RowEntry, ScannedRows};
-use super::scope::{RecordObserver, RecordScope, RecordSpan};
+use super::scope::{RecordScope, RecordSpan};
 use super::sorter::Sorter;
 use super::topic_log::{PartitionLog, TopicLog};
 use crate::config::KafkaConfig;
@@ -38,86 +40,141 @@ pub(super) struct RecordEntry {
     pub is_republished: u32,
 }
 
-/// Returns the records, and one description for each of `scanned.topics` and then for each further topic.
-pub(super) async fn read(
-    kafka: &KafkaConfig,
-    scanned: &ScannedRows,
-    hasher: RecordHasher,
+/// Reads the topics of one comparison, each of them once.
+pub(super) struct RecordReader {
+    kafka: KafkaConfig,
     scope: RecordScope,
     wait: Duration,
-) -> Result<(Sorter<RecordEntry>, Vec<TopicLog>)> {
-    let (topics, partitions) = places(scanned, &scope);
-    if topics.is_empty() {
-        return Ok((Sorter::new(), Vec::new()));
-    }
-    let high = high_watermarks(kafka, topics.iter().cloned().collect(), BTreeSet::new()).await?;
-    if !wait.is_zero() {
-        wait_until_stable(kafka, high.clone(), wait).await?;
-    }
-    // These settings explain absences, which a partial read does not establish.
-    let explained = if matches!(scope.span, RecordSpan::Whole) {
-        &topics[..]
-    } else {
-        &[]
-    };
-    let settings = retention::read(kafka, explained).await?;
-    // With few rows, this keeps the records of a large topic from being written to temporary files.
-    let wanted = scanned
-        .rows
-        .in_memory()
-        .map(|rows| rows.iter().map(|row| row.fingerprint.identity).collect());
-    let kafka = kafka.clone();
-    let read = spawn_blocking(move || {
-        let reader = TopicReader::new(&kafka)?;
-        let stable = reader.end_offsets(&topics, |_, e| Err(e))?;
-        let mut logs = Vec::new();
-        for (name, partitions) in topics.into_iter().zip(partitions) {
-            let ranges = ranges(&reader, &name, &stable[&name], &scope.span)?;
-            let log = |(range, partition): (Range<i64>, usize)| {
-                let is_read = partitions
-                    .as_ref()
-                    .is_none_or(|read| read.contains(&(partition as i32)));
-                PartitionLog {
-                    from: if is_read { range.start } else { range.end },
-                    end: range.end,
-                    has_open_transaction: high[&name]
-                        .get(partition)
-                        .is_some_and(|high| stable[&name][partition] < *high),
-                    ..PartitionLog::default()
-                }
-            };
-            logs.push(TopicLog {
-                partitions: ranges.into_iter().zip(0..).map(log).collect(),
-                retention: settings.get(&name).copied(),
-                name,
-                read_at_ms: 0,
-            });
-        }
-        // The offsets before the log start hold no records any more.
-        let starts =
-            reader.start_offsets_of(logs.iter().map(|log| (&*log.name, log.partitions.len())))?;
-        let partitions = logs.iter().flat_map(|log| &log.partitions).zip(starts);
-        let offsets =
-            partitions.map(|(partition, start)| (partition.end - partition.from.max(start)).max(0));
-        let mut collector = RecordCollector {
-            hasher,
-            wanted,
+    hasher: Arc<RecordHasher>,
+    /// Whether the rows are still being scanned. The reader stops when the comparison drops this flag.
+    is_scanning: Weak<AtomicBool>,
+    records: Sorter<RecordEntry>,
+    logs: Vec<TopicLog>,
+}
+
+impl RecordReader {
+    pub(super) fn new(
+        kafka: &KafkaConfig,
+        hasher: &Arc<RecordHasher>,
+        scope: RecordScope,
+        wait: Duration,
+        is_scanning: &Arc<AtomicBool>,
+    ) -> Self {
+        RecordReader {
+            kafka: kafka.clone(),
+            scope,
+            wait,
+            hasher: Arc::clone(hasher),
+            is_scanning: Arc::downgrade(is_scanning),
             records: Sorter::new(),
-            observer: scope.observer,
-            rate: scope.rate,
-            began: Instant::now(),
-            count: 0,
-            progress: ProgressMeter::estimated(
-                "records read from Kafka",
-                offsets.sum::<i64>().unsigned_abs(),
-            ),
+            logs: Vec::new(),
+        }
+    }
+
+    /// Reads the first topics of a scan that is still running. A reader with a rate limit is in no
+    /// hurry, and leaves them for later.
+    pub(super) async fn read_ahead(self, topics: Vec<String>) -> Result<Self> {
+        if self.scope.rate.is_some() {
+            return Ok(self);
+        }
+        let partitions = vec![None; topics.len()];
+        self.read(topics, partitions, None).await
+    }
+
+    /// Reads the remaining topics. Returns all records, and one description for each of
+    /// `scanned.topics` and then for each further topic.
+    pub(super) async fn finish(
+        self,
+        scanned: &ScannedRows,
+    ) -> Result<(Sorter<RecordEntry>, Vec<TopicLog>)> {
+        let (mut topics, mut partitions) = places(scanned, &self.scope);
+        topics.drain(..self.logs.len());
+        partitions.drain(..self.logs.len());
+        // With few rows, this keeps the records of a large topic from being written to temporary files.
+        let wanted = scanned
+            .rows
+            .in_memory()
+            .map(|rows| rows.iter().map(|row| row.fingerprint.identity).collect());
+        let reader = self.read(topics, partitions, wanted).await?;
+        Ok((reader.records, reader.logs))
+    }
+
+    async fn read(
+        mut self,
+        topics: Vec<String>,
+        partitions: Vec<Partitions>,
+        wanted: Option<HashSet<u64>>,
+    ) -> Result<Self> {
+        if topics.is_empty() {
+            return Ok(self);
+        }
+        let kafka = &self.kafka;
+        let high =
+            high_watermarks(kafka, topics.iter().cloned().collect(), BTreeSet::new()).await?;
+        if !self.wait.is_zero() {
+            wait_until_stable(kafka, high.clone(), self.wait).await?;
+        }
+        // These settings explain absences, which a partial read does not establish.
+        let explained = if matches!(self.scope.span, RecordSpan::Whole) {
+            &topics[..]
+        } else {
+            &[]
         };
-        logs.iter_mut()
-            .try_for_each(|log| collector.read_topic(&reader, log))?;
-        Ok((collector.records, logs))
-    });
-    read.await
-        .map_err(|e| Error::bug("the task that reads the topics failed").with_source(e))?
+        let settings = retention::read(kafka, explained).await?;
+        let read = spawn_blocking(move || {
+            let reader = TopicReader::new(&self.kafka)?;
+            let stable = reader.end_offsets(&topics, |_, e| Err(e))?;
+            let mut logs = Vec::new();
+            for (name, partitions) in topics.into_iter().zip(partitions) {
+                let ranges = ranges(&reader, &name, &stable[&name], &self.scope.span)?;
+                let log = |(range, partition): (Range<i64>, usize)| {
+                    let is_read = partitions
+                        .as_ref()
+                        .is_none_or(|read| read.contains(&(partition as i32)));
+                    PartitionLog {
+                        from: if is_read { range.start } else { range.end },
+                        end: range.end,
+                        has_open_transaction: high[&name]
+                            .get(partition)
+                            .is_some_and(|high| stable[&name][partition] < *high),
+                        ..PartitionLog::default()
+                    }
+                };
+                logs.push(TopicLog {
+                    partitions: ranges.into_iter().zip(0..).map(log).collect(),
+                    retention: settings.get(&name).copied(),
+                    name,
+                    read_at_ms: 0,
+                });
+            }
+            let mut collector = RecordCollector {
+                progress: progress_meter(&reader, &logs)?,
+                owner: &mut self,
+                wanted,
+                began: Instant::now(),
+                count: 0,
+            };
+            logs.iter_mut()
+                .try_for_each(|log| collector.read_topic(&reader, log))?;
+            self.logs.extend(logs);
+            Ok(self)
+        });
+        read.await
+            .map_err(|e| Error::bug("the task that reads the topics failed").with_source(e))?
+    }
+}
+
+fn progress_meter(reader: &TopicReader, logs: &[TopicLog]) -> Result<ProgressMeter> {
+    // The offsets before the log start hold no records any more.
+    let starts =
+        reader.start_offsets_of(logs.iter().map(|log| (&*log.name, log.partitions.len())))?;
+    let partitions = logs.iter().flat_map(|log| &log.partitions).zip(starts);
+    let offsets =
+        partitions.map(|(partition, start)| (partition.end - partition.from.max(start)).max(0));
+    Ok(ProgressMeter::estimated(
+        "records read from Kafka",
+        offsets.sum::<i64>().unsigned_abs(),
+    ))
 }
 
 /// The partitions of a topic to read. `None` means all.
@@ -193,19 +250,16 @@ fn ranges(
     Ok(ranges)
 }
 
-struct RecordCollector {
-    hasher: RecordHasher,
+struct RecordCollector<'a> {
+    owner: &'a mut RecordReader,
     /// The identities of all selected rows, if they fit in memory.
     wanted: Option<HashSet<u64>>,
-    records: Sorter<RecordEntry>,
-    observer: Option<RecordObserver>,
-    rate: Option<u32>,
     began: Instant,
     count: u64,
     progress: ProgressMeter,
 }
 
-impl RecordCollector {
+impl RecordCollector<'_> {
     fn read_topic(&mut self, reader: &TopicReader, log: &mut TopicLog) -> Result<()> {
         let ranges = Vec::from_iter(
             log.partitions
@@ -213,10 +267,10 @@ impl RecordCollector {
                 .map(|partition| partition.from..partition.end),
         );
         reader.read_ranges(&log.name, &ranges, |message| {
-            self.count_and_pause();
-            self.observer
-                .iter_mut()
-                .for_each(|observe| observe(message));
+            self.count_and_pause()?;
+            if let Some(observe) = &mut self.owner.scope.observer {
+                observe(message);
+            }
             self.add(message, &mut log.partitions[message.partition() as usize])
         })?;
         let bounds = reader.bounds(&log.name, ranges.len())?;
@@ -229,16 +283,23 @@ impl RecordCollector {
         Ok(())
     }
 
-    fn count_and_pause(&mut self) {
+    fn count_and_pause(&mut self) -> Result<()> {
         self.count += 1;
         if !self.count.is_multiple_of(PAUSE_EVERY) {
-            return;
+            return Ok(());
         }
-        self.progress.update(self.count);
-        if let Some(rate) = self.rate {
+        let Some(is_scanning) = self.owner.is_scanning.upgrade() else {
+            return Err(Error::transient("the comparison was canceled"));
+        };
+        // There is one line for progress, which belongs to the scan while that runs.
+        if !is_scanning.load(Ordering::Relaxed) {
+            self.progress.update(self.count);
+        }
+        if let Some(rate) = self.owner.scope.rate {
             let due = Duration::from_secs(self.count) / rate;
             std::thread::sleep(due.saturating_sub(self.began.elapsed()));
         }
+        Ok(())
     }
 
     fn add(&mut self, message: &BorrowedMessage<'_>, partition: &mut PartitionLog) -> Result<()> {
@@ -246,9 +307,12 @@ impl RecordCollector {
         let headers = headers_of(message).inspect(|(name, value)| {
             bytes += HEADER_OVERHEAD + name.len() + value.map_or(0, <[u8]>::len);
         });
-        let (fingerprint, is_republished) =
-            self.hasher
-                .fingerprint(message.topic(), message.key(), message.payload(), headers);
+        let (fingerprint, is_republished) = self.owner.hasher.fingerprint(
+            message.topic(),
+            message.key(),
+            message.payload(),
+            headers,
+        );
         partition.bytes += bytes as i64;
         partition.largest_record_bytes = partition.largest_record_bytes.max(bytes as i64);
         partition.records += 1;
@@ -259,7 +323,7 @@ impl RecordCollector {
         {
             return Ok(());
         }
-        self.records.push(RecordEntry {
+        self.owner.records.push(RecordEntry {
             fingerprint,
             offset: message.offset(),
             partition: message.partition(),

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytemuck::{Pod, Zeroable};
 use postgres_protocol::escape::escape_identifier;
+use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Transaction};
@@ -99,6 +100,8 @@ pub(super) struct RowScan<'a> {
     encoding: Option<Utf8Converter>,
     filters: RowFilters,
     tables_read: usize,
+    /// Receives the topics that are known when the rows no longer fit in memory.
+    on_spill: Option<oneshot::Sender<Vec<String>>>,
     scanned: ScannedRows,
 }
 
@@ -109,6 +112,7 @@ impl<'a> RowScan<'a> {
         history: &'a StreamHistory,
         hasher: &'a RecordHasher,
         condition: &'a (dyn Fn(&StoredTable) -> String + Sync),
+        on_spill: oneshot::Sender<Vec<String>>,
     ) -> Result<Self> {
         let kafka = config.kafka.clone();
         let is_known = |table: &TableConfig| {
@@ -133,6 +137,7 @@ impl<'a> RowScan<'a> {
             encoding: Utf8Converter::of(&config.postgres).await?,
             filters: RowFilters::read(client, &[&config.postgres.publication]).await?,
             tables_read: 0,
+            on_spill: Some(on_spill),
             scanned: ScannedRows {
                 rows: Sorter::new(),
                 names: EventNames::new()?,
@@ -235,6 +240,10 @@ impl<'a> RowScan<'a> {
             count += 1;
             if count % PROGRESS_EVERY == 0 {
                 progress.update(count);
+                let has_spilled = self.scanned.rows.in_memory().is_none();
+                if let Some(on_spill) = self.on_spill.take_if(|_| has_spilled) {
+                    let _ = on_spill.send(self.scanned.topics.clone());
+                }
             }
             let id = stored.id_of(&row).unwrap_or_default();
             let name = self

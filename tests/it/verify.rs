@@ -317,3 +317,37 @@ fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
     );
     assert_eq!(verify(&env, &["--key", "v"], 0)["verdicts"]["present"], 1);
 }
+
+#[apply(test)]
+#[before_release]
+fn topics_read_during_a_large_scan_and_after_it_are_each_read_once() {
+    // More rows than fit in memory. The second topic first appears after that point.
+    const ROWS: u64 = 450_000;
+    let mut env = edited_env();
+    env.sql(
+        "CREATE TABLE large (id int NOT NULL, aggregateid int NOT NULL, payload text, type text)",
+    );
+    let prefix = env.topic.name.clone();
+    let topics = ["first", "second"].map(|name| format!("{prefix}.{name}"));
+    Topic::create_all(&env.brokers, &topics, 2, &[]);
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'large'\npreset = 'debezium'\ntopic = '{prefix}.{{type}}'\norder = 'id'\n"
+    );
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(&format!(
+        "INSERT INTO large SELECT n, n % 100, 'x', CASE WHEN n <= {ROWS} THEN 'first' ELSE 'second' END
+         FROM generate_series(1, {ROWS} + 10) n"
+    ));
+    // An update is not published, so these two ids have no record.
+    env.sql(&format!(
+        "UPDATE large SET id = -id WHERE id IN (1, {ROWS} + 1)"
+    ));
+
+    let report = verify(&env, &["--wait", "150"], 3);
+    assert_eq!(named(&report), ["missing - -1", "missing - -450001"]);
+    assert_eq!(report["verdicts"]["present"], ROWS + 8);
+    assert_eq!(report["duplicates"], 0);
+    worker.stop();
+}
