@@ -87,6 +87,7 @@ fn bench(plan: &Plan) -> ExitCode {
     run.batch_jobs();
     run.interruptions();
     run.stored_events();
+    run.continuous_verification();
     println!("wrote the results to {}", plan.output.display());
     exit_code(&run.figures)
 }
@@ -195,7 +196,7 @@ impl Run<'_> {
     /// Runs the experiments that share one large table and its topic.
     fn stored_events(&mut self) {
         let (plan, site) = (self.plan, self.site);
-        if !plan.wants("stored") {
+        if !plan.wants("stored/tls/small") && !plan.wants("stored/tls/large") {
             return;
         }
         let mut stored = Stored::new(site);
@@ -220,10 +221,13 @@ impl Run<'_> {
                 self.add(&[self.attempt(&path, || measure(&mut stored))]);
             }
         }
-        // Each run adds millions of rows, so a second round would measure a much larger table.
-        let entries = [once(Tls, Tailer), once(Tls, TailerVerifying)];
+    }
+
+    fn continuous_verification(&mut self) {
+        let (plan, site) = (self.plan, self.site);
+        let entries = [repeated(Tls, Tailer), repeated(Tls, TailerVerifying)];
         self.rounds("stored", "stream", &entries, |entry| {
-            stored.stream(entry.contender, plan.events * 2)
+            Stored::new(site).stream(entry.contender, plan.events * 2)
         });
     }
 

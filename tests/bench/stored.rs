@@ -96,9 +96,9 @@ impl<'a> Stored<'a> {
     /// Measures the rate at which events are written and published while a client inserts as fast
     /// as it can. A backlog would not do: a pass waits until the worker has caught up.
     ///
-    /// With verification, the run begins after one pass and lasts until the next has scanned the
-    /// table, so that it covers a whole period.
-    pub fn stream(&mut self, contender: Contender, events_min: u64) -> Figure {
+    /// Call it on a new table, and with the same number of events for each contender: the rate also
+    /// depends on the size of the table.
+    pub fn stream(mut self, contender: Contender, events: u64) -> Figure {
         let mut figure = Figure::default();
         let process = if contender == Contender::TailerVerifying {
             self.start_verifying()
@@ -109,27 +109,31 @@ impl<'a> Stored<'a> {
         // The new walsender first reads the WAL from the slot's `restart_lsn` again.
         self.insert(1);
         self.wait_until_confirmed();
-        let (began, rows_before, read_before) = (Instant::now(), self.rows, self.rows_scanned());
-        while self.rows - rows_before < events_min
-            || (contender == Contender::TailerVerifying
-                && self.rows_scanned() < read_before + rows_before)
-        {
-            assert!(began.elapsed() < TIMEOUT, "no pass has scanned the table");
-            self.insert(events_min / 20);
-        }
-        let events = self.rows - rows_before;
+        let began = Instant::now();
+        self.insert(events);
         self.wait_until_confirmed();
         figure.events = events;
         figure.events_per_s = Some(events as f64 / began.elapsed().as_secs_f64());
         figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid());
+        // A short run can end while the first pass still waits for the worker.
+        let is_long = began.elapsed() > Duration::from_secs(10);
+        if contender == Contender::TailerVerifying && is_long && !self.has_scanned() {
+            figure.fail("no pass has scanned the new rows");
+        }
         self.bench.stop(process, &mut figure);
         figure
     }
 
-    fn rows_scanned(&mut self) -> u64 {
-        let sql = "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'outbox_event'";
-        let row = self.bench.backlog.client.query_one(sql, &[]).unwrap();
-        row.get::<_, i64>(0).unsigned_abs()
+    /// Returns whether a sequential scan has read more than the first event.
+    fn has_scanned(&mut self) -> bool {
+        let sql =
+            "SELECT seq_tup_read >= 1000 FROM pg_stat_user_tables WHERE relname = 'outbox_event'";
+        self.bench
+            .backlog
+            .client
+            .query_one(sql, &[])
+            .unwrap()
+            .get(0)
     }
 
     /// Starts a worker that verifies only later rows, and waits for the end of its first pass.
