@@ -216,6 +216,9 @@ pub struct InitArgs {
     /// Recreate the slot and the position row. Events that are not yet published are skipped
     #[arg(long)]
     pub start_over: bool,
+    /// Remove a prefix that is no longer configured even if the slot still holds its messages
+    #[arg(long)]
+    pub abandon_messages: bool,
     /// Accept the current Kafka cluster and partition counts in place of the recorded ones
     #[arg(long)]
     pub accept_kafka: bool,
@@ -246,6 +249,7 @@ impl From<InitArgs> for InitOptions {
             worker_role,
             adopt_slot,
             start_over,
+            abandon_messages,
             accept_kafka,
             accept_lost_topic,
             wait,
@@ -260,6 +264,7 @@ impl From<InitArgs> for InitOptions {
             worker_role,
             adopt_slot,
             start_over,
+            abandon_messages,
             accept_kafka,
             accept_lost_topic,
             wait,
@@ -478,6 +483,9 @@ pub struct RecoverArgs {
     /// Accept a different or restored PostgreSQL server in place of the recorded one
     #[arg(long)]
     pub accept_identity: bool,
+    /// Replace the slot although the logical decoding messages in the gap cannot be recovered
+    #[arg(long)]
+    pub abandon_messages: bool,
     /// Seconds to wait for locks and for older transactions
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
@@ -493,6 +501,7 @@ impl From<RecoverArgs> for RecoverOptions {
             whole_topic,
             repeat_unproven,
             accept_identity,
+            abandon_messages,
             wait,
         } = args;
         Self {
@@ -503,6 +512,7 @@ impl From<RecoverArgs> for RecoverOptions {
             whole_topic,
             repeat_unproven,
             accept_identity,
+            abandon_messages,
             wait,
         }
     }

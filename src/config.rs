@@ -17,6 +17,7 @@ mod parameters;
 mod passfile;
 mod patterns;
 mod postgres;
+mod prefixes;
 mod recover;
 mod secret;
 mod size;
@@ -28,12 +29,13 @@ mod verify;
 mod witness;
 mod worker;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde::Deserialize;
 
 use crate::core::event::{OnPoison, Time};
+use crate::core::logical::prefix_id;
 use crate::error::{Error, Result};
 
 pub(crate) use file::{SEARCH_DIRECTORIES, find_config_file};
@@ -58,6 +60,8 @@ pub struct Config {
     pub kafka: KafkaConfig,
     /// The concrete outbox tables. Those of a pattern are present only after `state::tables::expand`.
     pub tables: Vec<TableConfig>,
+    /// The entries that name a prefix of logical decoding messages instead of a table.
+    pub prefixes: Vec<TableConfig>,
     pub(crate) patterns: Vec<TablePattern>,
     pub(crate) matches: TableMatches,
     pub witness: WitnessConfig,
@@ -73,7 +77,24 @@ impl Config {
     /// Returns the settings of each `[[outbox]]` entry once, however many tables it matches.
     pub(crate) fn entries(&self) -> impl Iterator<Item = &TableConfig> {
         let named = self.tables.iter().filter(|table| table.pattern.is_none());
-        named.chain(self.wildcard_patterns().map(|pattern| &pattern.mapping))
+        let patterns = self.wildcard_patterns().map(|pattern| &pattern.mapping);
+        named.chain(patterns).chain(&self.prefixes)
+    }
+
+    /// Returns the concrete tables, followed by the prefixes.
+    pub(crate) fn outboxes(&self) -> impl Iterator<Item = &TableConfig> {
+        self.tables.iter().chain(&self.prefixes)
+    }
+
+    /// Returns the id of each configured prefix.
+    pub(crate) fn prefix_ids(&self) -> BTreeMap<String, u32> {
+        let prefixes = self
+            .prefixes
+            .iter()
+            .filter_map(|entry| entry.prefix.as_ref());
+        prefixes
+            .map(|prefix| (prefix.clone(), prefix_id(prefix)))
+            .collect()
     }
 
     /// Returns the patterns in the order of the file, which is their precedence.
@@ -93,10 +114,10 @@ impl Config {
         dropped.any(|dropped| dropped.table.name() == name)
     }
 
-    /// Returns the tables and the patterns, whose topics are needed even while they match nothing.
+    /// Returns the outboxes and the patterns, whose topics are needed even while they match nothing.
     fn mappings(&self) -> impl Iterator<Item = &TableConfig> {
         let patterns = self.wildcard_patterns().map(|pattern| &pattern.mapping);
-        self.tables.iter().chain(patterns)
+        self.outboxes().chain(patterns)
     }
 
     /// Returns the topics that the configuration names. Other topics are discovered from row values
@@ -221,6 +242,7 @@ fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
         recover: recover::validate(&raw.recover)?,
         verify: verify::validate(raw.verify)?,
         tables: Vec::new(),
+        prefixes: Vec::new(),
         patterns: Vec::new(),
         matches: TableMatches::default(),
     };
@@ -228,6 +250,10 @@ fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
         config.tables.push(sample_table()?);
     }
     for entry in raw.outbox {
+        if let Some(prefix) = entry.prefix.clone() {
+            config.prefixes.push(prefixes::validate(&prefix, entry)?);
+            continue;
+        }
         let text = entry.table.clone();
         let table = outbox::validate_table(entry)?;
         match TablePattern::parse(&text, &table)? {
@@ -235,6 +261,7 @@ fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
             None => config.tables.push(table),
         }
     }
+    prefixes::check(&config.prefixes, config.postgres.row_filter)?;
     if config.kafka.exactly_once && !matches!(config.witness, WitnessConfig::Kafka { .. }) {
         return Err(Error::usage(
             "kafka.delivery = \"exactly_once\" requires witness.kind = \"kafka\": the witness record is written in the same Kafka transaction as the events",

@@ -6,6 +6,7 @@
 //! - [`relay`] turns the WAL ([`pgoutput`]) into events (`row`). `driver` publishes events from any
 //!   source: `routing` decides how each is handled ([`outbox`], [`router`]), and `window` tracks
 //!   the records in flight ([`progress`]).
+//! - `logical` turns a logical decoding message into a row.
 //! - `streaming` holds the rows of streamed transactions until they commit, and `fallback` decides
 //!   how long to do without streaming.
 //! - `fork` decides whether a record in a topic proves that a stored row was published.
@@ -32,6 +33,8 @@ pub mod fallback;
 pub mod flush;
 #[doc(hidden)]
 pub mod fork;
+#[doc(hidden)]
+pub mod logical;
 pub mod outbox;
 pub mod pgoutput;
 mod plan;

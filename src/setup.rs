@@ -16,6 +16,7 @@ mod new_slot;
 mod new_tables;
 pub(crate) mod open_transactions;
 pub(crate) mod preconditions;
+mod prefixes;
 pub(crate) mod publication;
 mod tables;
 pub(crate) mod teardown;

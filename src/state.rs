@@ -15,6 +15,7 @@ pub(crate) mod not_streamed;
 pub(crate) mod notes;
 pub(crate) mod parked;
 pub(crate) mod position;
+pub(crate) mod prefixes;
 pub(crate) mod problem;
 pub(crate) mod quarantine;
 pub(crate) mod recovery;

@@ -8,7 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio_postgres::GenericClient;
 use tokio_postgres::types::Json;
 
@@ -33,6 +35,10 @@ pub struct Descriptor {
     /// The partitions at every level, keyed by "table/OID". A detached partition keeps its entry,
     /// so that re-attaching it is detected. The key "/OID" only records that a table was a partition.
     pub leaves: BTreeMap<String, PartitionDefinition>,
+    /// The id of each prefix whose logical decoding messages are published. These come from the
+    /// configuration, because no catalog has them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub prefixes: BTreeMap<String, u32>,
     /// Whether each table is expected to have a row filter, because other slots publish its
     /// remaining rows.
     #[serde(skip)]
@@ -107,7 +113,7 @@ pub struct PartitionDefinition {
 /// It reads only catalogs, so any role can run it. `to_jsonb(row)` accesses the columns that
 /// PostgreSQL 14 lacks. Each table is looked up in a subquery of its own, because the plan of a join
 /// can take quadratic time if many schemas have a table of the same name.
-pub(crate) const DESCRIPTOR_SQL: &str = "
+const DESCRIPTOR_SQL: &str = "
 jsonb_build_object(
   'publication', (
     SELECT jsonb_build_object('oid', p.oid::bigint, 'xmin', p.xmin::text, 'insert', p.pubinsert,
@@ -294,6 +300,15 @@ pub(crate) fn table_parameters(tables: &[TableConfig]) -> (Vec<String>, Vec<Stri
         .unzip()
 }
 
+/// Returns [`DESCRIPTOR_SQL`] with the configured prefixes, as the position row stores them.
+pub(crate) fn descriptor_with_prefixes_sql(config: &Config) -> String {
+    if config.prefixes.is_empty() {
+        return DESCRIPTOR_SQL.to_owned();
+    }
+    let prefixes = json!({ "prefixes": config.prefix_ids() }).to_string();
+    format!("{DESCRIPTOR_SQL} || {}::jsonb", escape_literal(&prefixes))
+}
+
 /// Reads the current definition of the publication and the configured tables.
 pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Result<Descriptor> {
     let (schemas, tables) = table_parameters(&config.tables);
@@ -307,6 +322,7 @@ pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Re
         .map_err(|e| Error::bug("could not parse the publication definition").with_source(e))?;
     Ok(Descriptor {
         filtered: config.postgres.row_filter,
+        prefixes: config.prefix_ids(),
         ..now.with_schemas(&schemas, &tables)
     })
 }
@@ -351,6 +367,7 @@ mod tests {
             publication: Some(publication),
             tables: [("public.o".to_owned(), Some(table))].into(),
             leaves: [("public.o/4".to_owned(), leaf)].into(),
+            prefixes: BTreeMap::new(),
             filtered: false,
             schemas: BTreeMap::new(),
         }

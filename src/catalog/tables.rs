@@ -8,6 +8,7 @@ use crate::catalog::columns::read_all_columns;
 use crate::catalog::descriptor::Descriptor;
 use crate::config::Config;
 use crate::core::convert::Column;
+use crate::core::logical::prefix_id;
 use crate::core::router::{Limits, TopicMetadata};
 use crate::core::{Source, Sources};
 use crate::error::{Error, Result};
@@ -56,11 +57,12 @@ pub(crate) async fn tables(
     })
 }
 
-/// Appends the dropped tables, whose events the slot might still hold, to the result of [`tables`].
+/// Appends the outboxes whose events are only in the WAL to the result of [`tables`]: the dropped
+/// tables, and then the prefixes.
 ///
-/// The catalogs no longer have their columns. Those of the pattern's other tables stand in if they
+/// The catalogs no longer have a dropped table's columns. Those of the pattern's other tables stand in if they
 /// all agree; otherwise only the types in the stream's Relation messages are used.
-pub(crate) fn add_dropped(sources: &mut Sources, config: &Config) {
+pub(crate) fn add_unstored(sources: &mut Sources, config: &Config) {
     let shape = |column: &Column| {
         let kind = column.labels.is_empty().then_some(column.type_oid); // each schema has its own enum
         (column.name.clone(), (kind, column.type_modifier))
@@ -81,6 +83,10 @@ pub(crate) fn add_dropped(sources: &mut Sources, config: &Config) {
         let mut source = Source::new(dropped.table.outbox.clone(), dropped.oid);
         source.columns.clone_from(columns);
         sources.tables.push(source);
+    }
+    for entry in &config.prefixes {
+        let source = |prefix| Source::new(entry.outbox.clone(), prefix_id(prefix));
+        sources.tables.extend(entry.prefix.as_deref().map(source));
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tokio_postgres::Client;
 
 use crate::catalog::slot::read_slot;
-use crate::catalog::tables::{add_dropped, tables};
+use crate::catalog::tables::{add_unstored, tables};
 use crate::cli::PeekArgs;
 use crate::config::{Config, KafkaConfig};
 use crate::core::driver::{IgnoreReason, Outcome, Report};
@@ -33,7 +33,7 @@ use crate::output::{print, visible};
 use crate::ownership::Ownership;
 use crate::postgres;
 use crate::postgres::encoding::Utf8Converter;
-use crate::postgres::replication::{self, ReplicationStream, StreamMessage};
+use crate::postgres::replication::{self, Protocol, ReplicationStream, StreamMessage};
 use crate::state::consistent_point::{self, ConsistentPointSearch, print_warning};
 use crate::state::diagnosis;
 use crate::state::problem::StartProblem;
@@ -80,7 +80,7 @@ async fn show_records(
 ) -> Result<()> {
     let brokers = kafka.is_ok().then_some(&config.kafka);
     let mut tables = bind(&sql.client, config, row, kafka).await?;
-    add_dropped(&mut tables, config);
+    add_unstored(&mut tables, config);
     if let Some(ownership) = Ownership::read(&sql.client, &config.postgres.slot).await? {
         ownership.apply(&mut tables.tables);
     }
@@ -189,7 +189,7 @@ async fn bind(
     let (kafka, placement) = match placed {
         Ok(placed) => placed,
         Err(e)
-            if config.tables.iter().any(|table| {
+            if config.outboxes().any(|table| {
                 table
                     .topic
                     .fixed()
@@ -281,7 +281,13 @@ async fn stream_slot_copy(
         Utf8Converter::disable_conversion(&mut replication).await?;
     }
     let mut stream = replication
-        .start(&copy, &config.postgres.publication, from)
+        .start_with(
+            Protocol::Committed,
+            !config.prefixes.is_empty(),
+            &copy,
+            &config.postgres.publication,
+            from,
+        )
         .await?;
     let check = ConsistencyCheck::new(from, row.timeline, system.timeline);
     let mut search = ConsistentPointSearch {
@@ -414,6 +420,12 @@ impl Preview<'_> {
             Outcome::Ignored(IgnoreReason::Skipped(place)) => {
                 note(&format!(
                     "the event at {place} is omitted because an operator has skipped it"
+                ));
+                return Ok(true);
+            }
+            Outcome::Ignored(IgnoreReason::NonTransactional { lsn, .. }) => {
+                note(&format!(
+                    "the message at {lsn} is omitted because it is not transactional"
                 ));
                 return Ok(true);
             }

@@ -114,7 +114,8 @@ impl Deref for TableConfig {
 #[serde(deny_unknown_fields, default)]
 pub(super) struct RawTable {
     pub(super) table: String,
-    preset: Preset,
+    pub(super) prefix: Option<String>,
+    preset: Option<Preset>,
     topic: Option<String>,
     topic_regex: Option<String>,
     topic_replacement: Option<String>,
@@ -145,7 +146,7 @@ pub(super) struct RawTable {
     timestamp_unit: RawUnit,
     on_poison: RawOnPoison,
     dead_letter_topic: Option<String>,
-    order: Option<ColumnNames>,
+    pub(super) order: Option<ColumnNames>,
 }
 
 #[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
@@ -164,7 +165,7 @@ enum Preset {
 
 #[derive(Debug, Deserialize, Clone)]
 #[serde(untagged)]
-enum ColumnNames {
+pub(super) enum ColumnNames {
     One(String),
     Several(Vec<String>),
 }
@@ -283,9 +284,18 @@ impl RawTable {
             ..RawTable::default()
         }
     }
+
+    fn preset(&self) -> Preset {
+        let default = match self.prefix {
+            Some(_) => Preset::DebeziumRouter,
+            None => Preset::default(),
+        };
+        self.preset.unwrap_or(default)
+    }
+
     /// Returns the columns that come from the preset because their key is not set, each with that key.
     fn preset_columns(&self) -> Vec<(&'static str, ColumnName)> {
-        let (id, key, _, headers) = self.preset.columns();
+        let (id, key, _, headers) = self.preset().columns();
         let own = [
             ("id", &self.id, id),
             ("key", &self.key, key),
@@ -303,7 +313,7 @@ impl RawTable {
                     .map(|column| ("headers", column.clone())),
             );
         }
-        let topic = self.preset.topic().filter(|_| self.topic.is_none());
+        let topic = self.preset().topic().filter(|_| self.topic.is_none());
         if let Some(pattern) = topic.and_then(|topic| TopicPattern::parse(topic).ok()) {
             columns.extend(
                 pattern
@@ -311,7 +321,7 @@ impl RawTable {
                     .map(|column| ("topic", ColumnName::new(column))),
             );
         }
-        if self.preset == Preset::Quarkus
+        if self.preset() == Preset::Quarkus
             && self.timestamp == RawTimestamp::Produce
             && self.timestamp_column.is_none()
         {
@@ -451,16 +461,22 @@ impl Preset {
 }
 
 pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
-    if raw.table.is_empty() {
-        return Err(usage_error(
-            "[[outbox]]: table is missing",
-            "write table = \"public.outbox\"",
-        ));
-    }
-    let (schema, name) = split_name(&raw.table)?;
-    let context = format!("outbox table {}", raw.table);
+    let ((schema, name), context) = match &raw.prefix {
+        Some(prefix) => (Default::default(), format!("outbox prefix {prefix:?}")),
+        None if raw.table.is_empty() => {
+            return Err(usage_error(
+                "[[outbox]]: table is missing",
+                "write table = \"public.outbox\", or prefix = \"...\" for logical decoding messages",
+            ));
+        }
+        None => (
+            split_name(&raw.table)?,
+            format!("outbox table {}", raw.table),
+        ),
+    };
+    let preset = raw.preset();
     let preset_columns = raw.preset_columns();
-    let (id, key, id_header, headers) = raw.preset.columns();
+    let (id, key, id_header, headers) = preset.columns();
     let column = |given: Option<ColumnNames>, default: &str, key: &str| match given {
         Some(names) => column_name(names, &format!("{context}: {key}")),
         None => Ok(ColumnName::new(default)),
@@ -502,11 +518,11 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
         timestamp_column,
         raw.timestamp_unit,
         raw.timestamp,
-        raw.preset,
+        preset,
         &context,
     )?;
     let topic = topic(
-        raw.topic.as_deref().or(raw.preset.topic()),
+        raw.topic.as_deref().or(preset.topic()),
         raw.topic_regex,
         raw.topic_replacement,
         raw.topics,
@@ -514,6 +530,7 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
     )?;
     let precision = raw.time_precision.into();
     let mut outbox = Outbox::new(&schema, &name, topic);
+    outbox.prefix = raw.prefix;
     outbox.id = column(raw.id, id, "id")?;
     outbox.key = column(raw.key, key, "key")?;
     outbox.payload = column(raw.payload, "payload", "payload")?;
@@ -546,7 +563,7 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
     outbox.partition = optional_column(raw.partition, "partition")?;
     outbox.tombstones = raw.empty_payload == EmptyPayload::Tombstone;
     outbox.leaves_out_missing =
-        raw.missing_columns == MissingColumns::Ignore || raw.preset == Preset::Quarkus;
+        raw.missing_columns == MissingColumns::Ignore || preset == Preset::Quarkus;
     (outbox.id_header, outbox.headers) = (id_header, headers);
     (outbox.envelope, outbox.timestamp) = (envelope, timestamp);
     outbox.envelope_schema = raw.envelope_schema;
@@ -562,7 +579,7 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
         order,
         decimals,
         pattern: None,
-        preset: raw.preset,
+        preset,
         preset_columns,
         is_default: false,
     })

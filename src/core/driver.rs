@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use crate::core::convert::unexpanded::Unexpanded;
 use crate::core::event::OnPoison;
-use crate::core::event_position::EventPosition;
+use crate::core::event_position::{EventPosition, Lsn};
 use crate::core::progress::{Progress, Seq};
 use crate::core::quarantine::{Quarantine, QuarantinedEvent};
 use crate::core::router::{Record, Unpublishable};
@@ -63,6 +63,9 @@ pub enum IgnoreReason {
     Pollers,
     /// The row is not in an outbox table.
     OtherTable,
+    /// The logical decoding message at this LSN has a configured prefix but is not transactional,
+    /// so its transaction might have been rolled back.
+    NonTransactional { table: u16, lsn: Lsn },
 }
 
 /// A delivery report.

@@ -9,6 +9,11 @@ use crate::core::router::ID_HEADER;
 use crate::core::subject::SchemaChoice;
 use crate::core::topics::TopicPattern;
 
+/// Returns the [name](Outbox::name) of the outbox that has this prefix instead of a table.
+pub fn prefix_name(prefix: &str) -> String {
+    format!("prefix:{prefix}")
+}
+
 /// The configuration of one outbox table: which columns make up a record, in which format, and for
 /// which topic.
 #[derive(Debug, Clone)]
@@ -16,6 +21,9 @@ use crate::core::topics::TopicPattern;
 pub struct Outbox {
     pub schema: String,
     pub table: String,
+    /// The prefix of the logical decoding messages that take the place of a table's rows. If it is
+    /// set, `schema` and `table` are empty.
+    pub prefix: Option<String>,
     pub topic: TopicPattern,
     pub id: ColumnName,
     /// The name of the header that carries the event id.
@@ -108,6 +116,7 @@ impl Outbox {
         Outbox {
             schema: schema.to_owned(),
             table: table.to_owned(),
+            prefix: None,
             topic,
             id: ColumnName::new("id"),
             id_header: ID_HEADER.to_owned(),
@@ -156,10 +165,13 @@ impl Outbox {
         !(is_java && id.is_some_and(|id| id.type_oid == BYTEA_OID))
     }
 
-    /// Returns `schema.table`, for messages and as a key in stored state. The name is not quoted
-    /// for SQL.
+    /// Returns `schema.table` or `prefix:PREFIX`, for messages and as a key in stored state. The
+    /// name is not quoted for SQL.
     pub fn name(&self) -> String {
-        format!("{}.{}", self.schema, self.table)
+        match &self.prefix {
+            Some(prefix) => prefix_name(prefix),
+            None => format!("{}.{}", self.schema, self.table),
+        }
     }
 
     /// Returns whether the key or the value is encoded as Avro.

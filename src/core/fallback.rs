@@ -29,15 +29,18 @@ pub enum FallbackReason {
     /// The publication was changed. The check that no row is missing holds only for protocol
     /// version 1, because a streamed transaction is decoded with the caches of another moment.
     Publication,
+    /// A streamed transaction contains a logical decoding message with a configured prefix.
+    LogicalMessage,
 }
 
 impl FallbackReason {
-    pub const ALL: [FallbackReason; 5] = [
+    pub const ALL: [FallbackReason; 6] = [
         FallbackReason::Memory,
         FallbackReason::Subtransaction,
         FallbackReason::Server,
         FallbackReason::Unexpected,
         FallbackReason::Publication,
+        FallbackReason::LogicalMessage,
     ];
 
     /// Returns the name used in the log and the metrics.
@@ -48,6 +51,7 @@ impl FallbackReason {
             FallbackReason::Server => "server",
             FallbackReason::Unexpected => "unexpected",
             FallbackReason::Publication => "publication",
+            FallbackReason::LogicalMessage => "logical_message",
         }
     }
 }

@@ -305,6 +305,7 @@ mod tests {
         let published = |commit: u64| LastPublished {
             timeline: 1,
             at: RowPosition {
+                message: None,
                 commit_lsn: Lsn::from(commit),
                 row: 0,
             },
@@ -312,6 +313,7 @@ mod tests {
             commit_time_micros: 0,
             event_id: String::new(),
             through: Lsn::from(0),
+            prefixes: Default::default(),
             set_aside: Vec::new(),
             kept: None,
         };

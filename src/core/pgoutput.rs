@@ -7,6 +7,8 @@
 
 pub mod encode;
 #[doc(hidden)]
+pub mod logical;
+#[doc(hidden)]
 pub mod stream;
 pub mod texts;
 

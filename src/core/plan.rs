@@ -301,7 +301,11 @@ impl TablePlan {
 
     /// Returns the table's qualified name.
     pub(super) fn name(&self) -> String {
-        format!("{}.{}", self.mapping.schema, self.mapping.table)
+        self.outbox.name()
+    }
+
+    pub(super) fn outbox(&self) -> &Outbox {
+        &self.outbox
     }
 
     pub(super) fn is_named_as(&self, relation: &Relation) -> bool {

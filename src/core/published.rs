@@ -6,6 +6,8 @@
 //! that event therefore skips the events that are already published, and confirms nothing until the
 //! stream delivers that exact event.
 
+use std::collections::BTreeMap;
+
 use crate::core::event_position::{Lsn, RowPosition};
 use crate::core::quarantine::Disposition;
 
@@ -31,6 +33,9 @@ pub struct LastPublished {
     /// The commit LSN of the last quarantined event that was stored in the database at that time. A
     /// standby server might not have it.
     pub kept: Option<Lsn>,
+    /// The position up to which the logical decoding messages of each prefix are published, by the
+    /// prefix's id. That is `at`, unless the prefix was added after that event was published.
+    pub prefixes: BTreeMap<u32, RowPosition>,
 }
 
 impl LastPublished {

@@ -24,6 +24,8 @@ pub struct QuarantinedEvent {
     pub place: EventPosition,
     /// The row's number among all inserts of its transaction, starting at 1.
     pub row: u64,
+    /// The LSN of a logical decoding message, for which `row` is the number of inserts before it.
+    pub message: Option<Lsn>,
     /// The transaction's commit time, in microseconds since 2000-01-01 UTC.
     pub commit_time_micros: i64,
     pub event_id: String,
@@ -293,6 +295,7 @@ impl Quarantine {
                 RowPosition {
                     commit_lsn: event.place.commit_lsn,
                     row: event.row,
+                    message: event.message,
                 },
                 event.way,
             )

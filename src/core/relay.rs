@@ -1,5 +1,5 @@
-//! Reads events from the WAL: decodes pgoutput messages, submits each outbox row to the [`Driver`],
-//! and queues the positions that become confirmable when the rows are acknowledged.
+//! Reads events from the WAL: decodes pgoutput messages, submits each outbox row or message to the
+//! [`Driver`], and queues the positions that become confirmable when the rows are acknowledged.
 //!
 //! A [`Relay`] lives as long as one `START_REPLICATION`. Dropping it drops all in-flight state, so
 //! an acknowledgement from an earlier connection or producer cannot be mistaken for a current one.
@@ -18,8 +18,10 @@ use replay::{EarlierOutcome, ReplayState};
 pub use crate::compat::handle::{Checks, Input, Output};
 pub use crate::compat::route::Table;
 use crate::core::driver::{Driver, IgnoreReason, Outcome};
-use crate::core::event_position::{EventPosition, Lsn};
+use crate::core::event_position::{EventPosition, Lsn, RowPosition};
+use crate::core::logical::MessageSource;
 use crate::core::outbox::Owner;
+use crate::core::pgoutput::logical::LogicalMessage;
 use crate::core::pgoutput::{self, Begin, Commit, Message, Relation, Tuple};
 use crate::core::plan::Sources;
 use crate::core::progress::Position;
@@ -152,12 +154,14 @@ pub struct Relay {
     #[doc(hidden)]
     pub driver: Driver,
     relations: Relations,
+    messages: MessageSource,
     replay: ReplayState,
     transaction: Option<WalTransaction>,
     pub(crate) pending: Option<PendingEvent>,
     /// The highest position that has been queued.
     position: Position,
     ignored: Ignored,
+    non_transactional: u64,
 }
 
 struct WalTransaction {
@@ -166,6 +170,15 @@ struct WalTransaction {
     events: u64,
     /// Counts all inserts.
     rows: u64,
+    /// Counts the logical decoding messages that have a configured prefix.
+    messages: u64,
+}
+
+impl WalTransaction {
+    #[inline]
+    fn has_events(&self) -> bool {
+        self.events | self.messages > 0
+    }
 }
 
 /// An event that had to wait or was unpublishable when it was first submitted.
@@ -176,6 +189,27 @@ pub(crate) struct PendingEvent {
     /// of any size.
     pub message: Vec<u8>,
     pub state: PendingState,
+}
+
+impl PendingEvent {
+    fn new(
+        format: &Arc<RowFormat>,
+        origin: EventOrigin,
+        insert: &[u8],
+        state: PendingState,
+    ) -> Self {
+        let message = if state == PendingState::Unpublishable {
+            Vec::new()
+        } else {
+            insert.to_vec()
+        };
+        PendingEvent {
+            format: Arc::clone(format),
+            origin,
+            message,
+            state,
+        }
+    }
 }
 
 #[derive(PartialEq)]
@@ -194,8 +228,11 @@ impl Relay {
     pub fn with_options(sources: Sources, options: RouterOptions, check_names: bool) -> Self {
         let mut relations = Relations::default();
         relations.check_names = check_names;
+        let router = Router::new(sources, options);
         Relay {
-            driver: Driver::new(Router::new(sources, options), None),
+            messages: MessageSource::new(&router),
+            non_transactional: 0,
+            driver: Driver::new(router, None),
             relations,
             replay: ReplayState::default(),
             transaction: None,
@@ -239,7 +276,8 @@ impl Relay {
     /// Enables [`Relay::last_published`]. `kept` is the commit LSN of the last quarantined event
     /// that is stored in the database.
     pub fn track_last_published(&mut self, timeline: u32, kept: Option<Lsn>) {
-        self.replay.track_last(timeline, kept);
+        let prefixes = self.messages.ids().collect();
+        self.replay.track_last(timeline, kept, prefixes);
     }
 
     /// Returns the last published event, for the witness record of a Kafka transaction that ends now.
@@ -266,11 +304,17 @@ impl Relay {
         self.ignored
     }
 
+    /// Returns the number of messages with a configured prefix that were ignored because they are not
+    /// transactional.
+    pub fn non_transactional_messages(&self) -> u64 {
+        self.non_transactional
+    }
+
     /// Returns whether the stream is inside a transaction that has events.
     pub fn is_mid_transaction(&self) -> bool {
         self.transaction
             .as_ref()
-            .is_some_and(|transaction| transaction.events > 0)
+            .is_some_and(WalTransaction::has_events)
     }
 
     /// Returns whether the stream is between a Begin and a Commit message.
@@ -282,6 +326,12 @@ impl Relay {
     pub(crate) fn is_other_table(&self, relation: &Relation) -> bool {
         let mut tables = self.driver.router.tables.iter();
         !tables.any(|table| table.mapping.oid == relation.oid || table.is_named_as(relation))
+    }
+
+    /// Returns whether it makes a difference if this message is not read.
+    pub(crate) fn needs(&self, message: &LogicalMessage<'_>) -> bool {
+        self.messages.find(message.prefix).is_some()
+            || self.replay.awaited_message() == Some(message.lsn)
     }
 
     /// Returns what the pending event is waiting for, or `None` if no event is waiting.
@@ -315,8 +365,8 @@ impl Relay {
         )
     }
 
-    /// Processes the payload of one XLogData message. Returns the outcome of an insert, and `None`
-    /// for any other message.
+    /// Processes the payload of one XLogData message. Returns the outcome of an insert or of a
+    /// logical decoding message with a configured prefix, and `None` for any other message.
     ///
     /// # Panics
     /// Panics if an earlier event is still pending or was unpublishable, because the stream would
@@ -344,6 +394,7 @@ impl Relay {
                         begin,
                         events: 0,
                         rows: 0,
+                        messages: 0,
                     })
                     .is_some()
                 {
@@ -356,7 +407,7 @@ impl Relay {
             Message::Update { .. } => self.ignored.updates += 1,
             Message::Delete { .. } => self.ignored.deletes += 1,
             Message::Truncate { .. } => self.ignored.truncates += 1,
-            Message::Logical { .. } => self.ignored.logical_messages += 1,
+            Message::Logical { .. } => return self.logical(&bytes[1..], now),
             Message::Origin | Message::Type => {}
         }
         Ok(None)
@@ -466,6 +517,7 @@ impl Relay {
                 ordinal: transaction.events,
             },
             row: transaction.rows,
+            message: None,
             commit_time_micros: begin.commit_time_micros,
             has_dead_letter: false,
         };
@@ -508,32 +560,86 @@ impl Relay {
         }
         let outcome = self.driver.submit(&event, now);
         if let Some(state) = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored) {
-            let message = if state == PendingState::Unpublishable {
-                Vec::new()
-            } else {
-                message.to_vec()
-            };
-            self.pending = Some(PendingEvent {
-                format: Arc::clone(format),
-                origin,
-                message,
-                state,
-            });
+            self.pending = Some(PendingEvent::new(format, origin, message, state));
         }
         Ok(outcome)
     }
 
+    /// Handles a logical decoding message, given without its type byte.
+    #[inline(never)]
+    fn logical<'a>(
+        &'a mut self,
+        body: &[u8],
+        now: Duration,
+    ) -> Result<Option<Outcome<'a>>, RelayError> {
+        let message = LogicalMessage::decode(body).map_err(|source| RelayError::Decode {
+            at: self.position.lsn,
+            source,
+        })?;
+        let prefix = self.messages.find(message.prefix);
+        self.ignored.logical_messages += u64::from(prefix.is_none());
+        let transaction = match (&mut self.transaction, prefix) {
+            (Some(transaction), _) if message.is_transactional => transaction,
+            (_, None) => return Ok(None),
+            (_, Some(prefix)) if !message.is_transactional => {
+                self.non_transactional += 1;
+                let (table, lsn) = (self.messages.table(prefix), message.lsn);
+                let reason = IgnoreReason::NonTransactional { table, lsn };
+                return Ok(Some(Outcome::Ignored(reason)));
+            }
+            _ => return Err(protocol("transactional message outside a transaction")),
+        };
+        let begin = transaction.begin;
+        let mut earlier = EarlierOutcome::Nothing;
+        if self.replay.filter.is_some() {
+            // The last published event can have a prefix that was removed since.
+            let at = RowPosition {
+                commit_lsn: begin.commit_lsn,
+                row: transaction.rows,
+                message: Some(message.lsn),
+            };
+            let id = prefix.map(|prefix| self.messages.id(prefix));
+            earlier = self.replay.classify_message(begin, at, id)?;
+        }
+        let Some(prefix) = prefix else {
+            return Ok(None);
+        };
+        let place =
+            EventPosition::of_message(begin.commit_lsn, transaction.events, transaction.messages);
+        let origin = EventOrigin {
+            place: place.ok_or_else(|| protocol("transaction with more than 2^31 events"))?,
+            row: transaction.rows,
+            message: Some(message.lsn),
+            commit_time_micros: begin.commit_time_micros,
+            has_dead_letter: earlier == EarlierOutcome::DeadLetter,
+        };
+        transaction.messages += 1;
+        if earlier == EarlierOutcome::Published {
+            self.ignored.passed_over += 1;
+            return Ok(Some(Outcome::Ignored(IgnoreReason::AlreadyPublished)));
+        }
+        let router = &self.driver.router;
+        let (format, insert) = self.messages.row(router, prefix, message.content);
+        let event = pending_event(format, insert, origin);
+        let outcome = self.driver.submit(&event, now);
+        if let Some(state) = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored) {
+            self.pending = Some(PendingEvent::new(format, origin, insert, state));
+        }
+        Ok(Some(outcome))
+    }
+
     fn commit(&mut self, commit: Commit) -> Result<(), RelayError> {
-        let WalTransaction { begin, events, .. } = self
+        let transaction = self
             .transaction
             .take()
             .ok_or_else(|| protocol("Commit message without a Begin message"))?;
+        let begin = transaction.begin;
         if begin.commit_lsn != commit.commit_lsn || commit.end_lsn < commit.commit_lsn {
             return Err(protocol(
                 "the LSNs of a Commit message do not match its Begin message",
             ));
         }
-        if events > 0 {
+        if transaction.has_events() {
             self.position.events_end = commit.end_lsn;
             self.position.commit_time_micros = Some(commit.commit_time_micros);
         }

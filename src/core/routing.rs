@@ -114,6 +114,8 @@ impl Router {
             table,
             bound,
             relation,
+            is_message: false,
+            defect: None,
         }))
     }
 
@@ -214,6 +216,9 @@ impl Router {
         cache: &mut TopicCache,
         buffer: &'a mut Vec<u8>,
     ) -> Result<RoutingDecision<'a>, Unpublishable> {
+        if let Some(defect) = &event.format.defect {
+            return Err(Unpublishable::Refused(defect.clone()));
+        }
         if self.options.check_text
             && let Some(column) = fields.first_non_utf8_column(&plan.mapping)
         {
@@ -261,7 +266,9 @@ impl Router {
             return self.needs_topic(topic.to_owned());
         };
         let plan = &self.tables[usize::from(event.format.table)];
-        let fields = event.fields(&plan.mapping);
+        let mut fields = event.fields(&plan.mapping);
+        // No table keeps the other members of a message.
+        fields.payload = event.content().or(fields.payload);
         let intended = plan
             .topic(event.format.table, &fields, &self.topics, cache)
             .ok();
@@ -347,6 +354,7 @@ fn quarantined_event(
         table_name: plan.name(),
         place: event.origin.place,
         row: event.origin.row,
+        message: event.origin.message,
         commit_time_micros: event.origin.commit_time_micros,
         event_id: event.name(),
         key: event.key().map(<[u8]>::to_vec),

@@ -1,9 +1,9 @@
 //! The form in which every source passes an event to the driver: the WAL, a table scan, or a parked
 //! event's stored copy.
 
-use crate::core::event_position::EventPosition;
-use crate::core::outbox::{Mapping, OutboxEvent};
-use crate::core::pgoutput::{Relation, Tuple, Value, encode, texts};
+use crate::core::event_position::{EventPosition, Lsn, RowPosition};
+use crate::core::outbox::{BYTEA_OID, Mapping, OutboxEvent};
+use crate::core::pgoutput::{Column, Relation, Tuple, Value, encode, texts};
 use crate::core::plan::BoundColumns;
 
 /// The columns of an outbox table's rows, bound to its configuration by [`super::routing::Router::bind`].
@@ -12,6 +12,10 @@ pub struct RowFormat {
     pub(super) table: u16,
     pub(super) bound: BoundColumns,
     pub(super) relation: Relation,
+    /// Whether the row stands for a logical decoding message, whose content is its last column.
+    pub(super) is_message: bool,
+    /// The reason why no row of this format can be published.
+    pub(super) defect: Option<String>,
 }
 
 /// The values of a row in text format, in the order of its [`RowFormat`].
@@ -28,6 +32,8 @@ pub struct EventOrigin {
     pub place: EventPosition,
     /// The row's number among all inserts of its transaction, from 1; 0 if it does not come from the WAL.
     pub row: u64,
+    /// The LSN of a logical decoding message, for which `row` is the number of inserts before it.
+    pub message: Option<Lsn>,
     /// The transaction's commit time, in microseconds since 2000-01-01 UTC.
     pub commit_time_micros: i64,
     /// Whether an earlier session published the event's dead letter without recording it in the
@@ -46,8 +52,17 @@ impl EventOrigin {
         EventOrigin {
             place,
             row: 0,
+            message: None,
             commit_time_micros,
             has_dead_letter: false,
+        }
+    }
+
+    pub(super) fn row_position(&self) -> RowPosition {
+        RowPosition {
+            commit_lsn: self.place.commit_lsn,
+            row: self.row,
+            message: self.message,
         }
     }
 }
@@ -103,10 +118,22 @@ impl<'a> Event<'a> {
     }
 
     /// Returns pgoutput's Relation and Insert messages for the row, the format in which a parked
-    /// event is stored.
+    /// event is stored. The stored row of a logical decoding message has only its content.
     pub(super) fn encode(&self) -> (Vec<u8>, Vec<u8>) {
         let relation = &self.format.relation;
         let mut insert = Vec::new();
+        if let Some(content) = self.content() {
+            encode::insert(relation.oid, [Some(content)].into_iter(), &mut insert);
+            let columns = vec![Column {
+                name: "content".to_owned(),
+                type_oid: BYTEA_OID,
+            }];
+            let relation = Relation {
+                columns,
+                ..relation.clone()
+            };
+            return (relation.encode(), insert);
+        }
         match self.row {
             RawRow::Tuple(tuple) => {
                 encode::insert(relation.oid, tuple.values().map(Value::text), &mut insert)
@@ -117,6 +144,13 @@ impl<'a> Event<'a> {
         }
         insert.shrink_to_fit();
         (relation.encode(), insert)
+    }
+
+    /// Returns the content of a logical decoding message, or `None` for a table's row.
+    pub(super) fn content(&self) -> Option<&'a [u8]> {
+        let format = self.format;
+        let last = format.is_message.then(|| format.relation.columns.len() - 1);
+        self.value(last?)
     }
 
     fn value(&self, column: usize) -> Option<&'a [u8]> {

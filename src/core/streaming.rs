@@ -20,6 +20,7 @@ use held::{ENTRY_BYTES, Entry, HeldTransaction};
 
 use crate::core::event_position::Lsn;
 use crate::core::fallback::{Doubt, FallbackReason};
+use crate::core::pgoutput::logical::LogicalMessage;
 use crate::core::pgoutput::stream::{Change, Control, relation_oid};
 use crate::core::pgoutput::{self, Begin, Commit, DecodeError, Message};
 use crate::core::relay::{IgnoredChanges, Relay, RelayError};
@@ -205,6 +206,15 @@ impl StreamedTransactions {
             return Ok(()); // the relay ignores Origin and Type messages
         }
         let change = Change::decode(bytes)?;
+        // A logical message carries the id of the top-level transaction even inside a savepoint
+        // (`pgoutput_message`), so neither a Stream Abort nor the server can show whether it was
+        // rolled back. For the same reason, one with another prefix is not even counted.
+        if change.tag == b'M' {
+            if relay.needs(&LogicalMessage::decode(change.body)?) {
+                self.give_up(top, FallbackReason::LogicalMessage);
+            }
+            return Ok(());
+        }
         let held = self.open.entry(top).or_default();
         let mut ignored = IgnoredChanges::default();
         let entry = match change.tag {
@@ -239,12 +249,6 @@ impl StreamedTransactions {
                 ignored.deletes = u64::from(change.tag == b'D');
                 ignored.truncates = u64::from(change.tag == b'T');
                 None
-            }
-            // A logical message carries the id of the top-level transaction even inside a savepoint
-            // (`pgoutput_message`), so a Stream Abort does not show whether it was rolled back.
-            b'M' => {
-                self.give_up(top, FallbackReason::Unexpected);
-                return Ok(());
             }
             other => return Err(DecodeError::UnknownType(other)),
         };

@@ -395,16 +395,18 @@ impl ReplicationSession {
         publication: &str,
         from: Lsn,
     ) -> Result<ReplicationStream> {
-        self.start_with(Protocol::Committed, slot, publication, from)
+        self.start_with(Protocol::Committed, false, slot, publication, from)
             .await
     }
 
-    /// Starts streaming from a pgoutput slot in text format.
+    /// Starts streaming from a pgoutput slot in text format. `with_messages` requests logical
+    /// decoding messages too.
     ///
     /// SQLSTATE 55006 (another worker is using the slot) is a transient error.
     pub(crate) async fn start_with(
         mut self,
         protocol: Protocol,
+        with_messages: bool,
         slot: &str,
         publication: &str,
         from: Lsn,
@@ -413,8 +415,13 @@ impl ReplicationSession {
             Protocol::Committed => "proto_version '1'",
             Protocol::Streaming => "proto_version '2', streaming 'on'",
         };
+        let messages = if with_messages {
+            ", messages 'true'"
+        } else {
+            ""
+        };
         let command = format!(
-            "START_REPLICATION SLOT {} LOGICAL {from} ({options}, publication_names {})",
+            "START_REPLICATION SLOT {} LOGICAL {from} ({options}{messages}, publication_names {})",
             escape_identifier(slot),
             option_value(&escape_identifier(publication)),
         );

@@ -10,5 +10,6 @@ pub(crate) struct RecoverOptions {
     pub whole_topic: bool,
     pub repeat_unproven: bool,
     pub accept_identity: bool,
+    pub abandon_messages: bool,
     pub wait: u64,
 }

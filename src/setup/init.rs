@@ -33,7 +33,7 @@ use crate::state::diagnosis;
 use crate::state::not_streamed::published_rows;
 use crate::state::position::{self, PositionRow};
 use crate::state::problem::StartProblem;
-use crate::state::{schema, tables};
+use crate::state::{prefixes, schema, tables};
 
 /// The options of `outbox-tailer init`, whose help text describes them.
 #[derive(Debug, Default)]
@@ -44,6 +44,7 @@ pub(crate) struct InitOptions {
     pub any_order: bool,
     pub adopt_slot: Option<String>,
     pub start_over: bool,
+    pub abandon_messages: bool,
     pub accept_kafka: bool,
     pub accept_lost_topic: Option<String>,
     pub wait: u64,
@@ -57,7 +58,7 @@ pub(crate) struct InitOptions {
 pub(crate) struct SetupOutcome {
     /// Whether the position row is new.
     pub created: bool,
-    /// The names of the tables that the slot has begun or ceased to stream.
+    /// The names of the tables and prefixes that the slot has begun or ceased to stream.
     pub added: Vec<String>,
     pub removed: Vec<String>,
     /// The number of existing rows that were published. The next fields count the others.
@@ -108,6 +109,10 @@ impl Init<'_> {
         row_filters::check_keys(&self.sql.client, self.config).await?;
         check_table_kinds(&self.describe().await?)?;
         let row = self.row().await?;
+        if schema::exists(&self.sql.client).await? {
+            let configured = self.config.prefix_ids();
+            prefixes::check_unshared(&self.sql.client, self.slot_name(), &configured).await?;
+        }
         let slot = read_slot(&self.sql.client, self.slot_name()).await?;
         let complete = slot.is_some()
             || (row.is_some() && audit::was_completed(&self.sql.client, self.slot_name()).await?);
@@ -150,12 +155,7 @@ impl Init<'_> {
             ..SetupOutcome::default()
         };
         if outcome.created {
-            outcome.added = self
-                .config
-                .tables
-                .iter()
-                .map(|table| table.name())
-                .collect();
+            outcome.added = self.config.outboxes().map(|table| table.name()).collect();
         }
         match (row, slot) {
             (row, slot) if self.args.start_over => {
@@ -243,10 +243,12 @@ impl Init<'_> {
     async fn changed_tables(&self, row: &PositionRow) -> Result<TableChanges> {
         let now = self.describe().await?;
         let problems = diagnosis::publication(self.config, row, &now);
-        if let Some(problem) = problems
-            .into_iter()
-            .find(|problem| !matches!(problem, StartProblem::TableMismatch { .. }))
-        {
+        if let Some(problem) = problems.into_iter().find(|problem| {
+            !matches!(
+                problem,
+                StartProblem::TableMismatch { .. } | StartProblem::PrefixMismatch(_)
+            )
+        }) {
             return Err(problem.error());
         }
         let configured: BTreeSet<String> = self
@@ -285,15 +287,17 @@ impl Init<'_> {
         let (added, removed) = (changes.added, changes.removed);
         outcome.left_out = changes.left_out;
         outcome.removed.clone_from(&removed);
-        // Remove tables first: that step can fail until a worker has caught up, and nothing has
+        // Remove first: that step can fail until a worker has caught up, and nothing has
         // been changed by then.
+        let mut has_changed_prefixes = self.remove_prefixes(row, outcome).await?;
         for name in &removed {
             self.remove_table(name).await?;
         }
         if !added.is_empty() {
             self.add_tables(&added, outcome).await?;
         }
-        if added.is_empty() && removed.is_empty() {
+        has_changed_prefixes |= self.add_prefixes(row, outcome).await?;
+        if added.is_empty() && removed.is_empty() && !has_changed_prefixes {
             outln!(
                 "kept publication {}, replication slot {}, position {}",
                 self.publication(),

@@ -23,6 +23,8 @@ pub(crate) enum AuditAction {
     StartOver,
     AddTable,
     RemoveTable,
+    AddPrefix,
+    RemovePrefix,
     AcceptKafka,
     AcceptLostTopic,
     /// `adopt` has recorded the cutover LSN for a Debezium connector's slot, which still belongs to
@@ -88,6 +90,8 @@ impl AuditAction {
             AuditAction::StartOver => "start-over",
             AuditAction::AddTable => "add-table",
             AuditAction::RemoveTable => "remove-table",
+            AuditAction::AddPrefix => "add-prefix",
+            AuditAction::RemovePrefix => "remove-prefix",
             AuditAction::AcceptKafka => "accept-kafka",
             AuditAction::AcceptLostTopic => "accept-lost-topic",
             AuditAction::Adopt => "adopt",

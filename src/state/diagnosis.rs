@@ -260,8 +260,14 @@ pub(crate) fn publication(
             is_configured: true,
         });
     }
+    problems.extend(
+        accepted
+            .prefix_change(now)
+            .map(StartProblem::PrefixMismatch),
+    );
     let common = |descriptor: &Descriptor| {
         let mut common = descriptor.clone();
+        common.prefixes.clear();
         common
             .tables
             .retain(|name, _| accepted.tables.contains_key(name) && now.tables.contains_key(name));
@@ -285,6 +291,7 @@ pub(crate) fn publication(
 fn is_alike(accepted: &Descriptor, now: &Descriptor, publication: &str) -> bool {
     let unmarked = |descriptor: &Descriptor| {
         let mut descriptor = descriptor.clone();
+        descriptor.prefixes.clear();
         if let Some(publication) = &mut descriptor.publication {
             publication.xmin.clear();
             (publication.update, publication.delete, publication.truncate) = (false, false, false);

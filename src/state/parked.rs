@@ -134,7 +134,10 @@ impl ParkedStore<'_> {
             } else {
                 &columns[..]
             };
-            let missing = added_columns::fill(&mut relation, &mut message, columns, outbox);
+            let missing = match outbox.prefix {
+                Some(_) => None, // the copy has the whole content
+                None => added_columns::fill(&mut relation, &mut message, columns, outbox),
+            };
             ParkedCopy {
                 id: row.get(0),
                 ordinal: row.get(1),
@@ -225,8 +228,10 @@ pub(crate) struct QuarantineEntry {
 }
 
 /// An SQL expression for the name of the table of entry `a`. A dropped table has its name only
-/// in the position row.
+/// in the position row, and so has a prefix.
 const TABLE_NAME_SQL: &str = "coalesce(
+  (SELECT 'prefix:' || t.key FROM outbox_tailer.position p, jsonb_each_text(p.descriptor->'prefixes') t
+   WHERE p.slot = a.slot AND t.value = a.table_oid::oid::text LIMIT 1),
   (SELECT n.nspname || '.' || c.relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = a.table_oid),
   (SELECT t.key FROM outbox_tailer.position p, jsonb_each(p.descriptor->'tables') t
    WHERE p.slot = a.slot AND t.value->>'oid' = a.table_oid::oid::text LIMIT 1),

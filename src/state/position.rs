@@ -18,7 +18,7 @@ use crate::error::{Error, Refusal, Result};
 use crate::ownership;
 use crate::postgres::sql_error;
 use crate::state::refusal::LastRefusal;
-use crate::state::watermark;
+use crate::state::{prefixes, watermark};
 
 mod row;
 mod view;
@@ -48,6 +48,7 @@ pub(crate) async fn insert(
     let settings = &config.postgres;
     let timeline = i64::from(system.timeline);
     let identifier = &system.identifier;
+    prefixes::check_unshared(client, &settings.slot, &descriptor.prefixes).await?;
     let forgotten = client
         .execute(&watermark::delete_sql(&settings.slot), &[])
         .await;

@@ -62,6 +62,8 @@ pub(crate) enum StartProblem {
         table: String,
         is_configured: bool,
     },
+    /// A prefix is configured but not set up for the slot, or the reverse.
+    PrefixMismatch(String),
     /// The publication was altered but publishes the same rows as before. The worker checks the WAL
     /// for rows that were excluded in between.
     PublicationAltered(Box<Diagnostic>),
@@ -272,6 +274,18 @@ impl StartProblem {
                     "outbox_tables",
                     "the same tables in [[outbox]] as were set up for the replication slot",
                     error,
+                )
+            }
+            StartProblem::PrefixMismatch(what) => {
+                let init = Command::tailer("init");
+                let hint = format!(
+                    "run `{init}` to add or remove prefixes, or correct [[outbox]] and restart the worker"
+                );
+                let what = Diagnostic::new(what).with_hint(hint).suggesting(init);
+                (
+                    "outbox_tables",
+                    "the same prefixes in [[outbox]] as were set up for the replication slot",
+                    Error::refusal(Refusal::Publication, what),
                 )
             }
             StartProblem::PublicationAltered(what) => {

@@ -282,8 +282,11 @@ pub(crate) async fn record_rejection(
 ) -> Result<()> {
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, commit_lsn, ordinal, committed_at, way, why, bytes)
-               SELECT p.slot, (p.descriptor->'tables'->$2::text->>'oid')::oid, $3, $4, $5, now(), 'refused', $6, 0
-               FROM outbox_tailer.position p WHERE p.slot = $1 AND p.descriptor->'tables' ? $2::text";
+               SELECT p.slot, known.id::oid, $3, $4, $5, now(), 'refused', $6, 0
+               FROM outbox_tailer.position p, LATERAL (
+                 SELECT coalesce(p.descriptor->'tables'->$2::text->>'oid',
+                   (SELECT value FROM jsonb_each_text(p.descriptor->'prefixes') WHERE 'prefix:' || key = $2::text))) known(id)
+               WHERE p.slot = $1 AND known.id IS NOT NULL";
     let EventPosition {
         commit_lsn,
         ordinal,

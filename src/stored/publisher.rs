@@ -11,6 +11,7 @@ use tokio_postgres::{Client, Row};
 use crate::catalog::tables::topic;
 use crate::config::Config;
 use crate::core::driver::{DeliveryFault, Driver, Goal, NextStep, Outcome, Report};
+use crate::core::logical::MessageSource;
 use crate::core::pgoutput::{Message, Relation, decode};
 use crate::core::quarantine::QuarantinedEvent;
 use crate::core::routing::{Router, RouterOptions};
@@ -185,6 +186,7 @@ impl Publisher {
     }
 
     async fn submit_parked(&mut self, parked: &[ParkedCopy]) -> Result<()> {
+        let mut messages = MessageSource::new(&self.driver.router);
         for event in parked {
             let Ok(Message::Relation(relation)) = decode(&event.relation) else {
                 return Err(Error::bug(
@@ -194,10 +196,13 @@ impl Publisher {
             let Ok(Message::Insert { new, .. }) = decode(&event.message) else {
                 return Err(Error::bug("could not decode the values of a parked event"));
             };
-            let format = self.bind(relation)?;
+            let (format, row) = match messages.find_by_id(relation.oid) {
+                Some(prefix) => messages.parked_row(&self.driver.router, prefix, new),
+                None => (Arc::new(self.bind(relation)?), new),
+            };
             self.submit(
                 &format,
-                RawRow::Tuple(new),
+                RawRow::Tuple(row),
                 event.committed_at,
                 Goal::RoomWithoutCommit,
             )

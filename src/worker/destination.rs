@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::Client;
 
 use crate::catalog::descriptor::Descriptor;
-use crate::catalog::tables::{add_dropped, tables};
+use crate::catalog::tables::{add_unstored, tables};
 use crate::config::Config;
 use crate::core::routing::RouterOptions;
 use crate::core::{EventPosition, Relay, Sources};
@@ -108,7 +108,7 @@ impl Destination {
             client_limit,
         )
         .await?;
-        add_dropped(&mut sources, config);
+        add_unstored(&mut sources, config);
         Ok(sources)
     }
 

@@ -50,6 +50,8 @@ pub(crate) struct EventCounts {
     /// Events that an earlier session of this process had already published.
     pub duplicates: u64,
     pub ignored: Ignored,
+    /// Messages with a configured prefix that were ignored because they are not transactional.
+    pub non_transactional: u64,
     pub quarantined: quarantine::Counts,
     pub unexpanded: UnexpandedCounts,
     /// The time from each event's commit to its acknowledgement.
@@ -65,6 +67,7 @@ impl Add for EventCounts {
             acknowledged: self.acknowledged + other.acknowledged,
             duplicates: self.duplicates + other.duplicates,
             ignored: self.ignored + other.ignored,
+            non_transactional: self.non_transactional + other.non_transactional,
             quarantined: self.quarantined + other.quarantined,
             unexpanded: self.unexpanded + other.unexpanded,
             latency: self.latency + other.latency,

@@ -12,7 +12,7 @@ use tokio_postgres::Statement;
 use tokio_postgres::error::SqlState;
 
 use crate::catalog::descriptor::{
-    DDL_IN_PROGRESS_SQL, DESCRIPTOR_SQL, Descriptor, table_parameters,
+    DDL_IN_PROGRESS_SQL, Descriptor, descriptor_with_prefixes_sql, table_parameters,
 };
 use crate::catalog::synchronous_standby::SyncCommitTracker;
 use crate::config::Config;
@@ -286,7 +286,8 @@ impl PositionStore {
         confirmed: Lsn,
         accepted: Descriptor,
     ) -> Result<Self> {
-        let now = format!("WITH now AS MATERIALIZED (SELECT {DESCRIPTOR_SQL} AS descriptor)");
+        let descriptor = descriptor_with_prefixes_sql(config);
+        let now = format!("WITH now AS MATERIALIZED (SELECT {descriptor} AS descriptor)");
         // The definitions are large if there are many tables, and are needed only for a diagnosis.
         let found = |is_needed: &str| {
             format!(

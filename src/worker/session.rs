@@ -140,6 +140,7 @@ struct SessionStats {
     busy_log: Throttle,
     /// The server may send the same notice thousands of times.
     notice_log: Throttle,
+    non_transactional_log: Throttle,
     /// The confirmed LSN and the time since which it has not advanced although events wait.
     stalled: Option<(Lsn, Instant)>,
     /// Whether that stall was logged.
@@ -200,6 +201,7 @@ impl Session {
             busy: None,
             busy_log: Throttle::default(),
             notice_log: Throttle::default(),
+            non_transactional_log: Throttle::default(),
             stalled: None,
             stall_logged: false,
             server_silent: false,
@@ -231,7 +233,9 @@ impl Session {
         let reads = self.stream.reads();
         // The stream ends first, so that another worker can have the slot.
         match self.state.streams.doubt().map(|doubt| doubt.reason) {
-            Some(FallbackReason::Memory) => self.stream.interrupt().await,
+            Some(FallbackReason::Memory | FallbackReason::LogicalMessage) => {
+                self.stream.interrupt().await
+            }
             _ => self.stream.finish().await,
         }
         if result.is_err() || undelivered > 0 {
@@ -251,6 +255,7 @@ impl Session {
             ignored_deletes = some(ignored.deletes),
             ignored_truncates = some(ignored.truncates),
             ignored_other_tables = some(ignored.other_tables),
+            non_transactional_messages = some(self.state.relay.non_transactional_messages()),
             skipped = some(ignored.skipped),
             parked = some(set_aside.parked),
             dead_letters = some(set_aside.dead_letters),

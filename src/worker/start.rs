@@ -412,8 +412,18 @@ impl StartupDriver<'_> {
             StreamMode::On(_) => Protocol::Streaming,
             StreamMode::Off | StreamMode::Fallback(_) => Protocol::Committed,
         };
+        // The stream must show the last published event even if its prefix has been removed.
+        let last = start.passing.as_ref().map(|passing| passing.published.at);
+        let with_messages =
+            !self.config.prefixes.is_empty() || last.is_some_and(|at| at.message.is_some());
         let stream = replication
-            .start_with(protocol, &settings.slot, &settings.publication, start.from)
+            .start_with(
+                protocol,
+                with_messages,
+                &settings.slot,
+                &settings.publication,
+                start.from,
+            )
             .await?;
         self.results.stream = Some(stream);
         self.memory.startup.stream_started(walsender);
@@ -617,7 +627,7 @@ impl StartupDriver<'_> {
         let host = sql.endpoint.to_string();
         let TopicNotes { marks, lost } = TopicNotes::read(&sql.client, config, slot).await?;
         let (writer, notes) = NoteWriter::new(
-            &config.tables,
+            &Vec::from_iter(config.outboxes().cloned()),
             destination.producer.watch_offsets(&marks),
             lost,
         );

@@ -38,6 +38,9 @@ impl Descriptor {
                 None => change.into(),
             });
         }
+        if let Some(change) = self.prefix_change(now) {
+            return DescriptorDiff::Changed(change.into());
+        }
         let mut new = BTreeMap::new();
         for (leaf, found) in &now.leaves {
             match self.leaves.get(leaf) {
@@ -88,6 +91,22 @@ impl Descriptor {
             .into_iter()
             .find_map(|(oid, old)| Some((old, new.get(&oid)?)))?;
         Some(format!("table {old} was renamed to {new}"))
+    }
+
+    /// Describes the first prefix that only this accepted definition has, or only `now`.
+    pub(crate) fn prefix_change(&self, now: &Descriptor) -> Option<String> {
+        let only_in = |one: &Descriptor, other: &Descriptor| {
+            let mut prefixes = one.prefixes.keys();
+            prefixes
+                .find(|prefix| !other.prefixes.contains_key(*prefix))
+                .cloned()
+        };
+        let removed = only_in(self, now).map(|prefix| {
+            format!("prefix {prefix:?} is set up for this replication slot but is not configured in [[outbox]]")
+        });
+        removed.or(only_in(now, self).map(|prefix| {
+            format!("prefix {prefix:?} is configured in [[outbox]] but has not been set up for this replication slot")
+        }))
     }
 
     fn publication_change(&self, now: &Descriptor, name: &str) -> Option<String> {

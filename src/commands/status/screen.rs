@@ -404,6 +404,17 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
             format!("{payloads} published as a string instead of expanded; see the worker's log"),
         );
     }
+    if let Some(count) = worker.non_transactional_messages.filter(|count| *count > 0) {
+        let messages = counted_as(
+            count,
+            "non-transactional message was",
+            "non-transactional messages were",
+        );
+        screen.line(
+            "",
+            format!("{messages} not published; see the worker's log"),
+        );
+    }
     let findings = worker.findings.len();
     if findings > 0 {
         let findings = counted(findings, "problem");

@@ -32,7 +32,17 @@ impl<'a> JsonObject<'a> {
     ///
     /// The error continues a sentence whose subject is the source, such as a column.
     pub(in crate::core) fn parse(source: &'a [u8]) -> Result<Self, ConvertError> {
-        let problem = match JsonDocument::parse(source, false) {
+        Self::parse_document(source, false)
+    }
+
+    /// Works like [`Self::parse`], but is faster. [`Self::members`] returns a duplicate name once for
+    /// each of its values.
+    pub(in crate::core) fn parse_with_duplicates(source: &'a [u8]) -> Result<Self, ConvertError> {
+        Self::parse_document(source, true)
+    }
+
+    fn parse_document(source: &'a [u8], keeps_duplicates: bool) -> Result<Self, ConvertError> {
+        let problem = match JsonDocument::parse(source, keeps_duplicates) {
             Ok(document) if document.node(0).kind != JsonKind::Object => {
                 "does not contain a JSON object"
             }

@@ -62,7 +62,7 @@ pub fn time_ms(column: &Column, unit: Unit, value: &[u8]) -> Result<i64, Convert
         .map_err(|error| error.in_column(&column.name))
 }
 
-/// Parses a timestamp into microseconds since 1970 in UTC.
+/// Parses a timestamp in DateStyle ISO or as in RFC 3339 into microseconds since 1970 in UTC.
 pub(super) fn timestamp(text: &[u8]) -> Result<i64, ConvertError> {
     match text {
         b"infinity" => return Ok(INFINITY[0]),
@@ -71,9 +71,11 @@ pub(super) fn timestamp(text: &[u8]) -> Result<i64, ConvertError> {
     }
     let parse = || {
         let (text, bc) = era(text);
-        let at = text.iter().position(|&byte| byte == b' ')?;
+        let text = text.strip_suffix(b"Z").unwrap_or(text);
+        let at = text.iter().position(|byte| matches!(byte, b' ' | b'T'))?;
         let (time, zone) = clock(&text[at + 1..])?;
-        Some(day(&text[..at], bc)? * MICROS_PER_DAY + time - zone * 1_000_000)
+        let midnight = day(&text[..at], bc)?.checked_mul(MICROS_PER_DAY)?;
+        midnight.checked_add(time.checked_sub(zone.checked_mul(1_000_000)?)?)
     };
     parse().ok_or_else(|| {
         ConvertError::new(format!(
@@ -221,6 +223,7 @@ fn sexagesimal(text: &[u8]) -> Option<(i64, i64)> {
     let micros = match fraction.len() {
         0 => 0,
         digits @ 1..=6 => number(fraction)? * 10i64.pow(6 - digits as u32),
+        digits @ 7..=9 => number(fraction)? / 10i64.pow(digits as u32 - 6),
         _ => return None,
     };
     let mut seconds = 0;

@@ -96,7 +96,7 @@ fn write_scalar(
         ScalarType::Text(_) | ScalarType::Enum(_) => string(style, value, out),
         ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64 => out.extend_from_slice(value),
         ScalarType::Boolean | ScalarType::Bit => {
-            let text: &[u8] = if matches!(value, b"t" | b"1") {
+            let text: &[u8] = if matches!(value, b"t" | b"true" | b"1") {
                 b"true"
             } else {
                 b"false"
@@ -194,7 +194,8 @@ pub(super) fn as_json(shape: ColumnType<'_>, value: Option<&[u8]>, out: &mut Vec
             out.extend_from_slice(value);
         }
         ScalarType::Boolean => {
-            out.extend_from_slice(if value == b"t" { b"true" } else { b"false" })
+            let is_true = matches!(value, b"t" | b"true");
+            out.extend_from_slice(if is_true { b"true" } else { b"false" })
         }
         ScalarType::Bytes => {
             let mut bytes = Vec::with_capacity(value.len() / 2);

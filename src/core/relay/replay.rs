@@ -1,6 +1,8 @@
 //! With `exactly_once`: filters out what a committed Kafka transaction has already published, and remembers the last event
 //! for the next witness record. See [`crate::core::published`].
 
+use std::collections::BTreeMap;
+
 use super::error::RelayError;
 use crate::core::event_position::{Lsn, RowPosition};
 use crate::core::pgoutput::Begin;
@@ -25,8 +27,25 @@ struct LastSentEvent {
     /// The last event of an earlier session, which stays the last one until another is published.
     before: Option<LastPublished>,
     row: u64,
+    message: Option<Lsn>,
     begin: Option<Begin>,
     id: Vec<u8>,
+    /// The ids of the configured prefixes.
+    prefixes: Vec<u32>,
+}
+
+impl LastSentEvent {
+    /// Returns the positions for a stream that has handled every message up to `at`. A removed prefix
+    /// keeps its earlier position, because it might be added again.
+    fn prefixes_at(&self, at: RowPosition) -> BTreeMap<u32, RowPosition> {
+        let earlier = self
+            .before
+            .iter()
+            .flat_map(|before| before.prefixes.clone());
+        earlier
+            .chain(self.prefixes.iter().map(|id| (*id, at)))
+            .collect()
+    }
 }
 
 /// How an earlier session handled a row that the slot streams again.
@@ -40,14 +59,16 @@ pub(super) enum EarlierOutcome {
 }
 
 impl ReplayState {
-    pub(super) fn track_last(&mut self, timeline: u32, kept: Option<Lsn>) {
+    pub(super) fn track_last(&mut self, timeline: u32, kept: Option<Lsn>, prefixes: Vec<u32>) {
         self.last = Some(LastSentEvent {
             timeline,
             kept,
             before: None,
             row: 0,
+            message: None,
             begin: None,
             id: Vec::new(),
+            prefixes,
         });
     }
 
@@ -90,12 +111,15 @@ impl ReplayState {
             .before
             .as_ref()
             .filter(|before| before.timeline == last.timeline);
+        let at = RowPosition {
+            commit_lsn: begin.commit_lsn,
+            row: last.row,
+            message: last.message,
+        };
         Some(LastPublished {
             timeline: last.timeline,
-            at: RowPosition {
-                commit_lsn: begin.commit_lsn,
-                row: last.row,
-            },
+            at,
+            prefixes: last.prefixes_at(at),
             xid: begin.xid,
             commit_time_micros: begin.commit_time_micros,
             event_id: String::from_utf8_lossy(&last.id).into_owned(),
@@ -114,15 +138,49 @@ impl ReplayState {
         row: u64,
         event: Option<&Event<'_>>,
     ) -> Result<EarlierOutcome, RelayError> {
+        let at = RowPosition {
+            commit_lsn: begin.commit_lsn,
+            row,
+            message: None,
+        };
+        self.classify_at(begin, at, event)
+    }
+
+    /// Works like [`Self::classify`] for a transactional message. `prefix` is the id of its prefix,
+    /// if that is configured.
+    pub(super) fn classify_message(
+        &mut self,
+        begin: Begin,
+        at: RowPosition,
+        prefix: Option<u32>,
+    ) -> Result<EarlierOutcome, RelayError> {
+        let earlier = self.classify_at(begin, at, None)?;
+        let reached = self.filter.as_ref().zip(prefix);
+        let reached = reached.and_then(|(passing, id)| passing.published.prefixes.get(&id));
+        // The earlier session ignored the message if its prefix was not configured then.
+        Ok(match reached {
+            Some(reached) if at <= *reached => earlier,
+            _ => EarlierOutcome::Nothing,
+        })
+    }
+
+    /// Returns the LSN of the last published event if that is a message which the stream has yet to
+    /// deliver.
+    pub(super) fn awaited_message(&self) -> Option<Lsn> {
+        self.filter.as_ref()?.published.at.message
+    }
+
+    fn classify_at(
+        &mut self,
+        begin: Begin,
+        at: RowPosition,
+        event: Option<&Event<'_>>,
+    ) -> Result<EarlierOutcome, RelayError> {
         let Some(passing) = self.filter.as_mut().filter(|passing| !passing.is_met) else {
             self.finish();
             return Ok(EarlierOutcome::Nothing);
         };
         let published = &passing.published;
-        let at = RowPosition {
-            commit_lsn: begin.commit_lsn,
-            row,
-        };
         if passing.left.is_none() && at >= published.at {
             let is_same = at == published.at
                 && begin.xid == published.xid
@@ -151,16 +209,13 @@ impl ReplayState {
     /// Notes the final outcome of an event. `is_sent` says whether a record was sent for it.
     #[inline]
     pub(super) fn settle(&mut self, begin: Begin, event: &Event<'_>, is_sent: bool) {
-        let row = event.origin.row;
         if let Some(passing) = &mut self.filter {
             // This event does not become the last one, because later events are already published.
-            passing.mark_handled(RowPosition {
-                commit_lsn: begin.commit_lsn,
-                row,
-            });
+            mark_handled(passing, event);
         } else if let Some(last) = self.last.as_mut().filter(|_| is_sent) {
             last.begin = Some(begin);
-            last.row = row;
+            last.row = event.origin.row;
+            last.message = event.origin.message;
             last.id.clear();
             match event.id() {
                 Some(id) => last.id.extend_from_slice(id),
@@ -201,10 +256,24 @@ impl ReplayState {
             } else {
                 passing.published.timeline
             };
-            last.before = Some(LastPublished {
+            let mut before = LastPublished {
                 timeline,
                 ..passing.published
-            });
+            };
+            let reached = last.prefixes.iter().map(|id| (*id, before.at));
+            before.prefixes.extend(reached);
+            last.before = Some(before);
         }
+    }
+}
+
+#[cold]
+fn mark_handled(passing: &mut ReplayFilter, event: &Event<'_>) {
+    let at = event.origin.row_position();
+    passing.mark_handled(at);
+    if at.message.is_some() {
+        let prefix = passing.published.prefixes.entry(event.format.relation.oid);
+        let reached = prefix.or_insert(at);
+        *reached = at.max(*reached);
     }
 }

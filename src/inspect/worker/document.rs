@@ -87,6 +87,7 @@ pub(crate) struct WorkerStatus {
     pub dead_letters: Option<u64>,
     pub not_streamed_events: Option<u64>,
     pub unexpanded_payloads: Option<u64>,
+    pub non_transactional_messages: Option<u64>,
     /// `None` if continuous verification is off.
     pub verification: Option<VerificationStatus>,
     /// `None` unless `recover.automatic` is set.

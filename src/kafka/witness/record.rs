@@ -106,14 +106,22 @@ impl From<WitnessRecord> for Checkpoint {
 }
 
 mod last {
+    use std::collections::BTreeMap;
+
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
     use crate::core::event_position::RowPosition;
     use crate::core::published::LastPublished;
     use crate::core::quarantine::Disposition;
 
-    /// A row's commit LSN and its number within the transaction.
-    type RowAtJson = (String, u64);
+    /// A row's commit LSN and its number within the transaction, or those of a logical decoding
+    /// message followed by its own LSN.
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum RowAtJson {
+        Row(String, u64),
+        Message(String, u64, String),
+    }
 
     #[derive(Serialize, Deserialize)]
     struct PublishedJson {
@@ -129,13 +137,18 @@ mod last {
         dead_letters: Vec<RowAtJson>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         kept: Option<String>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        prefixes: Vec<(u32, RowAtJson)>,
     }
 
     pub(crate) fn serialize<S: Serializer>(
         published: &Option<LastPublished>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
-        let at = |at: &RowPosition| (at.commit_lsn.to_string(), at.row);
+        let at = |at: &RowPosition| match at.message {
+            None => RowAtJson::Row(at.commit_lsn.to_string(), at.row),
+            Some(lsn) => RowAtJson::Message(at.commit_lsn.to_string(), at.row, lsn.to_string()),
+        };
         let written = published.as_ref().map(|published| {
             let of = |wanted: Disposition| {
                 let set_aside = published
@@ -154,6 +167,7 @@ mod last {
                 parked: of(Disposition::Parked),
                 dead_letters: of(Disposition::DeadLetter),
                 kept: published.kept.map(|lsn| lsn.to_string()),
+                prefixes: Vec::from_iter(published.prefixes.iter().map(|(id, to)| (*id, at(to)))),
             }
         });
         written.serialize(to)
@@ -165,10 +179,22 @@ mod last {
         let Some(written) = Option::<PublishedJson>::deserialize(from)? else {
             return Ok(None);
         };
-        let at = |(lsn, row): RowAtJson| {
-            let commit_lsn = lsn.parse().map_err(|_| D::Error::custom("invalid LSN"))?;
-            Ok::<_, D::Error>(RowPosition { commit_lsn, row })
+        let parse = |lsn: String| lsn.parse().map_err(|_| D::Error::custom("invalid LSN"));
+        let at = |written: RowAtJson| {
+            let (commit_lsn, row, message) = match written {
+                RowAtJson::Row(commit_lsn, row) => (commit_lsn, row, None),
+                RowAtJson::Message(commit_lsn, row, lsn) => (commit_lsn, row, Some(lsn)),
+            };
+            Ok::<_, D::Error>(RowPosition {
+                commit_lsn: parse(commit_lsn)?,
+                row,
+                message: message.map(parse).transpose()?,
+            })
         };
+        let mut prefixes = BTreeMap::new();
+        for (id, reached) in written.prefixes {
+            prefixes.insert(id, at(reached)?);
+        }
         let kept = written.kept.map(|lsn| lsn.parse());
         let mut set_aside = Vec::new();
         for (places, disposition) in [
@@ -190,6 +216,7 @@ mod last {
                 .parse()
                 .map_err(|_| D::Error::custom("invalid LSN"))?,
             set_aside,
+            prefixes,
             kept: kept
                 .transpose()
                 .map_err(|_| D::Error::custom("invalid LSN"))?,
@@ -292,7 +319,17 @@ mod tests {
                 at: RowPosition {
                     commit_lsn: "2/B".parse().unwrap(),
                     row: 4,
+                    message: Some("2/8".parse().unwrap()),
                 },
+                prefixes: [(
+                    7,
+                    RowPosition {
+                        commit_lsn: "2/B".parse().unwrap(),
+                        row: 3,
+                        message: None,
+                    },
+                )]
+                .into(),
                 xid: 800,
                 commit_time_micros: 1,
                 event_id: "e".into(),
@@ -301,6 +338,7 @@ mod tests {
                     RowPosition {
                         commit_lsn: "2/B".parse().unwrap(),
                         row: 2,
+                        message: None,
                     },
                     Disposition::Parked,
                 )],

@@ -30,8 +30,8 @@ impl AddAssign for EntryCounts {
 /// The counts that a session has not added to the shared status yet.
 pub(crate) struct EntryCounter {
     entries: Vec<(String, EntryCounts)>,
-    /// The index in `entries` of each table, in the relay's order: the existing tables, then the
-    /// dropped ones.
+    /// The index in `entries` of each table, in the relay's order: the existing tables, the
+    /// dropped ones, and the prefixes.
     by_index: Vec<usize>,
     by_name: BTreeMap<String, usize>,
 }
@@ -41,7 +41,7 @@ impl EntryCounter {
         let names = Vec::from_iter(config.entries().map(|entry| entry.name()));
         let indexes: BTreeMap<&String, usize> = names.iter().zip(0..).collect();
         let dropped = config.matches.dropped.iter().map(|dropped| &dropped.table);
-        let tables = config.tables.iter().chain(dropped);
+        let tables = config.tables.iter().chain(dropped).chain(&config.prefixes);
         let tables = Vec::from_iter(tables.map(|table| (table.name(), indexes[&table.entry()])));
         EntryCounter {
             by_index: tables.iter().map(|(_, entry)| *entry).collect(),

@@ -236,6 +236,7 @@ impl Observer {
             dead_letters: Some(counts.quarantined.dead_letters),
             not_streamed_events: seen.not_streamed.map(|count| count.events),
             unexpanded_payloads: Some(counts.unexpanded.total()),
+            non_transactional_messages: Some(counts.non_transactional),
             verification: seen.verification.as_ref().map(|(status, _)| status.clone()),
             recoveries: snapshot.recoveries,
             published: counts.published,

@@ -356,6 +356,7 @@ impl Scrape {
             ("truncate", ignored.truncates),
             ("other_table", ignored.other_tables),
             ("logical_message", ignored.logical_messages),
+            ("non_transactional_message", counts.non_transactional),
             ("skipped", ignored.skipped),
             ("pollers", ignored.pollers),
         ];

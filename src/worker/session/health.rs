@@ -39,6 +39,7 @@ impl Session {
             parked_events: relay.quarantine().parked_count(),
             counts: EventCounts {
                 ignored: relay.ignored(),
+                non_transactional: relay.non_transactional_messages(),
                 quarantined: relay.quarantine().counts(),
                 unexpanded: relay.driver.unexpanded.counts,
                 ..stats.counts

@@ -154,6 +154,16 @@ impl Session {
                 Outcome::Ignored(IgnoreReason::Skipped(place)) => {
                     tracing::warn!(%place, "event skipped at an operator's request");
                 }
+                Outcome::Ignored(IgnoreReason::NonTransactional { table, lsn }) => {
+                    if stats.non_transactional_log.allows("") {
+                        tracing::warn!(
+                            table = self.state.relay.driver.router.table_name(table),
+                            %lsn,
+                            so_far = self.state.relay.non_transactional_messages(),
+                            "a non-transactional message was not published, because it would survive a rollback; pass true as the first argument of pg_logical_emit_message"
+                        );
+                    }
+                }
                 Outcome::NeedsTopic(topic) => self.topic_resolver.request(topic)?,
                 Outcome::Unpublishable(poison) => {
                     return Err(from_relay_error(RelayError::Poison(poison)));

@@ -40,6 +40,9 @@ impl Session {
                 "PostgreSQL could not decode it while it was open"
             }
             FallbackReason::Unexpected => "it contains a message that cannot be held",
+            FallbackReason::LogicalMessage => {
+                "it contains a logical decoding message, whose savepoint might be rolled back without notice"
+            }
         };
         tracing::info!(
             xid = doubt.xid,

@@ -1,0 +1,269 @@
+//! Turns a logical decoding message (`pg_logical_emit_message`) into a row, so that everything after
+//! this module treats it like an insert.
+//!
+//! The row has a column for each member of the content that the configuration names, and a last
+//! column with the whole content. Content that has no such row gives one that is unpublishable, so
+//! `on_poison` applies to it.
+
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use postgres_types::Type;
+
+use crate::core::convert::{Format, JsonObject, JsonType, JsonValue};
+use crate::core::event::{Outbox, Time};
+use crate::core::pgoutput::{Column, Message, Relation, Tuple, Value, decode, encode, texts};
+use crate::core::router::murmur2;
+use crate::core::routing::Router;
+use crate::core::row::RowFormat;
+
+/// The size of the largest content that is parsed.
+pub const CONTENT_BYTES_MAX: usize = 16 << 20;
+/// The number of row formats that are cached for one prefix.
+const FORMATS_MAX: usize = 256;
+/// The capacity that the row buffer keeps after a large message.
+const BUFFER_BYTES: usize = 1 << 20;
+/// The type OID that stands for a member which the content lacks.
+const ABSENT: u32 = 0;
+
+/// Returns the number that takes the place of a table's OID for a prefix. Witness records and parked
+/// events store it, so it must not change.
+pub fn prefix_id(prefix: &str) -> u32 {
+    murmur2(prefix.as_bytes()).cast_unsigned() | 1 << 31
+}
+
+/// The configured prefixes of a [`Router`].
+#[derive(Default)]
+pub struct MessageSource {
+    prefixes: Vec<Prefix>,
+    types: Vec<u32>,
+    /// The format and the Insert message of the last row.
+    format: Option<Arc<RowFormat>>,
+    insert: Vec<u8>,
+}
+
+/// Identifies a configured prefix within its [`MessageSource`].
+#[derive(Debug, Clone, Copy)]
+pub struct PrefixIndex(usize);
+
+struct Prefix {
+    text: String,
+    id: u32,
+    /// The index of the entry in the router.
+    table: u16,
+    outbox: Outbox,
+    /// The names of the members that the configuration reads.
+    names: Vec<String>,
+    /// The row format for each combination of those members' types.
+    formats: HashMap<Vec<u32>, Arc<RowFormat>>,
+}
+
+impl MessageSource {
+    pub fn new(router: &Router) -> Self {
+        let prefixes = (0..).zip(&router.tables).filter_map(|(table, plan)| {
+            let outbox = plan.outbox();
+            let text = outbox.prefix.clone()?;
+            let names = BTreeSet::from_iter(outbox.columns().flat_map(|(names, _)| names.0));
+            Some(Prefix {
+                text,
+                id: plan.mapping.oid,
+                table,
+                outbox: outbox.clone(),
+                names: Vec::from_iter(names),
+                formats: HashMap::new(),
+            })
+        });
+        MessageSource {
+            prefixes: prefixes.collect(),
+            ..MessageSource::default()
+        }
+    }
+
+    pub fn find(&self, prefix: &[u8]) -> Option<PrefixIndex> {
+        let mut all = self.prefixes.iter();
+        all.position(|known| known.text.as_bytes() == prefix)
+            .map(PrefixIndex)
+    }
+
+    pub fn find_by_id(&self, id: u32) -> Option<PrefixIndex> {
+        self.ids().position(|known| known == id).map(PrefixIndex)
+    }
+
+    pub(super) fn id(&self, prefix: PrefixIndex) -> u32 {
+        self.prefixes[prefix.0].id
+    }
+
+    pub(super) fn table(&self, prefix: PrefixIndex) -> u16 {
+        self.prefixes[prefix.0].table
+    }
+
+    pub(super) fn ids(&self) -> impl Iterator<Item = u32> {
+        self.prefixes.iter().map(|prefix| prefix.id)
+    }
+
+    /// Returns the format and the Insert message of the row for a message's content.
+    pub fn row(
+        &mut self,
+        router: &Router,
+        prefix: PrefixIndex,
+        content: &[u8],
+    ) -> (&Arc<RowFormat>, &[u8]) {
+        let prefix = &mut self.prefixes[prefix.0];
+        let mut values = vec![None; prefix.names.len()];
+        self.types.clear();
+        self.types.resize(values.len(), ABSENT);
+        let format = match prefix.extract(content, &mut self.types, &mut values) {
+            Ok(()) => prefix.cached_format(router, &self.types),
+            Err(defect) => Arc::new(prefix.format(router, &self.types, Some(defect))),
+        };
+        // A dead letter removes the marker of an unconvertible value, which this might resemble.
+        let content = match texts::unmarked(content) {
+            rest if rest.len() < content.len() => Cow::Owned(texts::marked(content)),
+            _ => Cow::Borrowed(content),
+        };
+        self.insert.clear();
+        self.insert.shrink_to(BUFFER_BYTES.max(2 * content.len()));
+        let values = values.iter().map(Option::as_deref).chain([Some(&*content)]);
+        encode::insert(prefix.id, values, &mut self.insert);
+        (self.format.insert(format), &self.insert)
+    }
+
+    /// Returns the row for the stored copy of a parked message, whose only column is the content.
+    pub fn parked_row(
+        &mut self,
+        router: &Router,
+        prefix: PrefixIndex,
+        copy: Tuple<'_>,
+    ) -> (Arc<RowFormat>, Tuple<'_>) {
+        let content = copy.values().next().and_then(Value::text);
+        let (format, insert) = self.row(router, prefix, content.unwrap_or_default());
+        let Ok(Message::Insert { new, .. }) = decode(insert) else {
+            unreachable!("the row was just encoded")
+        };
+        (Arc::clone(format), new)
+    }
+}
+
+impl Prefix {
+    /// Stores the type and the text of each configured member. Returns why the content is invalid,
+    /// if it is.
+    fn extract<'a>(
+        &self,
+        content: &'a [u8],
+        types: &mut [u32],
+        values: &mut [Option<Cow<'a, [u8]>>],
+    ) -> Result<(), String> {
+        if content.len() > CONTENT_BYTES_MAX {
+            return Err(format!(
+                "the message content has {} bytes, and the limit is {CONTENT_BYTES_MAX}",
+                content.len()
+            ));
+        }
+        if std::str::from_utf8(content).is_err() {
+            return Err("the message content is not valid UTF-8".to_owned());
+        }
+        let object = JsonObject::parse_with_duplicates(content)
+            .map_err(|why| format!("the message content {why}"))?;
+        let mut with_nul = None;
+        for (name, value) in object.members() {
+            let mut names = self.names.iter();
+            let Some(at) = names.position(|known| known.as_bytes() == &*name) else {
+                continue;
+            };
+            let name = &self.names[at];
+            types[at] = self.column_type(name, value).oid();
+            values[at] = value.text();
+            // Ids, keys and topics are stored in PostgreSQL's text and jsonb, which cannot hold NUL.
+            let is_payload = self.outbox.payload.0.contains(name);
+            if matches!(&values[at], Some(Cow::Owned(text)) if !is_payload && text.contains(&0)) {
+                values[at] = None;
+                with_nul = Some(name);
+            }
+        }
+        with_nul.map_or(Ok(()), |name| {
+            Err(format!(
+                "member {name:?} of the message content contains a NUL character"
+            ))
+        })
+    }
+
+    /// Returns the type of the column that a member stands for.
+    fn column_type(&self, name: &String, value: JsonValue<'_>) -> Type {
+        let is_time =
+            matches!(&self.outbox.timestamp, Time::Column(time, _) if time.0.contains(name));
+        let integer = || std::str::from_utf8(value.json()).ok()?.parse::<i64>().ok();
+        match value.kind {
+            JsonType::String if is_time => Type::TIMESTAMPTZ,
+            JsonType::Null | JsonType::String => Type::TEXT,
+            JsonType::Boolean => Type::BOOL,
+            JsonType::Number => match integer() {
+                // This is Debezium's choice, but the width of a binary integer must not vary.
+                Some(small) if i32::try_from(small).is_ok() && !self.is_binary(name) => Type::INT4,
+                Some(_) => Type::INT8,
+                None if is_time => Type::NUMERIC,
+                None if value.json().iter().any(|byte| b".eE".contains(byte)) => Type::FLOAT8,
+                None => Type::TEXT, // no other type keeps all digits in every format
+            },
+            JsonType::Array | JsonType::Object => Type::JSON,
+        }
+    }
+
+    /// Returns whether a member might be written in the format `integer`.
+    fn is_binary(&self, name: &String) -> bool {
+        let outbox = &self.outbox;
+        let format = if outbox.key.0.contains(name) {
+            outbox.key_form
+        } else if outbox.payload.0.contains(name) {
+            outbox.payload_form
+        } else {
+            outbox.header_form
+        };
+        format == Format::Integer
+    }
+
+    fn cached_format(&mut self, router: &Router, types: &[u32]) -> Arc<RowFormat> {
+        if let Some(format) = self.formats.get(types) {
+            return Arc::clone(format);
+        }
+        if self.formats.len() == FORMATS_MAX {
+            self.formats.clear();
+        }
+        let format = Arc::new(self.format(router, types, None));
+        self.formats.insert(types.to_vec(), Arc::clone(&format));
+        format
+    }
+
+    /// Binds the row whose members have these types. A column without a name is not read.
+    fn format(&self, router: &Router, types: &[u32], mut defect: Option<String>) -> RowFormat {
+        let column = |name: &str, type_oid| Column {
+            name: name.to_owned(),
+            type_oid,
+        };
+        let mut columns: Vec<Column> = std::iter::zip(&self.names, types)
+            .map(|(name, &oid)| column(if oid == ABSENT { "" } else { name }, oid))
+            .chain([column("", Type::TEXT.oid())])
+            .collect();
+        for (names, is_optional) in self.outbox.columns() {
+            if is_optional || columns.iter().any(|found| names.0.contains(&found.name)) {
+                continue;
+            }
+            if !self.outbox.leaves_out_missing && defect.is_none() {
+                defect = Some(format!("the message content has no member {names}"));
+            }
+            if let Some(at) = self.names.iter().position(|name| names.0.contains(name)) {
+                columns[at] = column(&self.names[at], Type::TEXT.oid());
+            }
+        }
+        let relation = Relation {
+            oid: self.id,
+            schema: String::new(),
+            name: self.text.clone(),
+            columns,
+        };
+        let bound = router.bind(relation).and_then(Result::ok);
+        let mut format = bound.expect("the row has every required column");
+        (format.is_message, format.defect) = (true, defect);
+        format
+    }
+}
