@@ -19,6 +19,7 @@ mod patterns;
 mod postgres;
 mod prefixes;
 mod recover;
+mod registry;
 mod secret;
 mod size;
 mod text;
@@ -47,6 +48,7 @@ use messages::usage_error;
 pub(crate) use outbox::{TableConfig, qualified, split_name, stream_error};
 pub(crate) use patterns::{DroppedTable, TableMatches, TablePattern};
 pub(crate) use postgres::{PostgresConfig, TlsConfig};
+pub(crate) use registry::{RegistryConfig, RegistryUrl};
 pub(crate) use size::{check_size, read_limited};
 pub(crate) use text::decode;
 pub use tls_mode::TlsMode;
@@ -58,6 +60,8 @@ pub(crate) use worker::{ObserveConfig, PruneConfig, WorkerConfig, duration};
 pub struct Config {
     pub postgres: PostgresConfig,
     pub kafka: KafkaConfig,
+    /// `None` if no URL is set.
+    pub schema_registry: Option<RegistryConfig>,
     /// The concrete outbox tables. Those of a pattern are present only after `state::tables::expand`.
     pub tables: Vec<TableConfig>,
     /// The entries that name a prefix of logical decoding messages instead of a table.
@@ -150,6 +154,7 @@ impl Config {
 struct RawConfig {
     postgres: postgres::RawPostgres,
     kafka: kafka::RawKafka,
+    schema_registry: registry::RawRegistry,
     outbox: Vec<outbox::RawTable>,
     witness: witness::RawWitness,
     worker: worker::RawWorker,
@@ -236,6 +241,7 @@ fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
         worker: worker::validate(&raw.worker)?,
         postgres: postgres::validate(raw.postgres, has_file)?,
         kafka: kafka::validate(raw.kafka)?,
+        schema_registry: registry::validate(raw.schema_registry)?,
         witness: witness::validate(raw.witness)?,
         observe: worker::observe(raw.observe)?,
         prune: worker::prune(raw.prune)?,

@@ -9,6 +9,7 @@
 //! - `logical` turns a logical decoding message into a row.
 //! - `streaming` holds the rows of streamed transactions until they commit, and `fallback` decides
 //!   how long to do without streaming.
+//! - `avro` encodes JSON against an Avro schema.
 //! - `fork` decides whether a record in a topic proves that a stored row was published.
 //! - `recovery` decides whether a worker may replace a lost slot without an operator.
 //! - [`quarantine`] tracks parked and dead-lettered events, and [`dead_letter`] builds their
@@ -16,6 +17,8 @@
 //! - [`session_state`] decides what a streaming session does next, and [`flush`] which LSN may be
 //!   confirmed to the replication slot.
 
+#[doc(hidden)]
+pub mod avro;
 #[doc(hidden)]
 pub mod batches;
 mod compose;

@@ -1,5 +1,6 @@
 //! What the binary and the tests in `tests/` use beyond the library. Not a stable interface.
 
+pub use crate::avro::compile as compile_avro;
 pub use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 pub use crate::error::{ErrorKind, Result};
 pub use crate::inspect::default_partition::default_partition;
@@ -7,6 +8,7 @@ pub use crate::kafka::transactions::transactional_id;
 pub use crate::kafka::witness::{WitnessRecord, WitnessSink, WitnessWriter, newer_record};
 pub use crate::postgres::replication::{StreamMessage, take};
 pub use crate::program::main;
+pub use crate::registry::{RegisteredSchema, RegistryClient, RegistryError, RegistryErrorKind};
 pub use crate::stored::topic::{ReadStart, read_topic};
 
 pub mod cli {

@@ -30,6 +30,8 @@
 //! - `compat`: old paths and deprecated entry points of the library, which this crate does not use.
 //! - `error`: the error type. `output`: results, notes and progress. `signals`: Ctrl-C and SIGTERM.
 //! - `config`: settings from the file, the environment and flags.
+//! - `tls`: OpenSSL contexts, from the certificate files.
+//! - `avro`: parses Avro schemas. `registry`: the client that fetches them from a schema registry.
 //! - `postgres`: SQL connections and the replication connection.
 //! - `kafka`: the producer, consumers, metadata requests and the witness.
 //! - `catalog`: system catalog queries about the publication, its tables, the slot and the server.
@@ -57,6 +59,8 @@ pub mod core;
 
 pub use compat::relay;
 
+#[cfg(feature = "worker")]
+mod avro;
 #[cfg(feature = "worker")]
 mod catalog;
 #[cfg(feature = "worker")]
@@ -89,6 +93,8 @@ mod prune;
 #[cfg(feature = "worker")]
 mod recovery;
 #[cfg(feature = "worker")]
+mod registry;
+#[cfg(feature = "worker")]
 mod setup;
 #[cfg(feature = "worker")]
 mod signals;
@@ -98,6 +104,8 @@ mod state;
 mod stored;
 #[cfg(feature = "worker")]
 mod terminal;
+#[cfg(feature = "worker")]
+mod tls;
 #[cfg(feature = "worker")]
 mod verification;
 #[cfg(feature = "worker")]

@@ -32,6 +32,17 @@ const ENVIRONMENT: &[(&str, &str, EnvType)] = {
         ("postgres", "connect_timeout_ms", Literal),
         ("postgres", "silence_timeout_ms", Literal),
         ("postgres", "receive_buffer_bytes", Literal),
+        ("schema_registry", "url", Text),
+        ("schema_registry", "user", Text),
+        ("schema_registry", "password", Text),
+        ("schema_registry", "password_file", Text),
+        ("schema_registry", "token", Text),
+        ("schema_registry", "token_file", Text),
+        ("schema_registry", "tls_ca_file", Text),
+        ("schema_registry", "tls_certificate_file", Text),
+        ("schema_registry", "tls_key_file", Text),
+        ("schema_registry", "timeout_ms", Literal),
+        ("schema_registry", "refresh_interval_ms", Literal),
         ("", "outbox", Literal),
         ("witness", "kind", Text),
         ("witness", "topic", Text),
@@ -82,11 +93,14 @@ const SECRETS: &[(&str, &[&str])] = &[
     ),
     ("kafka", &["sasl_password", "sasl_password_file"]),
     ("kafka", &["oauth_token_file", "oauth_token_command"]),
+    ("schema_registry", &["password", "password_file"]),
+    ("schema_registry", &["token", "token_file"]),
 ];
 
-const SECTIONS: [&str; 9] = [
+const SECTIONS: [&str; 10] = [
     "POSTGRES_",
     "KAFKA_",
+    "SCHEMA_REGISTRY_",
     "WITNESS_",
     "WORKER_",
     "OBSERVE_",

@@ -16,8 +16,17 @@ struct DocumentedKey {
     variable: String,
 }
 
-const SECTIONS: [&str; 9] = [
-    "postgres", "kafka", "outbox", "witness", "worker", "prune", "recover", "verify", "observe",
+const SECTIONS: [&str; 10] = [
+    "postgres",
+    "kafka",
+    "schema_registry",
+    "outbox",
+    "witness",
+    "worker",
+    "prune",
+    "recover",
+    "verify",
+    "observe",
 ];
 
 fn page() -> String {

@@ -8,6 +8,7 @@ pub mod oracle;
 pub mod panics;
 pub mod poller;
 pub mod proxy;
+pub mod registry;
 pub mod servers;
 pub mod tally;
 pub mod test_env;

@@ -1,0 +1,27 @@
+//! Encodes plain JSON as Avro in Confluent's wire format, and decodes it again. A record is a zero
+//! byte, the schema id as four big-endian bytes, and the datum in the binary encoding of the Avro
+//! specification. `docs/avro.md` states how JSON maps to each Avro type.
+//!
+//! - `types` describes a schema, `node` adds lookup tables to it, and `schema` is the interface.
+//! - `encode` writes records, arrays, maps and unions in one pass over the text, which `json`
+//!   scans. `scalar` writes the other types, with `number`, `time` and `binary`.
+//! - `decode` reads a datum. `failure` says why a value does not fit, and `limits` bounds the work.
+
+mod binary;
+mod decode;
+mod encode;
+mod error;
+mod failure;
+mod json;
+mod limits;
+mod node;
+mod number;
+mod scalar;
+mod schema;
+mod time;
+mod types;
+
+pub use error::AvroError;
+pub use limits::{MAX_BYTES, MAX_DEPTH};
+pub use schema::{AvroSchema, schema_id};
+pub use types::{AvroField, AvroType, Resolution};

@@ -1,0 +1,195 @@
+//! A schema that is prepared for encoding and decoding.
+
+use super::decode::decode;
+use super::encode::Encoder;
+use super::error::AvroError;
+use super::failure::{Misfit, shortened};
+use super::json::JsonToken;
+use super::limits::{MAX_BYTES, MAX_DIGITS, steps_for};
+use super::node::{TypeNode, rank};
+use super::types::AvroType;
+
+/// The first byte of a record in Confluent's wire format.
+const MAGIC: u8 = 0;
+
+/// Returns the schema id of a record, or `None` if it is not in Confluent's wire format.
+pub fn schema_id(record: &[u8]) -> Option<u32> {
+    split_header(record).map(|(id, _)| id)
+}
+
+fn split_header(record: &[u8]) -> Option<(u32, &[u8])> {
+    let (id, datum) = record.strip_prefix(&[MAGIC])?.split_first_chunk()?;
+    Some((u32::from_be_bytes(*id), datum))
+}
+
+/// An Avro schema that encodes plain JSON.
+///
+/// ```
+/// use outbox_tailer::core::avro::{AvroField, AvroSchema, AvroType};
+///
+/// let fields = vec![AvroField::new("id", 1), AvroField::new("count", 1).with_default("1")];
+/// let order = AvroType::Record { name: "Order".into(), fields };
+/// let schema = AvroSchema::new(vec![order, AvroType::Long])?;
+///
+/// let mut record = Vec::new();
+/// schema.encode_json(7, br#"{"id": 3}"#, &mut record)?;
+/// assert_eq!(record, [0, 0, 0, 0, 7, 6, 2]);
+/// assert_eq!(schema.decode(&record)?, r#"{"id":3,"count":1}"#);
+/// # Ok::<(), outbox_tailer::core::avro::AvroError>(())
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AvroSchema {
+    /// The first node is the root.
+    nodes: Vec<TypeNode>,
+}
+
+impl AvroSchema {
+    /// Prepares the schema whose root is `types[0]`.
+    ///
+    /// An invalid default is not an error here, because registries accept it. It fails the events
+    /// that need it.
+    pub fn new(types: Vec<AvroType>) -> Result<Self, AvroError> {
+        if types.is_empty() {
+            return Err(AvroError::new("the schema is empty"));
+        }
+        for definition in &types {
+            validate(definition, &types)?;
+        }
+        let nodes = types.iter().map(|of| TypeNode::new(of, &types));
+        let mut nodes: Vec<TypeNode> = nodes.collect();
+        encode_defaults(&types, &mut nodes)?;
+        Ok(AvroSchema { nodes })
+    }
+
+    /// Appends the record for a JSON value to `out`, which is unchanged on failure.
+    pub fn encode_json(&self, id: u32, json: &[u8], out: &mut Vec<u8>) -> Result<(), AvroError> {
+        self.encode(id, json, None, out)
+    }
+
+    /// Appends the record for the text of a column that is not of a JSON type. The text is read as
+    /// JSON only if the schema is a record, an array, a map, or a union of those.
+    pub fn encode_text(&self, id: u32, text: &[u8], out: &mut Vec<u8>) -> Result<(), AvroError> {
+        self.encode(id, text, self.as_scalar(0), out)
+    }
+
+    /// Works like [`encode_text`](Self::encode_text). In addition, if the schema is a record with
+    /// one field, text that does not begin with a brace is the value of that field.
+    pub fn encode_key(&self, id: u32, text: &[u8], out: &mut Vec<u8>) -> Result<(), AvroError> {
+        let is_object = text.trim_ascii_start().starts_with(b"{");
+        // The encoding of a record is only that of its fields.
+        let of_type = match &self.nodes[0].definition {
+            AvroType::Record { fields, .. } if fields.len() == 1 && !is_object => fields[0].of_type,
+            _ => 0,
+        };
+        self.encode(id, text, self.as_scalar(of_type), out)
+    }
+
+    /// Returns `of_type` if it, or one of its branches, can be read from text that is not JSON.
+    fn as_scalar(&self, of_type: usize) -> Option<usize> {
+        let (node, text) = (&self.nodes[of_type], JsonToken::Plain(""));
+        let is_scalar = match node.definition {
+            AvroType::Union(_) => !node.candidates[text.class()].is_empty(),
+            _ => rank(&node.definition, text).is_some(),
+        };
+        is_scalar.then_some(of_type)
+    }
+
+    /// Encodes `text` as a value of the type `scalar`, or else as JSON for the root.
+    fn encode(
+        &self,
+        id: u32,
+        text: &[u8],
+        scalar: Option<usize>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), AvroError> {
+        let invalid = |problem: String| AvroError::at("$".to_owned(), problem);
+        if text.len() > MAX_BYTES {
+            return Err(invalid(format!("the size exceeds {} MiB", MAX_BYTES >> 20)));
+        }
+        let text = std::str::from_utf8(text)
+            .map_err(|e| invalid(format!("invalid UTF-8 at byte {}", e.valid_up_to() + 1)))?;
+        let start = out.len();
+        out.push(MAGIC);
+        out.extend_from_slice(&id.to_be_bytes());
+        let mut steps = steps_for(text.len());
+        let encoder = Encoder::new(&self.nodes, text, &mut steps, out);
+        let result = match scalar {
+            Some(of_type) => encoder.plain(of_type),
+            None => encoder.json(0),
+        };
+        result.map_err(|failure| {
+            out.truncate(start);
+            failure.explain(&self.nodes, text, scalar.is_some())
+        })
+    }
+
+    /// Decodes a record, including its header, to plain JSON.
+    pub fn decode(&self, record: &[u8]) -> Result<String, AvroError> {
+        let (_, datum) = split_header(record)
+            .ok_or_else(|| AvroError::new("the record is not in Confluent's wire format"))?;
+        decode(&self.nodes, datum)
+    }
+}
+
+/// Checks what the encoder and the decoder rely on.
+fn validate(definition: &AvroType, types: &[AvroType]) -> Result<(), AvroError> {
+    let children = definition.children();
+    let is_union = |at: &usize| matches!(types[*at], AvroType::Union(_));
+    let problem = match *definition {
+        _ if children.iter().any(|at| *at >= types.len()) => "a type is not defined".to_owned(),
+        AvroType::Union(_) if children.iter().any(is_union) => {
+            "a union contains a union".to_owned()
+        }
+        AvroType::Decimal {
+            precision,
+            scale,
+            size,
+        } if precision.max(scale).max(size.unwrap_or(0)) > MAX_DIGITS => {
+            format!("the precision or size of a decimal exceeds {MAX_DIGITS}")
+        }
+        _ => return Ok(()),
+    };
+    Err(AvroError::new(problem))
+}
+
+/// Encodes the value that each field has if its member is absent: its default, or else null if its
+/// type allows that.
+fn encode_defaults(types: &[AvroType], nodes: &mut [TypeNode]) -> Result<(), AvroError> {
+    let mut pending = Vec::new();
+    for (record, definition) in types.iter().enumerate() {
+        if let AvroType::Record { fields, .. } = definition {
+            pending.extend(fields.iter().enumerate().map(|field| (record, field)));
+        }
+    }
+    let mut steps = steps_for(0);
+    // A default that is a record may omit fields whose own defaults are not encoded yet.
+    loop {
+        let mut waiting = Vec::new();
+        for &(record, (position, field)) in &pending {
+            let text = field.default.as_deref().unwrap_or("null");
+            let mut encoded = Vec::new();
+            let result = match text.len() {
+                ..=MAX_BYTES => Encoder::new(nodes, text, &mut steps, &mut encoded)
+                    .default(field.of_type)
+                    .map_err(|failure| failure.misfit),
+                _ => Err(Misfit::TooLarge),
+            };
+            steps = steps.saturating_sub(text.len() + encoded.len());
+            match result {
+                _ if steps == 0 => {
+                    return Err(AvroError::new(format!(
+                        "the defaults exceed the work limit at field {}",
+                        shortened(&field.name)
+                    )));
+                }
+                Ok(()) => nodes[record].defaults[position] = Some(encoded),
+                Err(_) if field.default.is_some() => waiting.push((record, (position, field))),
+                Err(_) => {}
+            }
+        }
+        if waiting.len() == pending.len() {
+            return Ok(());
+        }
+        pending = waiting;
+    }
+}

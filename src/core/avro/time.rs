@@ -1,0 +1,150 @@
+//! Parses and formats dates and times, as RFC 3339 and PostgreSQL's ISO style write them.
+//!
+//! Unlike `convert::time`, which reads only the server's output, this validates its input.
+
+use super::failure::Misfit;
+use super::types::Resolution;
+
+const SECONDS_PER_DAY: i64 = 86_400;
+
+/// The text that has not been parsed yet.
+struct TimeText<'a>(&'a [u8]);
+
+impl TimeText<'_> {
+    fn accept(&mut self, bytes: &[u8]) -> bool {
+        let is_next = self.0.first().is_some_and(|next| bytes.contains(next));
+        self.0 = &self.0[usize::from(is_next)..];
+        is_next
+    }
+
+    fn count_digits(&self) -> usize {
+        self.0.iter().take_while(|b| b.is_ascii_digit()).count()
+    }
+
+    /// Consumes a number of exactly `digits` digits that is at most `max`.
+    fn number(&mut self, digits: usize, max: i64) -> Option<i64> {
+        let add = |sum: i64, b: &u8| b.is_ascii_digit().then(|| sum * 10 + i64::from(b - b'0'));
+        let number = self.0.split_off(..digits)?.iter().try_fold(0, add)?;
+        (number <= max).then_some(number)
+    }
+
+    fn number_after(&mut self, separator: u8, max: i64) -> Option<i64> {
+        self.accept(&[separator]).then(|| self.number(2, max))?
+    }
+
+    /// Consumes a date, and the ` BC` at the end of the text. Returns days since 1970.
+    fn date(&mut self) -> Option<i64> {
+        let before_era = self.0.strip_suffix(b" BC");
+        self.0 = before_era.unwrap_or(self.0);
+        let year = self.number(self.count_digits().clamp(4, 7), i64::MAX)?;
+        let year = if before_era.is_some() { 1 - year } else { year };
+        let (month, day) = (self.number_after(b'-', 12)?, self.number_after(b'-', 31)?);
+        let days = first_of_month(year, month) + day - 1;
+        let is_in_month = day <= 28 || days < first_of_month(year, month + 1);
+        (month > 0 && day > 0 && is_in_month).then_some(days)
+    }
+
+    /// Consumes a time of day, and returns it in `unit`. Finer digits are cut off. As in
+    /// PostgreSQL, a leap second is the first second of the next minute.
+    fn clock(&mut self, unit: Resolution) -> Option<i64> {
+        let mut seconds = self.number(2, 23)? * 3600 + self.number_after(b':', 59)? * 60;
+        let mut fraction = 0;
+        if self.accept(b":") {
+            seconds += self.number(2, 60)?;
+            if self.accept(b".") {
+                let digits = self.count_digits();
+                let kept = digits.clamp(1, unit.digits());
+                fraction = self.number(kept, i64::MAX)? * 10_i64.pow((unit.digits() - kept) as u32);
+                self.0 = &self.0[digits - kept..];
+            }
+        }
+        Some(seconds * unit.per_second() + fraction)
+    }
+
+    /// Consumes `Z`, `+01`, `+0130`, `+01:30` or `+01:30:15`, and returns the offset in seconds.
+    fn offset(&mut self) -> Option<i64> {
+        if self.accept(b"Zz") {
+            return Some(0);
+        }
+        let sign = if self.0.starts_with(b"-") { -1 } else { 1 };
+        let mut seconds = self.accept(b"+-").then(|| self.number(2, 23))?? * 3600;
+        for unit in [60, 1] {
+            if self.accept(b":") || !self.0.is_empty() {
+                seconds += self.number(2, 59)? * unit;
+            }
+        }
+        Some(sign * seconds)
+    }
+
+    fn finish<T>(&self, value: Option<T>) -> Result<T, Misfit> {
+        value.filter(|_| self.0.is_empty()).ok_or(Misfit::Type)
+    }
+}
+
+/// Returns the days from 1970 to the first day of a month of the proleptic Gregorian calendar.
+/// Month 13 is January of the next year.
+fn first_of_month(year: i64, month: i64) -> i64 {
+    // Years that begin in March end with the leap day.
+    let year = year - i64::from(month <= 2);
+    let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
+    year * 365 + leap_days + (153 * ((month + 9) % 12) + 2) / 5 - 719_468
+}
+
+pub(super) fn parse_date(text: &str) -> Result<i64, Misfit> {
+    let mut text = TimeText(text.as_bytes());
+    let days = text.date();
+    text.finish(days)
+}
+
+pub(super) fn parse_time(text: &str, unit: Resolution) -> Result<i64, Misfit> {
+    let mut text = TimeText(text.as_bytes());
+    let time = text.clock(unit);
+    text.finish(time)
+}
+
+/// Parses a timestamp. One without an offset is read as UTC, and a local one must not have any.
+pub(super) fn parse_timestamp(text: &str, unit: Resolution, is_local: bool) -> Result<i64, Misfit> {
+    let mut text = TimeText(text.as_bytes());
+    let mut parse = || {
+        let days = text.date()?;
+        let time = text.accept(b"Tt ").then(|| text.clock(unit))??;
+        let has_offset = !is_local && !text.0.is_empty();
+        let offset = if has_offset { text.offset()? } else { 0 };
+        let midnight = i128::from(days * SECONDS_PER_DAY - offset);
+        Some(midnight * i128::from(unit.per_second()) + i128::from(time))
+    };
+    let timestamp = parse();
+    i64::try_from(text.finish(timestamp)?).map_err(|_| Misfit::Range)
+}
+
+pub(super) fn is_time_of_day(time: i64, unit: Resolution) -> bool {
+    (0..SECONDS_PER_DAY * unit.per_second()).contains(&time)
+}
+
+/// Formats days since 1970. Returns `None` outside the years 0 to 9999, which RFC 3339 covers.
+pub(super) fn format_date(days: i64) -> Option<String> {
+    if !(first_of_month(0, 1)..first_of_month(10_000, 1)).contains(&days) {
+        return None;
+    }
+    let estimate = 1970 + days * 400 / 146_097;
+    let year = (0..=estimate + 1).rfind(|year| first_of_month(*year, 1) <= days)?;
+    let month = (1..=12).rfind(|month| first_of_month(year, *month) <= days)?;
+    let day = days - first_of_month(year, month) + 1;
+    Some(format!("{year:04}-{month:02}-{day:02}"))
+}
+
+pub(super) fn format_time(time: i64, unit: Resolution) -> Option<String> {
+    let (seconds, fraction) = (time / unit.per_second(), time % unit.per_second());
+    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    let digits = unit.digits();
+    is_time_of_day(time, unit)
+        .then(|| format!("{hour:02}:{minute:02}:{second:02}.{fraction:0digits$}"))
+}
+
+/// Formats a timestamp without an offset.
+pub(super) fn format_timestamp(timestamp: i64, unit: Resolution) -> Option<String> {
+    let per_day = SECONDS_PER_DAY * unit.per_second();
+    let date = format_date(timestamp.div_euclid(per_day))?;
+    let time = format_time(timestamp.rem_euclid(per_day), unit)?;
+    Some(format!("{date}T{time}"))
+}

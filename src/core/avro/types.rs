@@ -1,0 +1,115 @@
+//! The types of an Avro schema. They refer to each other by their index in a list, so a recursive
+//! schema needs no pointers.
+
+/// An Avro type, or a logical type together with the type that it annotates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AvroType {
+    Null,
+    Boolean,
+    Int,
+    Long,
+    Float,
+    Double,
+    String,
+    /// `bytes`, or a `fixed` of this size.
+    Bytes(Option<usize>),
+    Enum {
+        name: String,
+        symbols: Vec<String>,
+    },
+    /// A `decimal` in `bytes`, or in a `fixed` of `size` bytes.
+    Decimal {
+        precision: usize,
+        scale: usize,
+        size: Option<usize>,
+    },
+    /// A `big-decimal`, whose scale is part of each value.
+    BigDecimal,
+    /// A `uuid` in a `string`.
+    Uuid,
+    /// A `uuid` in `bytes`, or in a `fixed` of size 16.
+    BinaryUuid(Option<usize>),
+    Date,
+    Time(Resolution),
+    Timestamp(Resolution),
+    LocalTimestamp(Resolution),
+    Array(usize),
+    Map(usize),
+    Union(Vec<usize>),
+    Record {
+        /// The full name, with the namespace.
+        name: String,
+        fields: Vec<AvroField>,
+    },
+}
+
+impl AvroType {
+    /// Returns the indexes of the types that this type contains.
+    pub(super) fn children(&self) -> Vec<usize> {
+        match self {
+            AvroType::Array(child) | AvroType::Map(child) => vec![*child],
+            AvroType::Union(branches) => branches.clone(),
+            AvroType::Record { fields, .. } => fields.iter().map(|field| field.of_type).collect(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// The unit of a time or a timestamp.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Resolution {
+    Millis,
+    Micros,
+    Nanos,
+}
+
+impl Resolution {
+    /// Returns the number of fractional digits of a second.
+    pub(super) fn digits(self) -> usize {
+        match self {
+            Resolution::Millis => 3,
+            Resolution::Micros => 6,
+            Resolution::Nanos => 9,
+        }
+    }
+
+    pub(super) fn per_second(self) -> i64 {
+        10_i64.pow(self.digits() as u32)
+    }
+}
+
+/// A field of a record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AvroField {
+    pub(super) name: String,
+    pub(super) of_type: usize,
+    pub(super) aliases: Vec<String>,
+    pub(super) default: Option<String>,
+}
+
+impl AvroField {
+    /// Creates a field whose type has the index `of_type`.
+    pub fn new(name: impl Into<String>, of_type: usize) -> Self {
+        AvroField {
+            name: name.into(),
+            of_type,
+            aliases: Vec::new(),
+            default: None,
+        }
+    }
+
+    /// Sets the other names that a JSON member may have.
+    #[must_use]
+    pub fn with_aliases(self, aliases: Vec<String>) -> Self {
+        AvroField { aliases, ..self }
+    }
+
+    /// Sets the default, as the JSON text that the schema contains.
+    #[must_use]
+    pub fn with_default(self, json: impl Into<String>) -> Self {
+        let default = Some(json.into());
+        AvroField { default, ..self }
+    }
+}

@@ -1,0 +1,53 @@
+//! The errors of the registry client, classified by what the operator can do about them.
+
+use std::fmt;
+
+use crate::core::Diagnostic;
+
+/// Says why a schema could not be fetched. It never contains a secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RegistryError {
+    pub kind: RegistryErrorKind,
+    pub diagnostic: Diagnostic,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RegistryErrorKind {
+    /// No instance gave a registry's answer.
+    Unavailable,
+    /// The registry says that the subject, version or id does not exist.
+    NotFound,
+    /// The credentials or a certificate were rejected, or their files are unusable.
+    Denied,
+    /// The schema is not Avro, is invalid or exceeds a limit, or the request for it is invalid.
+    Unusable,
+}
+
+impl RegistryErrorKind {
+    pub(super) fn because(self, diagnostic: impl Into<Diagnostic>) -> RegistryError {
+        RegistryError {
+            kind: self,
+            diagnostic: diagnostic.into(),
+        }
+    }
+}
+
+impl RegistryError {
+    /// Makes `message` the primary message, and what the error has said so far its detail.
+    pub(super) fn within(self, message: String) -> Self {
+        let diagnostic = Diagnostic::new(message).with_detail(self.diagnostic.cause());
+        let diagnostic = match self.diagnostic.hint() {
+            Some(hint) => diagnostic.with_hint(hint),
+            None => diagnostic,
+        };
+        self.kind.because(diagnostic.printable())
+    }
+}
+
+impl fmt::Display for RegistryError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.diagnostic.fmt(f)
+    }
+}
+
+impl std::error::Error for RegistryError {}
