@@ -5,6 +5,11 @@
 mod document;
 mod translate;
 
+#[cfg(test)]
+mod property_tests;
+#[cfg(test)]
+mod tests;
+
 use crate::core::avro::AvroSchema;
 use crate::core::{Diagnostic, quote};
 

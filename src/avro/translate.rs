@@ -9,9 +9,6 @@ use super::document::DEFAULT;
 use crate::core::avro::Resolution::{Micros, Millis, Nanos};
 use crate::core::avro::{AvroField, AvroType};
 
-/// The maximum number of types in a schema. Each use of an unnamed type counts.
-const MAX_TYPES: usize = 100_000;
-
 /// Lists the types of a record from `document::combine`. The first is that of its last field.
 pub(super) fn types_of(combined: &Schema) -> Result<Vec<AvroType>, String> {
     let mut list = TypeList {
@@ -42,9 +39,6 @@ impl<'a> TypeList<'a> {
             return known.ok_or_else(|| format!("type {name} is not defined"));
         }
         let index = self.types.len();
-        if index > MAX_TYPES {
-            return Err(format!("it has more than {MAX_TYPES} types"));
-        }
         // The type gets its index first, because a field may refer to its own record.
         self.types.push(AvroType::Null);
         self.named.extend(schema.name().map(|name| (name, index)));
