@@ -261,6 +261,11 @@ fn an_error_has_the_path_of_its_value() {
         {"id": 1 => $.id: the JSON ends unexpectedly
         {"id": 1, "items": []} x => $: invalid JSON at byte 24"#,
     );
+    check(
+        &array(json!("int")),
+        "[999999999,0,2147483647] => [999999999,0,2147483647]
+        [1,2147483648] => $[1]: 2147483648 is out of range for an int",
+    );
     let keys = String::from_iter((0..40).map(|key| format!("\"k{key}\": 1,")));
     let cases = format!("{{{keys} \"k3\": 1}} => $.k3: the member appears more than once");
     check(&map(json!("int")), &cases);

@@ -131,21 +131,44 @@ impl<'a> Encoder<'a> {
         self.json.has_more(close).ok_or_else(|| self.syntax_error())
     }
 
-    /// Encodes the next value.
+    /// Encodes the next value. The most common values take a shorter path than `any_value`.
+    #[inline(always)]
     fn value(&mut self, of_type: usize, depth: usize) -> Encoded {
-        self.json.peek();
+        let first = self.json.peek();
         let at = self.json.at;
         let target = Target { of_type, at, depth };
-        let token = self.json.token().ok_or_else(|| self.syntax_error())?;
-        self.write(target, token)?;
+        match &self.nodes[of_type].definition {
+            AvroType::String if first == Some(b'"') => {
+                let string = self.json.string().ok_or_else(|| self.syntax_error())?;
+                scalar::write_string(string, self.out);
+            }
+            integer @ (AvroType::Int | AvroType::Long) => {
+                let max_digits = if matches!(integer, AvroType::Int) {
+                    9
+                } else {
+                    18
+                };
+                match self.json.small_integer(max_digits) {
+                    Some(value) => write_long(value, self.out),
+                    None => self.any_value(target)?,
+                }
+            }
+            _ => self.any_value(target)?,
+        }
         if self.out.len() > self.max_length {
             return self.fail(Misfit::TooLarge, target);
         }
         Ok(())
     }
 
+    #[inline(never)]
+    fn any_value(&mut self, target: Target) -> Encoded {
+        let token = self.json.token().ok_or_else(|| self.syntax_error())?;
+        self.write(target, token)
+    }
+
     /// Encodes the value whose first token has been consumed.
-    #[inline]
+    #[inline(always)]
     fn write(&mut self, target: Target, token: JsonToken<'_>) -> Encoded {
         let node = &self.nodes[target.of_type];
         match (&node.definition, token) {
@@ -176,11 +199,17 @@ impl<'a> Encoder<'a> {
                 &mut many[..]
             }
         };
-        let (mut members, mut in_place, mut next_name) = (0, 0, 0);
+        let (mut members, mut in_place, mut after) = (0, 0, 0);
         let mut has_more = !self.json.accept(b'}');
         while has_more {
-            let name = self.json.name().ok_or_else(|| self.syntax_error())?;
-            let field = match node.names.find_from(&mut next_name, &name.text()) {
+            let field = match node.order.accept(&mut self.json, after) {
+                None => {
+                    let name = self.json.name().ok_or_else(|| self.syntax_error())?;
+                    node.names.find(&name.text())
+                }
+                predicted => predicted,
+            };
+            let field = match field {
                 Some(field) if ranges[field].is_none() => field,
                 found => {
                     let misfit = found.map_or(Misfit::UnknownMember, |_| Misfit::DuplicateMember);
@@ -191,7 +220,7 @@ impl<'a> Encoder<'a> {
             self.value(fields[field].of_type, target.depth + 1)?;
             ranges[field] = Some((from as u32, (self.out.len() - start) as u32));
             in_place += usize::from(field == members && in_place == members);
-            members += 1;
+            (members, after) = (members + 1, field + 1);
             has_more = self.has_more(b'}')?;
         }
 

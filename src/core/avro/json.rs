@@ -129,6 +129,27 @@ fn escape(bytes: &[u8]) -> Option<(char, usize)> {
     Some((character, 2))
 }
 
+/// The usual text of a member's name: in quotes, without escapes, and followed by a colon.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct QuotedName {
+    bytes: Vec<u8>,
+    /// The bytes as one integer, and the bits that they occupy. Both are zero if they do not fit.
+    word: u128,
+    mask: u128,
+}
+
+impl QuotedName {
+    /// Returns `None` if the name cannot be written without escapes.
+    pub(super) fn new(name: &str) -> Option<Self> {
+        let bytes = format!("\"{name}\":").into_bytes();
+        let (mut word, mut mask) = (0, 0);
+        for byte in bytes.iter().rev().filter(|_| bytes.len() <= 16) {
+            (word, mask) = (word << 8 | u128::from(*byte), mask << 8 | 0xff);
+        }
+        (plain_length(name.as_bytes()) == name.len()).then_some(QuotedName { bytes, word, mask })
+    }
+}
+
 /// A position in JSON text. Its methods return `None` for invalid syntax.
 pub(super) struct JsonScanner<'a> {
     pub text: &'a str,
@@ -149,10 +170,11 @@ impl<'a> JsonScanner<'a> {
     #[inline]
     pub(super) fn peek(&mut self) -> Option<u8> {
         loop {
-            match self.byte()? {
-                b' ' | b'\n' | b'\r' | b'\t' => self.at += 1,
-                byte => return Some(byte),
+            let byte = self.byte()?;
+            if byte > b' ' || !(byte == b' ' || matches!(byte, b'\n' | b'\r' | b'\t')) {
+                return Some(byte);
             }
+            self.at += 1;
         }
     }
 
@@ -178,6 +200,43 @@ impl<'a> JsonScanner<'a> {
         self.peek().filter(|byte| *byte == b'"')?;
         let name = self.string()?;
         self.accept(b':').then_some(name)
+    }
+
+    /// Consumes a name and its colon if they are written exactly as `expected`.
+    #[inline]
+    pub(super) fn accept_name(&mut self, expected: &QuotedName) -> bool {
+        let rest = &self.text.as_bytes()[self.at..];
+        let is_next = match rest.first_chunk() {
+            Some(chunk) if expected.mask != 0 => {
+                u128::from_le_bytes(*chunk) & expected.mask == expected.word
+            }
+            _ => rest.starts_with(&expected.bytes),
+        };
+        if is_next {
+            self.at += expected.bytes.len();
+        }
+        is_next
+    }
+
+    /// Consumes the next number if it is a positive integer of at most `max_digits`, up to 18.
+    #[inline]
+    pub(super) fn small_integer(&mut self, max_digits: usize) -> Option<i64> {
+        let mut value = 0;
+        for (digits, byte) in self.text.as_bytes()[self.at..].iter().enumerate() {
+            match byte {
+                b'0'..=b'9' if digits < max_digits => value = value * 10 + i64::from(byte - b'0'),
+                b',' | b'}' | b']' if value > 0 => {
+                    self.at += digits;
+                    return Some(value);
+                }
+                _ => break,
+            }
+            // A leading zero is invalid.
+            if value == 0 {
+                break;
+            }
+        }
+        None
     }
 
     #[inline]

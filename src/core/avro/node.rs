@@ -1,7 +1,7 @@
 //! A type together with the lookup tables that the encoder needs for it.
 
-use super::json::JsonToken;
-use super::types::AvroType;
+use super::json::{JsonScanner, JsonToken, QuotedName};
+use super::types::{AvroField, AvroType};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TypeNode {
@@ -9,6 +9,7 @@ pub(super) struct TypeNode {
     /// The names and aliases of a record's fields, or the symbols of an enum. For a union, the
     /// names of its records if it has several.
     pub names: NameIndex,
+    pub order: MemberOrder,
     /// For each field of a record, the encoding of the value that an absent member has.
     pub defaults: Vec<Option<Vec<u8>>>,
     /// For each class of token, the positions of a union's branches that might accept it, in the
@@ -20,6 +21,7 @@ impl TypeNode {
     /// Builds the tables of `definition`, except for the defaults. Its children must be in `types`.
     pub(super) fn new(definition: &AvroType, types: &[AvroType]) -> Self {
         let mut names: Vec<(&str, usize)> = Vec::new();
+        let mut order = MemberOrder::default();
         let mut defaults = Vec::new();
         let mut candidates = Vec::new();
         match definition {
@@ -31,6 +33,7 @@ impl TypeNode {
                 for (at, field) in fields.iter().enumerate() {
                     names.extend(field.aliases.iter().map(|alias| (alias.as_str(), at)));
                 }
+                order = MemberOrder::new(fields);
                 defaults.resize(fields.len(), None);
             }
             AvroType::Union(branches) => {
@@ -55,6 +58,7 @@ impl TypeNode {
         TypeNode {
             definition: definition.clone(),
             names: NameIndex::new(names),
+            order,
             defaults,
             candidates,
         }
@@ -95,8 +99,7 @@ pub(super) fn jsonb_order<T: AsRef<[u8]> + ?Sized>(name: &T) -> (usize, &[u8]) {
     (name.as_ref().len(), name.as_ref())
 }
 
-/// Maps names to positions. It is sorted as `jsonb` sorts members, so that the next member of such
-/// an object is usually the next entry.
+/// Maps names to positions. It is sorted as `jsonb` sorts members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NameIndex(Vec<(String, usize)>);
 
@@ -110,17 +113,44 @@ impl NameIndex {
     }
 
     pub(super) fn find(&self, name: &str) -> Option<usize> {
-        self.find_from(&mut 0, name)
+        let compare = |(known, _): &(String, usize)| jsonb_order(known).cmp(&jsonb_order(name));
+        Some(self.0[self.0.binary_search_by(compare).ok()?].1)
+    }
+}
+
+/// Predicts the next member of an object from the previous one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct MemberOrder {
+    /// The name of each field.
+    names: Vec<Option<QuotedName>>,
+    /// The first field in the order of `jsonb`, and then the successor of each field.
+    in_jsonb: Vec<usize>,
+}
+
+impl MemberOrder {
+    fn new(fields: &[AvroField]) -> Self {
+        let mut sorted: Vec<usize> = (0..fields.len()).collect();
+        sorted.sort_by_key(|at| jsonb_order(&fields[*at].name));
+        let mut in_jsonb = vec![0; fields.len() + 1];
+        let mut previous = 0;
+        for field in sorted {
+            in_jsonb[previous] = field;
+            previous = field + 1;
+        }
+        let names = fields.iter().map(|field| QuotedName::new(&field.name));
+        let names = names.collect();
+        MemberOrder { names, in_jsonb }
     }
 
-    /// Finds `name`, which is expected at the entry `next`, and advances `next` past it.
+    /// Consumes the next name if it follows in the order of `jsonb` or of the schema, and returns
+    /// its field. `after` is the position of the previous member's field plus one, or else zero.
     #[inline]
-    pub(super) fn find_from(&self, next: &mut usize, name: &str) -> Option<usize> {
-        if self.0.get(*next).is_none_or(|(known, _)| known != name) {
-            let compare = |(known, _): &(String, usize)| jsonb_order(known).cmp(&jsonb_order(name));
-            *next = self.0.binary_search_by(compare).ok()?;
-        }
-        *next += 1;
-        Some(self.0[*next - 1].1)
+    pub(super) fn accept(&self, json: &mut JsonScanner<'_>, after: usize) -> Option<usize> {
+        json.peek();
+        let is_next = |field: &usize| match self.names.get(*field) {
+            Some(Some(name)) => json.accept_name(name),
+            _ => false,
+        };
+        [self.in_jsonb[after], after].into_iter().find(is_next)
     }
 }

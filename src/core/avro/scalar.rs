@@ -2,7 +2,7 @@
 
 use super::binary::{self, reserve_count, set_length, write_bytes, write_long};
 use super::failure::Misfit;
-use super::json::{JsonToken, is_number};
+use super::json::{JsonString, JsonToken, is_number};
 use super::limits::MAX_DIGITS;
 use super::node::TypeNode;
 use super::number::{DecimalText, to_long};
@@ -21,12 +21,7 @@ pub(super) fn write(
         (AvroType::Boolean, JsonToken::Boolean(value)) => out.push(value.into()),
         (AvroType::Boolean, JsonToken::Plain("t" | "true")) => out.push(1),
         (AvroType::Boolean, JsonToken::Plain("f" | "false")) => out.push(0),
-        (AvroType::String, JsonToken::String(string)) if string.has_escapes => {
-            let length = reserve_count(out);
-            string.unescape(|part| out.extend_from_slice(part.as_bytes()));
-            set_length(length, out);
-        }
-        (AvroType::String, JsonToken::String(string)) => write_bytes(string.raw.as_bytes(), out),
+        (AvroType::String, JsonToken::String(string)) => write_string(string, out),
         (AvroType::String, JsonToken::Plain(text)) => write_bytes(text.as_bytes(), out),
         (AvroType::Bytes(size), JsonToken::Plain(text)) if !text.starts_with("\\x") => {
             return write_binary(*size, out, |out| {
@@ -45,6 +40,16 @@ pub(super) fn write(
         _ => return Err(Misfit::Type),
     }
     Ok(())
+}
+
+#[inline]
+pub(super) fn write_string(string: JsonString<'_>, out: &mut Vec<u8>) {
+    if !string.has_escapes {
+        return write_bytes(string.raw.as_bytes(), out);
+    }
+    let length = reserve_count(out);
+    string.unescape(|part| out.extend_from_slice(part.as_bytes()));
+    set_length(length, out);
 }
 
 /// Appends the encoding of a field's default. The Avro specification ("Records") writes it as a
