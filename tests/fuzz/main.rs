@@ -3,6 +3,8 @@
 //! the same functions to libFuzzer.
 
 #[cfg(feature = "worker")]
+mod avro;
+#[cfg(feature = "worker")]
 mod config;
 mod convert;
 mod decode;
@@ -27,6 +29,8 @@ const TARGETS: &[Target] = &[
     ("relay", relay::check, seeds::none),
     ("streaming", streaming::check, seeds::random),
     ("convert", convert::check, convert::seeds),
+    #[cfg(feature = "worker")]
+    ("avro", avro::check, avro::seeds),
     #[cfg(feature = "worker")]
     ("config", config::check, seeds::configurations),
     #[cfg(feature = "worker")]
