@@ -777,6 +777,9 @@ pub struct HandoverArgs {
     /// Also publish old events that might already have been published, at the risk of duplicates
     #[arg(long, conflicts_with = "seal")]
     pub repeat_unproven: bool,
+    /// Create a slot although logical decoding messages emitted since the seal cannot be recovered
+    #[arg(long, conflicts_with = "seal")]
+    pub abandon_messages: bool,
     /// Print the planned steps without changing anything
     #[arg(long)]
     pub dry_run: bool,

@@ -90,6 +90,16 @@ impl Config {
         self.tables.iter().chain(&self.prefixes)
     }
 
+    /// Fails if every `[[outbox]]` has a prefix. `what` names the command or the key that needs rows.
+    pub(crate) fn require_table(&self, what: &str) -> Result<()> {
+        if self.tables.is_empty() && self.patterns.is_empty() && !self.prefixes.is_empty() {
+            return Err(Error::usage(format!(
+                "{what} needs an outbox table: every [[outbox]] has a prefix, and logical decoding messages are not stored"
+            )));
+        }
+        Ok(())
+    }
+
     /// Returns the id of each configured prefix.
     pub(crate) fn prefix_ids(&self) -> BTreeMap<String, u32> {
         let prefixes = self
@@ -268,6 +278,9 @@ fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
         }
     }
     prefixes::check(&config.prefixes, config.postgres.row_filter)?;
+    if config.verify.is_some() {
+        config.require_table("verify.interval")?;
+    }
     if config.kafka.exactly_once && !matches!(config.witness, WitnessConfig::Kafka { .. }) {
         return Err(Error::usage(
             "kafka.delivery = \"exactly_once\" requires witness.kind = \"kafka\": the witness record is written in the same Kafka transaction as the events",

@@ -15,6 +15,7 @@ mod partitioner;
 mod patterns;
 mod platform;
 pub(crate) mod postgres;
+mod prefixes;
 mod publication;
 mod purpose;
 mod quarantine;

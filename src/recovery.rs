@@ -39,6 +39,7 @@ use crate::output::note;
 use crate::ownership;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, replication, sql_error};
+use crate::recovery::messages::LostMessages;
 use crate::setup::first_position::create_position_row;
 use crate::setup::init::Init;
 use crate::signals::interruptible;
@@ -59,6 +60,7 @@ mod context;
 mod decline;
 mod evidence;
 mod history;
+mod messages;
 mod missing;
 mod options;
 mod publish;
@@ -103,7 +105,7 @@ pub(crate) async fn start_after_poller(
 /// resume.
 ///
 /// It is safe to call again after any error. A usage error means that the operator must decide
-/// something first.
+/// something first. If the gap can have logical decoding messages, the result is never `Ok`.
 pub(crate) async fn run_recovery(
     init: &mut Init<'_>,
     args: &RecoverOptions,
@@ -111,9 +113,10 @@ pub(crate) async fn run_recovery(
     backlog: Option<PollerBacklog>,
     includes_bypassed: bool,
 ) -> Result<()> {
-    replace_slot(init, args, context, backlog, includes_bypassed)
-        .await?
-        .print(args)
+    let report = replace_slot(init, args, context, backlog, includes_bypassed).await?;
+    report.print(args)?;
+    let lost = report.lost_messages;
+    lost.map_or(Ok(()), |lost| Err(lost.incomplete(args.dry_run)))
 }
 
 async fn replace_slot(
@@ -133,7 +136,15 @@ async fn replace_slot(
     }
     context.check_configured(&init.sql.client, &now).await?;
     context.check_publication(&init.sql.client, config).await?;
+    // Before the first slot, there is no gap.
+    let lost_messages = LostMessages::of(config, context).filter(|_| backlog.is_none());
+    if let Some(lost) = &lost_messages
+        && !(args.abandon_messages || args.dry_run)
+    {
+        return Err(lost.refusal(context));
+    }
     let mut recovery = Recovery::prepare(&init.sql.client, config, args, context, &now).await?;
+    recovery.report.lost_messages = lost_messages;
     (recovery.backlog, recovery.includes_bypassed) = (backlog, includes_bypassed);
     for table in &recovery.report.dropped_tables {
         tracing::warn!(
@@ -514,6 +525,7 @@ impl<'a> Recovery<'a> {
             "why": context.cause.as_ref().map(Error::line),
             "published": self.report.published,
             "dropped_tables": self.report.dropped_tables,
+            "lost_messages": self.report.lost_messages,
             "automatic": self.is_automatic,
             "missing": self.report.missing.iter().take(1000).collect::<Vec<_>>(),
         });

@@ -50,5 +50,7 @@ pub(crate) async fn verify(
         limit,
         ..Scope::new(selection, wait)
     };
-    Ok(comparison::compare(config, scope).await?.0)
+    let (mut summary, _) = comparison::compare(config, scope).await?;
+    summary.prefixes = selection.prefixes(config);
+    Ok(summary)
 }

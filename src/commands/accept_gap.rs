@@ -151,13 +151,19 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
             "could not accept the gap: a worker has acquired replication slot {name} in the meantime"
         )));
     }
-    let detail = json!({
+    let skips_wal = resume > gap.delivered || known.skips(resume).is_some();
+    let prefixes = Vec::from_iter(row.descriptor.prefixes.keys().filter(|_| skips_wal));
+    let mut detail = json!({
         "gap": gap.cause,
         "from": gap.delivered.to_string(),
         "to": resume.to_string(),
         "rows_not_streamed": left_out,
         "reason": args.reason,
     });
+    if !prefixes.is_empty() {
+        detail["lost_messages"] =
+            json!({ "prefixes": prefixes, "after": gap.delivered.to_string() });
+    }
     AuditAction::AcceptGap
         .record(&transaction, name, &detail)
         .await?;
@@ -169,7 +175,13 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     let text = if args.json {
         format!("{detail}\n")
     } else {
-        summary(&gap, resume, left_out, args.dry_run)
+        let lost = prefixes.iter().map(|prefix| {
+            format!(
+                "not recoverable: the messages with prefix {prefix:?} that committed in the gap after {}\n",
+                gap.delivered
+            )
+        });
+        summary(&gap, resume, left_out, args.dry_run) + &String::from_iter(lost)
     };
     print(&text).map(|_| true)
 }
@@ -283,6 +295,11 @@ impl GapEvidence {
                 Diagnostic::new(format!("the configured outbox tables differ from those recorded for replication slot {name}"))
                     .with_hint("run `outbox-tailer init` to apply the change")
                     .suggesting(Command::tailer("init")),
+            ));
+        }
+        if let Some(what) = accepted.prefix_change(now) {
+            return Err(Error::usage(
+                StartProblem::PrefixMismatch(what).error().diagnostic(),
             ));
         }
         let changed = match accepted.difference(now, publication) {

@@ -290,7 +290,9 @@ async fn lock_out_prune(client: &Client, wait: u64) -> Result<()> {
 
 /// Returns a copy of the configuration with `--table` and `--topic` applied.
 fn apply_table_and_topic(config: &Config, args: &BackfillArgs) -> Result<Config> {
-    let mut config = Selection::from(args.selection.clone()).restrict(config)?;
+    let selection = Selection::from(args.selection.clone());
+    selection.note_prefixes(config, "backfill")?;
+    let mut config = selection.restrict(config)?;
     if let Some(topic) = &args.topic {
         for table in &mut config.tables {
             table.outbox.topic = TopicPattern::constant(topic);

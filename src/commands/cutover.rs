@@ -63,6 +63,7 @@ const IDLE_POLLERS: Duration = Duration::from_secs(30);
 /// Returns a usage error, without changing anything, if the cutover trigger cannot hide new rows
 /// from the pollers. The command can safely be rerun after any error.
 pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
+    config.require_table("cutover")?;
     postgres::setting_up(Box::pin(run_steps(config, args))).await
 }
 

@@ -76,6 +76,7 @@ pub(crate) async fn demo(
     // A configuration file supplied for its credentials describes the tables of another database.
     let sample = config::sample_table()?;
     config.patterns.clear();
+    config.prefixes.clear();
     config.tables.retain(|table| table.name() == sample.name());
     if config.tables.is_empty() {
         config.tables.push(sample);

@@ -94,6 +94,18 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         ));
     };
     let now = init.describe().await?;
+    if let Some(prefix) = row.descriptor.prefixes.keys().next() {
+        return Err(Error::usage(
+            Diagnostic::new(format!(
+                "pollers cannot deliver the messages with prefix {prefix:?}"
+            ))
+            .with_detail(format!(
+                "handback drops replication slot {}, so they would no longer be published",
+                config.postgres.slot
+            ))
+            .with_hint("remove the prefix with `outbox-tailer init` first"),
+        ));
+    }
     // A table that never had pollers would have no publisher after the handback.
     let never = |table: &&TableConfig| {
         now.table(&table.name())

@@ -35,7 +35,7 @@ use crate::core::start_check::WORKER_NAME;
 use crate::error::{Error, Result};
 use crate::inspect::subscription::subscription;
 use crate::kafka::witness::{self, record_move};
-use crate::output::{Waiter, print};
+use crate::output::{Waiter, note, print};
 use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::{self, replication, sql_error};
 use crate::recovery::RecoverOptions;
@@ -96,6 +96,7 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
         ));
     }
     let now = position::describe(&sql.client, config).await?;
+    refuse_other_prefixes(&row, &now)?;
     if args.dry_run {
         return print(&format!("would seal replication slot {slot}, which stops streaming on this server, once every event is published\n"))
             .map(drop);
@@ -153,19 +154,42 @@ async fn finish(
         return Ok(SealOutcome::LateEvents(late));
     }
     write_seal(reader, config, Some(now)).await?;
+    let failed = |e| {
+        sql_error(
+            &format!("could not advance replication slot {slot} to the end of the WAL"),
+            e,
+        )
+    };
+    let mut end: Option<Lsn> = None;
+    if !now.prefixes.is_empty() {
+        // No lock keeps messages out, so the slot advances only over WAL that was checked.
+        let flushed = reader.query_one("SELECT pg_current_wal_flush_lsn()", &[]);
+        end = flushed.await.map_err(failed)?.get(0);
+        let late = slot_changes::events(reader, config, now, position, async |_| Ok(())).await?;
+        if late > 0 {
+            break_seal(reader, slot).await?;
+            return Ok(SealOutcome::LateEvents(late));
+        }
+        note(
+            "a logical decoding message that is emitted before `handover --accept` can be lost without notice",
+        );
+    }
     // Advance in the session that holds the lock. If that session was lost, this fails instead of
     // skipping new events.
-    let advance = "SELECT end_lsn FROM pg_replication_slot_advance($1::text::name, pg_current_wal_flush_lsn())";
-    let end = locker.query_one(advance, &[slot]).await;
-    Ok(SealOutcome::Sealed(
-        end.map_err(|e| {
-            sql_error(
-                &format!("could not advance replication slot {slot} to the end of the WAL"),
-                e,
-            )
-        })?
-        .get(0),
-    ))
+    let advance = "SELECT end_lsn FROM pg_replication_slot_advance($1::text::name, coalesce($2, pg_current_wal_flush_lsn()))";
+    let end = locker.query_one(advance, &[slot, &end]).await;
+    Ok(SealOutcome::Sealed(end.map_err(failed)?.get(0)))
+}
+
+/// Fails unless the configured prefixes are the recorded ones, because the messages of any other
+/// would not be counted.
+fn refuse_other_prefixes(row: &PositionRow, now: &Descriptor) -> Result<()> {
+    let change = row.descriptor.prefix_change(now);
+    change.map_or(Ok(()), |what| {
+        let hint =
+            "use the worker's configuration, and change the prefixes before or after the handover";
+        Err(Error::usage(Diagnostic::new(what).with_hint(hint)))
+    })
 }
 
 async fn position_row(client: &Client, slot: &str) -> Result<PositionRow> {
@@ -316,6 +340,7 @@ async fn accept(config: &Config, args: &HandoverArgs) -> Result<()> {
         dry_run: args.dry_run,
         skip: args.skip.clone(),
         repeat_unproven: args.repeat_unproven,
+        abandon_messages: args.abandon_messages,
         ..RecoverOptions::default()
     };
     recover(config, &rest).await
@@ -357,6 +382,7 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
         ));
     };
     let now = init.describe().await?;
+    refuse_other_prefixes(&row, &now)?;
     refuse_unfinished_move(&init, &now, &row, seal, &system.identifier).await?;
     if args.dry_run {
         return Ok(false);

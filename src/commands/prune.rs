@@ -18,6 +18,7 @@ use crate::state::audit::AuditAction;
 /// Returns a refusal if it is uncertain which rows were published: the slot is missing, there is a
 /// gap, or the publication has changed.
 pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
+    config.require_table("prune")?;
     let limits = PruneLimits {
         retention: args
             .retention

@@ -17,6 +17,7 @@ use crate::verification::verdict::Verdict;
 const EVENTS_MAX: usize = 100_000;
 
 pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
+    config.require_table("repair")?;
     let selection = args.selection.clone().into();
     let summary = verification::verify(
         config,

@@ -23,6 +23,8 @@ pub enum Decline {
     ForeignSlot,
     /// The publication, the tables or their ownership are not as `init` or `cutover` left them.
     Setup,
+    /// The slot carries logical decoding messages, which no table holds.
+    Messages,
     /// Too many recoveries have started recently.
     Limit,
     /// Something other than `prune` deletes rows, so the table might lack unpublished events.
@@ -51,6 +53,7 @@ impl Decline {
             Decline::Position => "position",
             Decline::ForeignSlot => "foreign_slot",
             Decline::Setup => "setup",
+            Decline::Messages => "messages",
             Decline::Limit => "limit",
             Decline::DeletedRows => "deleted_rows",
             Decline::ReusedIds => "reused_ids",
@@ -75,6 +78,8 @@ pub struct Situation<'a> {
     /// Whether a worker has recorded that the position row was modified externally.
     pub is_position_modified: bool,
     pub is_setup_changed: bool,
+    /// Whether the position row records a prefix of logical decoding messages.
+    pub has_prefixes: bool,
     /// The reason for which a worker has declined to repair this gap before.
     pub declined: Option<Decline>,
     /// The number of automatic recoveries that have started recently, and the limit on it.
@@ -118,6 +123,7 @@ impl Situation<'_> {
         require(!self.is_other_database, Decline::OtherDatabase)?;
         let loss = self.check_history(row)?;
         require(!self.is_setup_changed, Decline::Setup)?;
+        require(!self.has_prefixes, Decline::Messages)?;
         require(self.started < self.started_max, Decline::Limit)?;
         Ok(loss)
     }

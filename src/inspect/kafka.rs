@@ -217,7 +217,7 @@ fn allow_all(config: &Config, purpose: Option<Purpose>) -> String {
         }
         (None, None) => allow(config, "<each topic>", purpose),
     };
-    let of_tables: BTreeSet<String> = config.tables.iter().map(of_table).collect();
+    let of_tables: BTreeSet<String> = config.outboxes().map(of_table).collect();
     let of_witness = witness_topic(config).map(|topic| allow(config, topic, purpose));
     Vec::from_iter(of_tables.into_iter().chain(of_witness)).join(" && ")
 }
@@ -465,7 +465,7 @@ fn replication_factor(name: &str, replicas: usize) -> Option<Finding> {
 fn oversize_outcome(config: &Config, topic: &str) -> &'static str {
     let stops =
         |table: &TableConfig| table.topic.may_route_to(topic) && table.on_poison == OnPoison::Stop;
-    if config.tables.iter().any(stops) {
+    if config.outboxes().any(stops) {
         "a larger event halts the worker"
     } else {
         "a larger event is parked or dead-lettered"
@@ -497,8 +497,7 @@ fn client_limit(config: &Config, name: &str, limit: usize) -> Option<Finding> {
 fn time_limit(config: &Config, name: &str, limit: &str) -> Option<Finding> {
     const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
     let of_commit = config
-        .tables
-        .iter()
+        .outboxes()
         .any(|table| table.topic.may_route_to(name) && table.timestamp != Time::Produce);
     let limit: u64 = limit
         .parse()

@@ -26,7 +26,7 @@ pub(crate) async fn check(config: &Config) -> Vec<Finding> {
         Finding::of(
             Severity::Warning,
             "topic_lost_events",
-            &describe(&config.tables, topic),
+            &describe(&Vec::from_iter(config.outboxes().cloned()), topic),
             needed,
         )
     };

@@ -27,8 +27,7 @@ pub(crate) async fn other_partitioner(
     used_count: i32,
 ) -> Result<Option<Finding>, RDKafkaErrorCode> {
     if config
-        .tables
-        .iter()
+        .outboxes()
         .any(|table| table.partition.is_some() && table.topic.may_route_to(topic))
     {
         return Ok(None); // a column chooses the partition

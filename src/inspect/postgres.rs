@@ -13,8 +13,8 @@ use crate::inspect::login::connect;
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
 use crate::inspect::{
-    Finding, Severity, cluster_managers, grants, not_streamed, patterns, publication, quarantine,
-    recovery, rows, setup, slot, standbys, verification, worker_role,
+    Finding, Severity, cluster_managers, grants, not_streamed, patterns, prefixes, publication,
+    quarantine, recovery, rows, setup, slot, standbys, verification, worker_role,
 };
 use crate::ownership::{self, OwnershipPhase};
 use crate::postgres::{SqlSession, replication};
@@ -105,6 +105,7 @@ async fn check_primary(
 
     let now = position::describe(client, config).await?;
     findings.extend(patterns::check(&server).await?);
+    findings.extend(prefixes::check(&server).await?);
     findings.extend(setup::columns(&server, &now).await?);
     findings.extend(publication::replica_identity(&server).await?);
     findings.extend(publication::subscription(&server, &now).await?);
@@ -177,7 +178,10 @@ async fn check_primary(
         );
     }
     let refusal = snapshot.row.as_ref().and_then(|row| row.refusal.as_ref());
-    if config.recover.automatic && !refusal.is_some_and(|refusal| refusal.is_declined()) {
+    if config.recover.automatic
+        && config.prefixes.is_empty()
+        && !refusal.is_some_and(|refusal| refusal.is_declined())
+    {
         recovery::advise_waiting(findings);
     }
     if snapshot.row.is_none() {

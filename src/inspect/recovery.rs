@@ -45,6 +45,14 @@ pub(crate) async fn check(
             NEEDED,
         ));
     }
+    if !config.prefixes.is_empty() {
+        findings.push(Finding::warning(
+            "recovery_unavailable",
+            "an [[outbox]] has a prefix: automatic recovery declines, because it cannot recover logical decoding messages",
+            NEEDED,
+            "publish the prefix through a slot of its own, or turn recover.automatic off",
+        ));
+    }
     let mut oids = Vec::new();
     let mut unordered = Vec::new();
     for table in &config.tables {

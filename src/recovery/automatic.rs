@@ -94,6 +94,7 @@ impl AdmittedRecovery {
                 || refusal.is_some_and(|refusal| refusal.is(Refusal::Identity)),
             is_position_modified: snapshot.has_persistent_refusal,
             is_setup_changed: setup_change.is_some(),
+            has_prefixes: row.is_some_and(|row| !row.descriptor.prefixes.is_empty()),
             declined: refusal.and_then(LastRefusal::decline),
             started: facts.started,
             started_max: config.recover.max_per_day,

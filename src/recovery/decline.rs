@@ -13,6 +13,7 @@ pub(super) fn declined(reason: Decline, evidence: Option<Diagnostic>) -> Error {
         Decline::Position => "the position row is missing or was modified externally",
         Decline::ForeignSlot => "the slot was not created by outbox-tailer for this database",
         Decline::Setup => "the setup has changed or is incomplete",
+        Decline::Messages => "the logical decoding messages in the gap cannot be recovered",
         Decline::Limit => "the slot is lost too often",
         Decline::DeletedRows => "something other than prune deletes outbox rows",
         Decline::ReusedIds => {

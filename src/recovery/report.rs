@@ -8,6 +8,7 @@ use crate::core::plural::{counted, counted_as};
 use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::output::{print, visible};
+use crate::recovery::messages::LostMessages;
 use crate::recovery::options::RecoverOptions;
 use crate::stored::gaps::MissingRange;
 use crate::stored::reused_ids::ReusedIds;
@@ -42,6 +43,8 @@ pub(crate) struct RecoveryReport {
     /// The tables that were dropped before the worker had certainly published all their events.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dropped_tables: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_messages: Option<LostMessages>,
     pub missing: Vec<MissingRange>,
     pub reused_ids: Vec<ReusedIds>,
 }

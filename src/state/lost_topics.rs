@@ -106,7 +106,13 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
     let message = format!(
         "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their outbox rows"
     );
-    Diagnostic::new(message).with_hint(hint).suggesting(accept)
+    let mut diagnostic = Diagnostic::new(message);
+    let has_messages = |table: &TableConfig| table.prefix.is_some() && publishes_to(table, topic);
+    if tables.iter().any(has_messages) {
+        diagnostic = diagnostic
+            .with_detail("logical decoding messages have no rows, and cannot be republished");
+    }
+    diagnostic.with_hint(hint).suggesting(accept)
 }
 
 /// Stores new losses and acknowledged offsets. Losses are written first, so that a crash cannot

@@ -6,6 +6,7 @@ use tokio_postgres::{Client, GenericClient};
 use crate::config::{Config, TableConfig, split_name};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
+use crate::output::note;
 use crate::postgres::sql_error;
 use crate::stored::reading::unreadable;
 use crate::stored::rows::StoredTable;
@@ -75,10 +76,32 @@ impl Selection {
         Ok(matched)
     }
 
+    /// Returns the names of the selected outboxes that have a prefix, and so no rows.
+    pub(crate) fn prefixes(&self, config: &Config) -> Vec<String> {
+        let selected = config.prefixes.iter().filter(|_| self.table.is_none());
+        selected.map(|entry| entry.name()).collect()
+    }
+
+    /// Prints which selected outboxes `command` does not cover. Fails if it covers none.
+    pub(crate) fn note_prefixes(&self, config: &Config, command: &str) -> Result<()> {
+        config.require_table(command)?;
+        for name in self.prefixes(config) {
+            note(&format!(
+                "note: {command} does not cover {name}, because logical decoding messages are not stored"
+            ));
+        }
+        Ok(())
+    }
+
     /// Returns a copy of the configuration with only the selected table.
     pub(crate) fn restrict(&self, config: &Config) -> Result<Config> {
         let mut config = config.clone();
         if let Some(wanted) = &self.table {
+            if config.prefixes.iter().any(|entry| entry.name() == *wanted) {
+                return Err(Error::usage(format!(
+                    "--table {wanted} has no rows, because logical decoding messages are not stored"
+                )));
+            }
             let known: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
             // Accept the name as messages print it or as the configuration file spells it.
             let spelled = split_name(wanted).ok();

@@ -11,6 +11,7 @@ use crate::catalog::row_filters::RowFilters;
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::outbox::ColumnName;
+use crate::core::pgoutput::logical::LogicalMessage;
 use crate::core::pgoutput::{self, Message, Value};
 use crate::error::{Error, Result};
 use crate::ownership::OwnerColumn;
@@ -32,7 +33,8 @@ SET LOCAL enable_mergejoin = off;
 CREATE TEMPORARY TABLE stored (table_oid oid, event_id text) ON COMMIT DROP;
 CREATE TEMPORARY TABLE coming (table_oid oid, event_id text) ON COMMIT DROP";
 
-/// An event that the slot has yet to deliver: its table's OID and its id, as pgoutput prints it.
+/// An event that the slot has yet to deliver: its table's OID and its id, as pgoutput prints it. A
+/// logical decoding message has the id of its prefix, and an empty event id.
 pub(crate) type PendingEventId = (u32, String);
 
 /// Passes the slot's events from LSN `from` on to `take`, in batches, and returns their number. It
@@ -81,9 +83,10 @@ async fn decoded_events(
         .await
         .map_err(failed)?;
     let peek = "SELECT data FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL,
-                  'proto_version', '1', 'publication_names', quote_ident($2))";
+                  'proto_version', '1', 'publication_names', quote_ident($2), 'messages', $3::boolean::text)";
+    let prefixes = &publication_definition.prefixes;
     let portal = transaction
-        .bind(peek, &[slot, publication])
+        .bind(peek, &[slot, publication, &!prefixes.is_empty()])
         .await
         .map_err(failed)?;
     let tables = config
@@ -95,6 +98,7 @@ async fn decoded_events(
         tables: tables
             .chain(dropped.map(|dropped| (dropped.oid, &dropped.table.id)))
             .collect(),
+        prefixes,
         ids: BTreeMap::new(),
         is_in_range: false,
         from,
@@ -121,6 +125,7 @@ async fn decoded_events(
 /// Extracts the ids of inserted events from pgoutput messages.
 struct InsertDecoder<'a> {
     tables: BTreeMap<u32, &'a ColumnName>,
+    prefixes: &'a BTreeMap<String, u32>,
     /// The index of the id column, by table OID.
     ids: BTreeMap<u32, usize>,
     /// Whether the current transaction committed at or after `from`.
@@ -134,6 +139,13 @@ impl InsertDecoder<'_> {
             Error::transient("could not decode a pgoutput message from the replication slot")
                 .with_source(e)
         };
+        if let [b'M', body @ ..] = bytes {
+            let message = LogicalMessage::decode(body).map_err(unreadable)?;
+            let prefix = std::str::from_utf8(message.prefix).ok();
+            let id = prefix.and_then(|prefix| self.prefixes.get(prefix));
+            let id = id.filter(|_| self.is_in_range && message.is_transactional);
+            return Ok(id.map(|id| (*id, String::new())));
+        }
         match pgoutput::decode(bytes).map_err(unreadable)? {
             Message::Begin(begin) => self.is_in_range = begin.commit_lsn >= self.from,
             Message::Relation(relation) => {

@@ -141,7 +141,8 @@ async fn run_locked(config: &Config, client: &Client, rate: u32) -> Result<PassR
         cursor: next,
         started_at,
         compared_events: report.compared_events,
-        had_events: last_event_at > stored.finished_at,
+        // The last event might be a logical decoding message, which never had a row.
+        had_events: last_event_at > stored.finished_at && config.prefixes.is_empty(),
     };
     unverified::recount(client, slot).await?;
     verification::finish_pass(client, slot, &finished).await?;

@@ -13,6 +13,8 @@ const WARNINGS: &[&str] = &[
     "dead_letter_retention",
     "events_in_default_partition",
     "idle_timeout",
+    "messages_encoding",
+    "messages_from_any_role",
     "min_insync_replicas",
     "no_ids",
     "nullable_column",

@@ -75,11 +75,13 @@ async fn oldest_event(client: &Client, config: &Config) -> Result<SlotProgress> 
         .execute(create, &[&config.postgres.slot, &copy])
         .await
         .map_err(failed)?;
-    // An insert begins with I and its table's OID, a commit with C (PostgreSQL manual, "Logical Replication Message Formats").
+    // An insert begins with I and its table's OID, a commit with C, and a transactional message with M, 1, its LSN
+    // and its prefix (PostgreSQL manual, "Logical Replication Message Formats").
     let query = "
         WITH messages AS MATERIALIZED (
             SELECT * FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, $3, 'proto_version', '1',
-                                                              'publication_names', quote_ident($2))
+                                                              'publication_names', quote_ident($2),
+                                                              'messages', (cardinality($6::bytea[]) > 0)::text)
         ), inserts AS (
             SELECT 'I'::bytea || oidsend(c.oid) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
             WHERE n.nspname || '.' || c.relname = ANY ($4::text[])
@@ -87,10 +89,15 @@ async fn oldest_event(client: &Client, config: &Config) -> Result<SlotProgress> 
         )
         SELECT count(*) < $3, clock_timestamp(),
                (SELECT data FROM messages WHERE get_byte(data, 0) = ascii('C')
-                AND xid IN (SELECT xid FROM messages WHERE substr(data, 1, 5) IN (TABLE inserts)) ORDER BY lsn LIMIT 1)
+                AND xid IN (SELECT xid FROM messages WHERE substr(data, 1, 5) IN (TABLE inserts)
+                              OR substr(data, 1, 2) = decode('4d01', 'hex')
+                                 AND EXISTS (SELECT FROM unnest($6::bytea[]) p WHERE substr(data, 11, length(p)) = p))
+                ORDER BY lsn LIMIT 1)
         FROM messages";
     let tables: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
     let dropped = Vec::from_iter(config.matches.dropped.iter().map(|dropped| dropped.oid));
+    let prefixes = config.prefix_ids().into_keys();
+    let prefixes = Vec::from_iter(prefixes.map(|prefix| (prefix + "\0").into_bytes()));
     let row = client
         .query_one(
             query,
@@ -100,6 +107,7 @@ async fn oldest_event(client: &Client, config: &Config) -> Result<SlotProgress> 
                 &MESSAGES_MAX,
                 &tables,
                 &dropped,
+                &prefixes,
             ],
         )
         .await;

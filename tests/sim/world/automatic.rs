@@ -298,6 +298,7 @@ impl Recovery {
             is_other_database: false,
             is_position_modified: false,
             is_setup_changed: server.row.sealed,
+            has_prefixes: false,
             declined: records.declined,
             started: records.started,
             started_max,
