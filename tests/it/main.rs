@@ -90,6 +90,7 @@ mod inputs;
 mod kills;
 mod limits;
 mod locate;
+mod logical_messages;
 mod logins;
 mod lost_topics;
 mod manual;
