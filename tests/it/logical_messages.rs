@@ -186,11 +186,15 @@ fn commands_say_what_they_cannot_do_for_a_prefix() {
     );
     stop(&mut env, worker);
 
-    let found = findings(&env, &[]);
-    let expected = ["messages_from_any_role", "messages_unrecoverable"];
-    assert!(names(&found).is_superset(&expected.into()), "{found:#?}");
-    apply_fixes(&env.postgres.url(&env.database), &found, &expected[..1]);
-    assert!(!names(&findings(&env, &[])).contains(expected[0]));
+    let checked = env.run(&["check"]).stdout;
+    assert!(
+        checked.contains("note  messages_unrecoverable"),
+        "{checked}"
+    );
+    let (found, open) = (findings(&env, &[]), "messages_from_any_role");
+    assert!(names(&found).contains(open), "{found:#?}");
+    apply_fixes(&env.postgres.url(&env.database), &found, &[open]);
+    assert!(!names(&findings(&env, &[])).contains(open));
 
     let second = ["--slot", "second_of_a_prefix", "init", "--from-now"];
     env.assert_usage_error(&second, &["is already published through replication slot"]);
@@ -465,14 +469,9 @@ fn stream_savepoints(version: &str) {
 }
 
 #[apply(test)]
-fn a_streamed_message_of_a_rolled_back_savepoint_is_not_published() {
-    stream_savepoints("18");
-}
-
-#[apply(test)]
 #[before_release]
-fn messages_work_on_older_servers() {
-    ["14", "15", "16", "17"]
+fn a_streamed_message_of_a_rolled_back_savepoint_is_not_published() {
+    ["14", "15", "16", "17", "18"]
         .into_iter()
         .for_each(stream_savepoints);
 }
