@@ -152,6 +152,11 @@ impl Config {
         })
     }
 
+    /// Returns whether any key or payload is encoded as Avro.
+    pub(crate) fn uses_avro(&self) -> bool {
+        self.entries().any(|table| table.uses_avro())
+    }
+
     /// Returns whether any table parks or dead-letters its unpublishable events.
     pub fn uses_quarantine(&self) -> bool {
         self.entries()
@@ -284,6 +289,12 @@ fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
     if config.kafka.exactly_once && !matches!(config.witness, WitnessConfig::Kafka { .. }) {
         return Err(Error::usage(
             "kafka.delivery = \"exactly_once\" requires witness.kind = \"kafka\": the witness record is written in the same Kafka transaction as the events",
+        ));
+    }
+    if config.uses_avro() && config.schema_registry.is_none() {
+        return Err(usage_error(
+            "the format \"avro\" requires a schema registry",
+            "set url in [schema_registry]",
         ));
     }
     let has_dynamic_topics = config.entries().any(|table| table.topic.fixed().is_none());

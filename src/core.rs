@@ -7,6 +7,8 @@
 //!   source: `routing` decides how each is handled ([`outbox`], [`router`]), and `window` tracks
 //!   the records in flight ([`progress`]).
 //! - `logical` turns a logical decoding message into a row.
+//! - `serializer` encodes keys and values as Avro, with the cached `schemas` that their `subject`
+//!   names.
 //! - `streaming` holds the rows of streamed transactions until they commit, and `fallback` decides
 //!   how long to do without streaming.
 //! - `avro` encodes JSON against an Avro schema.
@@ -56,6 +58,9 @@ pub mod router;
 pub mod routing;
 #[doc(hidden)]
 pub mod row;
+#[doc(hidden)]
+pub mod schemas;
+mod serializer;
 pub mod session_state;
 pub mod start_check;
 pub mod startup;

@@ -10,6 +10,7 @@ pub(crate) mod diagnosis;
 pub(crate) mod facts;
 pub(crate) mod forks;
 pub(crate) mod heap;
+pub(crate) mod key_schemas;
 pub(crate) mod lost_topics;
 pub(crate) mod not_streamed;
 pub(crate) mod notes;

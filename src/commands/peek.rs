@@ -18,13 +18,14 @@ use crate::catalog::slot::read_slot;
 use crate::catalog::tables::{add_unstored, tables};
 use crate::cli::PeekArgs;
 use crate::config::{Config, KafkaConfig};
+use crate::core::avro::schema_id;
 use crate::core::driver::{IgnoreReason, Outcome, Report};
 use crate::core::pgoutput::texts;
 use crate::core::plural::counted;
 use crate::core::quarantine::QuarantinedEvent;
 use crate::core::quote;
 use crate::core::router::{Limits, Record, TopicMetadata, Unpublishable};
-use crate::core::routing::RouterOptions;
+use crate::core::routing::{Router, RouterOptions};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::{Lsn, Relay, RelayError, Sources, UnpublishableEvent};
 use crate::error::{Error, Refusal, Result, from_relay_error};
@@ -39,6 +40,7 @@ use crate::state::diagnosis;
 use crate::state::problem::StartProblem;
 use crate::state::snapshot::StateSnapshot;
 use crate::state::{audit, position, quarantine};
+use crate::stored::schemas::{FetchError, SchemaFetcher};
 
 /// After this long without a message, `peek` requests a keepalive from the server.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(1);
@@ -105,6 +107,7 @@ async fn show_records(
         relay,
         encoding,
         brokers,
+        schemas: SchemaFetcher::new(config),
         args,
         shown: 0,
     };
@@ -308,6 +311,7 @@ struct Preview<'a> {
     encoding: Option<Utf8Converter>,
     /// The Kafka settings, or `None` if the brokers are unreachable.
     brokers: Option<&'a KafkaConfig>,
+    schemas: SchemaFetcher,
     args: &'a PeekArgs,
     shown: u64,
 }
@@ -406,17 +410,28 @@ impl Preview<'_> {
         else {
             return Ok(true);
         };
-        while let Outcome::NeedsTopic(name) = outcome {
-            self.add_topic(name).await;
+        loop {
+            match outcome {
+                Outcome::NeedsTopic(name) => self.add_topic(name).await,
+                Outcome::NeedsSchema(request) => {
+                    let schema = self.schemas.fetch(&request.name).await;
+                    let schema = schema.map_err(FetchError::into_error)?;
+                    // Every event that is shown was committed before this request.
+                    (self.relay.driver.router.schemas).add(request.name, schema, u64::MAX.into());
+                }
+                _ => break,
+            }
             outcome = self.relay.resume(Duration::ZERO);
         }
         if let Outcome::Parked(event) | Outcome::DeadLetter { event, .. } = &outcome {
             note(&quarantine_note(event));
         }
-        let (seq, mut message) = match outcome {
-            Outcome::Publish { seq, record } | Outcome::DeadLetter { seq, record, .. } => {
-                (seq, PeekedRecord::new(&record))
+        let (seq, mut message, encoded) = match outcome {
+            Outcome::Publish { seq, record } => {
+                let encoded = (record.key.to_vec(), record.value.map(<[u8]>::to_vec));
+                (seq, PeekedRecord::new(&record), Some(encoded))
             }
+            Outcome::DeadLetter { seq, record, .. } => (seq, PeekedRecord::new(&record), None),
             Outcome::Ignored(IgnoreReason::Skipped(place)) => {
                 note(&format!(
                     "the event at {place} is omitted because an operator has skipped it"
@@ -433,8 +448,8 @@ impl Preview<'_> {
             Outcome::Unpublishable(poison) => {
                 return Err(from_relay_error(RelayError::Poison(poison)));
             }
-            Outcome::NeedsTopic(_) | Outcome::Blocked { .. } => {
-                unreachable!("no record is in flight and the topic is resolved")
+            Outcome::NeedsTopic(_) | Outcome::NeedsSchema(_) | Outcome::Blocked { .. } => {
+                unreachable!("no record is in flight and the topic and the schemas are resolved")
             }
         };
         let driver = &mut self.relay.driver;
@@ -443,6 +458,9 @@ impl Preview<'_> {
             .in_flight(seq)
             .expect("the event was just submitted");
         message.commit_lsn = event.place.commit_lsn.to_string();
+        if let Some((key, value)) = encoded {
+            message.decode_avro(&driver.router, event.table, &key, value.as_deref());
+        }
         let unexpanded = driver.unexpanded.take_reports();
         // Acknowledge the record at once, or the in-flight window would grow with every event.
         driver
@@ -510,6 +528,11 @@ struct PeekedRecord {
     timestamp_ms: Option<i64>,
     id: String,
     commit_lsn: String,
+    /// The ids of the Avro schemas with which the key and the value were decoded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_schema_id: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_schema_id: Option<u32>,
 }
 
 impl PeekedRecord {
@@ -530,6 +553,24 @@ impl PeekedRecord {
             timestamp_ms: record.timestamp_ms,
             id: id.unwrap_or_default(),
             commit_lsn: String::new(),
+            key_schema_id: None,
+            value_schema_id: None,
+        }
+    }
+
+    /// Replaces an Avro key with its text, and an Avro value with JSON.
+    fn decode_avro(&mut self, router: &Router, table: u16, key: &[u8], value: Option<&[u8]>) {
+        let outbox = router.outbox(table);
+        if outbox.key_schema.is_some() && self.key.is_some() {
+            self.key = Some(router.shown_key(table, key));
+            self.key_schema_id = schema_id(key);
+        }
+        if let Some(value) = value.filter(|_| outbox.payload_schema.is_some())
+            && let Some(schema) = router.schemas.schema_of(value)
+        {
+            let decoded = schema.avro.decode(value);
+            self.value = Some(decoded.unwrap_or_else(|why| format!("(not decoded: {why})")));
+            self.value_schema_id = Some(schema.id);
         }
     }
 }
@@ -550,11 +591,15 @@ impl fmt::Display for PeekedRecord {
             commit_lsn,
             ..
         } = self;
-        writeln!(
+        write!(
             f,
             "{topic}  partition {partition}  key {}  commit {commit_lsn}",
             shown(&self.key)
         )?;
+        for (part, id) in [("key", self.key_schema_id), ("value", self.value_schema_id)] {
+            id.map_or(Ok(()), |id| write!(f, "  {part} schema {id}"))?;
+        }
+        writeln!(f)?;
         for (name, value) in &self.headers {
             writeln!(f, "  {}: {}", visible(name), shown(value))?;
         }

@@ -133,6 +133,7 @@ impl Relay {
                 Outcome::Parked(_)
                 | Outcome::Ignored(_)
                 | Outcome::NeedsTopic(_)
+                | Outcome::NeedsSchema(_)
                 | Outcome::Blocked { .. },
             )
             | None => Ok(None),

@@ -22,6 +22,7 @@ use crate::core::quarantine::{Quarantine, QuarantinedEvent};
 use crate::core::router::{Record, Unpublishable};
 use crate::core::routing::{Partition, Router, RoutingDecision, Scratch, UnpublishableEvent};
 use crate::core::row::Event;
+use crate::core::schemas::SchemaRequest;
 use crate::core::window::{Window, WindowLimits};
 
 /// The result of submitting an event to the [`Driver`].
@@ -43,6 +44,8 @@ pub enum Outcome<'a> {
     Ignored(IgnoreReason),
     /// Nothing has changed. The event is to be submitted again after the topic was added to the router, or rejected.
     NeedsTopic(String),
+    /// Nothing has changed. The event is to be submitted again after the schema was fetched and added to the router.
+    NeedsSchema(Box<SchemaRequest>),
     /// Nothing has changed. The event is to be submitted again when the driver has room.
     Blocked {
         topic: &'a str,
@@ -277,6 +280,7 @@ impl Driver {
                 return Outcome::Ignored(IgnoreReason::Skipped(event.origin.place));
             }
             RoutingDecision::NeedsTopic(topic) => return Outcome::NeedsTopic(topic),
+            RoutingDecision::NeedsSchema(request) => return Outcome::NeedsSchema(request),
             RoutingDecision::Blocked((topic, partition)) => {
                 self.blocked_on = Some((topic, partition));
                 return Outcome::Blocked {
@@ -397,6 +401,13 @@ impl Driver {
         let event = self.progress().in_flight(seq)?;
         let plan = &self.router.tables[usize::from(event.table)];
         let event_id = plan.decode_id(id_header);
+        // A delivery report has the key as lossy text, which destroys most Avro keys. PostgreSQL
+        // could not store their NUL bytes.
+        let key = key.map(|key| match plan.outbox().key_schema {
+            None => key,
+            Some(_) if key.contains(char::REPLACEMENT_CHARACTER) => "(Avro)".to_owned(),
+            Some(_) => (self.router.shown_key(event.table, key.as_bytes())).replace('\0', ""),
+        });
         let why = match self.quarantine.rejection(event.place, &event_id) {
             Some(first) => Unpublishable::Refused(format!(
                 "{}; its dead letter was also rejected: {why}",

@@ -267,7 +267,7 @@ impl Header {
 
 /// Decodes a value in an integer or JSON format back to its column text. Other formats are returned
 /// unchanged.
-fn plain(format: Format, written: &[u8]) -> Cow<'_, [u8]> {
+pub(super) fn plain(format: Format, written: &[u8]) -> Cow<'_, [u8]> {
     let (object, member) = match format {
         Format::Integer if matches!(written.len(), 2 | 4 | 8) => {
             let sign = if written[0] < 0x80 { 0 } else { -1 };

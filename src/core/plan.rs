@@ -12,6 +12,9 @@ use crate::core::router::{
 };
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
 
+/// The OIDs of types `json` and `jsonb`, from `pg_type.dat`.
+const JSON_OIDS: [u32; 2] = [114, 3802];
+
 /// A table that the relay publishes.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -61,7 +64,7 @@ pub(super) struct TablePlan {
     /// The destination topic, if it is the same for all events.
     fixed: Option<TopicIndex>,
     /// The role of each entry in `mapping.headers`.
-    layout: ColumnLayout,
+    pub layout: ColumnLayout,
 }
 
 /// The indexes and types of a table's configured columns in one Relation message.
@@ -86,6 +89,11 @@ impl TopicLookup {
 impl BoundColumns {
     pub(crate) fn payload(&self) -> Option<&Column> {
         self.columns[2].as_ref()
+    }
+
+    pub(super) fn has_json_key(&self) -> bool {
+        let key = self.columns[1].as_ref();
+        key.is_some_and(|key| JSON_OIDS.contains(&key.type_oid))
     }
 }
 
@@ -297,6 +305,13 @@ impl TablePlan {
             partition: explicit,
             timestamp_ms,
         })
+    }
+
+    /// Returns whether the drafted value is JSON. A `bytea` payload is expected to hold JSON too.
+    pub(super) fn has_json_value(&self, bound: &BoundColumns) -> bool {
+        let is_json =
+            |column: &Column| JSON_OIDS.contains(&column.type_oid) || column.type_oid == BYTEA_OID;
+        !self.outbox.envelope.is_empty() || bound.payload().is_some_and(is_json)
     }
 
     /// Returns the table's qualified name.

@@ -95,6 +95,8 @@ impl IgnoredChanges {
 pub enum Wait {
     /// The event needs the partition count of this topic.
     Topic(String),
+    /// The event needs a schema of this subject.
+    Schema(String),
     /// The event must wait until an earlier record in this partition is acknowledged.
     Partition { topic: String, partition: i32 },
 }
@@ -342,11 +344,16 @@ impl Relay {
         }
     }
 
-    /// Describes the event that is waiting for its topic, if any, so that an operator can skip it.
+    /// Describes the event that is waiting for its topic or its schema, if any, so that an operator can skip it.
     #[doc(hidden)]
-    pub fn event_without_topic(&self) -> Option<Box<UnpublishableEvent>> {
-        let Wait::Topic(topic) = self.waiting_for()? else {
-            return None;
+    pub fn waiting_event(&self) -> Option<Box<UnpublishableEvent>> {
+        let why = match self.waiting_for()? {
+            Wait::Topic(topic) => Unpublishable::Topic {
+                topic: topic.clone(),
+                why: "is not available",
+            },
+            Wait::Schema(_) => Unpublishable::Refused("its schema is not available".to_owned()),
+            Wait::Partition { .. } => return None,
         };
         let PendingEvent {
             format,
@@ -354,10 +361,6 @@ impl Relay {
             message,
             ..
         } = self.pending.as_ref()?;
-        let why = Unpublishable::Topic {
-            topic: topic.clone(),
-            why: "is not available",
-        };
         Some(
             self.driver
                 .router
@@ -674,6 +677,10 @@ fn settle(
         Outcome::Ignored(IgnoreReason::Skipped(_)) => ignored.skipped += 1,
         Outcome::Parked(_) | Outcome::Ignored(_) => replay.settle(begin, event, false),
         Outcome::NeedsTopic(topic) => return Some(PendingState::Waits(Wait::Topic(topic.clone()))),
+        Outcome::NeedsSchema(request) => {
+            let subject = request.name.subject.clone();
+            return Some(PendingState::Waits(Wait::Schema(subject)));
+        }
         Outcome::Blocked { topic, partition } => {
             return Some(PendingState::Waits(Wait::Partition {
                 topic: (*topic).to_owned(),

@@ -5,14 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::dead_letter::{DeadLetter, DeadLetterContents, build_dead_letter};
-use crate::core::event::OnPoison;
+use crate::core::event::{OnPoison, Outbox};
 use crate::core::event_position::EventPosition;
 use crate::core::outbox::{BindError, OutboxEvent};
 use crate::core::pgoutput::{Relation, texts};
-use crate::core::plan::{Sources, TablePlan, TopicLookup};
+use crate::core::plan::{DraftRecord, Sources, TablePlan, TopicLookup};
 use crate::core::quarantine::{Disposition, Quarantine, QuarantinedEvent};
 use crate::core::router::{Record, TopicMetadata, Unpublishable};
 use crate::core::row::{Event, RowFormat};
+use crate::core::schemas::{SchemaCache, SchemaRequest, decode_key};
+use crate::core::serializer::{AvroBuffers, AvroSerializer, NotEncoded};
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
 
 /// An event that cannot be published however often it is retried, and the reason.
@@ -36,6 +38,8 @@ pub enum RoutingDecision<'a> {
     Park(Box<QuarantinedEvent>),
     /// The partitions of this topic are not known yet.
     NeedsTopic(String),
+    /// This schema is not cached, or the event does not fit it and there might be a newer version.
+    NeedsSchema(Box<SchemaRequest>),
     /// The record's partition is blocked until an earlier record is acknowledged.
     Blocked(Partition),
     /// The event is unpublishable, and `on_poison` cannot park or dead-letter it.
@@ -73,14 +77,21 @@ pub struct RouterOptions {
 #[derive(Default)]
 pub(super) struct Scratch {
     topics: TopicCache,
-    record: Vec<u8>,
+    record: RecordBuffers,
     letter: Vec<u8>,
+}
+
+#[derive(Default)]
+struct RecordBuffers {
+    draft: Vec<u8>,
+    avro: AvroBuffers,
 }
 
 /// Routes events, using the outbox tables' configurations and the topics that are known so far.
 pub struct Router {
     pub(super) tables: Vec<TablePlan>,
     pub(crate) topics: Topics,
+    pub schemas: SchemaCache,
     /// Topics that cannot be created, each with the reason.
     rejected_topics: BTreeMap<String, String>,
     options: RouterOptions,
@@ -100,6 +111,7 @@ impl Router {
         Router {
             tables,
             topics,
+            schemas: SchemaCache::default(),
             rejected_topics: BTreeMap::new(),
             options,
         }
@@ -137,6 +149,24 @@ impl Router {
     /// Returns the qualified name of a table.
     pub fn table_name(&self, table: u16) -> String {
         self.tables[usize::from(table)].name()
+    }
+
+    /// Returns the configuration of a table.
+    pub fn outbox(&self, table: u16) -> &Outbox {
+        self.tables[usize::from(table)].outbox()
+    }
+
+    /// Returns whether the value of these rows is JSON before it is encoded as Avro.
+    pub fn has_json_value(&self, format: &RowFormat) -> bool {
+        self.tables[usize::from(format.table)].has_json_value(&format.bound)
+    }
+
+    /// Returns the key of a table's record for people to read, which means decoding an Avro key.
+    pub fn shown_key(&self, table: u16, key: &[u8]) -> String {
+        let decoded = || decode_key(&self.schemas.schema_of(key)?.avro, key);
+        let is_avro = self.outbox(table).key_schema.is_some();
+        let decoded = is_avro.then(decoded).flatten();
+        decoded.unwrap_or_else(|| String::from_utf8_lossy(key).into_owned())
     }
 
     /// Decides how to handle an event, given the quarantine and the blocked partitions.
@@ -214,7 +244,7 @@ impl Router {
         fields: OutboxEvent<'a>,
         blocked: &BTreeSet<Partition>,
         cache: &mut TopicCache,
-        buffer: &'a mut Vec<u8>,
+        buffers: &'a mut RecordBuffers,
     ) -> Result<RoutingDecision<'a>, Unpublishable> {
         if let Some(defect) = &event.format.defect {
             return Err(Unpublishable::Refused(defect.clone()));
@@ -230,6 +260,9 @@ impl Router {
             TopicLookup::Known(topic) => topic,
             TopicLookup::New(name) => return self.needs_topic(name),
         };
+        if plan.outbox().uses_avro() {
+            return self.avro_record(plan, event, fields, topic, blocked, buffers);
+        }
         let mut unexpanded = None;
         let time = event.origin.commit_time_micros;
         let draft = plan.draft(
@@ -237,9 +270,45 @@ impl Router {
             self.topics.get(topic),
             fields,
             time,
-            buffer,
+            &mut buffers.draft,
             &mut unexpanded,
         )?;
+        self.finish(draft, topic, unexpanded, blocked)
+    }
+
+    #[inline(never)]
+    fn avro_record<'a>(
+        &'a self,
+        plan: &'a TablePlan,
+        event: &Event<'a>,
+        fields: OutboxEvent<'a>,
+        topic: TopicIndex,
+        blocked: &BTreeSet<Partition>,
+        RecordBuffers { draft, avro }: &'a mut RecordBuffers,
+    ) -> Result<RoutingDecision<'a>, Unpublishable> {
+        let serializer = AvroSerializer {
+            plan,
+            bound: &event.format.bound,
+            topic: self.topics.get(topic),
+            schemas: &self.schemas,
+            origin: event.origin,
+        };
+        let mut unexpanded = None;
+        match serializer.draft(fields, draft, avro, &mut unexpanded) {
+            Ok(draft) => self.finish(draft, topic, unexpanded, blocked),
+            Err(NotEncoded::NeedsSchema(request)) => Ok(RoutingDecision::NeedsSchema(request)),
+            Err(NotEncoded::Unpublishable(why)) => Err(why),
+        }
+    }
+
+    #[inline(always)]
+    fn finish<'a>(
+        &'a self,
+        draft: DraftRecord<'a>,
+        topic: TopicIndex,
+        unexpanded: Option<UnexpandedReason>,
+        blocked: &BTreeSet<Partition>,
+    ) -> Result<RoutingDecision<'a>, Unpublishable> {
         let (record, bytes) = draft.finish(self.topics.get(topic))?;
         if !blocked.is_empty() && blocked.contains(&(topic, record.partition)) {
             return Ok(RoutingDecision::Blocked((topic, record.partition)));

@@ -328,6 +328,9 @@ fn expected_record(
                     count(&name).ok_or_else(|| format!("topic {name} does not exist"))?;
                 builder.add_topic(unlimited_topic(name, partitions));
             }
+            Err(NoRecord::NeedsSchema(name)) => {
+                return Err(format!("the record needs the Avro schema of {name}"));
+            }
             Err(NoRecord::Unpublishable(event)) => {
                 return Err(RelayError::Poison(event).to_string());
             }

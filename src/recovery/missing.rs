@@ -16,6 +16,7 @@ use crate::state::forks::{CLOCK_SKEW, full_xid};
 use crate::stored::gaps::NumberGaps;
 use crate::stored::reading::{self, text};
 use crate::stored::rows::StoredTable;
+use crate::stored::schemas::SchemaFetcher;
 use crate::stored::topics::check_topic_count;
 use crate::stored::unproven::unproven;
 
@@ -123,6 +124,7 @@ impl Recovery<'_> {
             stored.from
         );
         let mut rows = pin!(reading::rows(transaction, &sql).await?);
+        let schemas = SchemaFetcher::new(self.config);
         let mut nameless = 0;
         while let Some(row) = reading::next(&mut rows).await? {
             let event = stored
@@ -133,9 +135,13 @@ impl Recovery<'_> {
                 self.events.published(event);
                 continue;
             }
-            // The topic of a skipped event need not exist.
+            // The topic and the subject of a skipped event need not exist.
             let is_given_up = skipped_ids.iter().any(|id| id.as_bytes() == event.id);
-            let label = labels.read(&row, 2).filter(|_| !is_given_up);
+            let label = if is_given_up {
+                None
+            } else {
+                labels.read(&row, 2, &schemas).await?
+            };
             if let Some((topic, _)) = &label
                 && !found.topics.contains(topic)
             {
@@ -224,12 +230,13 @@ impl Recovery<'_> {
             .batch_execute("SET LOCAL jit = off; SET LOCAL enable_nestloop = off")
             .await;
         settings.map_err(reading::unreadable)?;
+        let schemas = SchemaFetcher::new(self.config);
         let mut rows = pin!(reading::rows(transaction, &sql).await?);
         while let Some(row) = reading::next(&mut rows).await? {
             let at = row.get::<_, i32>(0).unsigned_abs() as usize;
             if let Some((event, (_, label))) = self.tables[at]
                 .identity_of(&row, 1)
-                .zip(self.labels[at].read(&row, 1))
+                .zip(self.labels[at].read(&row, 1, &schemas).await?)
             {
                 self.events.add_untracked(event, label);
             }

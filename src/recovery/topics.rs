@@ -14,6 +14,7 @@ use crate::output::note;
 use crate::recovery::Recovery;
 use crate::recovery::missing::UnprovenRows;
 use crate::stored::gaps::NumberGaps;
+use crate::stored::record_schemas::{KeySchemaIds, KeyTexts, RecordSchemas};
 use crate::stored::records::{RecordIdentity, headers_of};
 use crate::stored::reused_ids::has_column_timestamps;
 use crate::stored::topic::{ReadStart, TopicReader, header, origin};
@@ -31,6 +32,14 @@ struct TopicScan {
     /// The tables with gaps that can route to the topic: the index of each, its sequence number
     /// header and its record format.
     sequence_headers: Vec<(usize, (String, Outbox))>,
+}
+
+/// What it takes to recognize keys that were written with any version of their Avro schema.
+struct AvroKeys {
+    schemas: RecordSchemas,
+    current: KeySchemaIds,
+    /// For each table with Avro keys, the keys that have gaps.
+    with_gaps: Vec<Option<KeyTexts>>,
 }
 
 impl Recovery<'_> {
@@ -73,8 +82,10 @@ impl Recovery<'_> {
         let kafka = self.config.kafka.clone();
         let mut events = std::mem::take(&mut self.events);
         let mut gaps = std::mem::take(&mut rows.gaps);
+        let mut keys = self.avro_keys(&gaps);
         let reading = move || {
-            read(&kafka, &wanted, &mut events, &mut gaps).map(|is_whole| (is_whole, events, gaps))
+            read(&kafka, &wanted, &mut keys, &mut events, &mut gaps)
+                .map(|is_whole| (is_whole, events, gaps))
         };
         let read = tokio::task::spawn_blocking(reading).await;
         let (is_whole, events, gaps) = read.map_err(|e| {
@@ -82,6 +93,21 @@ impl Recovery<'_> {
         })??;
         (self.events, rows.gaps) = (events, gaps);
         Ok(is_whole)
+    }
+
+    fn avro_keys(&self, gaps: &[NumberGaps]) -> AvroKeys {
+        let mut keys = AvroKeys {
+            schemas: RecordSchemas::new(self.config),
+            current: KeySchemaIds::default(),
+            with_gaps: Vec::new(),
+        };
+        for (labels, gaps) in self.labels.iter().zip(gaps) {
+            let used = labels.key_schemas.as_ref();
+            used.iter().for_each(|used| keys.current.extend(used));
+            keys.with_gaps
+                .push(used.map(|_| KeyTexts::new(gaps.keys())));
+        }
+        keys
     }
 
     /// Plans the scan of a topic. None of the unproven events was published before `known`.
@@ -121,10 +147,11 @@ impl Recovery<'_> {
 fn read(
     kafka: &KafkaConfig,
     wanted: &BTreeMap<String, TopicScan>,
+    keys: &mut AvroKeys,
     events: &mut DeliveryTracker,
     gaps: &mut [NumberGaps],
 ) -> Result<bool> {
-    let take = |message: &BorrowedMessage<'_>| {
+    let mut add = |message: &BorrowedMessage<'_>| -> Result<()> {
         let wanted = &wanted[message.topic()];
         let identity = RecordIdentity::new(
             message.topic(),
@@ -135,11 +162,25 @@ fn read(
         if identity.id.is_some() {
             let record = origin(message, wanted.has_column_timestamps);
             events.record_found(fingerprint(identity), record);
+            for key in (keys.schemas).translate_key(&keys.current, identity.topic, identity.key)? {
+                let key = Some(&key[..]);
+                events.record_found(fingerprint(RecordIdentity { key, ..identity }), record);
+            }
         }
         for (table, numbered) in &wanted.sequence_headers {
-            if let Some((key, number)) = key_and_sequence(message, numbered) {
+            if let Some((mut key, number)) = key_and_sequence(message, numbered) {
+                if let Some(texts) = &mut keys.with_gaps[*table] {
+                    key = texts.text_of(&mut keys.schemas, &key)?;
+                }
                 gaps[*table].published(&key, number);
             }
+        }
+        Ok(())
+    };
+    let mut added = Ok(());
+    let take = |message: &BorrowedMessage<'_>| {
+        if added.is_ok() {
+            added = add(message);
         }
     };
     let starts = wanted
@@ -147,6 +188,7 @@ fn read(
         .map(|(topic, wanted)| (topic.clone(), wanted.start))
         .collect();
     let read = TopicReader::new(kafka)?.read(&starts, take, |_, e| Err(e))?;
+    added?;
     let mut is_whole = true;
     for (topic, wanted) in wanted {
         is_whole &= if let Some(coverage) = read.get(topic) {

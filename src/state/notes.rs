@@ -17,6 +17,8 @@ pub(crate) enum NoteKind {
     Lost,
     /// The event that blocks the stream: see [`crate::state::blocked`].
     Blocked,
+    /// The Avro schema of a subject's keys: see [`crate::state::key_schemas`].
+    KeySchema,
 }
 
 impl NoteKind {
@@ -25,6 +27,7 @@ impl NoteKind {
             NoteKind::Offset => "offset",
             NoteKind::Lost => "lost",
             NoteKind::Blocked => "blocked",
+            NoteKind::KeySchema => "key_schema",
         };
         format!("{slot}/{kind}/")
     }

@@ -6,8 +6,11 @@ use tokio_postgres::Row;
 use crate::core::pgoutput::Relation;
 use crate::core::row::EventOrigin;
 use crate::core::{Outbox, Source, Sources};
+use crate::error::Result;
+use crate::stored::record_schemas::KeySchemaIds;
 use crate::stored::records::{NoRecord, RecordBuilder, RecordIdentity, unlimited_topic};
 use crate::stored::rows::StoredTable;
+use crate::stored::schemas::{FetchError, SchemaFetcher};
 use crate::stored::topic_events::{Digest, fingerprint};
 
 /// Builds records that have only the parts of a [`RecordIdentity`]. An event is therefore found in its topic even if its payload
@@ -17,6 +20,8 @@ pub(crate) struct Fingerprinter {
     id_header: [String; 1],
     has_ids: bool,
     columns: Vec<String>,
+    /// The schemas of the keys so far, if they are encoded as Avro.
+    pub key_schemas: Option<KeySchemaIds>,
 }
 
 impl Fingerprinter {
@@ -28,14 +33,16 @@ impl Fingerprinter {
             header_form: full.header_form,
             key: full.key.clone(),
             key_form: full.key_form,
+            key_schema: full.key_schema.clone(),
             null_key: full.null_key,
             payload: full.id.clone(), // every record needs one
             ..Outbox::new(&full.schema, &full.table, full.topic.clone())
         };
+        let key_subject = full.key_schema.iter().flat_map(|key| key.subject.columns());
         let find = |name: &str| table.columns.iter().find(|column| column.name == name);
         let columns = [&table.columns[table.key_at], &table.columns[table.id_at]]
             .into_iter()
-            .chain(full.topic.columns().filter_map(find));
+            .chain(full.topic.columns().chain(key_subject).filter_map(find));
         let relation = Relation {
             columns: columns.cloned().collect(),
             ..table.relation()
@@ -54,6 +61,7 @@ impl Fingerprinter {
             id_header: [full.id_header.clone()],
             has_ids: full.has_ids(&source.columns),
             columns,
+            key_schemas: full.key_schema.as_ref().map(|_| KeySchemaIds::default()),
         }
     }
 
@@ -63,25 +71,38 @@ impl Fingerprinter {
     }
 
     /// Returns the SQL select list that [`Fingerprinter::read`] needs: the key, the id, then the
-    /// topic columns.
+    /// columns of the topic and of the key's subject.
     pub(crate) fn columns(&self) -> &[String] {
         &self.columns
     }
 
     /// Returns the topic and the fingerprint of a row's record, or `None` if the row is
     /// unpublishable. `first` is the index in `row` of the first of [`Fingerprinter::columns`].
-    pub(crate) fn read(&mut self, row: &Row, first: usize) -> Option<(String, Digest)> {
+    pub(crate) async fn read(
+        &mut self,
+        row: &Row,
+        first: usize,
+        schemas: &SchemaFetcher,
+    ) -> Result<Option<(String, Digest)>> {
         let values = Vec::from_iter((0..self.columns.len()).map(|at| row.get(first + at)));
         let record = loop {
             match self.builder.build(&values, EventOrigin::stored(1, 0)) {
                 Ok(record) => break record,
                 Err(NoRecord::NeedsTopic(name)) => self.builder.add_topic(unlimited_topic(name, 1)),
-                Err(NoRecord::Unpublishable(_)) => return None,
+                Err(NoRecord::NeedsSchema(name)) => {
+                    let schema = schemas.fetch(&name).await;
+                    let schema = schema.map_err(FetchError::into_error)?;
+                    self.builder.add_schema(name, schema);
+                }
+                Err(NoRecord::Unpublishable(_)) => return Ok(None),
             }
         };
         let key = record.has_key.then_some(record.key);
+        if let Some((used, key)) = self.key_schemas.as_mut().zip(key) {
+            used.add(record.topic, key);
+        }
         let headers = record.headers.iter().copied();
         let identity = RecordIdentity::new(record.topic, key, headers, &self.id_header);
-        Some((record.topic.to_owned(), fingerprint(identity)))
+        Ok(Some((record.topic.to_owned(), fingerprint(identity))))
     }
 }

@@ -94,6 +94,11 @@ impl NumberGaps {
         self.0.is_empty()
     }
 
+    /// Returns the keys that have gaps.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.keys().map(|(key, _)| &key[..])
+    }
+
     /// Records that the event with this key and number is in the topic.
     pub(crate) fn published(&mut self, key: &[u8], number: i64) {
         let next = self

@@ -30,6 +30,7 @@ use crate::state::facts::identify_by_sql;
 use crate::state::parked::ParkedCopy;
 use crate::state::position;
 use crate::stored::rows::StoredTable;
+use crate::stored::schemas::{FetchError, SchemaFetcher};
 
 mod commit_mark;
 mod resend;
@@ -70,6 +71,7 @@ pub(crate) async fn producer(
 pub(crate) struct Publisher {
     driver: Driver,
     producer: Producer,
+    schemas: SchemaFetcher,
     config: Config,
     began: Instant,
     /// The number of rows that were sent or parked.
@@ -105,6 +107,7 @@ impl Publisher {
             driver: new_driver(config, &sources, Some(&mut producer), false),
             fenced: config.kafka.exactly_once.then_some(false),
             producer,
+            schemas: SchemaFetcher::new(config),
             config: config.clone(),
             began,
             rows: 0,
@@ -326,6 +329,12 @@ impl Publisher {
                 Outcome::Blocked { .. } => continue,
                 Outcome::NeedsTopic(topic) => {
                     self.add_topics([topic].into()).await?;
+                    continue;
+                }
+                Outcome::NeedsSchema(request) => {
+                    let schema = self.schemas.fetch_to_publish(&request.name).await;
+                    let schema = schema.map_err(FetchError::into_error)?;
+                    (self.driver.router.schemas).add(request.name, schema, request.commit_lsn);
                     continue;
                 }
             };

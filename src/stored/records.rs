@@ -10,6 +10,7 @@ use crate::core::pgoutput::Relation;
 use crate::core::router::{Limits, Record, TopicMetadata};
 use crate::core::routing::{Router, RouterOptions, RoutingDecision};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
+use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::core::{Sources, UnpublishableEvent};
 
 /// The header that `backfill` and `repair` add to the records they publish.
@@ -22,7 +23,8 @@ pub(crate) type RecordHeader<'a> = (&'a str, Option<&'a [u8]>);
 
 /// Builds the records of one table's rows with the worker's own router, without sending them.
 ///
-/// Call [`RecordBuilder::build`] for each row. If it returns [`NoRecord::NeedsTopic`], add that topic and call it again.
+/// Call [`RecordBuilder::build`] for each row. If it returns [`NoRecord::NeedsTopic`] or [`NoRecord::NeedsSchema`],
+/// add what it needs and call it again.
 pub(crate) struct RecordBuilder {
     driver: Driver,
     format: RowFormat,
@@ -31,6 +33,7 @@ pub(crate) struct RecordBuilder {
 /// The reason why a row has not become a record.
 pub(crate) enum NoRecord {
     NeedsTopic(String),
+    NeedsSchema(SchemaName),
     Unpublishable(Box<UnpublishableEvent>),
 }
 
@@ -49,6 +52,16 @@ impl RecordBuilder {
         self.driver.router.add_topic(topic);
     }
 
+    /// Adds a schema, which is not requested again: the rows were read before it was fetched.
+    pub(crate) fn add_schema(&mut self, name: SchemaName, schema: SchemaVersion) {
+        (self.driver.router.schemas).add(name, schema, u64::MAX.into());
+    }
+
+    /// Returns whether the value is JSON before it is encoded as Avro.
+    pub(crate) fn has_json_value(&self) -> bool {
+        self.driver.router.has_json_value(&self.format)
+    }
+
     /// Builds the record of a row, whose `values` are in the order of the relation's columns.
     pub(crate) fn build<'a>(
         &'a mut self,
@@ -60,6 +73,7 @@ impl RecordBuilder {
         match self.driver.preview(&event) {
             RoutingDecision::Publish(routed) => Ok(routed.record),
             RoutingDecision::NeedsTopic(topic) => Err(NoRecord::NeedsTopic(topic)),
+            RoutingDecision::NeedsSchema(request) => Err(NoRecord::NeedsSchema(request.name)),
             RoutingDecision::Unpublishable(event) => Err(NoRecord::Unpublishable(event)),
             _ => unreachable!("no event is skipped, quarantined or blocked"),
         }

@@ -121,6 +121,7 @@ pub(crate) async fn numbered_tables(
                 .map(|names| names.0.iter().find(|name| columns.contains(name)).cloned());
             let is_plain = table.key_form == Format::Text
                 && table.payload_form == Format::Text
+                && !table.uses_avro()
                 && table.envelope.is_empty();
             let content_columns = key
                 .zip(payload)

@@ -53,7 +53,8 @@ impl SkippedEvents {
                 "dead_letter" => SkipReason::DeadLetter,
                 _ => SkipReason::Operator,
             };
-            let is_column_text = reason != SkipReason::Operator || table.key_form == Format::Text;
+            let is_text_key = table.key_form == Format::Text && table.key_schema.is_none();
+            let is_column_text = reason != SkipReason::Operator || is_text_key;
             let key = row.get::<_, Option<Vec<u8>>>(2).filter(|_| is_column_text);
             let event = SkippedEvent { key, reason };
             events.0.entry(id).or_default().push(event);

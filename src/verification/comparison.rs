@@ -45,19 +45,15 @@ pub(super) async fn compare(config: &Config, scope: Scope<'_>) -> Result<(Summar
     .await?;
     let hasher = Arc::new(RecordHasher::new(&sql.client, &config).await?);
     let is_scanning = Arc::new(AtomicBool::new(true));
-    let records = RecordReader::new(
-        &config.kafka,
-        &hasher,
-        scope.records,
-        scope.wait,
-        &is_scanning,
-    );
+    let records = RecordReader::new(&config, &hasher, scope.records, scope.wait, &is_scanning);
     let (on_spill, spilled) = oneshot::channel();
     // A few rows narrow down which records to read. Many do not, so the topics are then read during the scan.
+    // Avro keys are compared under the schemas that the scan finds.
+    let has_avro_keys = all_tables.iter().any(|table| table.key_schema.is_some());
     let read_ahead = async {
         match spilled.await {
-            Ok(topics) => records.read_ahead(topics).await,
-            Err(_) => Ok(records),
+            Ok(topics) if !has_avro_keys => records.read_ahead(topics).await,
+            _ => Ok(records),
         }
     };
     let scan = async {
@@ -90,7 +86,7 @@ pub(super) async fn compare(config: &Config, scope: Scope<'_>) -> Result<(Summar
         is_scanning.store(false, Ordering::Relaxed);
         Ok(scan.finish())
     };
-    let (scanned, records) = tokio::try_join!(scan, read_ahead)?;
+    let (mut scanned, records) = tokio::try_join!(scan, read_ahead)?;
     drop((sql, reader));
     let (records, logs) = records.finish(&scanned).await?;
 
@@ -101,13 +97,15 @@ pub(super) async fn compare(config: &Config, scope: Scope<'_>) -> Result<(Summar
         .values()
         .filter(|value| !scanned.matched.contains(value))
         .collect();
+    let mut values = matching::ValueMatcher::new(&config, &hasher, scanned.names.payloads()?);
     let compared = spawn_blocking(move || {
         let mut tally = Tally::new(scanned.names, tables, limit, keep);
         let mut decided = scanned.decided.into_sorted()?;
         while let Some([name, verdict]) = decided.pop_if(|_| true)? {
             tally.add(name, Verdict::from_stored(verdict as u8), None, false)?;
         }
-        let ordered = matching::match_records(scanned.rows, records, &logs, &mut tally)?;
+        let ordered =
+            matching::match_records(scanned.rows, records, &logs, &mut values, &mut tally)?;
         order::check(ordered, &mut tally)?;
         tally.finish(&history, &logs, unmatched, scanned.scan_time)
     });

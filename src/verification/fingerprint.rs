@@ -7,7 +7,8 @@ use tokio_postgres::Client;
 
 use crate::catalog::columns::read_columns;
 use crate::config::Config;
-use crate::error::Result;
+use crate::core::Diagnostic;
+use crate::error::{Error, Result};
 use crate::stored::records::{REPUBLISHED_HEADER, RecordHeader, RecordIdentity, is_event_header};
 
 /// The hashes of a record. Records that differ have equal hashes with a probability of 2^-64.
@@ -33,6 +34,15 @@ impl RecordHasher {
         let mut is_identified_by_value = false;
         for table in &config.tables {
             is_identified_by_value |= !table.has_ids(&read_columns(client, table).await?);
+        }
+        if is_identified_by_value && config.uses_avro() {
+            return Err(Error::usage(
+                Diagnostic::new("Avro records cannot be compared with their rows")
+                    .with_detail(
+                        "a table has a bytea id, of which its records contain only the length",
+                    )
+                    .with_hint("set header_format = \"text\" in [[outbox]]"),
+            ));
         }
         let mut id_headers =
             Vec::from_iter(config.tables.iter().map(|table| table.id_header.clone()));

@@ -21,6 +21,7 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::kafka::groups;
 use crate::postgres;
+use crate::stored::record_schemas::RecordSchemas;
 use crate::stored::selection::Selection;
 use search::Search;
 use story::Story;
@@ -74,14 +75,17 @@ async fn search_once(
     query: &LocateQuery,
     search: Search,
 ) -> Result<(Summary, Story)> {
-    let patterns = Vec::from_iter(targets.iter().map(|target| target.pattern.clone()));
+    let mut schemas = RecordSchemas::new(config);
+    let mut patterns = Vec::from_iter(targets.iter().map(|target| target.pattern.clone()));
     let (found, records) = mpsc::channel();
     let observer = move |message: &BorrowedMessage<'_>| {
-        let mut patterns = patterns.iter().enumerate();
-        if let Some(record) = patterns.find_map(|(table, pattern)| pattern.matches(table, message))
-        {
-            let _ = found.send(record);
+        for (table, pattern) in patterns.iter_mut().enumerate() {
+            if let Some(record) = pattern.matches(table, message, &mut schemas)? {
+                let _ = found.send(record);
+                break;
+            }
         }
+        Ok(())
     };
     let selection = Selection {
         id: query.selection.id.clone(),

@@ -1,5 +1,9 @@
 //! Joins the sorted rows with the sorted records.
 
+mod avro;
+
+pub(super) use avro::ValueMatcher;
+
 use super::order::OrderEntry;
 use super::records::RecordEntry;
 use super::rows::RowEntry;
@@ -14,6 +18,7 @@ pub(super) fn match_records(
     rows: Sorter<RowEntry>,
     records: Sorter<RecordEntry>,
     logs: &[TopicLog],
+    values: &mut ValueMatcher,
     tally: &mut Tally,
 ) -> Result<Sorter<OrderEntry>> {
     let mut rows = rows.into_sorted()?;
@@ -31,6 +36,9 @@ pub(super) fn match_records(
             if record.fingerprint.identity == identity {
                 same_records.push(record);
             }
+        }
+        if same_rows.iter().any(|row| row.has(RowEntry::AVRO_VALUE)) {
+            values.reconcile(&same_rows, &mut same_records)?;
         }
         // There are several rows only if tables on one topic use the same key and id.
         // If identical rows have too few records, the selected ones must not be called present.
@@ -69,14 +77,20 @@ pub(super) fn match_records(
 fn is_copy(row: &RowEntry, record: &RecordEntry) -> bool {
     // A record without a key may be in any partition.
     record.fingerprint == row.fingerprint
-        && (record.partition == row.partition || !row.has(RowEntry::HAS_KEY))
+        && (record.partition == row.partition
+            || !row.has(RowEntry::HAS_KEY)
+            || record.is_moved_from(row))
 }
 
 /// Returns the verdict for a row without an exact copy. `other` has the same topic, key and id.
 fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdict {
     let if_absent = Verdict::from_stored(row.if_absent);
     match (if_absent, other) {
-        (Verdict::Missing, None) => log.explain_absence(row.partition, row.earliest_ms),
+        (Verdict::Missing, None) => match log.explain_absence(row.partition, row.earliest_ms) {
+            Verdict::Missing if row.has(RowEntry::UNFIT) => Verdict::Unpublishable,
+            verdict => verdict,
+        },
+        (Verdict::NotSetUp, None) if row.has(RowEntry::UNFIT) => Verdict::Unpublishable,
         (Verdict::Missing | Verdict::NotSetUp, Some(record)) => {
             let had_partition = |count| row.partitioner_hash % count == record.partition;
             if log.partition(row.partition).has_open_transaction {

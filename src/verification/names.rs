@@ -1,4 +1,5 @@
 //! Keeps the ids and keys of the compared events in a temporary file, for naming a few of them.
+//! A payload that is encoded as Avro follows its name.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
@@ -20,6 +21,29 @@ pub(super) struct EventNames {
     len: u64,
 }
 
+/// Reads what [`EventNames::add_payload`] has kept.
+pub(super) struct Payloads(File);
+
+impl Payloads {
+    pub(super) fn get(&self, name: NameRef) -> Result<Vec<u8>> {
+        self.read(name).map_err(temporary_file_error)
+    }
+
+    fn read(&self, name: NameRef) -> io::Result<Vec<u8>> {
+        let mut header = NameHeader::default();
+        self.0
+            .read_exact_at(bytemuck::bytes_of_mut(&mut header), name)?;
+        let [_, id_len, key_len] = header;
+        let key_len = if key_len == NULL as u64 { 0 } else { key_len };
+        let at = name + size_of::<NameHeader>() as u64 + id_len + key_len;
+        let mut len = [0; 8];
+        self.0.read_exact_at(&mut len, at)?;
+        let mut payload = vec![0; u64::from_ne_bytes(len) as usize];
+        self.0.read_exact_at(&mut payload, at + len.len() as u64)?;
+        Ok(payload)
+    }
+}
+
 impl EventNames {
     pub(super) fn new() -> Result<Self> {
         let file = tempfile::tempfile().map_err(temporary_file_error)?;
@@ -38,6 +62,24 @@ impl EventNames {
             self.len += part.len() as u64;
         }
         Ok(name)
+    }
+
+    /// Keeps the payload of the event whose name was added last.
+    pub(super) fn add_payload(&mut self, payload: &[u8]) -> Result<()> {
+        for part in [&(payload.len() as u64).to_ne_bytes()[..], payload] {
+            self.file.write_all(part).map_err(temporary_file_error)?;
+            self.len += part.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Returns a reader for the payloads that have been added.
+    pub(super) fn payloads(&mut self) -> Result<Payloads> {
+        let file = self
+            .file
+            .flush()
+            .and_then(|()| self.file.get_ref().try_clone());
+        file.map(Payloads).map_err(temporary_file_error)
     }
 
     /// Returns the table's index, the id and the key.

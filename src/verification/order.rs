@@ -54,11 +54,19 @@ impl OrderEntry {
         let is_accounted_for = Verdict::from_stored(row.if_absent).class() == "accounted_for";
         let is_checked =
             row.has(RowEntry::HAS_KEY) && !is_accounted_for && copies[0].is_republished == 0;
+        // Offsets are comparable only within a partition, and an earlier key schema had another.
+        let moved = copies.iter().find(|copy| copy.is_moved_from(row));
+        let first = moved.unwrap_or(&copies[0]);
+        let is_beside_first =
+            |copy: &&RecordEntry| moved.is_none() || copy.partition == first.partition;
+        let last = copies.iter().rfind(is_beside_first).unwrap_or(first);
+        let entry = OrderEntry::unordered(row, Verdict::Present, Some(first));
         OrderEntry {
+            key: entry.key ^ moved.map_or(0, |moved| moved.partition as u64 + 1),
             is_checked: is_checked.into(),
             might_have_holes: might_have_holes.into(),
-            last_offset: copies[copies.len() - 1].offset,
-            ..OrderEntry::unordered(row, Verdict::Present, copies.first())
+            last_offset: last.offset,
+            ..entry
         }
     }
 

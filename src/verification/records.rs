@@ -1,6 +1,6 @@
 //! Reads the committed records of the topics that the selected rows are routed to.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,11 +15,14 @@ use super::rows::{RowEntry, ScannedRows};
 use super::scope::{RecordScope, RecordSpan};
 use super::sorter::Sorter;
 use super::topic_log::{PartitionLog, TopicLog};
-use crate::config::KafkaConfig;
+use crate::config::{Config, KafkaConfig};
+use crate::core::avro::schema_id;
+use crate::core::router;
 use crate::error::{Error, Result};
 use crate::kafka::retention;
 use crate::output::ProgressMeter;
 use crate::stored::offsets::{high_watermarks, wait_until_stable};
+use crate::stored::record_schemas::{KeySchemaIds, RecordSchemas};
 use crate::stored::records::headers_of;
 use crate::stored::topic::TopicReader;
 
@@ -38,6 +41,17 @@ pub(super) struct RecordEntry {
     pub offset: i64,
     pub partition: i32,
     pub is_republished: u32,
+    /// The id in the value's Avro header, or 0.
+    pub schema_id: u32,
+    /// Whether the key has another Avro schema than the rows, and is in the partition of its own bytes.
+    has_other_key_schema: u32,
+}
+
+impl RecordEntry {
+    /// Returns whether only the schema of its key explains why the record is not in the row's partition.
+    pub(super) fn is_moved_from(&self, row: &RowEntry) -> bool {
+        self.has_other_key_schema != 0 && self.partition != row.partition
+    }
 }
 
 /// Reads the topics of one comparison, each of them once.
@@ -50,18 +64,24 @@ pub(super) struct RecordReader {
     is_scanning: Weak<AtomicBool>,
     records: Sorter<RecordEntry>,
     logs: Vec<TopicLog>,
+    schemas: RecordSchemas,
+    key_schemas: KeySchemaIds,
+    partition_counts: HashMap<String, i32>,
 }
 
 impl RecordReader {
     pub(super) fn new(
-        kafka: &KafkaConfig,
+        config: &Config,
         hasher: &Arc<RecordHasher>,
         scope: RecordScope,
         wait: Duration,
         is_scanning: &Arc<AtomicBool>,
     ) -> Self {
         RecordReader {
-            kafka: kafka.clone(),
+            kafka: config.kafka.clone(),
+            schemas: RecordSchemas::new(config),
+            key_schemas: KeySchemaIds::default(),
+            partition_counts: HashMap::new(),
             scope,
             wait,
             hasher: Arc::clone(hasher),
@@ -84,9 +104,11 @@ impl RecordReader {
     /// Reads the remaining topics. Returns all records, and one description for each of
     /// `scanned.topics` and then for each further topic.
     pub(super) async fn finish(
-        self,
+        mut self,
         scanned: &ScannedRows,
     ) -> Result<(Sorter<RecordEntry>, Vec<TopicLog>)> {
+        self.key_schemas.extend(&scanned.key_schemas);
+        self.partition_counts.clone_from(&scanned.partition_counts);
         let (mut topics, mut partitions) = places(scanned, &self.scope);
         topics.drain(..self.logs.len());
         partitions.drain(..self.logs.len());
@@ -269,7 +291,7 @@ impl RecordCollector<'_> {
         reader.read_ranges(&log.name, &ranges, |message| {
             self.count_and_pause()?;
             if let Some(observe) = &mut self.owner.scope.observer {
-                observe(message);
+                observe(message)?;
             }
             self.add(message, &mut log.partitions[message.partition() as usize])
         })?;
@@ -316,18 +338,36 @@ impl RecordCollector<'_> {
         partition.bytes += bytes as i64;
         partition.largest_record_bytes = partition.largest_record_bytes.max(bytes as i64);
         partition.records += 1;
-        if self
-            .wanted
-            .as_ref()
-            .is_some_and(|wanted| !wanted.contains(&fingerprint.identity))
-        {
-            return Ok(());
-        }
-        self.owner.records.push(RecordEntry {
+        let entry = RecordEntry {
             fingerprint,
             offset: message.offset(),
             partition: message.partition(),
             is_republished: is_republished.into(),
-        })
+            schema_id: message.payload().and_then(schema_id).unwrap_or(0),
+            has_other_key_schema: 0,
+        };
+        self.push(entry)?;
+        let (owner, topic) = (&mut *self.owner, message.topic());
+        for key in (owner.schemas).translate_key(&owner.key_schemas, topic, message.key())? {
+            let own_key = message.key().unwrap_or_default();
+            let own_partition = router::partition(own_key, self.owner.partition_counts[topic]);
+            let hasher = &self.owner.hasher;
+            let (fingerprint, _) =
+                hasher.fingerprint(topic, Some(&key), message.payload(), headers_of(message));
+            self.push(RecordEntry {
+                fingerprint,
+                has_other_key_schema: (own_partition == entry.partition).into(),
+                ..entry
+            })?;
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, entry: RecordEntry) -> Result<()> {
+        let is_wanted = |wanted: &HashSet<u64>| wanted.contains(&entry.fingerprint.identity);
+        if self.wanted.as_ref().is_none_or(is_wanted) {
+            self.owner.records.push(entry)?;
+        }
+        Ok(())
     }
 }

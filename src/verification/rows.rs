@@ -22,16 +22,20 @@ use crate::config::{Config, TableConfig, qualified};
 use crate::core::event::Time;
 use crate::core::router::{TopicMetadata, murmur2};
 use crate::core::row::EventOrigin;
-use crate::core::{Source, Sources};
+use crate::core::schemas::SchemaName;
+use crate::core::{Outbox, Source, Sources};
 use crate::error::{Error, Result};
 use crate::output::ProgressMeter;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::sql_error;
+use crate::registry::RegistryErrorKind;
 use crate::state::not_streamed;
 use crate::stored::order::EventOrder;
 use crate::stored::reading::{self, typed_text, unreadable};
+use crate::stored::record_schemas::KeySchemaIds;
 use crate::stored::records::{NoRecord, RecordBuilder, unlimited_topic};
 use crate::stored::rows::StoredTable;
+use crate::stored::schemas::SchemaFetcher;
 use crate::stored::selection::{SelectedValue, Selection, selection_error};
 use crate::stored::topic::TopicReader;
 use crate::stored::topics::check_topic_count;
@@ -69,6 +73,12 @@ impl RowEntry {
     /// The order column follows commit order even if writers of one key overlap.
     pub(super) const EXACT_ORDER: u8 = 4;
     pub(super) const SELECTED: u8 = 8;
+    /// The value is encoded as Avro, and [`EventNames`] has the payload.
+    pub(super) const AVRO_VALUE: u8 = 16;
+    /// That payload is JSON.
+    pub(super) const JSON_VALUE: u8 = 32;
+    /// That payload does not fit the current schema, but might have fitted an earlier one.
+    pub(super) const UNFIT: u8 = 64;
 
     pub(super) fn has(&self, flag: u8) -> bool {
         self.flags & flag != 0
@@ -79,6 +89,9 @@ pub(super) struct ScannedRows {
     pub rows: Sorter<RowEntry>,
     pub names: EventNames,
     pub topics: Vec<String>,
+    /// The partition count that the partitioner uses for each of `topics`.
+    pub partition_counts: HashMap<String, i32>,
+    pub key_schemas: KeySchemaIds,
     /// The name and the verdict of each event that has no record to search for.
     pub decided: Sorter<[u64; 2]>,
     /// The selected ids and keys that a row has.
@@ -99,6 +112,9 @@ pub(super) struct RowScan<'a> {
     /// `None` if the database stores UTF-8.
     encoding: Option<Utf8Converter>,
     filters: RowFilters,
+    schemas: SchemaFetcher,
+    /// The subjects that are known not to exist.
+    missing_subjects: HashSet<String>,
     tables_read: usize,
     /// Receives the topics that are known when the rows no longer fit in memory.
     on_spill: Option<oneshot::Sender<Vec<String>>>,
@@ -136,12 +152,16 @@ impl<'a> RowScan<'a> {
             topic_indexes: HashMap::new(),
             encoding: Utf8Converter::of(&config.postgres).await?,
             filters: RowFilters::read(client, &[&config.postgres.publication]).await?,
+            schemas: SchemaFetcher::new(config),
+            missing_subjects: HashSet::new(),
             tables_read: 0,
             on_spill: Some(on_spill),
             scanned: ScannedRows {
                 rows: Sorter::new(),
                 names: EventNames::new()?,
                 topics: Vec::new(),
+                partition_counts: HashMap::new(),
+                key_schemas: KeySchemaIds::default(),
                 decided: Sorter::new(),
                 matched: HashSet::new(),
                 scan_time: Duration::ZERO,
@@ -203,22 +223,27 @@ impl<'a> RowScan<'a> {
         }
 
         let columns = read_columns(client, table).await?;
-        let source = Source {
-            outbox: table.outbox.clone(),
-            oid: stored.oid,
-            shared: None,
-            columns,
+        let new_builder = |outbox: Outbox| {
+            let source = Source {
+                columns: columns.clone(),
+                ..Source::new(outbox, stored.oid)
+            };
+            let sources = Sources::new(vec![source], Vec::new());
+            RecordBuilder::new(sources, stored.relation()).map_err(|why| {
+                Error::usage(format!(
+                    "rows of {} cannot be published: {why}",
+                    stored.name
+                ))
+            })
         };
-        let sources = Sources {
-            tables: vec![source],
-            topics: Vec::new(),
-        };
-        let mut builder = RecordBuilder::new(sources, stored.relation()).map_err(|why| {
-            Error::usage(format!(
-                "rows of {} cannot be published: {why}",
-                stored.name
-            ))
+        // The record of a payload that no longer fits its subject must still be found.
+        let mut builder = new_builder(Outbox {
+            payload_schema: None,
+            ..table.outbox.clone()
         })?;
+        let is_json = builder.has_json_value();
+        let encoder = table.payload_schema.as_ref().map(|_| table.outbox.clone());
+        let mut encoder = encoder.map(new_builder).transpose()?;
 
         let sql = self
             .query(
@@ -263,15 +288,21 @@ impl<'a> RowScan<'a> {
             };
 
             let values = stored.values(&row);
+            let origin = EventOrigin::stored(count, 0);
+            let is_unexplained = matches!(if_absent, Verdict::Missing | Verdict::NotSetUp);
             let record = loop {
-                match builder.build(&values, EventOrigin::stored(count, 0)) {
+                match builder.build(&values, origin) {
                     Ok(record) => break Some(record),
                     Err(NoRecord::Unpublishable(_)) => break None,
                     Err(NoRecord::NeedsTopic(topic)) => builder.add_topic(self.add_topic(topic)?),
+                    Err(NoRecord::NeedsSchema(name)) => {
+                        if !self.add_schema(&mut builder, name, is_unexplained).await? {
+                            break None;
+                        }
+                    }
                 }
             };
             let Some(record) = record else {
-                let is_unexplained = matches!(if_absent, Verdict::Missing | Verdict::NotSetUp);
                 let verdict = if is_unexplained {
                     Verdict::Unpublishable
                 } else {
@@ -300,12 +331,36 @@ impl<'a> RowScan<'a> {
             }
             let key = record.has_key.then_some(record.key);
             let headers = record.headers.iter().copied();
+            if let Some(key) = key.filter(|_| table.key_schema.is_some()) {
+                self.scanned.key_schemas.add(record.topic, key);
+            }
+            let avro = encoder.as_mut().zip(record.value);
+            let is_avro = avro.is_some();
+            let mut encoded = None;
+            if let Some((encoder, payload)) = avro {
+                self.scanned.names.add_payload(payload)?;
+                encoded = loop {
+                    match encoder.build(&values, origin) {
+                        Ok(record) => break record.value,
+                        Err(NoRecord::Unpublishable(_)) => break None,
+                        Err(NoRecord::NeedsTopic(name)) => encoder.add_topic(self.add_topic(name)?),
+                        Err(NoRecord::NeedsSchema(name)) => {
+                            if !self.add_schema(encoder, name, is_unexplained).await? {
+                                break None;
+                            }
+                        }
+                    }
+                };
+            }
+            // The tag keeps a payload that does not fit from matching a record that has it as text.
+            let unfit = (is_avro && encoded.is_none())
+                .then(|| self.hasher.hash(("unfit", record.value)).to_ne_bytes());
+            let value = encoded
+                .or(unfit.as_ref().map(|hash| &hash[..]))
+                .or(record.value);
             let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
             self.scanned.rows.push(RowEntry {
-                fingerprint: self
-                    .hasher
-                    .fingerprint(record.topic, key, record.value, headers)
-                    .0,
+                fingerprint: self.hasher.fingerprint(record.topic, key, value, headers).0,
                 key: self.hasher.hash((table_index, topic, key)),
                 order: order.rank(row.get(extra + 1)),
                 name,
@@ -321,6 +376,9 @@ impl<'a> RowScan<'a> {
                 flags: flag(record.has_key, RowEntry::HAS_KEY)
                     | flag(selection.is_some(), RowEntry::SELECTED)
                     | flag(storage.has_updates, RowEntry::MAYBE_UPDATED)
+                    | flag(is_avro, RowEntry::AVRO_VALUE)
+                    | flag(is_json, RowEntry::JSON_VALUE)
+                    | flag(unfit.is_some(), RowEntry::UNFIT)
                     | flag(order.is_exact, RowEntry::EXACT_ORDER),
                 _padding: [0; 2],
             })?;
@@ -399,7 +457,33 @@ impl<'a> RowScan<'a> {
             .get(&name)
             .or(self.cluster_topics.get(&name));
         let partitions = partitions.copied().unwrap_or(1).max(1);
+        (self.scanned.partition_counts).insert(name.clone(), partitions);
         Ok(unlimited_topic(name, partitions))
+    }
+
+    /// Adds a schema to `builder`. Returns `false` if it does not exist, unless it `is_required`: an
+    /// event that is pending or was skipped need not have one. Any other failure is an error.
+    async fn add_schema(
+        &mut self,
+        builder: &mut RecordBuilder,
+        name: SchemaName,
+        is_required: bool,
+    ) -> Result<bool> {
+        if !is_required && self.missing_subjects.contains(&name.subject) {
+            return Ok(false);
+        }
+        match self.schemas.fetch(&name).await {
+            Ok(schema) => builder.add_schema(name, schema),
+            Err(e)
+                if !is_required
+                    && (e.is(RegistryErrorKind::NotFound) || e.is(RegistryErrorKind::Unusable)) =>
+            {
+                self.missing_subjects.insert(name.subject);
+                return Ok(false);
+            }
+            Err(e) => return Err(e.into_error()),
+        }
+        Ok(true)
     }
 }
 

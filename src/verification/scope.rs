@@ -6,6 +6,7 @@ use rdkafka::message::BorrowedMessage;
 
 use super::verdict::Verdict;
 use crate::core::Lsn;
+use crate::error::Result;
 use crate::stored::offsets::EndOffsets;
 use crate::stored::rows::StoredTable;
 use crate::stored::selection::Selection;
@@ -41,7 +42,7 @@ impl<'a> Scope<'a> {
 }
 
 /// Sees every record that is read.
-pub(super) type RecordObserver = Box<dyn FnMut(&BorrowedMessage<'_>) + Send>;
+pub(super) type RecordObserver = Box<dyn FnMut(&BorrowedMessage<'_>) -> Result<()> + Send>;
 
 /// The records to read. Only if that is everything can the absence of a record be trusted.
 #[derive(Default)]

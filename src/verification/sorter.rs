@@ -19,7 +19,7 @@ pub(super) fn temporary_file_error(e: io::Error) -> Error {
         "could not use a temporary file in {}",
         std::env::temp_dir().display()
     );
-    let hint = "set TMPDIR to a writable directory with 300 bytes free for each event";
+    let hint = "set TMPDIR to a writable directory with 300 bytes free for each event, plus the payloads that are encoded as Avro";
     Error::transient(Diagnostic::new(message).with_detail(e).with_hint(hint))
 }
 

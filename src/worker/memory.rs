@@ -9,6 +9,7 @@ use crate::core::{Diagnostic, EventPosition};
 use crate::error::Error;
 use crate::postgres::encoding::is_untranslatable;
 use crate::worker::reused_ids::ReusedIdsCheck;
+use crate::worker::schemas::SharedSchemas;
 use crate::worker::session::SessionOutcome;
 use crate::worker::standby::StandbyCheck;
 
@@ -37,6 +38,7 @@ pub(crate) struct CrossSessionState {
     pub fallback: Fallback,
     pub standby: StandbyCheck,
     pub reused_ids: ReusedIdsCheck,
+    pub schemas: SharedSchemas,
 }
 
 impl CrossSessionState {
@@ -54,6 +56,7 @@ impl CrossSessionState {
             fallback: Fallback::default(),
             standby: StandbyCheck::default(),
             reused_ids: ReusedIdsCheck::default(),
+            schemas: SharedSchemas::default(),
         }
     }
 

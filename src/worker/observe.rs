@@ -92,6 +92,8 @@ pub(crate) struct StreamProgress {
     pub held_bytes: usize,
     pub is_in_fallback: bool,
     pub parked_events: u64,
+    /// How long the next event has been waiting for its Avro schema.
+    pub schema_wait: Duration,
     /// The commit time of the oldest event in flight, in microseconds since 2000-01-01 UTC.
     pub oldest_commit_micros: Option<i64>,
     /// The counters of the current session only.
@@ -111,6 +113,7 @@ impl Default for StreamProgress {
             held_bytes: 0,
             is_in_fallback: false,
             parked_events: 0,
+            schema_wait: Duration::ZERO,
             oldest_commit_micros: None,
             counts: EventCounts::default(),
         }
@@ -170,6 +173,8 @@ pub(crate) struct StatusSnapshot {
     pub topics: BTreeMap<String, PartitionCounts>,
     /// The number of topics that have lost acknowledged events.
     pub lost_topics: usize,
+    /// The number of failed attempts to fetch a schema.
+    pub registry_errors: u64,
     pub kafka: ProducerStatistics,
     /// The most recently published events, newest first.
     pub last_events: VecDeque<TrackedEvent>,
@@ -217,6 +222,7 @@ impl SharedStatus {
             fallbacks: BTreeMap::new(),
             topics: BTreeMap::new(),
             lost_topics: 0,
+            registry_errors: 0,
             kafka: ProducerStatistics::default(),
             last_events: VecDeque::new(),
         };
@@ -264,6 +270,7 @@ impl SharedStatus {
             in_flight_events: 0,
             in_flight_bytes: 0,
             held_bytes: 0,
+            schema_wait: Duration::ZERO,
             oldest_commit_micros: None,
             ..snapshot.progress
         };
@@ -338,6 +345,10 @@ impl SharedStatus {
 
     pub(crate) fn set_lost_topics(&self, count: usize) {
         self.lock().lost_topics = count;
+    }
+
+    pub(crate) fn record_registry_error(&self) {
+        self.lock().registry_errors += 1;
     }
 
     pub(crate) fn set_kafka_metrics(&self, figures: ProducerStatistics) {

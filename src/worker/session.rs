@@ -40,6 +40,7 @@ use crate::worker::observe::{EventCounts, SharedStatus, WorkerState};
 use crate::worker::position_writer::{
     AdvanceRequest, PositionWriter, SessionNotes, WriterEvent, is_table_change,
 };
+use crate::worker::schemas::SchemaResolver;
 use blocked::Unacknowledged;
 use transactions::TransactionState;
 
@@ -64,6 +65,7 @@ pub(crate) struct Session {
     pub position_writer: PositionWriter,
     pub notes: SessionNotes,
     pub topic_resolver: TopicResolver,
+    pub schema_resolver: SchemaResolver,
     /// `None` if there is no witness, or if Kafka transactions write its record.
     pub witness_writer: Option<WitnessWriter>,
     pub transactions: Option<TransactionState>,
@@ -331,6 +333,7 @@ impl Session {
                 _ = stop.changed(), if !self.state.is_ending() => self.stop(stats),
                 moved = self.position_writer.results.recv(), if self.state.moves_position() => self.on_position_result(stats, moved)?,
                 met = self.topic_resolver.resolved() => self.on_topics_resolved(stats, met)?,
+                fetched = self.schema_resolver.resolved() => self.on_schema_fetched(fetched?),
                 written = witness_result(&mut self.witness_writer) => {
                     stats.witness_failed = written.is_err();
                     self.state.witnessed(written?);
@@ -393,10 +396,17 @@ impl Session {
         }
     }
 
-    /// Returns whether decoding has to wait, for topic metadata or until quarantined events are written to the database.
+    /// Returns whether decoding has to wait, for topic metadata, for a schema, or until quarantined events are written to the database.
     fn is_paused(&self) -> bool {
         self.topic_resolver.is_resolving()
+            || self.schema_resolver.is_resolving()
             || self.position_writer.is_full(self.state.relay.quarantine())
+    }
+
+    /// Returns why the next event is waiting for its topic or its schema, if it is.
+    fn wait_reason(&self) -> Option<String> {
+        let for_topic = self.topic_resolver.wait_reason();
+        for_topic.or_else(|| self.schema_resolver.wait_reason())
     }
 
     fn stop(&mut self, stats: &SessionStats) {

@@ -42,6 +42,7 @@ use crate::worker::new_topic::{ResolverContext, TopicResolver};
 use crate::worker::observe::entries::EntryCounter;
 use crate::worker::observe::{SharedStatus, WorkerState};
 use crate::worker::position_writer::{NoteWriter, PositionWriter};
+use crate::worker::schemas::SchemaResolver;
 use crate::worker::session::Session;
 use crate::worker::session::transactions::TransactionState;
 use crate::worker::{parked, publication, standby};
@@ -587,6 +588,7 @@ impl StartupDriver<'_> {
         let accepted = required(found.accepted)?;
         let mut relay = required(found.relay)?;
         let stream = required(found.stream)?;
+        relay.driver.router.schemas = memory.schemas.lock().clone();
 
         if let Some(passing) = &opening.start().passing {
             tracing::info!(
@@ -688,6 +690,7 @@ impl StartupDriver<'_> {
             position_writer,
             notes,
             topic_resolver: resolver,
+            schema_resolver: SchemaResolver::start(config, &memory.schemas, shared_status),
             witness_writer,
             transactions,
             stream,

@@ -15,6 +15,7 @@ use crate::postgres::{self, replication, sql_error};
 use crate::setup::init::Init;
 use crate::stored::reading::{disable_timeouts, unreadable};
 use crate::stored::rows::StoredTable;
+use crate::stored::schemas::SchemaFetcher;
 use crate::stored::topics::topics_of_matching_rows;
 
 /// `$1` and `$2`: schemas and names of the outbox tables, `$3`: the publication, `$4`: whether triggers are changed.
@@ -122,7 +123,16 @@ pub(crate) async fn stored_events(
         .await?;
         // The brokers decide the partitions and the size limit of a topic that is yet to be created.
         let new_topic = |name: &str| topic(config, name, i32::MAX, None, limit);
-        publishable::check(&transaction, &stored, condition, sources, new_topic).await?;
+        let schemas = SchemaFetcher::new(config);
+        publishable::check(
+            &transaction,
+            &stored,
+            condition,
+            sources,
+            &schemas,
+            new_topic,
+        )
+        .await?;
     }
     transaction.rollback().await.map_err(unreadable)
 }

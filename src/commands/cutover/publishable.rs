@@ -15,6 +15,7 @@ use crate::postgres::time::postgres_micros;
 use crate::stored::reading;
 use crate::stored::records::{NoRecord, RecordBuilder};
 use crate::stored::rows::StoredTable;
+use crate::stored::schemas::{FetchError, SchemaFetcher};
 
 /// Fails at the first row that matches `condition` and is unpublishable. `new_topic` supplies the
 /// metadata of a topic that is not in `sources`.
@@ -23,6 +24,7 @@ pub(crate) async fn check(
     table: &StoredTable,
     condition: &str,
     sources: Sources,
+    schemas: &SchemaFetcher,
     new_topic: impl Fn(&str) -> TopicMetadata,
 ) -> Result<()> {
     let mut builder = RecordBuilder::new(sources, table.relation())
@@ -38,6 +40,11 @@ pub(crate) async fn check(
             match builder.build(&values, origin) {
                 Ok(_) => break,
                 Err(NoRecord::NeedsTopic(name)) => builder.add_topic(new_topic(&name)),
+                Err(NoRecord::NeedsSchema(name)) => {
+                    let schema = schemas.fetch(&name).await;
+                    let schema = schema.map_err(FetchError::into_error)?;
+                    builder.add_schema(name, schema);
+                }
                 Err(NoRecord::Unpublishable(event)) => return Err(unpublishable(&event)),
             }
         }

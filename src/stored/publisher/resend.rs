@@ -237,12 +237,14 @@ impl Publisher {
             .rev()
             .for_each(|(row, _)| resend.pending.push_front(row));
         let producer = (!self.only_checks).then_some(&mut self.producer);
+        let schemas = std::mem::take(&mut self.driver.router.schemas);
         self.driver = new_driver(
             &self.config,
             &self.sources,
             producer,
             resend.quarantined.is_some(),
         );
+        self.driver.router.schemas = schemas;
         for (topic, why) in &self.rejected_topics {
             self.driver.router.reject_topic(topic.clone(), why.clone());
         }

@@ -1,5 +1,6 @@
 //! What `locate` searches for in one outbox table: its rows, and the bytes of their records.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use postgres_protocol::escape::escape_literal;
@@ -14,6 +15,7 @@ use crate::core::topics::TopicPattern;
 use crate::error::{ErrorKind, Result};
 use crate::state::{audit, position, schema};
 use crate::stored::reading::{text, unreadable};
+use crate::stored::record_schemas::{KeyTexts, RecordSchemas};
 use crate::stored::records::REPUBLISHED_HEADER;
 use crate::stored::rows::StoredTable;
 use crate::stored::selection::{Selection, selection_error};
@@ -21,7 +23,7 @@ use crate::stored::skipped::SkippedEvents;
 use crate::stored::topic::header;
 use crate::verification::verdict::Verdict;
 
-/// An event's id and key, as its record has them.
+/// An event's id and key, as its record has them. An Avro key is as its column has it.
 pub(super) type RecordIdentity = (Option<Vec<u8>>, Option<Vec<u8>>);
 
 pub(super) struct FoundRow {
@@ -59,24 +61,32 @@ pub(super) struct RecordPattern {
     /// The header that numbers the events of a key consecutively.
     pub number_header: Option<String>,
     pub wanted: RecordIdentity,
+    /// `None` unless the keys are encoded as Avro.
+    avro_keys: Option<KeyTexts>,
 }
 
 impl RecordPattern {
     pub(super) fn matches(
-        &self,
+        &mut self,
         table: usize,
         message: &BorrowedMessage<'_>,
-    ) -> Option<FoundRecord> {
-        let (id, key) = &self.wanted;
-        let is_wanted = key.as_deref().is_none_or(|key| message.key() == Some(key))
-            && id
-                .as_deref()
-                .is_none_or(|id| header(message, &self.id_header) == Some(id))
+        schemas: &mut RecordSchemas,
+    ) -> Result<Option<FoundRecord>> {
+        let (id, wanted_key) = &self.wanted;
+        let has_id = |id: &[u8]| header(message, &self.id_header) == Some(id);
+        if !id.as_deref().is_none_or(has_id) {
+            return Ok(None);
+        }
+        let key = match (&mut self.avro_keys, message.key()) {
+            (Some(keys), Some(key)) => Some(Cow::Owned(keys.text_of(schemas, key)?)),
+            (_, key) => key.map(Cow::Borrowed),
+        };
+        let is_wanted = (wanted_key.is_none() || wanted_key.as_deref() == key.as_deref())
             && self.topic.may_route_to(message.topic());
         let value = |name: &str| header(message, name).map(<[u8]>::to_vec);
-        is_wanted.then(|| FoundRecord {
+        Ok(is_wanted.then(|| FoundRecord {
             table,
-            identity: (value(&self.id_header), message.key().map(<[u8]>::to_vec)),
+            identity: (value(&self.id_header), key.map(Cow::into_owned)),
             revision: self.number_header.as_deref().and_then(value),
             place: RecordPlace {
                 topic: message.topic().to_owned(),
@@ -85,7 +95,7 @@ impl RecordPattern {
                 timestamp_ms: message.timestamp().to_millis(),
                 is_republished: value(REPUBLISHED_HEADER).is_some(),
             },
-        })
+        }))
     }
 }
 
@@ -157,7 +167,11 @@ impl Target {
             move |value: Option<&[u8]>| encode(format, &column, value)
         };
         let encode_id = encoder(table.header_form, stored.id_at);
-        let encode_key = encoder(table.key_form, stored.key_at);
+        let convert_key = encoder(table.key_form, stored.key_at);
+        let encode_key = |key: Option<&[u8]>| match table.key_schema {
+            Some(_) => key.map(<[u8]>::to_vec),
+            None => convert_key(key),
+        };
         let id = canonical(client, &stored, &stored.id, selection.id.first()).await?;
         let key = canonical(client, &stored, &stored.key, selection.key.first()).await?;
         let wanted = (
@@ -192,6 +206,12 @@ impl Target {
             committed_ms: row.get(4),
         });
 
+        let keys = found
+            .iter()
+            .filter_map(|row| row.get::<_, Option<&[u8]>>(1));
+        let keys = keys.chain(key.as_deref());
+        let avro_keys = table.key_schema.is_some().then(|| KeyTexts::new(keys));
+
         let mut accounted = None;
         if let (Some(id), Some(_)) = (&id, partition_counts) {
             let events = SkippedEvents::read(client, slot, table, stored.oid).await?;
@@ -207,6 +227,7 @@ impl Target {
                 id_header: table.id_header.clone(),
                 number_header: stored.number_header.clone(),
                 wanted,
+                avro_keys,
             },
             accounted,
             partition_counts: partition_counts.cloned().unwrap_or_default(),
@@ -224,7 +245,9 @@ impl Target {
         let topics = used.chain(topic.fixed()).chain(topic.allowed());
         let place = |name: &str| {
             let count = self.partition_counts.get(name).copied().flatten();
-            let key = key.as_deref().filter(|_| self.table.partition.is_none());
+            // The partition of an Avro key depends on the schema with which it was written.
+            let is_predictable = self.table.partition.is_none() && self.table.key_schema.is_none();
+            let key = key.as_deref().filter(|_| is_predictable);
             (
                 name.to_owned(),
                 key.zip(count).map(|(key, count)| partition(key, count)),

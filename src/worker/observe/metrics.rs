@@ -144,6 +144,7 @@ impl Collector for Scrape {
         self.entries(&mut to)?;
         self.large_transactions(&mut to)?;
         self.verification(&mut to)?;
+        self.schemas(&mut to)?;
         self.kafka(&mut to)
     }
 }
@@ -199,6 +200,19 @@ impl Scrape {
             "reconnects",
             "Streaming sessions started after the first one.",
             reconnects,
+        )
+    }
+
+    fn schemas(&self, to: &mut DescriptorEncoder<'_>) -> Encoded {
+        let waited = self.snapshot.progress.schema_wait.as_secs_f64();
+        let help = "Time for which the next event has been waiting for its Avro schema.";
+        gauge(to, "schema_wait_seconds", help, waited)?;
+        let help = "Attempts to fetch a schema from the registry that have failed.";
+        counter(
+            to,
+            "schema_registry_errors",
+            help,
+            self.snapshot.registry_errors,
         )
     }
 

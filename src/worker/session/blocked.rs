@@ -105,18 +105,17 @@ impl Session {
         ))
     }
 
-    /// Updates the event that an operator may skip: one that Kafka does not acknowledge, or one that waits for its topic.
+    /// Updates the event that an operator may skip: one that Kafka does not acknowledge, or one that waits for its topic or schema.
     pub(super) fn watch_blocked(&self, stats: &SessionStats) {
         let unacknowledged = stats
             .stuck
             .then(|| self.oldest_unacknowledged(stats))
             .flatten();
-        let without_topic = || {
-            self.topic_resolver
-                .wait_reason()
-                .and_then(|_| self.state.relay.event_without_topic())
+        let waiting = || {
+            self.wait_reason()
+                .and_then(|_| self.state.relay.waiting_event())
         };
-        let blocked = unacknowledged.or_else(|| Some(BlockedEvent::new(&*without_topic()?, None)));
+        let blocked = unacknowledged.or_else(|| Some(BlockedEvent::new(&*waiting()?, None)));
         if *self.notes.blocked.borrow() != blocked {
             blocked
                 .iter()

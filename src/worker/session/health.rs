@@ -36,6 +36,7 @@ impl Session {
             held_bytes: self.state.streams.held_bytes(),
             is_in_fallback: self.fallback.is_active(),
             oldest_commit_micros: progress.front().map(|event| event.commit_time_micros),
+            schema_wait: self.schema_resolver.waited(),
             parked_events: relay.quarantine().parked_count(),
             counts: EventCounts {
                 ignored: relay.ignored(),
@@ -49,7 +50,7 @@ impl Session {
             return;
         }
         let kafka = self.kafka.borrow();
-        if let Some(why) = self.topic_resolver.wait_reason() {
+        if let Some(why) = self.wait_reason() {
             self.shared_status
                 .set_state(WorkerState::Blocked, self.with_blocked(&why));
         } else if let Some(why) = &kafka.fault {

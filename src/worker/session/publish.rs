@@ -9,6 +9,7 @@ use crate::config::stream_error;
 use crate::core::driver::{DeliveryFault, IgnoreReason, Outcome, Report};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
+use crate::core::schemas::SchemaRequest;
 use crate::core::streaming::Replay;
 use crate::core::{Lsn, RelayError};
 use crate::error::{Error, ErrorKind, Result, from_relay_error};
@@ -20,6 +21,7 @@ use crate::state::problem::StartProblem;
 use crate::worker::new_topic::TopicResolution;
 use crate::worker::observe::{PartitionCounts, RecentEvent};
 use crate::worker::position_writer::TransactionQuery;
+use crate::worker::schemas::FetchedSchema;
 
 /// The maximum number of events added to the status page between two ticks.
 const SHOWN_EVENTS: usize = 20;
@@ -101,6 +103,19 @@ impl Session {
         Ok(())
     }
 
+    /// Asks for the schema that an event waits for. The answer is also new enough for the events that
+    /// the server is known to have committed by now, so that a backlog of unfit ones needs one request.
+    fn request_schema(&mut self, mut request: SchemaRequest) {
+        request.commit_lsn = request.commit_lsn.max(self.server_end);
+        self.schema_resolver.request(request);
+    }
+
+    pub(super) fn on_schema_fetched(&mut self, fetched: FetchedSchema) {
+        let current_until = fetched.requested_at.unwrap_or(Lsn::from(0));
+        let schemas = &mut self.state.relay.driver.router.schemas;
+        schemas.add(fetched.name, fetched.schema, current_until);
+    }
+
     /// Decodes buffered messages and passes their records to the producer while the window has
     /// room. Returns whether it stopped only to give other work a turn.
     async fn publish_buffered(&mut self, stats: &mut SessionStats) -> Result<bool> {
@@ -143,10 +158,7 @@ impl Session {
             }
             match outcome {
                 Outcome::Publish { seq, record } | Outcome::DeadLetter { seq, record, .. } => {
-                    let shown = (stats.shown < SHOWN_EVENTS).then(|| {
-                        let (id, key) = id_and_key(&record);
-                        (shortened(id), shortened(key))
-                    });
+                    let shown = (stats.shown < SHOWN_EVENTS).then(|| id_and_key(&record));
                     stats.unacknowledged.push(seq, &record);
                     self.producer.send(seq, &record);
                     self.record_published(stats, seq, shown);
@@ -165,6 +177,7 @@ impl Session {
                     }
                 }
                 Outcome::NeedsTopic(topic) => self.topic_resolver.request(topic)?,
+                Outcome::NeedsSchema(request) => self.request_schema(*request),
                 Outcome::Unpublishable(poison) => {
                     return Err(from_relay_error(RelayError::Poison(poison)));
                 }
@@ -213,7 +226,7 @@ impl Session {
         &mut self,
         stats: &mut SessionStats,
         seq: Seq,
-        shown: Option<(String, String)>,
+        shown: Option<(String, Vec<u8>)>,
     ) {
         stats.counts.published += 1;
         let Some(event) = self.state.progress().in_flight(seq) else {
@@ -236,12 +249,12 @@ impl Session {
         }
         if let Some((id, key)) = shown {
             stats.shown += 1;
-            let table = self.state.relay.driver.router.table_name(event.table);
+            let router = &self.state.relay.driver.router;
             self.shared_status.record_published(RecentEvent {
                 at: SystemTime::now(),
-                table,
-                id,
-                key,
+                table: router.table_name(event.table),
+                id: shortened(id),
+                key: shortened(router.shown_key(event.table, &key)),
             });
         }
     }
@@ -292,10 +305,10 @@ impl Session {
     }
 }
 
-fn id_and_key(record: &Record<'_>) -> (String, String) {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+fn id_and_key(record: &Record<'_>) -> (String, Vec<u8>) {
     let id = record.headers.first().and_then(|(_, value)| *value);
-    (text(id.unwrap_or_default()), text(record.key))
+    let id = String::from_utf8_lossy(id.unwrap_or_default());
+    (id.into_owned(), record.key.to_vec())
 }
 
 /// Truncates an id or a key for the status page.

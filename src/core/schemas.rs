@@ -1,0 +1,156 @@
+//! The Avro schemas that the router has been given. It requests a schema that it lacks, as it does
+//! a topic.
+
+use std::collections::{HashMap, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+
+use crate::core::avro::{self, AvroError, AvroSchema};
+use crate::core::convert::{Format, Precision};
+use crate::core::event::plain;
+use crate::core::event_position::Lsn;
+use crate::core::quote;
+
+/// The maximum number of cached schemas. Subjects can come from row data, so their number has no limit.
+const CACHE_MAX: usize = 4096;
+
+/// Identifies a schema as the configuration and an event choose it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SchemaName {
+    pub subject: String,
+    /// `None` stands for the latest version.
+    pub version: Option<u32>,
+    pub is_key: bool,
+}
+
+impl SchemaName {
+    /// Returns whether a new version of the subject replaces the schema. A key stays with its first
+    /// version, because the schema id is part of the bytes that determine the partition.
+    pub fn follows_latest(&self) -> bool {
+        self.version.is_none() && !self.is_key
+    }
+}
+
+/// Asks the router's caller to fetch a schema from the registry, even if it was fetched before.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SchemaRequest {
+    pub name: SchemaName,
+    /// The commit LSN of the event that waits.
+    pub commit_lsn: Lsn,
+}
+
+/// One version of a subject.
+#[derive(Debug, Clone)]
+pub struct SchemaVersion {
+    pub id: u32,
+    pub version: u32,
+    pub avro: Arc<AvroSchema>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct CachedSchema {
+    pub name: SchemaName,
+    pub schema: SchemaVersion,
+    /// The transactions up to this commit LSN had ended before the schema was fetched, so their
+    /// events were not written for a newer one.
+    pub current_until: Lsn,
+}
+
+/// A bounded cache of schemas. When it is full, the subject that was added first is removed.
+#[derive(Debug, Clone, Default)]
+pub struct SchemaCache {
+    by_subject: HashMap<Box<[u8]>, Vec<CachedSchema>>,
+    subjects: VecDeque<Box<[u8]>>,
+}
+
+impl SchemaCache {
+    /// Adds or replaces a schema that was fetched after the transactions up to `current_until` had
+    /// committed. Returns the schema that it replaces.
+    pub fn add(
+        &mut self,
+        name: SchemaName,
+        schema: SchemaVersion,
+        current_until: Lsn,
+    ) -> Option<SchemaVersion> {
+        let subject: Box<[u8]> = name.subject.as_bytes().into();
+        if !self.by_subject.contains_key(&subject) {
+            if self.subjects.len() >= CACHE_MAX
+                && let Some(oldest) = self.subjects.pop_front()
+            {
+                self.by_subject.remove(&oldest);
+            }
+            self.subjects.push_back(subject.clone());
+        }
+        let cached = self.by_subject.entry(subject).or_default();
+        if let Some(known) = cached.iter_mut().find(|known| known.name == name) {
+            known.current_until = known.current_until.max(current_until);
+            return Some(std::mem::replace(&mut known.schema, schema));
+        }
+        cached.push(CachedSchema {
+            name,
+            schema,
+            current_until,
+        });
+        None
+    }
+
+    pub(super) fn get(
+        &self,
+        subject: &[u8],
+        version: Option<u32>,
+        is_key: bool,
+    ) -> Option<&CachedSchema> {
+        let mut cached = self.by_subject.get(subject)?.iter();
+        cached.find(|known| known.name.version == version && known.name.is_key == is_key)
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &SchemaName> {
+        self.by_subject.values().flatten().map(|known| &known.name)
+    }
+
+    /// Returns the schema with which a key or a value was encoded.
+    pub fn schema_of(&self, encoded: &[u8]) -> Option<&SchemaVersion> {
+        let id = avro::schema_id(encoded)?;
+        let mut schemas = self.by_subject.values().flatten();
+        Some(&schemas.find(|known| known.schema.id == id)?.schema)
+    }
+}
+
+/// Replaces `out` with the encoding of a key or a value. `is_json` says whether `text` is JSON, rather
+/// than the output of a column of another type.
+///
+/// JSON that does not fit is tried as text, so that a schema that is just a string takes the whole
+/// document, as it does with Debezium.
+pub fn encode(
+    schema: &AvroSchema,
+    id: u32,
+    text: &[u8],
+    is_json: bool,
+    out: &mut Vec<u8>,
+) -> Result<(), AvroError> {
+    out.clear();
+    if !is_json {
+        return schema.encode_text(id, text, out);
+    }
+    let encoded = schema.encode_json(id, text, out);
+    encoded.or_else(|error| schema.encode_text(id, text, out).map_err(|_| error))
+}
+
+/// Decodes an Avro key. A string loses its JSON quotes, so that it reads as it does in its column.
+pub fn decode_key(schema: &AvroSchema, key: &[u8]) -> Option<String> {
+    let format = Format::Json {
+        schema: false,
+        precision: Precision::default(),
+    };
+    let json = schema.decode(key).ok()?;
+    String::from_utf8(plain(format, json.as_bytes()).into_owned()).ok()
+}
+
+impl fmt::Display for SchemaName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(version) = self.version {
+            write!(f, "version {version} of ")?;
+        }
+        write!(f, "subject {}", quote::value(&self.subject))
+    }
+}

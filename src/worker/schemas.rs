@@ -1,0 +1,242 @@
+//! Fetches Avro schemas for the stream, and polls the registry for new versions.
+//!
+//! An event waits until its schema is available, and the whole stream with it. The schemas outlive
+//! the session, so an outage of the registry delays only the events that need another one.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::config::Config;
+use crate::core::Lsn;
+use crate::core::schemas::{SchemaCache, SchemaName, SchemaRequest, SchemaVersion};
+use crate::error::{Error, Result};
+use crate::output::{Throttle, seconds};
+use crate::registry::RegistryErrorKind;
+use crate::stored::schemas::{FetchError, SchemaFetcher};
+use crate::worker::observe::SharedStatus;
+use crate::worker::task::AbortOnDrop;
+
+/// How often a schema is requested while an event waits for it.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The worker is not ready if the first request for a schema takes this long.
+const SLOW_AFTER: Duration = Duration::from_secs(3);
+
+/// The schemas that this process has fetched.
+#[derive(Clone, Default)]
+pub(crate) struct SharedSchemas(Arc<Mutex<SchemaCache>>);
+
+impl SharedSchemas {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, SchemaCache> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A schema for the router.
+pub(crate) struct FetchedSchema {
+    pub name: SchemaName,
+    pub schema: SchemaVersion,
+    /// The commit LSN in the request, or `None` for a new version that polling has found.
+    pub requested_at: Option<Lsn>,
+}
+
+/// The session's end of the task that talks to the registry.
+pub(crate) struct SchemaResolver {
+    requests: mpsc::UnboundedSender<SchemaRequest>,
+    results: mpsc::UnboundedReceiver<FetchedSchema>,
+    /// The schema for which an event waits, and since when.
+    awaited: Option<(SchemaName, Instant)>,
+    /// Why the last attempt to fetch that schema has failed.
+    failure: watch::Receiver<Option<String>>,
+    /// `None` if no table uses Avro.
+    task: Option<AbortOnDrop<()>>,
+}
+
+impl SchemaResolver {
+    pub(crate) fn start(
+        config: &Config,
+        cache: &SharedSchemas,
+        status: &Arc<SharedStatus>,
+    ) -> Self {
+        let (requests, incoming) = mpsc::unbounded_channel();
+        let (outgoing, results) = mpsc::unbounded_channel();
+        let (report, failure) = watch::channel(None);
+        let registry = config.schema_registry.as_ref();
+        let task = registry.filter(|_| config.uses_avro()).map(|registry| {
+            let task = SchemaTask {
+                fetcher: SchemaFetcher::new(config),
+                cache: cache.clone(),
+                status: Arc::clone(status),
+                results: outgoing,
+                failure: report,
+                interval: registry.refresh_interval,
+                next_round: Instant::now(),
+                due: Vec::new(),
+                refresh_log: Throttle::default(),
+            };
+            AbortOnDrop(tokio::spawn(task.run(incoming)))
+        });
+        SchemaResolver {
+            requests,
+            results,
+            awaited: None,
+            failure,
+            task,
+        }
+    }
+
+    pub(crate) fn request(&mut self, request: SchemaRequest) {
+        self.awaited = Some((request.name.clone(), Instant::now()));
+        // If the task has ended, `resolved` reports that.
+        let _ = self.requests.send(request);
+    }
+
+    pub(crate) fn is_resolving(&self) -> bool {
+        self.awaited.is_some()
+    }
+
+    /// Returns how long the current event has been waiting for its schema.
+    pub(crate) fn waited(&self) -> Duration {
+        let awaited = self.awaited.as_ref();
+        awaited.map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    }
+
+    /// Returns why the stream is waiting for a schema, unless that is merely a request in progress.
+    pub(crate) fn wait_reason(&self) -> Option<String> {
+        let (name, since) = self.awaited.as_ref()?;
+        let slow = || {
+            (since.elapsed() >= SLOW_AFTER)
+                .then(|| "the schema registry does not answer".to_owned())
+        };
+        let why = self.failure.borrow().clone().or_else(slow)?;
+        let waited = seconds(since.elapsed().as_secs_f64());
+        Some(format!(
+            "{why}; an event has been waiting for {name} for {waited}"
+        ))
+    }
+
+    /// Waits for the requested schema or for a new version of a known one. This is cancel-safe.
+    pub(crate) async fn resolved(&mut self) -> Result<FetchedSchema> {
+        if self.task.is_none() {
+            return std::future::pending().await;
+        }
+        let fetched = self.results.recv().await;
+        let fetched = fetched
+            .ok_or_else(|| Error::bug("the task that fetches schemas ended unexpectedly"))?;
+        self.awaited.take_if(|_| fetched.requested_at.is_some());
+        Ok(fetched)
+    }
+}
+
+/// Sends one request at a time, so that an older answer cannot replace a newer one.
+struct SchemaTask {
+    fetcher: SchemaFetcher,
+    cache: SharedSchemas,
+    status: Arc<SharedStatus>,
+    results: mpsc::UnboundedSender<FetchedSchema>,
+    failure: watch::Sender<Option<String>>,
+    interval: Duration,
+    next_round: Instant,
+    /// The schemas that the current round of polling has yet to refresh.
+    due: Vec<SchemaName>,
+    refresh_log: Throttle,
+}
+
+impl SchemaTask {
+    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<SchemaRequest>) -> Result<()> {
+        loop {
+            tokio::select! {
+                biased;
+                request = requests.recv() => {
+                    let Some(request) = request else { return Ok(()) };
+                    let schema = self.wait_for(&request.name).await;
+                    self.deliver(request.name, schema, Some(request.commit_lsn));
+                }
+                () = self.refresh_next() => {}
+            }
+        }
+    }
+
+    /// Fetches a schema. No failure is the event's fault, so all are retried.
+    async fn wait_for(&self, name: &SchemaName) -> SchemaVersion {
+        let mut log = Throttle::default();
+        loop {
+            match self.fetcher.fetch_to_publish(name).await {
+                Ok(schema) => {
+                    self.failure.send_replace(None);
+                    if log.reset() {
+                        tracing::info!(
+                            ready = true,
+                            "{name}, which an event was waiting for, is now available"
+                        );
+                    }
+                    return schema;
+                }
+                Err(error) => {
+                    let why = self.count_failure(error);
+                    if log.allows(&why) {
+                        tracing::warn!(ready = false, "{why}; an event is waiting for {name}");
+                    }
+                    self.failure.send_replace(Some(why));
+                }
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Fetches the latest version of one cached subject when that is due. This is cancel-safe.
+    async fn refresh_next(&mut self) {
+        let Some(name) = self.due.last().cloned() else {
+            sleep_until(self.next_round).await;
+            self.next_round = Instant::now() + self.interval;
+            let cache = self.cache.lock();
+            let names = cache.names().filter(|name| name.follows_latest());
+            self.due = names.cloned().collect();
+            return;
+        };
+        let fetched = self.fetcher.fetch(&name).await;
+        self.due.pop();
+        match fetched {
+            Ok(schema) => self.deliver(name, schema, None),
+            Err(error) => {
+                if error.is(RegistryErrorKind::Unavailable) || error.is(RegistryErrorKind::Denied) {
+                    self.due.clear();
+                }
+                let why = self.count_failure(error);
+                if self.refresh_log.allows("") {
+                    tracing::warn!("{why}; the cached schema of {name} stays in use");
+                }
+            }
+        }
+    }
+
+    fn count_failure(&self, error: FetchError) -> String {
+        if matches!(error, FetchError::Registry(_)) {
+            self.status.record_registry_error();
+        }
+        error.into_error().line()
+    }
+
+    fn deliver(&self, name: SchemaName, schema: SchemaVersion, requested_at: Option<Lsn>) {
+        let replaced = (self.cache.lock()).add(name.clone(), schema.clone(), Lsn::from(0));
+        let is_new = replaced.is_none_or(|old| old.id != schema.id);
+        if is_new {
+            let what = if name.is_key { "keys" } else { "payloads" };
+            tracing::info!(
+                subject = name.subject,
+                version = schema.version,
+                schema_id = schema.id,
+                "encoding {what} with this schema"
+            );
+        }
+        if is_new || requested_at.is_some() {
+            let _ = self.results.send(FetchedSchema {
+                name,
+                schema,
+                requested_at,
+            });
+        }
+    }
+}
