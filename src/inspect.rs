@@ -22,6 +22,7 @@ mod quarantine;
 mod recovery;
 mod replication;
 mod rows;
+pub(crate) mod schemas;
 mod server;
 mod settings;
 mod setup;

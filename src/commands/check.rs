@@ -13,7 +13,8 @@ use crate::config::{Config, WitnessConfig};
 use crate::core::plural::counted;
 use crate::error::Result;
 use crate::inspect::{
-    Finding, Severity, kafka, lost_topics, missing_topics, postgres, topics, transactions, worker,
+    Finding, Severity, kafka, lost_topics, missing_topics, postgres, schemas, topics, transactions,
+    worker,
 };
 use crate::kafka::topics::is_other_cluster;
 use crate::output::print;
@@ -65,6 +66,7 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
         findings.extend(transactions::check(config).await);
     }
     findings.extend(kafka_findings);
+    findings.extend(schemas::check(config, &routed).await);
     if let Some(brokers) = &brokers {
         findings.extend(missing_topics::missing(config, &routed, brokers, row.is_some()).await);
         findings.extend(kafka::compare(config, &brokers.current, row.as_ref(), args.purpose).await);
@@ -152,7 +154,12 @@ fn exit_code(findings: &[Finding]) -> u8 {
 /// Returns whether the finding only says that a server is unreachable, which does not prove a
 /// misconfiguration.
 fn is_unreachable(finding: &Finding) -> bool {
-    [postgres::UNREACHABLE, kafka::UNREACHABLE].contains(&finding.name)
+    [
+        postgres::UNREACHABLE,
+        kafka::UNREACHABLE,
+        schemas::UNREACHABLE,
+    ]
+    .contains(&finding.name)
 }
 
 #[cfg(test)]

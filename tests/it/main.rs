@@ -59,6 +59,7 @@ mod access;
 mod adopt;
 mod agreement;
 mod alerts;
+mod avro;
 mod backfill;
 mod broker_errors;
 mod brokers;

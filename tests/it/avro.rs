@@ -1,0 +1,359 @@
+//! Avro in the worker and in the commands, with real servers and a stand-in for the schema registry.
+
+mod stored;
+
+use std::process::Command;
+
+use outbox_tailer::core::router::partition;
+use serde_json::{Value, json};
+
+use crate::monitoring::scrape;
+use crate::support::eventually;
+use crate::support::oracle::{Message, Topic};
+use crate::support::registry::Registry;
+use crate::support::servers::ROOT;
+use crate::support::test_env::{EVENTS, TestEnv};
+use crate::support::verification::verify;
+use crate::support::worker::Worker;
+
+/// Fits the payloads of [`TestEnv::insert`].
+const V1: &str = r#"{"type": "record", "name": "Paid", "fields": [{"name": "n", "type": "long"}]}"#;
+const V2: &str = r#"{"type": "record", "name": "Paid", "fields": [{"name": "n", "type": "long"},
+    {"name": "note", "type": ["null", "string"], "default": null}]}"#;
+/// Fits none of the payloads of [`TestEnv::insert`].
+const V3: &str =
+    r#"{"type": "record", "name": "Paid", "fields": [{"name": "note", "type": "string"}]}"#;
+const KEY_V1: &str = r#""long""#;
+const KEY_V2: &str = r#"["null", "long"]"#;
+const BOTH: &str = "payload_format = 'avro'\nkey_format = 'avro'";
+
+fn environment(outbox: &str) -> (TestEnv, Registry) {
+    let (mut env, registry) = (TestEnv::new(), Registry::start());
+    env.exempt(EVENTS, "the oracle reads keys as text");
+    env.settings.worker = "idle_interval_ms = 100".to_owned();
+    configure(&mut env, &registry, "", outbox);
+    (env, registry)
+}
+
+/// Writes the configuration. `sections` continues `[schema_registry]`.
+fn configure(env: &mut TestEnv, registry: &Registry, sections: &str, outbox: &str) {
+    env.settings.outbox = format!(
+        "{}{sections}\n[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{}'\n{outbox}\n",
+        registry.config(),
+        env.topic.name
+    );
+    env.write_config();
+}
+
+/// Registers a schema for the topic's `key` or `value`, and returns its id.
+fn register(env: &TestEnv, registry: &Registry, part: &str, schema: &str) -> u32 {
+    registry.register(&format!("{}-{part}", env.topic.name), schema)
+}
+
+/// Returns Confluent's wire format: a zero byte, the schema id, and the datum.
+fn framed(id: u32, datum: &[u8]) -> Option<Vec<u8>> {
+    Some([&[0][..], &id.to_be_bytes(), datum].concat())
+}
+
+/// Inserts the next event of a key, and returns its id.
+fn insert(env: &mut TestEnv, key: i64, event_type: &str, payload: &str) -> String {
+    let sql = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+               SELECT $1, coalesce(max(revision), 0) + 1, $2, $3::text::jsonb FROM outbox_event WHERE order_id = $1
+               RETURNING event_id::text";
+    let row = env.client.query_one(sql, &[&key, &event_type, &payload]);
+    row.unwrap().get(0)
+}
+
+fn record(topic: &Topic, id: &String) -> Message {
+    let mut messages = topic.wait_for([id]).into_iter();
+    messages.find(|message| message.id() == *id).unwrap()
+}
+
+fn publish(env: &mut TestEnv, key: i64, payload: &str) -> Message {
+    let id = insert(env, key, "Paid", payload);
+    record(&env.topic, &id)
+}
+
+/// Waits until the worker is not ready, for a reason that contains `text`.
+fn wait_until_blocked(worker: &mut Worker, text: &str) {
+    eventually(&format!("the worker is blocked by {text}"), || {
+        let (status, reason) = worker.get("/readyz");
+        (status == 503 && reason.contains(text)).then_some(())
+    });
+}
+
+/// Returns the text of the finding or note of `check` with this name.
+fn finding(env: &TestEnv, name: &str) -> Option<String> {
+    let output = env.run_retrying_timeouts(&["check", "--json"]);
+    let report: Value = serde_json::from_str(&output.stdout).unwrap();
+    let lists = ["findings", "notes"].into_iter();
+    let mut findings = lists.flat_map(|list| report[list].as_array().unwrap());
+    let found = findings.find(|finding| finding["name"] == name)?;
+    Some(found["found"].as_str().unwrap().to_owned())
+}
+
+#[apply(test)]
+fn the_stream_follows_the_registry_through_new_versions_and_outages() {
+    let (mut env, registry) = environment(&format!("{BOTH}\non_poison = 'park_key'"));
+    let key_id = register(&env, &registry, "key", KEY_V1);
+    env.init();
+    let mut worker = env.start_streaming();
+
+    let first = insert(&mut env, 7, "Paid", r#"{"n": 1}"#);
+    wait_until_blocked(&mut worker, &format!("{}-value", env.topic.name));
+    let metrics = scrape(&mut worker);
+    assert!(metrics["schema_wait_seconds"] > 0.0 && metrics["schema_registry_errors_total"] > 0.0);
+    let v1 = register(&env, &registry, "value", V1);
+    let first = record(&env.topic, &first);
+    assert_eq!(first.key, framed(key_id, &[14]));
+    assert_eq!(first.value, framed(v1, &[2]));
+    assert_eq!(first.partition, partition(first.key.as_ref().unwrap(), 6));
+
+    // The next session has the schemas of this one.
+    registry.down();
+    env.terminate("walsender");
+    worker.wait_for_session(2);
+    assert_eq!(publish(&mut env, 7, r#"{"n": 2}"#).value, framed(v1, &[4]));
+
+    // Only the registry can show that a payload does not fit.
+    let newer = insert(&mut env, 7, "Paid", r#"{"n": 3, "note": "a"}"#);
+    wait_until_blocked(&mut worker, &newer);
+    register(&env, &registry, "key", KEY_V2);
+    let v2 = register(&env, &registry, "value", V2);
+    registry.up();
+    assert_eq!(
+        record(&env.topic, &newer).value,
+        framed(v2, b"\x06\x02\x02a")
+    );
+
+    // The key keeps its schema, even in another process.
+    worker.stop();
+    let mut worker = env.start_streaming();
+    let unfit = insert(&mut env, 8, "Paid", r#"{"n": "many"}"#);
+    assert_eq!(publish(&mut env, 7, r#"{"n": 4}"#).key, first.key);
+    let report = verify(&env, &[], 0);
+    assert_eq!(report["verdicts"]["present"], 4);
+    let parked = env.run_ok(&["parked"]).stdout;
+    assert!(
+        parked.contains(&unfit) && parked.contains("$.n"),
+        "{parked}"
+    );
+
+    let any = V2.replace(r#""long""#, r#"["long", "string"]"#);
+    let v3 = register(&env, &registry, "value", &any);
+    env.run_ok(&["parked", "--retry"]);
+    assert_eq!(
+        record(&env.topic, &unfit).value,
+        framed(v3, b"\x02\x08many\x00")
+    );
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn an_unfit_payload_halts_the_worker_or_becomes_a_dead_letter() {
+    let pinned = "payload_format = 'avro'\npayload_schema_version = 1";
+    let (mut env, registry) = environment(pinned);
+    let v1 = register(&env, &registry, "value", V1);
+    register(&env, &registry, "value", V2);
+    env.init();
+    let mut worker = env.start_streaming();
+    let unfit = insert(&mut env, 1, "Paid", r#"{"n": 1, "note": "a"}"#);
+    let later = insert(&mut env, 1, "Paid", r#"{"n": 2}"#);
+    let refusal = worker.wait_for_refusal("poison");
+    for text in [&unfit[..], "version 1 of subject", "note"] {
+        assert!(refusal.contains(text), "{refusal}");
+    }
+    assert_eq!(env.topic.count(), 0);
+    let rows = finding(&env, "rows_unfit").unwrap();
+    assert!(
+        rows.starts_with("1 of 2 rows") && rows.contains(&unfit),
+        "{rows}"
+    );
+    worker.stop();
+
+    let letters = Topic::create(&env.brokers, &format!("{}.dead", env.topic.name), 1, &[]);
+    let policy = format!(
+        "on_poison = 'dead_letter'\ndead_letter_topic = '{}'",
+        letters.name
+    );
+    configure(&mut env, &registry, "", &format!("{pinned}\n{policy}"));
+    env.run_ok(&["init"]);
+    let mut worker = env.start_streaming();
+    let letter = record(&letters, &unfit);
+    assert_eq!(letter.value(), r#"{"n": 1, "note": "a"}"#);
+    assert!(
+        letter
+            .header("dead_letter_reason")
+            .unwrap()
+            .contains("note")
+    );
+    let later = record(&env.topic, &later);
+    assert_eq!(
+        (later.key(), later.value),
+        ("1".to_owned(), framed(v1, &[4]))
+    );
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn subjects_come_from_columns_and_new_versions_are_found_by_polling() {
+    let (mut env, registry) = environment("");
+    let outbox = "payload_format = 'avro'\npayload_subject = 'shop/{event_type}'";
+    configure(&mut env, &registry, "refresh_interval_ms = 100", outbox);
+    let v1 = registry.register("shop/Paid", V1);
+    let noted = registry.register("shop/Noted", V3);
+    env.init();
+    env.log_in_as_tailer();
+    let mut worker = env.start_streaming();
+    assert_eq!(publish(&mut env, 1, r#"{"n": 1}"#).value, framed(v1, &[2]));
+    let id = insert(&mut env, 1, "Noted", r#"{"note": "a"}"#);
+    assert_eq!(record(&env.topic, &id).value, framed(noted, b"\x02a"));
+
+    let v2 = registry.register("shop/Paid", V2);
+    eventually("the new version is used", || {
+        (publish(&mut env, 1, r#"{"n": 1}"#).value == framed(v2, &[2, 0])).then_some(())
+    });
+
+    // An event without a subject blocks the stream until an operator skips it.
+    let unknown = insert(&mut env, 1, "Unknown", "{}");
+    let later = insert(&mut env, 1, "Paid", r#"{"n": 5}"#);
+    wait_until_blocked(&mut worker, &unknown);
+    env.settings.url = env.postgres.url(&env.database);
+    env.settings.observe = format!("listen = '{}'", worker.address());
+    env.write_config();
+    let status = env.run(&["status"]).stdout;
+    assert!(
+        !status.starts_with("FINE") && status.contains("shop/Unknown"),
+        "{status}"
+    );
+    assert!(
+        finding(&env, "subject_missing")
+            .unwrap()
+            .contains("shop/Unknown")
+    );
+    eventually("the event is skipped", || {
+        (env.run(&["skip", &unknown]).code == Some(0)).then_some(())
+    });
+    assert_eq!(record(&env.topic, &later).value, framed(v2, &[10, 0]));
+    assert_eq!(finding(&env, "subject_missing"), None);
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["accounted_for"], 1);
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn check_and_peek_use_the_registry() {
+    let (mut env, registry) = environment(BOTH);
+    assert!(finding(&env, "subject_missing").unwrap().contains("-key"));
+    let key = register(&env, &registry, "key", KEY_V1);
+    let value = register(&env, &registry, "value", V2);
+    env.init();
+    env.insert(42, 1);
+    for name in ["subject_missing", "rows_unfit", "rows_untried"] {
+        assert_eq!(finding(&env, name), None);
+    }
+    let peeked = env.run_ok(&["peek", "--json", "--key", "42"]).stdout;
+    let peeked: Value = serde_json::from_str(&peeked).unwrap();
+    let decoded: Value = serde_json::from_str(peeked["value"].as_str().unwrap()).unwrap();
+    assert_eq!(decoded, json!({ "n": 1, "note": null }));
+    assert_eq!(peeked["key_schema_id"], key);
+    assert_eq!(peeked["value_schema_id"], value);
+
+    registry.down();
+    assert_eq!(env.run(&["peek"]).code, Some(4));
+    let checked = env.run(&["check"]).stdout;
+    assert_eq!(
+        checked.matches("FAULT  registry_unreachable").count(),
+        1,
+        "{checked}"
+    );
+
+    for (outbox, says) in [
+        ("header_format = 'avro'", "header_format cannot be"),
+        ("key_subject = 'k'", "requires key_format"),
+        (
+            "payload_format = 'avro'\npayload_subject = '<type>'",
+            "placeholder",
+        ),
+        (
+            "payload_format = 'avro'\npayload_schema_version = 0",
+            "is not a version",
+        ),
+        (
+            "payload_format = 'avro'\npayload_schema_version = 'last'",
+            "is not a version",
+        ),
+    ] {
+        configure(&mut env, &registry, "", outbox);
+        env.assert_usage_error(&["run"], &[says]);
+    }
+    env.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\n{BOTH}");
+    env.write_config();
+    env.assert_usage_error(&["run"], &["requires a schema registry"]);
+}
+
+#[apply(test)]
+#[before_release]
+fn confluents_deserializer_reads_rows_and_logical_messages() {
+    let (mut env, registry) = environment("");
+    let topic = env.topic.name.clone();
+    let messages =
+        format!("[[outbox]]\nprefix = 'orders'\ntopic = '{topic}'\nkey = 'order'\n{BOTH}");
+    configure(&mut env, &registry, "", &format!("{BOTH}\n{messages}"));
+    let money = r#"{"type": "record", "name": "Money", "namespace": "shop", "fields": [
+        {"name": "amount", "type": {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}},
+        {"name": "currency", "type": {"type": "enum", "name": "Currency", "symbols": ["EUR", "USD"]}, "default": "USD"}]}"#;
+    let order = r#"{"type": "record", "name": "Order", "namespace": "shop", "fields": [
+        {"name": "id", "type": {"type": "string", "logicalType": "uuid"}},
+        {"name": "at", "type": {"type": "long", "logicalType": "timestamp-micros"}},
+        {"name": "day", "type": {"type": "int", "logicalType": "date"}},
+        {"name": "prices", "type": {"type": "array", "items": "shop.Money"}},
+        {"name": "tags", "type": {"type": "map", "values": "double"}, "default": {}},
+        {"name": "note", "type": ["null", "string"], "default": null}]}"#;
+    registry.register("money", money);
+    let references = [("shop.Money", "money", 1)];
+    registry.register_with(&format!("{topic}-value"), order, "AVRO", &references);
+    register(&env, &registry, "key", KEY_V1);
+    env.init();
+    let mut worker = env.start_streaming();
+    let uuid = "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11";
+    let mut payload = json!({
+        "id": uuid, "at": "2026-03-01T12:30:00.000250+01:00", "day": "2026-03-01",
+        "prices": [{ "amount": -19.9, "currency": "EUR" }, { "amount": "1.25" }],
+    });
+    insert(&mut env, 1, "Paid", &payload.to_string());
+    payload["note"] = json!("grüß \"dich\"");
+    payload["tags"] = json!({ "weight": 0.5 });
+    let content = json!({ "id": "m1", "order": 2, "payload": payload }).to_string();
+    let emit = "SELECT pg_logical_emit_message(true, 'orders', $1::text)";
+    env.client.execute(emit, &[&content]).unwrap();
+    env.topic.wait_for_count(2);
+    worker.stop();
+
+    let output = Command::new(format!("{ROOT}/scripts/avro-consumer.sh"))
+        .args([&env.brokers, &registry.url(), &topic, "2"])
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let lines = String::from_utf8(output.stdout).unwrap();
+    let mut read: Vec<Value> = lines
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
+    read.sort_by_key(|record| record["key"].as_i64());
+    let expected = |key: i64, tags: Value, note: Value| {
+        json!({ "key": key, "value": {
+            "id": format!("UUID {uuid}"), "at": "datetime 2026-03-01 11:30:00.000250+00:00", "day": "date 2026-03-01",
+            "prices": [{ "amount": "Decimal -19.90", "currency": "EUR" }, { "amount": "Decimal 1.25", "currency": "USD" }],
+            "tags": tags, "note": note,
+        }})
+    };
+    let message = expected(2, payload["tags"].take(), payload["note"].take());
+    assert_eq!(read, [expected(1, json!({}), Value::Null), message]);
+}

@@ -1,0 +1,221 @@
+//! The commands that publish stored rows as Avro, or compare them with records of several schema versions.
+
+use serde_json::Value;
+
+use super::{BOTH, KEY_V1, KEY_V2, V1, V2, V3};
+use super::{configure, environment, finding, framed, publish, register};
+use crate::recover::delete_records;
+use crate::support::eventually;
+use crate::support::oracle::Message;
+use crate::support::registry::Registry;
+use crate::support::test_env::{POSITIONS, TestEnv};
+use crate::support::verification::{named, sorted, verify};
+use crate::verify::produce;
+
+const KEYS: i64 = 6;
+
+/// Publishes events 1 to 3 of each key with the first schemas, and 4 and 5 with the second ones.
+/// Returns the id of the second value schema.
+fn two_versions() -> (TestEnv, Registry, u32) {
+    let (mut env, registry) = environment(BOTH);
+    env.exempt(POSITIONS, "the test edits the topic or replaces the slot");
+    register(&env, &registry, "key", KEY_V1);
+    register(&env, &registry, "value", V1);
+    env.init();
+    let mut worker = env.start_streaming();
+    (1..=KEYS).for_each(|key| env.insert(key, 3));
+    env.topic.wait_for_count(18);
+    env.wait_confirmed();
+    worker.stop();
+
+    register(&env, &registry, "key", KEY_V2);
+    let v2 = register(&env, &registry, "value", V2);
+    assert!(
+        finding(&env, "key_schema")
+            .unwrap()
+            .contains("stay with version 1")
+    );
+    configure(
+        &mut env,
+        &registry,
+        "",
+        &format!("{BOTH}\nkey_schema_version = 2"),
+    );
+    assert!(
+        finding(&env, "key_schema")
+            .unwrap()
+            .contains("move to other partitions")
+    );
+    let mut worker = env.start_streaming();
+    (1..=KEYS).for_each(|key| env.insert(key, 2));
+    env.topic.wait_for_count(30);
+    worker.wait_for_log("keys move to other partitions");
+    env.wait_confirmed();
+    worker.stop();
+    (env, registry, v2)
+}
+
+fn drop_slot(env: &mut TestEnv) {
+    env.wait_slot_released();
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+}
+
+fn json(env: &TestEnv, arguments: &[&str]) -> Value {
+    serde_json::from_str(&env.run_ok(arguments).stdout).unwrap()
+}
+
+#[apply(test)]
+#[before_release]
+fn verify_and_locate_see_real_changes_and_no_new_versions() {
+    let (mut env, registry, _) = two_versions();
+    let mut worker = env.start_streaming();
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 30);
+    let mut messages = env.topic.read();
+    messages.sort_by_key(|message| {
+        let order = message.key.as_ref().and_then(|key| key.last().copied());
+        (order, message.header("revision"))
+    });
+    let has_moved = |events: &[Message]| events[0].partition != events[4].partition;
+    assert!(messages.chunks(5).any(has_moved));
+
+    env.sql("DELETE FROM outbox_event WHERE order_id = 6 AND revision = 1");
+    let story = json(&env, &["locate", "--json", "--key", "6"]);
+    let events = story["events"].as_array().unwrap();
+    let states = Vec::from_iter(events.iter().map(|event| event["state"].as_str().unwrap()));
+    assert_eq!(
+        states,
+        ["row_gone", "present", "present", "present", "present"]
+    );
+    for event in events {
+        assert!(
+            event["key"] == "6" && event["records"].as_array().unwrap().len() == 1,
+            "{story:#}"
+        );
+    }
+    let story = json(&env, &["locate", "--json", "--id", &messages[0].id()]);
+    assert_eq!(
+        story["events"][0]["records"][0]["offset"],
+        messages[0].offset
+    );
+
+    // No row fits the latest version any more.
+    register(&env, &registry, "value", V3);
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 29);
+    registry.down();
+    let outage = env.run(&["verify", "--json"]);
+    assert!(
+        outage.code == Some(4) && !outage.stdout.contains("verdicts"),
+        "{outage:#?}"
+    );
+    registry.up();
+
+    let later = V2.replace("note", "remark");
+    register(&env, &registry, "value", &later);
+    let ids = Vec::from_iter(messages.iter().map(Message::id));
+    messages[1].value.as_mut().unwrap()[5] += 2;
+    messages[4].value.as_mut().unwrap()[5] += 2;
+    messages[5].partition = (0..6)
+        .find(|other| ![messages[6].partition, messages[9].partition].contains(other))
+        .unwrap();
+    messages.swap(10, 11);
+    messages.remove(15);
+    delete_records(&env, 0);
+    produce(&env.topic, &messages);
+    let expected = [
+        ("different value", 1),
+        ("different value", 4),
+        ("different partition", 5),
+        ("out_of_order -", 10),
+        ("missing -", 15),
+    ];
+    let expected = expected.map(|(verdict, at)| format!("{verdict} {}", ids[at]));
+    assert_eq!(named(&verify(&env, &[], 3)), sorted(expected));
+    env.run_ok(&["repair"]);
+    assert_eq!(
+        verify(&env, &["--id", &ids[15]], 0)["verdicts"]["present"],
+        1
+    );
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn recover_finds_the_records_of_earlier_versions() {
+    let (mut env, registry, v2) = two_versions();
+    drop_slot(&mut env);
+    env.insert(1, 1);
+    // Only the topic can show which rows are published, and that the deleted one is no gap.
+    env.sql(
+        "DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%';
+         DELETE FROM outbox_event WHERE order_id = 2 AND revision = 2",
+    );
+    registry.down();
+    assert_eq!(env.run(&["recover"]).code, Some(4));
+    registry.up();
+    let report = json(&env, &["recover", "--json"]);
+    assert!(
+        report["published"] == 1 && report["delivered"] == 29,
+        "{report:#}"
+    );
+    assert_eq!(report["missing"], Value::Array(Vec::new()));
+    let messages = env.topic.read();
+    let is_sixth = |message: &&Message| message.header("revision").as_deref() == Some("6");
+    assert_eq!(messages.len(), 31);
+    assert_eq!(
+        messages.iter().find(is_sixth).unwrap().value,
+        framed(v2, &[2, 0])
+    );
+}
+
+#[apply(test)]
+#[before_release]
+fn init_backfill_and_automatic_recovery_publish_what_continuous_verification_accepts() {
+    let (mut env, registry) = environment("");
+    env.exempt(POSITIONS, "the slot is replaced");
+    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    let sections = "[recover]\nautomatic = true\n[verify]\ninterval = '1s'";
+    configure(&mut env, &registry, sections, BOTH);
+    let key = register(&env, &registry, "key", KEY_V1);
+    let v1 = register(&env, &registry, "value", V1);
+    env.insert(1, 1);
+    env.init_with(&["--publish-existing"]);
+    assert_eq!(env.topic.wait_for_count(1)[0].value, framed(v1, &[2]));
+
+    register(&env, &registry, "key", KEY_V2);
+    let v2 = register(&env, &registry, "value", V2);
+    let mut worker = env.start_streaming();
+    publish(&mut env, 1, r#"{"n": 1}"#);
+    env.wait_confirmed();
+    env.run_ok(&["backfill"]);
+    worker.stop();
+
+    drop_slot(&mut env);
+    env.insert(1, 1);
+    registry.down();
+    let mut worker = env.start();
+    worker.wait_for_log("automatic recovery has failed and will be retried");
+    registry.up();
+    worker.wait_for_log("recovered automatically");
+    let messages = env.topic.wait_for_count(5);
+    assert!(
+        messages
+            .iter()
+            .all(|message| message.key == framed(key, &[2]))
+    );
+    assert!(
+        messages[1..]
+            .iter()
+            .all(|message| message.value == framed(v2, &[2, 0]))
+    );
+
+    let xid: i64 = env.value("SELECT pg_current_xact_id()::text::bigint");
+    let passed = format!(
+        "SELECT EXISTS (SELECT FROM outbox_tailer.verification WHERE verified_before > {xid})"
+    );
+    eventually("a pass is complete", || {
+        env.value::<bool>(&passed).then_some(())
+    });
+    let unverified = json(&env, &["unverified", "--json"]);
+    assert_eq!(unverified["events"], Value::Array(Vec::new()));
+    worker.stop();
+}
