@@ -2,7 +2,9 @@
 //! system catalogs.
 
 pub(crate) mod columns;
+pub(crate) mod delayed;
 pub(crate) mod descriptor;
+pub(crate) mod members;
 pub(crate) mod row_filters;
 pub(crate) mod slot;
 pub(crate) mod synchronous_standby;

@@ -40,6 +40,8 @@ pub mod flush;
 pub mod fork;
 #[doc(hidden)]
 pub mod logical;
+#[doc(hidden)]
+pub mod member;
 pub mod outbox;
 pub mod pgoutput;
 mod plan;

@@ -4,6 +4,7 @@
 mod brokers;
 mod cluster_managers;
 pub(crate) mod default_partition;
+mod delayed;
 mod finding;
 mod grants;
 pub(crate) mod kafka;

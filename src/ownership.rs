@@ -5,13 +5,17 @@
 //! |---|---|
 //! | NULL | poller-owned and pending |
 //! | 9000-01-01 | stream-owned |
-//! | 9000-01-02 | held: becomes pending once a handback has stopped the worker |
+//! | 9000-01-02 | held: waits for the pollers, see below |
 //! | any other time | delivered by a poller |
 //!
 //! The cutover trigger writes these markers, overriding the application's value. Pollers select
 //! only rows where the column is NULL, so they never see a stream-owned row. The markers lie in the
 //! future so that jobs that delete old rows keep undelivered ones, and are finite because many
 //! drivers cannot read `infinity`.
+//!
+//! A row that is written during a handback is held until the worker has stopped, and then becomes
+//! pending. A row that is inserted with a flag that is neither pending nor delivered, such as
+//! `Delayed`, is also held. It keeps its flag, by which the pollers find it when it is due.
 //!
 //! ```text
 //! draining ──cutover──▶ ours ──handback──▶ returning ──▶ returned ──cutover──▶ draining
@@ -144,7 +148,8 @@ impl Ownership {
         }
     }
 
-    async fn may_count(&self, client: &Client) -> Result<bool> {
+    /// Returns whether this role may read the ownership columns.
+    pub(crate) async fn may_count(&self, client: &Client) -> Result<bool> {
         let sql = "SELECT coalesce(bool_and(has_schema_privilege(c.relnamespace, 'USAGE')
                                             AND has_column_privilege(c.oid, o.column_name, 'SELECT')), false)
                    FROM outbox_tailer.ownership o JOIN pg_class c ON c.oid = o.table_oid WHERE o.slot = $1";
@@ -158,6 +163,11 @@ impl Ownership {
     /// Counts the rows that the pollers have not delivered yet.
     pub(crate) async fn pending(&self, client: &impl GenericClient) -> Result<u64> {
         self.count(client, OwnerColumn::is_pending).await
+    }
+
+    /// Counts the rows that the stream ignores and that no poller has delivered yet.
+    pub(crate) async fn held(&self, client: &impl GenericClient) -> Result<u64> {
+        self.count(client, OwnerColumn::is_held).await
     }
 
     /// Counts the stream-owned rows, whether published or not.
@@ -415,6 +425,11 @@ impl OwnerColumn {
 
     pub(crate) fn is_held(&self) -> String {
         self.has_marker(HELD_FOR_POLLERS)
+    }
+
+    /// Returns the condition for rows that are stream-owned or held.
+    pub(crate) fn is_marked(&self) -> String {
+        format!("({} OR {})", self.is_stream_owned(), self.is_held())
     }
 
     /// Returns the condition for rows that a poller has delivered or that are stream-owned.

@@ -407,8 +407,9 @@ impl<'a> Recovery<'a> {
                 ..
             } = stored;
             let mark = format!(
-                "UPDATE {table} r SET {name} = now() WHERE {pending} AND {id} IN
-                   (SELECT {id} FROM {from} WHERE {pending} AND NOT {on_record})"
+                "UPDATE {table} r SET {name} = now() WHERE {pending} AND {} IN
+                   (SELECT {id} FROM {from} WHERE {pending} AND NOT {on_record})",
+                stored.id_in_table()
             );
             let marked = transaction.execute(&mark, &[]).await;
             marked.map_err(|e| sql_error("could not update the ownership column of the rows that bypassed the cutover trigger", e))?;

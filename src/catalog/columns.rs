@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use tokio_postgres::{Client, GenericClient, Row};
 
 use crate::catalog::descriptor::table_parameters;
+use crate::catalog::members::MemberSql;
 use crate::config::TableConfig;
 use crate::core::Diagnostic;
 use crate::core::convert::Column;
@@ -41,7 +42,8 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
             .columns()
             .filter(|(_, may_miss)| !may_miss)
             .map(|(column, _)| column);
-        for column in wanted.chain(table.order.clone()) {
+        let order = table.order.clone();
+        for column in wanted.chain(order.filter(|order| table.member(order).is_none())) {
             if !column.0.iter().any(|name| types.contains_key(name)) {
                 let known: Vec<&str> = types.keys().map(String::as_str).collect();
                 let fact = format!(
@@ -58,6 +60,7 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
             }
         }
         check_timestamp_column(table, &types)?;
+        MemberSql::read(client, table).await?;
     }
     Ok(())
 }

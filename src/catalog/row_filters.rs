@@ -51,14 +51,22 @@ impl RowFilters {
 /// matches no filter, so no slot would publish the event.
 pub(crate) async fn check_keys(client: &Client, config: &Config) -> Result<()> {
     if !config.postgres.row_filter {
-        return Ok(());
+        let Some(table) = config.tables.iter().find(|table| table.has_other_rows) else {
+            return Ok(());
+        };
+        let fact = format!("other_rows is set for table {}", table.name());
+        return Err(Error::usage(
+            Diagnostic::new(fact)
+                .with_detail("without a row filter, every row is published")
+                .with_hint("set postgres.row_filter, and create a publication with a row filter"),
+        ));
     }
     let sql = "SELECT a.attname::text, format('ALTER TABLE %s ALTER COLUMN %I SET NOT NULL;', c.oid::regclass, a.attname),
                       a.attnotnull
                FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname = $1 AND c.relname = $2 AND a.attname::text = ANY ($3::text[]) AND NOT a.attisdropped
                ORDER BY array_position($3::text[], a.attname::text) LIMIT 1";
-    for table in &config.tables {
+    for table in config.tables.iter().filter(|table| !table.has_other_rows) {
         let found = client
             .query_opt(sql, &[&table.schema, &table.table, &table.key.0])
             .await;

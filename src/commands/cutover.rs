@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
 use self::flag_values::FlagValues;
+use crate::catalog::delayed;
 use crate::catalog::descriptor::check_table_kinds;
 use crate::catalog::slot::read_slot;
 use crate::cli::CutoverArgs;
@@ -98,6 +99,9 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         .batch_execute("SET statement_timeout = 0")
         .await;
     unlimited.map_err(|e| sql_error("could not disable statement_timeout", e))?;
+    for warning in delayed::warnings(&init.sql.client, config).await? {
+        note(&visible(&format!("warning: {warning}")));
+    }
     if let Some(id) = &args.after_id {
         after_id::cutover(&mut init, args, id).await?;
         return worker_role::grant(&init).await.map(drop);
@@ -164,6 +168,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     ownership.take_over(&init.sql.client).await?;
     outln!("{}", boundary(&init, &ownership).await?);
     require_no_gap(&init).await?;
+    report_other_flags(&tables);
     outln!(
         "cutover complete: `outbox-tailer run` publishes all events from now on; the pollers will find no pending rows and can be stopped"
     );
@@ -616,6 +621,51 @@ async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]
     Ok(())
 }
 
+/// Says what happens to rows with a third status, such as those that are meant for later.
+fn report_other_flags(tables: &[CutoverTable]) {
+    for table in tables {
+        let Some(flag) = table.flag.as_ref().filter(|flag| flag.is_status()) else {
+            continue;
+        };
+        let row = format!(
+            "a row that is inserted into {} with {} other than {} or {}",
+            table.table,
+            quote::quoted_identifier(&flag.column),
+            quote::value(&flag.pending),
+            quote::value(&flag.delivered)
+        );
+        if table.can_hold_other_flags {
+            outln!(
+                "{row} is left to the pollers; keep one running if the application writes such rows"
+            );
+        } else {
+            note(&visible(&format!(
+                "warning: {row} is published immediately, even if it is meant for later, because a CHECK constraint on the ownership column might not allow leaving it to the pollers"
+            )));
+        }
+    }
+}
+
+/// Fails while rows wait for a poller. Without the cutover state, `prune` would treat them as
+/// published.
+async fn refuse_rows_left_to_pollers(init: &Init<'_>, ownership: &Ownership) -> Result<()> {
+    let client = &init.sql.client;
+    if !ownership.may_count(client).await? {
+        return Ok(()); // the ownership column was dropped
+    }
+    match ownership.held(client).await? {
+        0 => Ok(()),
+        rows => Err(Error::usage(
+            Diagnostic::new("cannot apply --for-good yet")
+                .with_detail(format!(
+                    "{} for a poller, and without the cutover trigger the worker would publish new rows of that kind immediately",
+                    counted_as(rows, "delayed event waits", "delayed events wait")
+                ))
+                .with_hint("let the pollers deliver them, and set delayed in [[outbox]] if the application still writes such rows"),
+        )),
+    }
+}
+
 /// Makes the cutover permanent by removing the trigger. From then on every row is streamed
 /// regardless of its ownership column, which may already have been dropped.
 async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
@@ -652,6 +702,8 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
                 .with_hint("start the worker, and stop it once it has caught up"),
         ));
     }
+    preflight::privileges(init, true).await?;
+    refuse_rows_left_to_pollers(init, &ownership).await?;
     let now = init.describe().await?;
     let mut statements = Vec::new();
     for table in &init.config.tables {
@@ -667,7 +719,6 @@ async fn make_permanent(init: &Init<'_>, args: &CutoverArgs) -> Result<()> {
     statements.push(position::increment_epoch_sql(name));
     statements.push(AuditAction::CutoverForGood.insert_sql(name, None));
     let statements = statements.join(";\n");
-    preflight::privileges(init, true).await?;
     if args.dry_run {
         out_sql!("BEGIN;\n{statements};\nCOMMIT;");
         return Ok(());

@@ -269,8 +269,8 @@ impl Handback<'_> {
                 let count = format!(
                     "SELECT count(*) FROM ONLY {name} r WHERE {} AND {} AND NOT {}",
                     target.column.is_stream_owned(),
-                    is_recorded("$1", "$2::oid", &format!("r.{id}")),
-                    audit::is_skipped("$1", &format!("r.{id}"))
+                    is_recorded("$1", "$2::oid", &id),
+                    audit::is_skipped("$1", &id)
                 );
                 let found = client.query_one(&count, &[&slot, &target.oid]).await;
                 let left_out: i64 = found
@@ -420,7 +420,7 @@ impl Handback<'_> {
     async fn release(&self, ownership: &Ownership) -> Result<()> {
         let (stamp, undelivered): (_, fn(&OwnerColumn) -> String) = match ownership.cutover_lsn {
             Some(_) => (TriggerMode::KeepDelivered, OwnerColumn::is_held),
-            None => (TriggerMode::PassThrough, OwnerColumn::is_stream_owned),
+            None => (TriggerMode::PassThrough, OwnerColumn::is_marked),
         };
         let mut statements = self.each(|table| table.create_trigger_sql(stamp));
         statements.extend(self.each(|table| reset_to_pending_sql(table, undelivered)));

@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::inspect;
 use crate::inspect::Purpose;
 use crate::inspect::worker_role::{self, WorkerGrants};
-use crate::output::{divert_lines, outln, print, take_diverted_lines};
+use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
 use crate::setup::existing_rows::fail_with_all;
 use crate::setup::init::{Init, InitOptions, SetupOutcome};
 use crate::setup::unsuitable;
@@ -77,6 +77,9 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         outln!("note: {} yet", tables::describe_unmatched(&pattern));
     }
     init.report_missing_topics().await?;
+    for warning in crate::catalog::delayed::warnings(&init.sql.client, config).await? {
+        note(&visible(&format!("warning: {warning}")));
+    }
     if args.json {
         print_json(&init, &outcome, grants).await?;
     }

@@ -1,7 +1,9 @@
 //! The `[[outbox]]` sections: the outbox tables, and how their columns map to Kafka records.
 
 mod avro;
+mod members;
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use postgres_protocol::escape::escape_identifier;
@@ -11,6 +13,7 @@ use super::messages::usage_error;
 use super::validation::{check_identifier, check_topic_name};
 use crate::core::convert::{Decimals, EmptyArrays, Format, Nulls, Precision, Unit};
 use crate::core::event::{Header, NullKey, OnPoison, Outbox, Time};
+use crate::core::member::Member;
 use crate::core::outbox::{BindError, ColumnName};
 use crate::core::router::ID_HEADER;
 use crate::core::topics::TopicPattern;
@@ -25,6 +28,8 @@ pub struct TableConfig {
     /// The column that orders the stored events of a key. With `None`, the primary key orders them.
     pub order: Option<ColumnName>,
     pub decimals: Decimals,
+    /// Whether the publication's row filter is meant to leave out rows that no worker publishes.
+    pub has_other_rows: bool,
     /// The pattern that selected this table, or `None` if the configuration names it.
     pub pattern: Option<String>,
     preset: Preset,
@@ -122,7 +127,7 @@ pub(super) struct RawTable {
     topics: Option<Vec<String>>,
     id: Option<ColumnNames>,
     id_header: Option<String>,
-    key: Option<ColumnNames>,
+    key: Option<RawKey>,
     key_format: RawFormat,
     key_subject: Option<String>,
     key_schema_version: Option<avro::RawVersion>,
@@ -147,6 +152,20 @@ pub(super) struct RawTable {
     on_poison: RawOnPoison,
     dead_letter_topic: Option<String>,
     pub(super) order: Option<ColumnNames>,
+    members: BTreeMap<String, members::RawMember>,
+    delayed: Option<members::RawDelayed>,
+    other_rows: bool,
+}
+
+#[derive(Debug, Deserialize, Clone)]
+#[serde(
+    untagged,
+    expecting = "expected a column name, a list of names, or false"
+)]
+enum RawKey {
+    Column(ColumnNames),
+    /// Only `false` is valid.
+    Exists(bool),
 }
 
 #[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
@@ -178,6 +197,8 @@ struct RawHeader {
     value: Option<String>,
     spread: bool,
     span_context: bool,
+    base64: bool,
+    json: bool,
 }
 
 #[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
@@ -297,11 +318,11 @@ impl RawTable {
     fn preset_columns(&self) -> Vec<(&'static str, ColumnName)> {
         let (id, key, _, headers) = self.preset().columns();
         let own = [
-            ("id", &self.id, id),
-            ("key", &self.key, key),
-            ("payload", &self.payload, "payload"),
+            ("id", self.id.is_some(), id),
+            ("key", self.key.is_some(), key),
+            ("payload", self.payload.is_some(), "payload"),
         ];
-        let unset = own.into_iter().filter(|(_, given, _)| given.is_none());
+        let unset = own.into_iter().filter(|(_, is_given, _)| !is_given);
         let mut columns: Vec<_> = unset
             .map(|(key, _, column)| (key, ColumnName::new(column)))
             .collect();
@@ -507,6 +528,8 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
         }
         names.push(name);
     }
+    let embedded = raw.envelope.iter().filter(|field| field.json);
+    let embedded_json = embedded.map(|field| field.name.clone()).collect();
     let envelope = envelope(raw.envelope, &context)?;
     let revision_column = headers
         .iter()
@@ -532,7 +555,27 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
     let mut outbox = Outbox::new(&schema, &name, topic);
     outbox.prefix = raw.prefix;
     outbox.id = column(raw.id, id, "id")?;
-    outbox.key = column(raw.key, key, "key")?;
+    outbox.members = members::members(raw.members, &context)?;
+    let is_keyless = matches!(raw.key, Some(RawKey::Exists(false)));
+    outbox.key = match raw.key {
+        None => ColumnName::new(key),
+        Some(RawKey::Column(names)) => column_name(names, &format!("{context}: key"))?,
+        Some(RawKey::Exists(false)) if raw.key_format == RawFormat::Text => {
+            outbox.members.push(Member::no_key());
+            ColumnName::new(&Member::no_key().name)
+        }
+        Some(RawKey::Exists(false)) => {
+            return Err(Error::usage(format!(
+                "{context}: key_format cannot be set together with key = false"
+            )));
+        }
+        Some(RawKey::Exists(true)) => {
+            return Err(usage_error(
+                format!("{context}: key = true is invalid"),
+                "name the key's column, or write key = false if the table has none",
+            ));
+        }
+    };
     outbox.payload = column(raw.payload, "payload", "payload")?;
     outbox.key_form = raw.key_format.to_format(precision, &raw.expanded_keeps);
     outbox.payload_form = raw.payload_format.to_format(precision, &raw.expanded_keeps);
@@ -557,8 +600,8 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
     outbox.key_schema = key_schema.validate(&context)?;
     outbox.payload_schema = payload_schema.validate(&context)?;
     outbox.null_key = match raw.null_key {
-        RawNullKey::Refuse => NullKey::Refuse,
-        RawNullKey::Spread => NullKey::Spread,
+        RawNullKey::Refuse if !is_keyless => NullKey::Refuse,
+        RawNullKey::Refuse | RawNullKey::Spread => NullKey::Spread,
     };
     outbox.partition = optional_column(raw.partition, "partition")?;
     outbox.tombstones = raw.empty_payload == EmptyPayload::Tombstone;
@@ -568,7 +611,16 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
     (outbox.envelope, outbox.timestamp) = (envelope, timestamp);
     outbox.envelope_schema = raw.envelope_schema;
     outbox.on_poison = on_poison(raw.on_poison, raw.dead_letter_topic, &context)?;
+    outbox.embedded_json = embedded_json;
+    let delayed = raw.delayed.map(|delayed| delayed.validate(&context));
+    outbox.delayed = delayed.transpose()?;
+    if raw.other_rows && outbox.prefix.is_some() {
+        return Err(Error::usage(format!(
+            "{context}: other_rows is only for tables"
+        )));
+    }
     let order = optional_column(raw.order, "order")?.or(revision_column);
+    members::check_uses(&outbox, order.as_ref(), &context)?;
     let decimals = match raw.decimals {
         RawDecimals::Precise => Decimals::Precise,
         RawDecimals::String => Decimals::String,
@@ -578,6 +630,7 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
         outbox,
         order,
         decimals,
+        has_other_rows: raw.other_rows,
         pattern: None,
         preset,
         preset_columns,
@@ -587,7 +640,18 @@ pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
 
 fn envelope(members: Vec<RawHeader>, context: &str) -> Result<Vec<(String, ColumnName)>> {
     let mut envelope: Vec<(String, ColumnName)> = Vec::new();
-    for RawHeader { name, column, .. } in members {
+    for RawHeader {
+        name,
+        column,
+        base64,
+        ..
+    } in members
+    {
+        if base64 {
+            return Err(Error::usage(format!(
+                "{context}: envelope field {name:?}: base64 is only for headers"
+            )));
+        }
         let column = column
             .map(|names| column_name(names, &format!("{context}: envelope")))
             .transpose()?;
@@ -722,6 +786,8 @@ fn header(raw: RawHeader, context: &str) -> Result<Header> {
         value,
         spread,
         span_context,
+        base64,
+        json,
     } = raw;
     if name.contains('\0') {
         return Err(Error::usage(format!(
@@ -732,6 +798,19 @@ fn header(raw: RawHeader, context: &str) -> Result<Header> {
         .map(|names| column_name(names, &format!("{context}: header {name}")))
         .transpose()?;
     match (column, value, spread, span_context) {
+        _ if json => Err(Error::usage(format!(
+            "{context}: header {name:?}: json is only for envelope fields"
+        ))),
+        (Some(column), None, false, false) if base64 && !name.is_empty() => {
+            Ok(Header::Base64(name, column))
+        }
+        (Some(column), None, true, false) if base64 && name.is_empty() => {
+            Ok(Header::SpreadBase64(column))
+        }
+        _ if base64 => Err(usage_error(
+            format!("{context}: header {name:?} has an invalid combination of keys"),
+            "write { name, column, base64 = true } or { column, spread = true, base64 = true }",
+        )),
         (Some(column), None, false, false) if !name.is_empty() => Ok(Header::Column(name, column)),
         (None, Some(value), false, false) if !name.is_empty() => Ok(Header::Constant(name, value)),
         (Some(column), None, true, false) if name.is_empty() => Ok(Header::Spread(column)),

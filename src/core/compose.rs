@@ -129,6 +129,14 @@ impl<'a> RecordComposer<'_, 'a> {
                 Header::Spread(_) => {
                     convert::spread(value.unwrap_or(b"{}"), each).map_err(failed)?
                 }
+                Header::SpreadBase64(_) => {
+                    convert::spread_base64(value.unwrap_or(b"{}"), each).map_err(failed)?
+                }
+                Header::Base64(name, _) if column.is_some() => {
+                    let bytes = value.map(convert::base64_header).transpose();
+                    each(name, bytes.map_err(failed)?.as_deref());
+                }
+                Header::Base64(..) => {}
                 Header::SpanContext(_) => {
                     convert::span_context(value.unwrap_or_default(), &mut each).map_err(failed)?;
                 }
@@ -177,6 +185,7 @@ impl<'a> RecordComposer<'_, 'a> {
             &name,
             (column, payload),
             &fields,
+            &self.outbox.embedded_json,
             buffer,
             unexpanded,
         )?;

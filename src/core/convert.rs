@@ -40,5 +40,8 @@ pub use write::{is_blank, write, write_envelope};
 
 #[allow(deprecated)]
 pub use crate::compat::names::Form;
+pub(super) use format::excerpt;
+pub(super) use headers::{base64_header, spread_base64};
 pub(super) use json::{JsonObject, JsonType, JsonValue};
+pub(super) use text::decode_base64;
 pub(super) use write::{write_payload, write_payload_envelope};

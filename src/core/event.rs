@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::core::convert::{self, Column, Format, Unit};
+use crate::core::member::{Delayed, Member};
 use crate::core::outbox::{BYTEA_OID, ColumnName};
 use crate::core::router::ID_HEADER;
 use crate::core::subject::SchemaChoice;
@@ -46,6 +47,9 @@ pub struct Outbox {
     /// The field name and column of each extra field that is placed next to the payload in the
     /// record value.
     pub envelope: Vec<(String, ColumnName)>,
+    /// The names of the envelope's fields whose text is embedded as JSON.
+    #[doc(hidden)]
+    pub embedded_json: Vec<String>,
     /// The prefix of the envelope's schema name, for formats that have a schema. The full name is
     /// this prefix, the value of the topic's first column, and `Value`, joined by dots.
     pub envelope_schema: String,
@@ -57,6 +61,12 @@ pub struct Outbox {
     pub leaves_out_missing: bool,
     pub timestamp: Time,
     pub on_poison: OnPoison,
+    /// The values inside JSON columns, each of which can be named like a column.
+    #[doc(hidden)]
+    pub members: Vec<Member>,
+    /// The condition for rows that are unpublishable because they are meant for later.
+    #[doc(hidden)]
+    pub delayed: Option<Delayed>,
 }
 
 /// The policy for an event that cannot be published (the `on_poison` setting).
@@ -93,6 +103,10 @@ pub enum Header {
     /// A column that holds a trace context in `java.util.Properties` format, which becomes W3C
     /// trace headers.
     SpanContext(ColumnName),
+    /// A column whose text is the header's value in base64.
+    Base64(String, ColumnName),
+    /// A column like that of [`Header::Spread`], whose members' values are in base64.
+    SpreadBase64(ColumnName),
 }
 
 /// The source of a record's Kafka timestamp.
@@ -130,12 +144,15 @@ impl Outbox {
             payload_schema: None,
             tombstones: false,
             envelope: Vec::new(),
+            embedded_json: Vec::new(),
             envelope_schema: String::new(),
             headers: Vec::new(),
             header_form: Format::Text,
             leaves_out_missing: false,
             timestamp: Time::Produce,
             on_poison: OnPoison::Stop,
+            members: Vec::new(),
+            delayed: None,
         }
     }
 
@@ -179,8 +196,31 @@ impl Outbox {
         self.key_schema.is_some() || self.payload_schema.is_some()
     }
 
-    /// Returns every column that publishing reads, each with whether it is optional.
+    /// Returns the member that `column` names, if it is not a column of the table.
+    pub(crate) fn member(&self, column: &ColumnName) -> Option<&Member> {
+        let name = column.0.first()?;
+        self.members.iter().find(|member| member.name == *name)
+    }
+
+    /// Returns every column that publishing reads, each with whether it is optional. In place of a
+    /// member, that is the column which contains it.
     pub fn columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
+        // A message that is not delayed need not have the member that would say so.
+        let may_miss = self.prefix.is_some();
+        let delayed = self
+            .delayed
+            .iter()
+            .map(move |d| (d.column.clone(), may_miss));
+        let named = self.named_columns().chain(delayed);
+        let containers = self.members.iter().filter_map(|m| m.column.clone());
+        named
+            .filter(|(column, _)| self.member(column).is_none())
+            .chain(containers.map(|column| (column, false)))
+    }
+
+    /// Returns the columns and members that make up a record, starting with id, key and payload,
+    /// each with whether it is optional.
+    pub(crate) fn named_columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
         let own = [&self.id, &self.key, &self.payload].into_iter().cloned();
         own.map(|column| (column, false))
             .chain(self.extra_columns())
@@ -250,16 +290,18 @@ impl Header {
     /// Returns the header's name, or an empty string if the names come from the column's value.
     pub fn name(&self) -> &str {
         match self {
-            Header::Column(name, _) | Header::Constant(name, _) => name,
-            Header::Spread(_) | Header::SpanContext(_) => "",
+            Header::Column(name, _) | Header::Constant(name, _) | Header::Base64(name, _) => name,
+            Header::Spread(_) | Header::SpanContext(_) | Header::SpreadBase64(_) => "",
         }
     }
 
     pub fn column(&self) -> Option<&ColumnName> {
         match self {
-            Header::Column(_, column) | Header::Spread(column) | Header::SpanContext(column) => {
-                Some(column)
-            }
+            Header::Column(_, column)
+            | Header::Spread(column)
+            | Header::SpanContext(column)
+            | Header::Base64(_, column)
+            | Header::SpreadBase64(column) => Some(column),
             Header::Constant(..) => None,
         }
     }

@@ -5,7 +5,10 @@ use crate::core::compose::RecordComposer;
 use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::convert::{self, Column, Format};
 use crate::core::event::{ColumnLayout, Header, NullKey, OnPoison, Outbox, Time};
-use crate::core::outbox::{BYTEA_OID, BindError, Binding, Mapping, OutboxEvent, SharedOwnership};
+use crate::core::member::BoundMembers;
+use crate::core::outbox::{
+    BYTEA_OID, BindError, Binding, ColumnName, Mapping, OutboxEvent, SharedOwnership,
+};
 use crate::core::pgoutput::Relation;
 use crate::core::router::{
     Placement, Record, TopicMetadata, Unpublishable, partition, record, unix_ms,
@@ -75,6 +78,9 @@ pub(super) struct BoundColumns {
     columns: Vec<Option<Column>>,
     /// Whether any part of the record differs from PostgreSQL's text output.
     converts: bool,
+    /// The members that follow the relation's columns in `binding`, or `None` if the table has
+    /// neither members nor delayed rows.
+    pub members: Option<Box<BoundMembers>>,
 }
 
 impl TopicLookup {
@@ -172,19 +178,42 @@ impl TablePlan {
 
     /// Finds the configured columns in `relation`. Fails if a required column is missing.
     pub(crate) fn bind(&self, relation: &Relation) -> Result<BoundColumns, BindError> {
+        let outbox = &self.outbox;
+        if outbox.members.is_empty() && outbox.delayed.is_none() {
+            return self.bind_columns(relation);
+        }
+        let payload = Some(&outbox.payload)
+            .filter(|payload| ![&outbox.id, &outbox.key].contains(payload))
+            .and_then(|payload| outbox.member(payload))
+            .map(|member| member.name.as_str());
+        let is_absent = |column: &ColumnName| {
+            outbox.prefix.is_some()
+                && outbox.member(column).is_none()
+                && !relation.columns.iter().any(|c| column.0.contains(&c.name))
+        };
+        let delayed = outbox.delayed.as_ref().filter(|d| !is_absent(&d.column));
+        let (members, extended) = BoundMembers::bind(&outbox.members, payload, delayed, relation)?;
+        Ok(BoundColumns {
+            members: Some(Box::new(members)),
+            ..self.bind_columns(&extended)?
+        })
+    }
+
+    fn bind_columns(&self, relation: &Relation) -> Result<BoundColumns, BindError> {
         let may_miss = self
             .outbox
             .extra_columns()
             .map(|(_, may_miss)| may_miss)
             .collect::<Vec<_>>();
         let binding = Binding::with_missing(&self.mapping, relation, &may_miss)?;
-        let column = |names: &crate::core::outbox::ColumnName| {
+        let column = |names: &ColumnName| {
             let found = names
                 .0
                 .iter()
                 .find_map(|name| relation.columns.iter().find(|c| c.name == *name));
             let found = found?;
             let known = self.catalog.iter().find(|known| known.name == found.name);
+            let known = known.filter(|_| self.outbox.member(names).is_none());
             Some(known.cloned().unwrap_or_else(|| Column {
                 name: found.name.clone(),
                 type_oid: found.type_oid,
@@ -216,6 +245,7 @@ impl TablePlan {
             binding,
             columns,
             converts,
+            members: None,
         })
     }
 

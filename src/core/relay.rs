@@ -163,6 +163,8 @@ pub struct Relay {
     /// The highest position that has been queued.
     position: Position,
     ignored: Ignored,
+    /// The number of ignored rows that the cutover trigger has held for the pollers.
+    pub(crate) held_rows: u64,
     non_transactional: u64,
 }
 
@@ -245,6 +247,7 @@ impl Relay {
                 commit_time_micros: None,
             },
             ignored: Ignored::default(),
+            held_rows: 0,
         }
     }
 
@@ -558,6 +561,7 @@ impl Relay {
             }
             if owner != Owner::Us {
                 self.ignored.pollers += 1;
+                self.held_rows += u64::from(owner == Owner::Held);
                 return Ok(Outcome::Ignored(IgnoreReason::Pollers));
             }
         }

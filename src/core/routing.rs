@@ -7,6 +7,7 @@ use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::dead_letter::{DeadLetter, DeadLetterContents, build_dead_letter};
 use crate::core::event::{OnPoison, Outbox};
 use crate::core::event_position::EventPosition;
+use crate::core::member::MemberValues;
 use crate::core::outbox::{BindError, OutboxEvent};
 use crate::core::pgoutput::{Relation, texts};
 use crate::core::plan::{DraftRecord, Sources, TablePlan, TopicLookup};
@@ -79,6 +80,7 @@ pub(super) struct Scratch {
     topics: TopicCache,
     record: RecordBuffers,
     letter: Vec<u8>,
+    members: MemberValues,
 }
 
 #[derive(Default)]
@@ -182,9 +184,11 @@ impl Router {
             topics,
             record,
             letter,
+            members,
         } = scratch;
         let plan = &self.tables[usize::from(event.format.table)];
-        let fields = event.fields(&plan.mapping);
+        let members = event.members(members);
+        let fields = event.fields(&plan.mapping, members);
         let place = event.origin.place;
         let skips = &self.options.skips;
         let rejected = || {
@@ -205,6 +209,11 @@ impl Router {
             && let Some(rejected) = rejected()
         {
             Some(rejected.why.clone())
+        } else if let Some(why) = members.and_then(MemberValues::problem) {
+            if !self.options.apply_on_poison || *plan.on_poison() == OnPoison::Stop {
+                return RoutingDecision::Unpublishable(self.unpublishable_event(event, why));
+            }
+            Some(why.to_string())
         } else {
             match self.record(plan, event, fields, blocked, topics, record) {
                 Ok(decision) => return decision,
@@ -220,7 +229,14 @@ impl Router {
         match plan.on_poison() {
             OnPoison::DeadLetter(topic) if quarantined.why.is_some() => {
                 let with_payload = rejected().is_none_or(|rejected| !rejected.dead_letter_rejected);
-                match self.dead_letter(event, quarantined, topic, with_payload, topics, letter) {
+                match self.dead_letter(
+                    (event, members),
+                    quarantined,
+                    topic,
+                    with_payload,
+                    topics,
+                    letter,
+                ) {
                     Ok(RoutingDecision::DeadLetter(routed, _))
                         if blocked.contains(&routed.partition()) =>
                     {
@@ -324,7 +340,7 @@ impl Router {
     #[cold]
     fn dead_letter<'a>(
         &'a self,
-        event: &Event<'a>,
+        (event, members): (&Event<'a>, Option<&'a MemberValues>),
         mut aside: Box<QuarantinedEvent>,
         topic: &str,
         payload: bool,
@@ -335,7 +351,7 @@ impl Router {
             return self.needs_topic(topic.to_owned());
         };
         let plan = &self.tables[usize::from(event.format.table)];
-        let mut fields = event.fields(&plan.mapping);
+        let mut fields = event.fields(&plan.mapping, members);
         // No table keeps the other members of a message.
         fields.payload = event.content().or(fields.payload);
         let intended = plan
@@ -398,7 +414,7 @@ impl Router {
         Box::new(UnpublishableEvent {
             table: self.table_name(event.format.table),
             event_id: event.name(),
-            key: event.key().map(|key| texts::display(key).into_owned()),
+            key: event.key().map(|key| texts::display(&key).into_owned()),
             place: event.origin.place,
             why,
         })
@@ -426,7 +442,7 @@ fn quarantined_event(
         message: event.origin.message,
         commit_time_micros: event.origin.commit_time_micros,
         event_id: event.name(),
-        key: event.key().map(<[u8]>::to_vec),
+        key: event.key().map(std::borrow::Cow::into_owned),
         way: Disposition::Parked,
         why,
         bytes: insert.len() as u64,

@@ -1,7 +1,10 @@
 //! The form in which every source passes an event to the driver: the WAL, a table scan, or a parked
 //! event's stored copy.
 
+use std::borrow::Cow;
+
 use crate::core::event_position::{EventPosition, Lsn, RowPosition};
+use crate::core::member::{BoundMembers, MemberValues};
 use crate::core::outbox::{BYTEA_OID, Mapping, OutboxEvent};
 use crate::core::pgoutput::{Column, Relation, Tuple, Value, encode, texts};
 use crate::core::plan::BoundColumns;
@@ -90,9 +93,30 @@ impl<'a> Event<'a> {
         })
     }
 
-    /// Extracts the columns that the table's mapping names.
+    /// Reads the row's members into `buffer`. Returns `None` if the table has none.
     #[inline(always)]
-    pub(super) fn fields(&self, mapping: &'a Mapping) -> OutboxEvent<'a> {
+    pub(super) fn members(&self, buffer: &'a mut MemberValues) -> Option<&'a MemberValues> {
+        let members = self.format.bound.members.as_ref()?;
+        self.read_members(members, buffer);
+        Some(buffer)
+    }
+
+    #[inline(never)]
+    fn read_members(&self, members: &BoundMembers, buffer: &mut MemberValues) {
+        members.read(|at| self.value(at), buffer);
+    }
+
+    /// Extracts the columns that the table's mapping names. `members` is the result of
+    /// [`Event::members`].
+    #[inline(always)]
+    pub(super) fn fields(
+        &self,
+        mapping: &'a Mapping,
+        members: Option<&'a MemberValues>,
+    ) -> OutboxEvent<'a> {
+        if let Some(members) = members {
+            return self.fields_with(mapping, members);
+        }
         let binding = &self.format.bound.binding;
         match self.row {
             RawRow::Tuple(tuple) => binding.extract(mapping, tuple.values().map(Value::text)),
@@ -100,12 +124,41 @@ impl<'a> Event<'a> {
         }
     }
 
-    pub(super) fn id(&self) -> Option<&'a [u8]> {
-        self.value(self.format.bound.binding.id)
+    #[inline(never)]
+    fn fields_with(&self, mapping: &'a Mapping, members: &'a MemberValues) -> OutboxEvent<'a> {
+        let binding = &self.format.bound.binding;
+        match self.row {
+            RawRow::Tuple(tuple) => binding.extract(
+                mapping,
+                tuple.values().map(Value::text).chain(members.iter()),
+            ),
+            RawRow::Values(values) => {
+                binding.extract(mapping, values.iter().copied().chain(members.iter()))
+            }
+        }
     }
 
-    pub(super) fn key(&self) -> Option<&'a [u8]> {
-        self.value(self.format.bound.binding.key)
+    #[inline]
+    pub(super) fn id(&self) -> Option<Cow<'a, [u8]>> {
+        self.column_or_member(self.format.bound.binding.id)
+    }
+
+    pub(super) fn key(&self) -> Option<Cow<'a, [u8]>> {
+        self.column_or_member(self.format.bound.binding.key)
+    }
+
+    #[inline]
+    fn column_or_member(&self, at: usize) -> Option<Cow<'a, [u8]>> {
+        match at.checked_sub(self.format.relation.columns.len()) {
+            None => self.value(at).map(Cow::Borrowed),
+            Some(member) => self.member(member).map(Cow::Owned),
+        }
+    }
+
+    #[inline(never)]
+    fn member(&self, index: usize) -> Option<Vec<u8>> {
+        let members = self.format.bound.members.as_ref()?;
+        members.one(index, |at| self.value(at))
     }
 
     /// Returns the id that identifies the event in messages and to `outbox-tailer skip`. If the id
@@ -113,7 +166,7 @@ impl<'a> Event<'a> {
     pub(super) fn name(&self) -> String {
         self.id().map_or_else(
             || self.origin.place.to_string(),
-            |id| texts::display(id).into_owned(),
+            |id| texts::display(&id).into_owned(),
         )
     }
 

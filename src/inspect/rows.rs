@@ -5,6 +5,7 @@ use crate::catalog::descriptor::Descriptor;
 use crate::core::plural::counted;
 use crate::error::Result;
 use crate::inspect::default_partition::default_partition;
+use crate::inspect::delayed;
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
@@ -19,6 +20,7 @@ pub(crate) async fn check(
     let mut findings: Vec<Finding> = encoding(server.text("server_encoding"))
         .into_iter()
         .collect();
+    findings.extend(delayed::check(server).await?);
     for table in &server.config.tables {
         let Some(oid) = now.table(&table.name()).map(|found| found.oid) else {
             continue;

@@ -10,6 +10,7 @@ use crate::core::plural::counted;
 use crate::core::quote;
 use crate::core::start_check::Slot;
 use crate::error::{Error, ErrorKind, Result};
+use crate::inspect::delayed::left_to_pollers;
 use crate::inspect::finding::{Finding, Severity, error_text};
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
@@ -123,6 +124,9 @@ pub(crate) async fn cutover_trigger(
             needed,
             "run `outbox-tailer handback`",
         ));
+    }
+    if let Some(ownership) = &ownership {
+        findings.extend(left_to_pollers(server, ownership).await?);
     }
     for table in &server.config.tables {
         let Some(oid) = now.table(&table.name()).map(|found| found.oid) else {
@@ -274,7 +278,15 @@ pub(crate) async fn row_filter_gaps(
             .await
             .map_err(|e| sql_error("could not read the outbox table", e))?;
         let (rows, left): (i64, i64) = (row.get(0), row.get(1));
-        if left > 0 {
+        if left > 0 && table.has_other_rows {
+            findings.push(Finding::new(
+                Severity::Note,
+                "other_rows",
+                format!("table {} has rows that match no slot's row filter, as other_rows declares ({left} of {} sampled)", table.name(), counted(rows, "row")),
+                "another program that delivers those rows, if they are events",
+                "if the worker should publish them, correct the row filter and run `outbox-tailer backfill`",
+            ));
+        } else if left > 0 {
             findings.push(Finding::fault(
                 "row_filter_gap",
                                 format!("table {} has rows that match no slot's row filter and are never published ({left} of {} sampled)", table.name(), counted(rows, "row")),

@@ -9,6 +9,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use crate::catalog::columns::read_columns;
+use crate::catalog::members::MemberSql;
 use crate::config::{Config, qualified};
 use crate::core::plural::counted;
 use crate::core::quote;
@@ -106,18 +107,14 @@ async fn topics_of_unskipped_rows(
         .filter(|table| table.topic.fixed().is_none())
     {
         let columns = read_columns(client, table).await?;
-        let id = table
-            .id
-            .0
-            .iter()
-            .find(|id| columns.iter().any(|column| column.name == **id));
-        let Some(id) = id.map(|id| escape_identifier(id)) else {
+        let is_member = table.member(&table.id).is_some();
+        let exists = |id: &&String| is_member || columns.iter().any(|column| column.name == **id);
+        let Some(id) = table.id.0.iter().find(exists) else {
             return Ok(None);
         };
-        let columns = topic_columns(table);
-        let name = qualified(table);
-        let from =
-            format!("(SELECT {columns}, {id} AS outbox_tailer_id FROM {name} LIMIT {ROWS}) r");
+        let members = MemberSql::read(client, table).await?;
+        let id = format!(", {} AS outbox_tailer_id", members.value(id));
+        let from = members.topic_sample(table, &id, ROWS);
         topics.extend(
             topics_of_matching_rows(client, config, &table.topic, &from, &unskipped).await?,
         );

@@ -1,9 +1,9 @@
 //! Records a new slot's starting position and the existing rows that the slot will not stream.
 
-use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::GenericClient;
 
 use crate::catalog::descriptor::Descriptor;
+use crate::catalog::members::MemberSql;
 use crate::catalog::row_filters::RowFilters;
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::Lsn;
@@ -61,14 +61,17 @@ pub(crate) async fn record_not_streamed(
             e,
         )
     };
-    let column = client
-        .query_one(sql, &[&oid, &table.id.0])
-        .await
-        .map_err(failed)?;
-    let id = escape_identifier(column.get(0));
+    let name: String = match table.member(&table.id) {
+        Some(member) => member.name.clone(),
+        None => {
+            let column = client.query_one(sql, &[&oid, &table.id.0]).await;
+            column.map_err(failed)?.get(0)
+        }
+    };
+    let id = MemberSql::read(client, table).await?.value(&name);
     let filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
     let rows = format!(
-        "SELECT {oid}::oid, {id}::text FROM {} WHERE {id} IS NOT NULL AND {} ORDER BY 2",
+        "SELECT {oid}::oid, {id}::text FROM {} r WHERE {id} IS NOT NULL AND {} ORDER BY 2",
         qualified(table),
         filters.condition(oid)
     );

@@ -58,6 +58,12 @@ impl FlagColumn {
             .join(" ")
     }
 
+    /// Returns whether the column might have more than two values.
+    pub(crate) fn is_status(&self) -> bool {
+        let is_binary = |value: &str| ["true", "false", "t", "f", "0", "1"].contains(&value);
+        !is_binary(&self.pending) || !is_binary(&self.delivered)
+    }
+
     /// Reads the flag column that a table's cutover trigger maintains, if any.
     async fn of(client: &impl GenericClient, table: u32) -> Result<Option<Self>> {
         let sql = "SELECT obj_description(tgfoid, 'pg_proc') FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
@@ -123,6 +129,8 @@ pub(crate) struct CutoverTable {
     /// The name of the trigger function, quoted for SQL.
     pub function: String,
     pub flag: Option<FlagColumn>,
+    /// Whether a row may have a marker together with a flag other than the delivered one.
+    pub can_hold_other_flags: bool,
 }
 
 impl CutoverTable {
@@ -152,6 +160,8 @@ impl CutoverTable {
             let flag = FlagColumn::of(client, oid)
                 .await?
                 .or_else(|| given.cloned());
+            let can_hold_other_flags =
+                flag.is_some() && !is_constrained(client, oid, column).await?;
             let table = qualified(table);
             let column = OwnerColumn::new(column);
             all.push(CutoverTable {
@@ -161,6 +171,7 @@ impl CutoverTable {
                 type_name,
                 function,
                 flag,
+                can_hold_other_flags,
             });
         }
         Ok(all)
@@ -202,6 +213,39 @@ impl CutoverTable {
         format!("{}{flagged}", self.column.is_pending())
     }
 
+    /// Returns the part of the trigger that leaves a row to the pollers if it is inserted with a
+    /// flag that is neither pending nor delivered, such as `Delayed`. The row keeps its flag, and
+    /// has the marker `held` until a poller delivers it. That distinguishes it from a row that a
+    /// handback holds, whose flag is the delivered value.
+    fn left_to_pollers_sql(&self, mode: TriggerMode, held: &str) -> String {
+        let Some(flag) = &self.flag else {
+            return String::new();
+        };
+        let column = self.column.quoted();
+        let [pending, delivered] = [&flag.pending, &flag.delivered].map(|v| escape_literal(v));
+        let flag = escape_identifier(&flag.column);
+        let (inserted, waiting) = match mode {
+            TriggerMode::StreamOwned | TriggerMode::Held if self.can_hold_other_flags => (
+                format!(
+                    "TG_OP = 'INSERT' AND NEW.{flag} NOT IN ({pending}, {delivered})\n     OR "
+                ),
+                held,
+            ),
+            TriggerMode::StreamOwned | TriggerMode::Held => (String::new(), held),
+            TriggerMode::PassThrough | TriggerMode::KeepDelivered => (String::new(), "NULL"),
+        };
+        format!(
+            "
+  IF {inserted}OLD.{column} = {held} AND OLD.{flag} IS DISTINCT FROM {delivered} THEN
+    NEW.{column} := {waiting};
+    IF NEW.{flag} = {delivered} THEN
+      NEW.{column} := now();
+    END IF;
+    RETURN NEW;
+  END IF;"
+        )
+    }
+
     /// Returns the SQL that creates or replaces the cutover trigger in the given mode. The trigger
     /// also fires in sessions that apply logical replication. The caller must lock the table
     /// against writers.
@@ -235,6 +279,7 @@ impl CutoverTable {
                 ),
             )
         });
+        let marked = self.left_to_pollers_sql(mode, &held) + &marked;
         let body = match mode {
             // An ORM can write back an ownership marker that it read earlier.
             TriggerMode::PassThrough => format!(
@@ -293,6 +338,17 @@ CREATE OR REPLACE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {table} FOR EACH 
 ALTER TABLE {table} ENABLE ALWAYS TRIGGER {trigger}{comment}"
         )
     }
+}
+
+/// Returns whether a CHECK constraint of the table or of a partition involves `column`.
+async fn is_constrained(client: &impl GenericClient, table: u32, column: &str) -> Result<bool> {
+    let sql = "SELECT EXISTS (SELECT FROM pg_constraint c JOIN pg_attribute a ON a.attrelid = c.conrelid AND a.attnum = ANY (c.conkey)
+                              WHERE c.contype = 'c' AND a.attname::text = $2
+                                AND c.conrelid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid)))";
+    let row = client.query_one(sql, &[&table, &column]).await;
+    Ok(row
+        .map_err(|e| sql_error("could not read the constraints of the outbox table", e))?
+        .get(0))
 }
 
 /// Returns the SQL that drops the cutover trigger and its function. It works even if the ownership

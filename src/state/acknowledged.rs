@@ -203,17 +203,17 @@ impl DeliveryProof {
             .as_ref()
             .map_or("true".to_owned(), OwnerColumn::is_settled);
         let is_unverified = if self.excludes_unverified {
-            unverified::is_listed("ANY ($1::text[])", "$2::oid", &format!("r.{id}"))
+            unverified::is_listed("ANY ($1::text[])", "$2::oid", id)
         } else {
             "false".to_owned()
         };
         // Skipped ids are in the type's output format, which for some types differs from a cast to
         // text.
         format!(
-            "({} AND {} AND {settled} AND r.{id} IS NOT NULL AND format('%s', r.{id}) <> ALL ($3::text[]) AND NOT {} AND NOT {is_unverified})",
+            "({} AND {} AND {settled} AND {id} IS NOT NULL AND format('%s', {id}) <> ALL ($3::text[]) AND NOT {} AND NOT {is_unverified})",
             self.watermark.covers("r"),
             self.filters.condition(heap.root),
-            is_recorded("ANY ($1::text[])", "$2::oid", &format!("r.{id}"))
+            is_recorded("ANY ($1::text[])", "$2::oid", id)
         )
     }
 
@@ -246,7 +246,7 @@ impl Heap {
                 Refusal::Columns,
                 format!(
                     "column {} of {} now has type {}, which does not preserve the text of the ids in outbox_tailer.not_streamed{id}: rows that were never streamed cannot be identified",
-                    self.id, self.name, self.id_type
+                    self.id_name, self.name, self.id_type
                 ),
             )
         };

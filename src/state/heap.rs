@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use tokio_postgres::GenericClient;
 
 use crate::catalog::descriptor::Descriptor;
+use crate::catalog::members::MemberSql;
 use crate::config::TableConfig;
+use crate::core::member::MemberType;
 use crate::error::{Error, Result};
 use crate::ownership::OwnerColumn;
 use crate::postgres::sql_error;
@@ -19,8 +21,10 @@ pub(crate) struct Heap {
     pub root: u32,
     /// The relation's name, quoted for SQL.
     pub name: String,
-    /// The name of the id column, quoted for SQL.
+    /// The SQL expression for the event id, on the alias `r`.
     pub id: String,
+    /// The name of the id's column or member.
+    pub id_name: String,
     pub id_type: String,
     /// The relation's size in pages.
     pub pages: u32,
@@ -60,7 +64,7 @@ impl Heap {
                           pg_relation_size(c.oid) / current_setting('block_size')::bigint
                    FROM pg_class c
                    LEFT JOIN LATERAL (
-                     SELECT quote_ident(a.attname) AS name, format_type(a.atttypid, a.atttypmod) AS type
+                     SELECT a.attname::text AS name, format_type(a.atttypid, a.atttypmod) AS type
                      FROM pg_attribute a
                      WHERE a.attrelid = c.oid AND a.attname::text = ANY ($2::text[]) AND NOT a.attisdropped
                      ORDER BY array_position($2::text[], a.attname::text) LIMIT 1) id ON true
@@ -70,14 +74,21 @@ impl Heap {
         let rows =
             rows.map_err(|e| sql_error("could not read the partitions of the outbox table", e))?;
         let shared = OwnerColumn::of(client, described.oid).await?;
+        let members = MemberSql::read(client, table).await?;
         let heap = |row: &tokio_postgres::Row| {
             let oid = row.get(0);
+            let (id_name, id_type) = match table.member(&table.id) {
+                Some(id) if id.kind == MemberType::Bigint => (id.name.clone(), "bigint"),
+                Some(id) => (id.name.clone(), "text"),
+                None => (row.get::<_, Option<_>>(2)?, row.get::<_, Option<_>>(3)?),
+            };
             Some(Heap {
                 oid,
                 root: described.oid,
                 name: row.get(1),
-                id: row.get::<_, Option<String>>(2)?,
-                id_type: row.get::<_, Option<String>>(3)?,
+                id: members.value(&id_name),
+                id_name,
+                id_type: id_type.to_owned(),
                 pages: u32::try_from(row.get::<_, Option<i64>>(4)?).unwrap_or(u32::MAX),
                 leaf: leaves.get(&oid).cloned().flatten(),
                 owner_column: shared.clone(),

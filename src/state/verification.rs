@@ -32,7 +32,14 @@ impl VerifiedTable {
     ) -> Result<Self> {
         let columns = read_columns(client, table).await?;
         let exists = |name: &&String| columns.iter().any(|column| column.name == **name);
-        let id_column = table.id.0.iter().find(exists).cloned();
+        let id_column = match table.member(&table.id) {
+            None => table.id.0.iter().find(exists).cloned(),
+            Some(member) => {
+                let mut names = member.column.iter().flat_map(|column| &column.0);
+                let path = |column| serde_json::json!([column, member.paths]).to_string();
+                names.find(exists).map(path)
+            }
+        };
         Ok(VerifiedTable { oid, id_column })
     }
 }

@@ -124,6 +124,9 @@ pub(crate) async fn order_of(
     let name_of = |row: &tokio_postgres::Row| row.get::<_, String>(0);
     let is = |row: &tokio_postgres::Row, what: usize| row.get::<_, bool>(what);
     if let Some(column) = &table.order {
+        if let Some(member) = table.member(column) {
+            return Ok(EventOrder::Configured(member.name.clone()));
+        }
         let configured = column
             .0
             .iter()

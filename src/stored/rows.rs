@@ -8,9 +8,11 @@
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::{GenericClient, Row, Transaction};
 
+use crate::catalog::members::MemberSql;
 use crate::catalog::row_filters::RowFilters;
 use crate::config::{TableConfig, qualified};
 use crate::core::event::Header;
+use crate::core::member::MemberType;
 use crate::core::outbox::ColumnName;
 use crate::core::pgoutput::{Column, Relation};
 use crate::core::topics::TopicPattern;
@@ -29,8 +31,9 @@ pub(crate) struct StoredTable {
     pub name: String,
     pub topic: TopicPattern,
     pub oid: u32,
-    /// The FROM item for queries, which gives the table the alias `r`.
+    /// The FROM item for queries, which gives the table the alias `r` and a column for each member.
     pub from: String,
+    pub members: MemberSql,
     pub id: String,
     /// The SQL type of the id column, for casts.
     pub id_type: String,
@@ -58,6 +61,13 @@ pub(crate) struct StoredTable {
     pub skipped: SkippedEvents,
     /// Ids, in the database's encoding, of events that the server cannot convert to UTF-8.
     pub unconvertible: Vec<Vec<u8>>,
+}
+
+/// A column of the table, or a member that SQL computes.
+struct StoredColumn {
+    column: Column,
+    is_unique: bool,
+    type_name: String,
 }
 
 /// The type OIDs of int8, int2 and int4 (`pg_type.dat`).
@@ -97,9 +107,34 @@ impl StoredTable {
             .query(sql, &[&oid])
             .await
             .map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
+        let members = MemberSql::read(client, table).await?;
+        let found = found.iter().map(|row| StoredColumn {
+            column: Column {
+                name: row.get(0),
+                type_oid: row.get(1),
+            },
+            is_unique: row.get(2),
+            type_name: row.get(3),
+        });
+        let computed = table.members.iter().filter_map(|member| {
+            let type_name = match member.kind {
+                MemberType::Text | MemberType::Json => "text",
+                MemberType::Bigint => "bigint",
+                MemberType::Base64 => return None,
+            };
+            Some(StoredColumn {
+                column: Column {
+                    name: member.name.clone(),
+                    type_oid: member.kind.type_oid(),
+                },
+                is_unique: false,
+                type_name: type_name.to_owned(),
+            })
+        });
+        let found = Vec::from_iter(found.chain(computed));
         let name = table.name();
         let find = |column: &ColumnName| {
-            let place = |name: &String| found.iter().position(|row| row.get::<_, &str>(0) == name);
+            let place = |name: &String| found.iter().position(|found| found.column.name == *name);
             let at = column.0.iter().find_map(place);
             at.ok_or_else(|| {
                 Error::usage(
@@ -107,15 +142,29 @@ impl StoredTable {
                 )
             })
         };
-        let quoted = |at: usize| format!("r.{}", escape_identifier(found[at].get(0)));
+        let quoted = |at: usize| format!("r.{}", escape_identifier(&found[at].column.name));
+        let id = find(&table.id)?;
+        let key = find(&table.key)?;
+        // The router derives the members itself. Those that identify an event are also selected.
+        let key_subject = table
+            .key_schema
+            .iter()
+            .flat_map(|key| key.subject.columns());
+        let routing = table
+            .topic
+            .columns()
+            .chain(key_subject)
+            .map(ColumnName::new);
+        let identifying = [table.id.clone(), table.key.clone()]
+            .into_iter()
+            .chain(routing);
         let mut wanted = table
             .columns()
+            .chain(identifying.map(|column| (column, false)))
             .map(|(column, may_miss)| (find(&column), may_miss))
             .filter(|(found, may_miss)| found.is_ok() || !may_miss)
             .map(|(found, _)| found)
             .collect::<Result<Vec<usize>>>()?;
-        let id = wanted[0];
-        let key = wanted[1];
         wanted.sort_unstable();
         wanted.dedup();
         let known_by = order_of(client, table, oid).await?;
@@ -130,7 +179,7 @@ impl StoredTable {
         // A column that is unique across the table is not a per-key counter: every key would have
         // gaps.
         let counts =
-            |at: usize| INTEGERS.contains(&found[at].get(1)) && !found[at].get::<_, bool>(2);
+            |at: usize| INTEGERS.contains(&found[at].column.type_oid) && !found[at].is_unique;
         let number = table
             .order
             .as_ref()
@@ -156,10 +205,7 @@ impl StoredTable {
         };
         let id_at = at(id);
         let key_at = at(key);
-        let column = |at: &usize| Column {
-            name: found[*at].get(0),
-            type_oid: found[*at].get(1),
-        };
+        let column = |at: &usize| found[*at].column.clone();
         Ok(StoredTable {
             topic: table.topic.clone(),
             owner_column: None,
@@ -167,9 +213,10 @@ impl StoredTable {
             unconvertible: Vec::new(),
             not_streamed: is_recorded(&escape_literal(slot), &oid.to_string(), &quoted(id)),
             oid,
-            from: format!("{} r", qualified(table)),
+            from: members.relation(&qualified(table), None),
+            members,
             id: quoted(id),
-            id_type: found[id].get(3),
+            id_type: found[id].type_name.clone(),
             key: quoted(key),
             order,
             order_source: known_by,
@@ -187,12 +234,16 @@ impl StoredTable {
     /// Restricts the table to the rows that pass the publication's row filters. Other rows are not
     /// this worker's to publish.
     pub(crate) fn with_row_filters(mut self, filters: &RowFilters) -> Self {
-        self.from = format!(
-            "(SELECT r.xmin, r.tableoid, r.ctid, r.* FROM {} WHERE {}) r",
-            self.from,
-            filters.condition(self.oid)
-        );
+        let table = [&self.schema, &self.table].map(|name| escape_identifier(name));
+        let condition = filters.condition(self.oid);
+        self.from = self.members.relation(&table.join("."), Some(&condition));
         self
+    }
+
+    /// Returns the event id in a statement that names the table itself, rather than
+    /// [`StoredTable::from`], with the alias `r`.
+    pub(crate) fn id_in_table(&self) -> String {
+        self.members.value(&self.columns[self.id_at].name)
     }
 
     /// Returns whether events of this table and of `other` can be routed to the same topic.
@@ -373,6 +424,7 @@ mod tests {
             name: "public.o".into(),
             oid: 7,
             from: "\"public\".\"o\" r".into(),
+            members: MemberSql::default(),
             id: "r.\"id\"".into(),
             id_type: "uuid".into(),
             key: "r.\"k\"".into(),

@@ -9,10 +9,9 @@ use tokio_postgres::{Client, Transaction};
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters::RowFilters;
 use crate::config::Config;
-use crate::core::Lsn;
-use crate::core::outbox::ColumnName;
 use crate::core::pgoutput::logical::LogicalMessage;
 use crate::core::pgoutput::{self, Message, Value};
+use crate::core::{Lsn, Outbox};
 use crate::error::{Error, Result};
 use crate::ownership::OwnerColumn;
 use crate::postgres::encoding::AS_STORED_SQL;
@@ -89,14 +88,16 @@ async fn decoded_events(
         .bind(peek, &[slot, publication, &!prefixes.is_empty()])
         .await
         .map_err(failed)?;
-    let tables = config
-        .tables
-        .iter()
-        .filter_map(|table| Some((publication_definition.table(&table.name())?.oid, &table.id)));
+    let tables = config.tables.iter().filter_map(|table| {
+        Some((
+            publication_definition.table(&table.name())?.oid,
+            &table.outbox,
+        ))
+    });
     let dropped = config.matches.dropped.iter();
     let mut inserts = InsertDecoder {
         tables: tables
-            .chain(dropped.map(|dropped| (dropped.oid, &dropped.table.id)))
+            .chain(dropped.map(|dropped| (dropped.oid, &dropped.table.outbox)))
             .collect(),
         prefixes,
         ids: BTreeMap::new(),
@@ -124,9 +125,9 @@ async fn decoded_events(
 
 /// Extracts the ids of inserted events from pgoutput messages.
 struct InsertDecoder<'a> {
-    tables: BTreeMap<u32, &'a ColumnName>,
+    tables: BTreeMap<u32, &'a Outbox>,
     prefixes: &'a BTreeMap<String, u32>,
-    /// The index of the id column, by table OID.
+    /// The index of the column that is or contains the id, by table OID.
     ids: BTreeMap<u32, usize>,
     /// Whether the current transaction committed at or after `from`.
     is_in_range: bool,
@@ -149,7 +150,11 @@ impl InsertDecoder<'_> {
         match pgoutput::decode(bytes).map_err(unreadable)? {
             Message::Begin(begin) => self.is_in_range = begin.commit_lsn >= self.from,
             Message::Relation(relation) => {
-                let names = self.tables.get(&relation.oid).map_or(&[][..], |id| &id.0);
+                let column = self.tables.get(&relation.oid).and_then(|table| {
+                    let member = table.member(&table.id);
+                    member.map_or(Some(&table.id), |member| member.column.as_ref())
+                });
+                let names = column.map_or(&[][..], |column| &column.0);
                 let place = |name: &String| {
                     relation
                         .columns
@@ -169,10 +174,15 @@ impl InsertDecoder<'_> {
                 let Some(&at) = self.ids.get(&relation) else {
                     return Ok(None);
                 };
-                let id = match new.values().nth(at) {
-                    Some(Value::Text(id)) => String::from_utf8_lossy(id).into_owned(),
-                    _ => String::new(),
+                let table = self.tables[&relation];
+                let id = match (new.values().nth(at), table.member(&table.id)) {
+                    (Some(Value::Text(id)), None) => id.to_vec(),
+                    (Some(Value::Text(json)), Some(id)) => {
+                        id.value_in(Some(json)).unwrap_or_default()
+                    }
+                    _ => Vec::new(),
                 };
+                let id = String::from_utf8_lossy(&id).into_owned();
                 return Ok(Some((relation, id)));
             }
             _ => {}
@@ -280,7 +290,7 @@ pub(crate) async fn record_not_streamed(
                 .map_or("true".to_owned(), OwnerColumn::is_stream_owned);
             let insert = format!(
                 "INSERT INTO pg_temp.stored
-                 SELECT {}, r.{id}::text FROM ONLY {} r WHERE r.{id} IS NOT NULL AND {stream_owned} AND {} AND {condition}",
+                 SELECT {}, {id}::text FROM ONLY {} r WHERE {id} IS NOT NULL AND {stream_owned} AND {} AND {condition}",
                 heap.root,
                 heap.name,
                 filters.condition(heap.root),

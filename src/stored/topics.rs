@@ -8,7 +8,9 @@ use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::GenericClient;
 use tokio_postgres::types::ToSql;
 
-use crate::config::{Config, TableConfig, qualified};
+use crate::catalog::members::MemberSql;
+use crate::config::{Config, TableConfig};
+use crate::core::outbox::ColumnName;
 use crate::core::plural::counted;
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Refusal, Result};
@@ -39,16 +41,18 @@ pub(crate) async fn topics_of_rows(
 /// Returns the SQL select list of the columns that determine a table's topic. A role may have the
 /// SELECT privilege on only these.
 pub(crate) fn topic_columns(table: &TableConfig) -> String {
-    let columns: BTreeSet<String> = table.topic.columns().map(escape_identifier).collect();
+    let column = |name: &str| {
+        let member = table.member(&ColumnName::new(name));
+        let container = member.and_then(|member| member.column.as_ref()?.0.first());
+        escape_identifier(container.map_or(name, String::as_str))
+    };
+    let columns: BTreeSet<String> = table.topic.columns().map(column).collect();
     Vec::from_iter(columns).join(", ")
 }
 
 async fn topics_of(client: &impl GenericClient, table: &TableConfig) -> Result<BTreeSet<String>> {
-    let from = format!(
-        "(SELECT {} FROM {} LIMIT {SAMPLE_ROWS}) r",
-        topic_columns(table),
-        qualified(table)
-    );
+    let members = MemberSql::read(client, table).await?;
+    let from = members.topic_sample(table, "", SAMPLE_ROWS);
     let mut topics = BTreeSet::new();
     for_each_topic(client, &table.topic, &from, "true", |topic| {
         topics.insert(topic);

@@ -54,6 +54,8 @@ pub(crate) struct EventCounts {
     pub non_transactional: u64,
     pub quarantined: quarantine::Counts,
     pub unexpanded: UnexpandedCounts,
+    /// Rows that the cutover trigger has held for the pollers.
+    pub left_to_pollers: u64,
     /// The time from each event's commit to its acknowledgement.
     pub latency: LatencyHistogram,
 }
@@ -70,6 +72,7 @@ impl Add for EventCounts {
             non_transactional: self.non_transactional + other.non_transactional,
             quarantined: self.quarantined + other.quarantined,
             unexpanded: self.unexpanded + other.unexpanded,
+            left_to_pollers: self.left_to_pollers + other.left_to_pollers,
             latency: self.latency + other.latency,
         }
     }

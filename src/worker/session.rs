@@ -227,6 +227,7 @@ impl Session {
             *error = Error::transient(event.append_to(error.diagnostic()));
         }
         self.log_unexpanded();
+        self.log_left_to_pollers(&mut stats);
         self.shared_status.add_entry_counts(&mut self.entries);
         self.record_doubt();
         stats.restart_requested |= self.state.is_switching();

@@ -8,6 +8,7 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 
 use super::preflight;
+use crate::catalog::members::MemberSql;
 use crate::catalog::slot::read_slot;
 use crate::cli::CutoverArgs;
 use crate::config::qualified;
@@ -64,8 +65,10 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     let count = format!(
         "SELECT count(*) FILTER (WHERE {rows}), count(*) FILTER (WHERE NOT {rows}),
                 count(*) FILTER (WHERE pg_typeof(r.{column}) = 'uuid'::regtype AND substr(r.{column}::text, 15, 1) NOT IN ('6', '7'))
-         FROM {} r",
-        qualified(table),
+         FROM {}",
+        MemberSql::read(&init.sql.client, table)
+            .await?
+            .relation(&qualified(table), None),
         column = escape_identifier(column),
     );
     let (left, before): (i64, i64) = match init.sql.client.query_one(&count, &[]).await {

@@ -183,7 +183,7 @@ async fn deliver_batch(
         "UPDATE {} r SET {} = now() WHERE {} = ANY ($1::text[]::{}[]) AND {}",
         target.table,
         target.column.quoted(),
-        table.id,
+        table.id_in_table(),
         table.id_type,
         target.column.is_pending()
     );

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use tokio_postgres::Client;
 
+use crate::catalog::members::MemberSql;
 use crate::config::{Config, KafkaConfig, qualified};
 use crate::core::plural::counted;
 use crate::core::router::partition;
@@ -30,12 +31,13 @@ pub(crate) async fn compare(config: &Config, client: &Client) -> Result<bool> {
     let mut topics: BTreeSet<String> = config.topics().into_iter().collect();
     kafka::preflight(&config.kafka, config.topics()).await?;
     for table in &config.tables {
+        let members = MemberSql::read(client, table).await?;
         topics.extend(
             topics_of_matching_rows(
                 client,
                 config,
                 &table.topic,
-                &format!("{} r", qualified(table)),
+                &members.relation(&qualified(table), None),
                 "true",
             )
             .await?,

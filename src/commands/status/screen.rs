@@ -397,6 +397,13 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
         "",
         format!("{rate}{} in flight{from_commit}", worker.in_flight_events),
     );
+    if let Some(count) = worker.left_to_pollers.filter(|count| *count > 0) {
+        let events = counted_as(count, "event was", "events were");
+        screen.line(
+            "",
+            format!("{events} left to the pollers; see the worker's log"),
+        );
+    }
     if let Some(count) = worker.unexpanded_payloads.filter(|count| *count > 0) {
         let payloads = counted_as(count, "payload was", "payloads were");
         screen.line(

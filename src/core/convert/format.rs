@@ -134,7 +134,7 @@ impl ConvertError {
 }
 
 /// Returns the beginning of a value, quoted for use in an error message.
-pub(super) fn excerpt(value: &[u8]) -> String {
+pub(in crate::core) fn excerpt(value: &[u8]) -> String {
     const MAX_BYTES: usize = 60;
     let text = String::from_utf8_lossy(&value[..value.len().min(MAX_BYTES)]);
     format!(

@@ -2,6 +2,8 @@
 
 use super::document::{JsonDocument, JsonKind, decoded};
 use super::format::{ConvertError, excerpt};
+use super::json::{JsonObject, JsonType};
+use super::text::decode_base64;
 
 /// Calls `each` with the key and value of every member of a JSON object. A string is decoded, a
 /// null becomes `None`, and any other value is passed as JSON text.
@@ -36,6 +38,38 @@ pub fn spread(
         }
     }
     Ok(())
+}
+
+/// Works like [`spread`] for an object whose values are null or strings in base64, which it decodes.
+pub(in crate::core) fn spread_base64(
+    object: &[u8],
+    mut each: impl FnMut(&str, Option<&[u8]>),
+) -> Result<(), ConvertError> {
+    if object.trim_ascii() == b"null" {
+        return Ok(());
+    }
+    for (name, value) in JsonObject::parse(object)?.members() {
+        let name = String::from_utf8_lossy(&name);
+        let decode = |text: &[u8]| {
+            let bytes = decode_base64(text).filter(|_| value.kind == JsonType::String);
+            bytes.ok_or_else(|| {
+                ConvertError::new(format!(
+                    "member {} is not a base64 string: {}",
+                    excerpt(name.as_bytes()),
+                    excerpt(value.json())
+                ))
+            })
+        };
+        let bytes = value.text().as_deref().map(decode).transpose()?;
+        each(&name, bytes.as_deref());
+    }
+    Ok(())
+}
+
+/// Decodes a header value that is stored in base64.
+pub(in crate::core) fn base64_header(text: &[u8]) -> Result<Vec<u8>, ConvertError> {
+    decode_base64(text)
+        .ok_or_else(|| ConvertError::new(format!("{} is not valid base64", excerpt(text))))
 }
 
 /// Calls `each` for every entry of a serialized `java.util.Properties`, the format in which

@@ -6,6 +6,23 @@ use super::document::{JsonDocument, JsonKind, decoded};
 use super::format::{ConvertError, excerpt};
 use super::unexpanded::UnexpandedReason;
 
+/// Checks that `source` is one JSON value, within the limits of [`JsonObject::parse`].
+pub(super) fn validate(source: &[u8]) -> Result<(), ConvertError> {
+    parse(source, true).map(drop)
+}
+
+fn parse(source: &[u8], keeps_duplicates: bool) -> Result<JsonDocument<'_>, ConvertError> {
+    let problem = match JsonDocument::parse(source, keeps_duplicates) {
+        Ok(document) if document.is_complete() => return Ok(document),
+        Err(UnexpandedReason::TooDeep) => "contains JSON with more than 1000 levels of nesting",
+        Err(UnexpandedReason::TooLong) => {
+            "contains JSON with a number of more than 1000 digits or a name of more than 50000 characters"
+        }
+        Ok(_) | Err(_) => "does not contain valid JSON",
+    };
+    Err(ConvertError::new(format!("{problem}: {}", excerpt(source))))
+}
+
 /// A parsed JSON object. As in PostgreSQL's `jsonb`, a duplicate name has its last value.
 pub(in crate::core) struct JsonObject<'a>(JsonDocument<'a>);
 
@@ -42,18 +59,12 @@ impl<'a> JsonObject<'a> {
     }
 
     fn parse_document(source: &'a [u8], keeps_duplicates: bool) -> Result<Self, ConvertError> {
-        let problem = match JsonDocument::parse(source, keeps_duplicates) {
-            Ok(document) if document.node(0).kind != JsonKind::Object => {
-                "does not contain a JSON object"
-            }
-            Ok(document) if document.is_complete() => return Ok(JsonObject(document)),
-            Err(UnexpandedReason::TooDeep) => "contains JSON with more than 1000 levels of nesting",
-            Err(UnexpandedReason::TooLong) => {
-                "contains JSON with a number of more than 1000 digits or a name of more than 50000 characters"
-            }
-            Ok(_) | Err(_) => "does not contain valid JSON",
-        };
-        Err(ConvertError::new(format!("{problem}: {}", excerpt(source))))
+        let document = parse(source, keeps_duplicates)?;
+        if document.node(0).kind != JsonKind::Object {
+            let problem = format!("does not contain a JSON object: {}", excerpt(source));
+            return Err(ConvertError::new(problem));
+        }
+        Ok(JsonObject(document))
     }
 
     /// Returns the decoded name and the value of each member, in source order.

@@ -185,6 +185,34 @@ pub(super) fn base64(bytes: &[u8], out: &mut Vec<u8>) {
     }
 }
 
+/// Decodes base64 in the standard alphabet, with or without padding (RFC 4648, section 4).
+pub(in crate::core) fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
+    let digits = match text {
+        [digits @ .., b'=', b'='] | [digits @ .., b'='] if text.len().is_multiple_of(4) => digits,
+        _ => text,
+    };
+    let mut bytes = Vec::with_capacity(digits.len() / 4 * 3 + 2);
+    for chunk in digits.chunks(4) {
+        let mut all = 0;
+        for (at, digit) in chunk.iter().enumerate() {
+            let value = match digit {
+                b'A'..=b'Z' => digit - b'A',
+                b'a'..=b'z' => digit - b'a' + 26,
+                b'0'..=b'9' => digit - b'0' + 52,
+                b'+' => 62,
+                b'/' => 63,
+                _ => return None,
+            };
+            all |= u32::from(value) << (18 - 6 * at);
+        }
+        if chunk.len() == 1 {
+            return None;
+        }
+        bytes.extend_from_slice(&all.to_be_bytes()[1..chunk.len()]);
+    }
+    Some(bytes)
+}
+
 /// Decodes the text output of a `bytea`, in either `bytea_output` format.
 pub(super) fn bytea(text: &[u8], out: &mut Vec<u8>) {
     if let Some(hex) = text.strip_prefix(b"\\x") {

@@ -4,7 +4,7 @@ use super::column::{Column, ColumnType, ScalarType};
 use super::expand::{self, Expanded, ExpandedRoot};
 use super::format::{ConvertError, Format, Precision, Written};
 use super::value::{self, ConverterStyle};
-use super::{default, schema, text};
+use super::{default, json, schema, text};
 use crate::core::convert::unexpanded::UnexpandedReason;
 use std::borrow::Cow;
 
@@ -213,6 +213,8 @@ enum ConverterInput<'a> {
     },
     /// An empty JSON array in an expanded format, which is written as a string without a schema.
     EmptyArray(&'a [u8]),
+    /// An envelope field whose text is JSON, which is written unchanged. It has no schema.
+    Embedded(&'a [u8]),
 }
 
 impl<'a> ConverterInput<'a> {
@@ -271,7 +273,7 @@ impl<'a> ConverterInput<'a> {
             ConverterInput::Expanded { column, expanded } => {
                 Ok(expanded.schema(&column.name, field, depth, out)?)
             }
-            ConverterInput::EmptyArray(_) => {
+            ConverterInput::EmptyArray(_) | ConverterInput::Embedded(_) => {
                 out.extend_from_slice(b"null");
                 Ok(())
             }
@@ -295,6 +297,7 @@ impl<'a> ConverterInput<'a> {
             }
             ConverterInput::Expanded { expanded, .. } => expanded.write(true, depth, out)?,
             ConverterInput::EmptyArray(text) => text::json_string(text, out),
+            ConverterInput::Embedded(text) => out.extend_from_slice(text),
         }
         Ok(())
     }
@@ -318,20 +321,22 @@ pub fn write_envelope(
     others: &[(&str, &Column, Option<&[u8]>)],
     out: &mut Vec<u8>,
 ) -> Result<Written, ConvertError> {
-    write_payload_envelope(form, name, payload, others, out, &mut None)
+    write_payload_envelope(form, name, payload, others, &[], out, &mut None)
 }
 
 /// Works like [`write_envelope`], and sets `unexpanded` if an expanded format leaves the payload a string.
+/// The fields that `embedded` names must contain JSON, which the formats without a schema write unchanged.
 pub(in crate::core) fn write_payload_envelope(
     form: Format,
     name: &str,
     payload: (&Column, Option<&[u8]>),
     others: &[(&str, &Column, Option<&[u8]>)],
+    embedded: &[String],
     out: &mut Vec<u8>,
     unexpanded: &mut Option<UnexpandedReason>,
 ) -> Result<Written, ConvertError> {
     let begin = out.len();
-    let written = envelope(form, name, payload, others, out, unexpanded);
+    let written = envelope(form, name, payload, others, embedded, out, unexpanded);
     written.inspect_err(|_| out.truncate(begin))
 }
 
@@ -340,9 +345,15 @@ fn envelope(
     name: &str,
     (column, value): (&Column, Option<&[u8]>),
     others: &[(&str, &Column, Option<&[u8]>)],
+    embedded: &[String],
     out: &mut Vec<u8>,
     unexpanded: &mut Option<UnexpandedReason>,
 ) -> Result<Written, ConvertError> {
+    let is_embedded = |name: &str| embedded.iter().any(|field| field == name);
+    for (_, column, value) in others.iter().filter(|(name, ..)| is_embedded(name)) {
+        let checked = value.map_or(Ok(()), json::validate);
+        checked.map_err(|error| error.in_column(&column.name))?;
+    }
     let payload = || std::iter::once(("payload", column, value, form));
     let fields = || {
         payload().chain(
@@ -352,7 +363,7 @@ fn envelope(
         )
     };
     let precision = match form {
-        Format::Text => return text_envelope(fields(), out),
+        Format::Text => return text_envelope(fields(), is_embedded, out),
         Format::Integer => {
             return Err(ConvertError::new(
                 "is combined with the `envelope` fields into a structure, which the \"integer\" format cannot represent",
@@ -369,11 +380,12 @@ fn envelope(
     let schema = has_schema(form);
     let contents: Vec<_> = fields()
         .map(|(name, column, value, form)| {
-            (
-                name,
-                column,
-                ConverterInput::new(form, column, value, unexpanded),
-            )
+            let content = if is_embedded(name) {
+                ConverterInput::Embedded(value.unwrap_or(b"null"))
+            } else {
+                ConverterInput::new(form, column, value, unexpanded)
+            };
+            (name, column, content)
         })
         .collect();
     if let Some((_, column, _)) = contents
@@ -444,6 +456,7 @@ type EnvelopeField<'a> = (&'a str, &'a Column, Option<&'a [u8]>, Format);
 
 fn text_envelope<'a>(
     fields: impl Iterator<Item = EnvelopeField<'a>>,
+    is_embedded: impl Fn(&str) -> bool,
     out: &mut Vec<u8>,
 ) -> Result<Written, ConvertError> {
     let mut separator = b'{';
@@ -451,7 +464,10 @@ fn text_envelope<'a>(
         out.push(std::mem::replace(&mut separator, b','));
         text::json_string(name.as_bytes(), out);
         out.push(b':');
-        value::as_json(column.column_type(), value, out);
+        match value.filter(|_| is_embedded(name)) {
+            Some(embedded) => out.extend_from_slice(embedded),
+            None => value::as_json(column.column_type(), value, out),
+        }
     }
     out.push(b'}');
     Ok(Written::Appended)
@@ -484,6 +500,7 @@ fn struct_envelope<'a>(
                 expanded.write(false, 1, out).map_err(Into::into)
             }
             ConverterInput::EmptyArray(_) => Err(empty_array()),
+            ConverterInput::Embedded(_) => unreachable!("only a JSON envelope embeds a field"),
         }
         .map_err(|error| error.in_column(&column.name))?;
     }

@@ -187,7 +187,7 @@ impl ReplayState {
                 && begin.commit_time_micros == published.commit_time_micros
                 && event
                     .and_then(Event::id)
-                    .is_none_or(|id| String::from_utf8_lossy(id) == published.event_id);
+                    .is_none_or(|id| String::from_utf8_lossy(&id) == published.event_id);
             if !is_same {
                 return Err(RelayError::Unmet(Box::new(published.clone())));
             }
@@ -218,7 +218,7 @@ impl ReplayState {
             last.message = event.origin.message;
             last.id.clear();
             match event.id() {
-                Some(id) => last.id.extend_from_slice(id),
+                Some(id) => last.id.extend_from_slice(&id),
                 None => last.id.extend_from_slice(event.name().as_bytes()),
             }
         }

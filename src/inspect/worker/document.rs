@@ -86,6 +86,7 @@ pub(crate) struct WorkerStatus {
     pub parked_events: Option<u64>,
     pub dead_letters: Option<u64>,
     pub not_streamed_events: Option<u64>,
+    pub left_to_pollers: Option<u64>,
     pub unexpanded_payloads: Option<u64>,
     pub non_transactional_messages: Option<u64>,
     /// `None` if continuous verification is off.

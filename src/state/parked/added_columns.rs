@@ -70,6 +70,7 @@ pub(super) fn fill(
         added.is_known
             && ![&outbox.id, &outbox.key, &outbox.payload]
                 .iter()
+                .filter_map(|own| outbox.member(own).map_or(Some(*own), |m| m.column.as_ref()))
                 .any(|own| own.0.contains(&added.column.name))
     };
     let mut values = Vec::new();

@@ -163,7 +163,11 @@ impl Target {
             let column = columns
                 .iter()
                 .find(|column| column.name == stored.columns[at].name);
-            let column = column.cloned().unwrap_or_default();
+            let column = column.cloned().unwrap_or_else(|| Column {
+                type_oid: stored.columns[at].type_oid, // of a member
+                optional: true,
+                ..Column::default()
+            });
             move |value: Option<&[u8]>| encode(format, &column, value)
         };
         let encode_id = encoder(table.header_form, stored.id_at);

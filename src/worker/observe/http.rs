@@ -235,6 +235,7 @@ impl Observer {
             parked_events: Some(flow.parked_events),
             dead_letters: Some(counts.quarantined.dead_letters),
             not_streamed_events: seen.not_streamed.map(|count| count.events),
+            left_to_pollers: Some(counts.left_to_pollers),
             unexpanded_payloads: Some(counts.unexpanded.total()),
             non_transactional_messages: Some(counts.non_transactional),
             verification: seen.verification.as_ref().map(|(status, _)| status.clone()),

@@ -43,6 +43,7 @@ impl Session {
                 non_transactional: relay.non_transactional_messages(),
                 quarantined: relay.quarantine().counts(),
                 unexpanded: relay.driver.unexpanded.counts,
+                left_to_pollers: relay.held_rows,
                 ..stats.counts
             },
         });
@@ -122,6 +123,7 @@ impl Session {
         stats.shown = 0;
         self.shared_status.add_entry_counts(&mut self.entries);
         self.log_unexpanded();
+        self.log_left_to_pollers(stats);
         self.shared_status
             .set_lost_topics(self.notes.lost.borrow().len());
         self.shared_status
@@ -140,6 +142,18 @@ impl Session {
     pub(super) fn log_unexpanded(&mut self) {
         for report in self.state.relay.driver.unexpanded.take_reports() {
             tracing::warn!("{report}");
+        }
+    }
+
+    /// Logs the rows that were left to the pollers since the previous call.
+    pub(super) fn log_left_to_pollers(&self, stats: &mut SessionStats) {
+        let all = self.state.relay.held_rows;
+        let new = all - std::mem::replace(&mut stats.counts.left_to_pollers, all);
+        if new > 0 {
+            tracing::warn!(
+                "{} left to the pollers, which must be running: the worker does not publish a row that is inserted during a handback, or with a flag that is neither pending nor delivered",
+                crate::core::plural::counted_as(new, "event is", "events are")
+            );
         }
     }
 

@@ -1,0 +1,57 @@
+//! Recognizes tables that probably hold rows meant for later, which the worker would publish early.
+
+use std::sync::LazyLock;
+
+use postgres_types::Type;
+use regex::Regex;
+use tokio_postgres::GenericClient;
+
+use crate::catalog::columns::read_all_columns;
+use crate::config::{Config, TableConfig};
+use crate::core::Diagnostic;
+use crate::core::convert::Column;
+use crate::error::Result;
+
+/// The usual names of a column that holds the time at which a row is due. MassTransit's is
+/// `EnqueueTime`.
+static DUE_TIME: LazyLock<Regex> = LazyLock::new(|| {
+    let names = "(?i-u)^(enqueue_?time|not_?before|delay(ed)?_?until|(scheduled?|deliver|send|publish|due|available|visible)_?(at|after|for))$";
+    Regex::new(names).expect("the expression is valid")
+});
+
+/// Returns a warning for each table whose columns suggest delayed rows, unless the configuration
+/// provides for them.
+pub(crate) async fn warnings(
+    client: &impl GenericClient,
+    config: &Config,
+) -> Result<Vec<Diagnostic>> {
+    let columns = read_all_columns(client, &config.tables).await?;
+    let tables = std::iter::zip(&config.tables, &columns);
+    Ok(tables
+        .filter(|(table, _)| table.delayed.is_none() && !table.has_other_rows)
+        .filter_map(|(table, columns)| warning(table, columns))
+        .collect())
+}
+
+fn warning(table: &TableConfig, columns: &[Column]) -> Option<Diagnostic> {
+    let has = |name: &str| columns.iter().any(|column| column.name == name);
+    let is_time = |column: &&Column| {
+        [Type::TIMESTAMP, Type::TIMESTAMPTZ, Type::INT8]
+            .iter()
+            .any(|kind| kind.oid() == column.type_oid)
+    };
+    let sign = if has("StatusName") && has("ExpiresAt") && has("Content") {
+        "it has the columns of CAP's outbox, which also stores delayed messages".to_owned()
+    } else {
+        let mut times = columns.iter().filter(is_time);
+        let due = times.find(|column| DUE_TIME.is_match(&column.name))?;
+        format!("column {:?} suggests a due time", due.name)
+    };
+    let fact = format!(
+        "table {} might hold rows that are meant for later, which the worker would publish immediately",
+        table.name()
+    );
+    Some(Diagnostic::new(fact).with_detail(sign).with_hint(
+        "set delayed in [[outbox]], or leave those rows out with a row filter (see docs/frameworks.md)",
+    ))
+}

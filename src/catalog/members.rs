@@ -1,0 +1,223 @@
+//! Computes the members of JSON columns in SQL, with the same results as `core::member`.
+//!
+//! No value may make these expressions fail, because one bad row would make its whole table
+//! unreadable. A member that cannot be read is NULL.
+
+use std::collections::BTreeMap;
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use tokio_postgres::GenericClient;
+
+use crate::config::{TableConfig, qualified};
+use crate::core::Diagnostic;
+use crate::core::member::{Member, MemberType};
+use crate::error::{Error, Result};
+use crate::postgres::sql_error;
+
+/// The SQL expressions for a table's members, on the alias `r`.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct MemberSql {
+    /// The expression of each member, by name. Members in base64
+    /// are omitted, because they cannot identify or route an event.
+    members: BTreeMap<String, String>,
+}
+
+impl MemberSql {
+    /// Reads the types of the members' columns. Returns a configuration error if a column is missing
+    /// or cannot hold JSON, or if a member has the name of a column.
+    pub(crate) async fn read(client: &impl GenericClient, table: &TableConfig) -> Result<Self> {
+        if table.members.is_empty() {
+            return Ok(MemberSql::default());
+        }
+        let sql = "WITH RECURSIVE base AS (
+                     SELECT a.attname::text AS name, a.atttypid AS type
+                     FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
+                     WHERE n.nspname = $1 AND c.relname = $2 AND NOT a.attisdropped
+                     UNION ALL
+                     SELECT base.name, t.typbasetype FROM base JOIN pg_type t ON t.oid = base.type AND t.typtype = 'd')
+                   SELECT base.name, format_type(t.oid, NULL), getdatabaseencoding()::text,
+                          current_setting('server_version_num')::integer >= 160000
+                   FROM base JOIN pg_type t ON t.oid = base.type AND t.typtype <> 'd'";
+        let rows = client.query(sql, &[&table.schema, &table.table]).await;
+        let rows =
+            rows.map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
+        let first = rows
+            .first()
+            .ok_or_else(|| Error::usage(table.not_found()))?;
+        let (encoding, has_is_json): (&str, bool) = (first.get(2), first.get(3));
+        let types: BTreeMap<&str, &str> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+        let mut members = BTreeMap::new();
+        for member in &table.members {
+            let unusable = |detail: String, hint: &str| {
+                let fact = format!(
+                    "member {:?} of table {} cannot be used",
+                    member.name,
+                    table.name()
+                );
+                Error::usage(Diagnostic::new(fact).with_detail(detail).with_hint(hint))
+            };
+            if types.contains_key(&*member.name) {
+                return Err(unusable(
+                    "the table has a column with the same name".to_owned(),
+                    "rename the member in [[outbox]]",
+                ));
+            }
+            let Some(column) = &member.column else {
+                members.insert(member.name.clone(), "NULL::text".to_owned());
+                continue;
+            };
+            // PostgreSQL raises an error for an escape that the encoding cannot represent (manual, "JSON Types").
+            if encoding != "UTF8" {
+                return Err(unusable(
+                    format!("members require the database encoding UTF8, and it is {encoding}"),
+                    "let the application or a trigger write the value into a column of its own",
+                ));
+            }
+            let mut names = column.0.iter();
+            let Some((name, kind)) = names.find_map(|name| types.get_key_value(&**name)) else {
+                return Err(unusable(
+                    format!("the table has no column {column}"),
+                    "correct the column name in [[outbox]]",
+                ));
+            };
+            let name = escape_identifier(name);
+            let text = format!("(r.{name}::text COLLATE \"C\")");
+            let value = match *kind {
+                "jsonb" => first_value(member, &format!("r.{name}")),
+                "json" => value_in_text(member, &text, "true"),
+                "text" | "character varying" | "character" => {
+                    value_in_text(member, &text, &is_json(&text, has_is_json))
+                }
+                other => {
+                    return Err(unusable(
+                        format!("column {column} has type {other}"),
+                        "use a column of type json, jsonb, text or varchar",
+                    ));
+                }
+            };
+            let value = match member.kind {
+                MemberType::Text | MemberType::Json => value,
+                MemberType::Bigint => bigint(&value),
+                MemberType::Base64 => continue,
+            };
+            members.insert(member.name.clone(), format!("({value})"));
+        }
+        Ok(MemberSql { members })
+    }
+
+    /// Returns the value of a column or member in a row of the table itself.
+    pub(crate) fn value(&self, name: &str) -> String {
+        match self.members.get(name) {
+            Some(sql) => sql.clone(),
+            None => format!("r.{}", escape_identifier(name)),
+        }
+    }
+
+    /// Returns a FROM item with the alias `r`, in which each member is a column. `condition`
+    /// restricts the rows, and cannot refer to members.
+    pub(crate) fn relation(&self, table: &str, condition: Option<&str>) -> String {
+        if self.members.is_empty() && condition.is_none() {
+            return format!("{table} r");
+        }
+        let member =
+            |(name, sql): (&String, &String)| format!(", {sql} AS {}", escape_identifier(name));
+        format!(
+            "(SELECT r.xmin, r.tableoid, r.ctid, r.*{} FROM {table} r WHERE {}) r",
+            self.members.iter().map(member).collect::<String>(),
+            condition.unwrap_or("true")
+        )
+    }
+
+    /// Returns a FROM item with the alias `r` for the first `limit` rows of `table`, which reads
+    /// only the columns that the topic is built from. `more` is appended to its select list.
+    pub(crate) fn topic_sample(&self, table: &TableConfig, more: &str, limit: u32) -> String {
+        let names = std::collections::BTreeSet::from_iter(table.topic.columns());
+        let value = |name: &str| format!("{} AS {}", self.value(name), escape_identifier(name));
+        format!(
+            "(SELECT {}{more} FROM {} r LIMIT {limit}) r",
+            Vec::from_iter(names.into_iter().map(value)).join(", "),
+            qualified(table)
+        )
+    }
+}
+
+/// Returns the text at the first of the member's paths that has a value in `document`.
+fn first_value(member: &Member, document: &str) -> String {
+    let value = |path: &Vec<String>| {
+        let steps = path
+            .iter()
+            .map(|name| format!(" -> {}::text", escape_literal(name)));
+        let mut steps = Vec::from_iter(steps);
+        if member.kind == MemberType::Json {
+            return format!("nullif(({document}{})::text, 'null')", steps.concat());
+        }
+        if let Some(last) = steps.last_mut() {
+            last.replace_range(..3, " ->>");
+        }
+        format!("{document}{}", steps.concat())
+    };
+    let values = Vec::from_iter(member.paths.iter().map(value));
+    match &*values {
+        [one] => one.clone(), // in this form, it can use an index on the expression
+        _ => format!("coalesce({})", values.join(", ")),
+    }
+}
+
+/// Works like [`first_value`] for `text`, which is JSON if the condition `is_valid` holds.
+///
+/// The operators of type `json` fail if any string in the document has `\u0000` or an unpaired
+/// surrogate (manual, "JSON Types"), so those become question marks. Meanwhile, a character that
+/// cannot occur in JSON stands for each escaped backslash.
+fn value_in_text(member: &Member, text: &str, is_valid: &str) -> String {
+    let suspect = escape_literal(r"\\u(0000|d[89a-f])");
+    let undecodable =
+        escape_literal(r"\\u0000|\\ud[89ab]..(?!\\ud[c-f])|(?<!\\ud[89ab]..)\\ud[c-f]..");
+    let backslash = escape_literal(r"\\");
+    format!(
+        "(SELECT {} FROM (SELECT CASE WHEN ({is_valid}) IS NOT TRUE THEN NULL WHEN {text} !~* {suspect} THEN {text}
+           ELSE replace(regexp_replace(replace({text}, {backslash}, chr(1)), {undecodable}, '?', 'gi'), chr(1), {backslash})
+           END::json OFFSET 0) parsed (document))",
+        first_value(member, "document")
+    )
+}
+
+/// Returns the condition that `text` is valid JSON which the server can parse.
+///
+/// `IS JSON` exists since PostgreSQL 16, and fails if the nesting exhausts the stack. Otherwise,
+/// each string and each other scalar is replaced with a control character, and then each innermost
+/// array and object, once for each of the 1000 permitted levels. Valid JSON leaves one character.
+fn is_json(text: &str, has_is_json: bool) -> String {
+    let [string, scalar, space, innermost, control] = [
+        r#""(?:[^"\\\u0001-\u001f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*""#,
+        r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?|true|false|null",
+        r"[ \t\r\n]+",
+        r"\[(?:[\u0001\u0002](?:,[\u0001\u0002])*)?\]|\{(?:\u0001:[\u0001\u0002](?:,\u0001:[\u0001\u0002])*)?\}",
+        r"[\u0001\u0002]",
+    ]
+    .map(escape_literal);
+    let reduced = format!(
+        "{text} !~ {control} AND EXISTS (WITH RECURSIVE reduced (rest, depth, previous) AS (
+           SELECT regexp_replace(regexp_replace(regexp_replace({text}, {string}, chr(1), 'g'), {scalar}, chr(2), 'g'), {space}, '', 'g'), 0, -1
+           UNION ALL
+           SELECT regexp_replace(rest, {innermost}, chr(2), 'g'), depth + 1, octet_length(rest) FROM reduced
+           WHERE depth < 1000 AND octet_length(rest) <> previous)
+         SELECT FROM reduced WHERE rest = chr(2))"
+    );
+    if !has_is_json {
+        return reduced;
+    }
+    format!(
+        "CASE WHEN octet_length({text}) <= 1000 OR octet_length({text}) - octet_length(replace(replace({text}, '[', ''), '{{', '')) <= 1000
+           THEN {text} IS JSON ELSE {reduced} END"
+    )
+}
+
+/// Returns `text` as a bigint, or NULL if it is not one.
+fn bigint(text: &str) -> String {
+    format!(
+        "SELECT CASE WHEN number BETWEEN {} AND {} THEN number::bigint END
+         FROM (SELECT substring({text}, '^-?[0-9]{{1,19}}$')::numeric OFFSET 0) digits (number)",
+        i64::MIN,
+        i64::MAX
+    )
+}
