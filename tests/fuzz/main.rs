@@ -10,6 +10,8 @@ mod convert;
 mod decode;
 #[cfg(feature = "worker")]
 mod documents;
+#[cfg(feature = "worker")]
+mod members;
 mod record;
 mod relay;
 mod seeds;
@@ -31,6 +33,8 @@ const TARGETS: &[Target] = &[
     ("convert", convert::check, convert::seeds),
     #[cfg(feature = "worker")]
     ("avro", avro::check, avro::seeds),
+    #[cfg(feature = "worker")]
+    ("members", members::check, members::seeds),
     #[cfg(feature = "worker")]
     ("config", config::check, seeds::configurations),
     #[cfg(feature = "worker")]

@@ -82,6 +82,7 @@ mod exactly_once;
 mod existing_rows;
 mod failovers;
 mod formats;
+mod frameworks;
 mod gaps;
 mod grants;
 mod handover;

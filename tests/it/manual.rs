@@ -164,6 +164,7 @@ fn prepare_section(
     }
     match (page, heading) {
         ("README.md", "outbox-tailer") => stage.reset(TABLE),
+        ("docs/frameworks.md", "Recipes") => stage.reset(crate::frameworks::TABLES),
         ("docs/setup.md", "Setup") => {
             stage.reset(TABLE);
             stage.sql("ALTER SYSTEM RESET max_slot_wal_keep_size"); // the runbook's example changed it
