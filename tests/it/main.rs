@@ -117,6 +117,7 @@ mod quiet;
 mod quoting;
 mod recover;
 mod refusals;
+mod registry;
 mod reused_ids;
 mod servers_fail;
 mod settings;
