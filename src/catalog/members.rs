@@ -41,6 +41,9 @@ impl MemberSql {
         let rows = client.query(sql, &[&table.schema, &table.table]).await;
         let rows =
             rows.map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
+        if rows.is_empty() && table.pattern.is_some() {
+            return Ok(MemberSql::default()); // it was dropped a moment ago, which the next expansion shows
+        }
         let first = rows
             .first()
             .ok_or_else(|| Error::usage(table.not_found()))?;

@@ -45,6 +45,12 @@ impl TableConfig {
         self.pattern.clone().unwrap_or_else(|| self.name())
     }
 
+    /// Returns whether the events have a key, without which they have no order to preserve.
+    pub(crate) fn has_key(&self) -> bool {
+        self.member(&self.key)
+            .is_none_or(|key| key.column.is_some())
+    }
+
     /// Reports that the table does not exist, with a hint if the user did not write its name.
     pub(crate) fn not_found(&self) -> Diagnostic {
         let problem = Diagnostic::new(format!("table {} does not exist", self.name()));

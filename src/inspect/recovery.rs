@@ -62,7 +62,8 @@ pub(crate) async fn check(
         oids.push(found.oid);
         // Another check reports a missing column.
         let order = order_of(client, table, found.oid).await;
-        if matches!(order, Ok(EventOrder::Unknown | EventOrder::Unreliable(..))) {
+        if table.has_key() && matches!(order, Ok(EventOrder::Unknown | EventOrder::Unreliable(..)))
+        {
             unordered.push(table.name());
         }
     }

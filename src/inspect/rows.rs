@@ -36,6 +36,7 @@ pub(crate) async fn check(
             findings.push(no_ids(&table.name()));
         }
         if purpose == Purpose::Recover
+            && table.has_key()
             && let Ok(known_by) = order_of(&server.sql.client, table, oid).await
         {
             findings.push(order(&table.name(), &known_by));
