@@ -10,6 +10,7 @@ mod driver;
 mod fallback;
 mod golden;
 mod histories;
+mod logical;
 mod quarantine;
 mod session_state;
 mod topics;

@@ -10,6 +10,7 @@ mod convert;
 mod decode;
 #[cfg(feature = "worker")]
 mod documents;
+mod logical;
 #[cfg(feature = "worker")]
 mod members;
 mod record;
@@ -30,6 +31,7 @@ const TARGETS: &[Target] = &[
     ("record", record::check, seeds::none),
     ("relay", relay::check, seeds::none),
     ("streaming", streaming::check, seeds::random),
+    ("logical", logical::check, seeds::contents),
     ("convert", convert::check, convert::seeds),
     #[cfg(feature = "worker")]
     ("avro", avro::check, avro::seeds),

@@ -20,6 +20,26 @@ pub fn random() -> Vec<Vec<u8>> {
     (0..1000).map(input).collect()
 }
 
+/// Returns contents of logical decoding messages, some of them at the limits.
+pub fn contents() -> Vec<Vec<u8>> {
+    let nested = |depth| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
+    let values = [
+        "null".to_owned(),
+        "true".to_owned(),
+        "-1.5e400".to_owned(),
+        "9".repeat(1001),
+        r#""2026-03-01T01:00:00.123456789+01:00""#.to_owned(),
+        r#""999999999-12-31T999999999:00-999999999""#.to_owned(),
+        r#""\ud800\u0000""#.to_owned(),
+        nested(999),
+        nested(1000),
+    ];
+    let object = |value: String| {
+        format!(r#"{{"id":1,"aggregateid":"k","payload":{value},"at":{value}}}"#).into_bytes()
+    };
+    values.into_iter().map(object).chain(random()).collect()
+}
+
 pub fn messages() -> Vec<Vec<u8>> {
     let commit = [&b"c\0\0\0\x07\0"[..], &[1; 24]].concat();
     let controls = [
@@ -107,6 +127,7 @@ mod worker {
             "properties = { 'linger.ms' = 5, 'max.in.flight' = 6, 'ssl.key.password' = 'x' }\n",
             "properties = { 'sasl.password' = 'x' }\n",
             "[postgress]\n",
+            "[[outbox]]\nprefix = 'orders'\n[[outbox]]\nprefix = 'a b'\ntopic = 't'\n",
             "[[outbox]]\ntable = 'a.\"b.c\"\"d\"'\npreset = 'debezium'\ntopic = 't'\npayload = ['a', 'b']\n",
             "[[outbox]]\ntable = 'o'\nheaders = [ { name = 'id', column = 'x' } ]\ntimestamp = 'commit'\n",
             "[witness]\nkind = 'file'\nfile = '/w.json'\n[worker]\nwindow_events = 0\nexit_on_refusal = true\n",
@@ -134,6 +155,7 @@ mod worker {
     }
 
     pub fn documents() -> Vec<Vec<u8>> {
+        const PUBLISHED: &str = r#","published":{"timeline":3,"at":["2/C",1,"2/B"],"xid":8,"commit_time_micros":0,"event_id":"e","through":"2/A","parked":[["2/C",1]],"prefixes":[[7,["2/C",0,"2/9"]]]}}"#;
         let record = |lsn: &str| {
             format!(
                 r#"{{"slot":"s","system_identifier":"7","timeline":3,"history":[[1,"0/16B3748"],[2,"1/0"]],"position":"{lsn}","epoch":5,"instance":"host:1"}}"#
@@ -147,6 +169,7 @@ mod worker {
         let halves = [
             [record("2/A"), record("2/B")],
             [record("2/A"), String::new()],
+            [record("2/A").replace('}', PUBLISHED), record("2/B")],
             [descriptor(700, "4"), descriptor(700, "5")],
             [descriptor(700, "4"), descriptor(701, "4")],
         ];

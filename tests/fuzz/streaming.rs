@@ -6,15 +6,19 @@ use std::time::Duration;
 
 use arbitrary::{Result, Unstructured};
 use outbox_tailer::core::driver::Outcome;
+use outbox_tailer::core::logical::prefix_id;
 use outbox_tailer::core::outbox::ColumnName;
+use outbox_tailer::core::pgoutput::logical::LogicalMessage;
 use outbox_tailer::core::pgoutput::stream::{Control, with_xid};
 use outbox_tailer::core::pgoutput::{Begin, Commit};
 use outbox_tailer::core::router::{Limits, TopicMetadata};
 use outbox_tailer::core::streaming::{Replay, StreamMode, StreamedTransactions};
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{Outbox, Relay, RelayError, Source, Sources};
+use outbox_tailer::core::{Ignored, Outbox, Relay, RelayError, Source, Sources};
 
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
+
+const PREFIX: &str = "orders";
 
 pub fn check(bytes: &[u8]) {
     let _ = run(&mut Unstructured::new(bytes));
@@ -25,6 +29,7 @@ fn run(u: &mut Unstructured<'_>) -> Result<()> {
     let is_garbled = u.ratio(1, 4)?;
     let mut server = Server {
         next_xid: u32::MAX - u32::from(u.arbitrary::<u8>()?),
+        has_prefix: limit == 1 << 20 && u.ratio(1, 3)?,
         ..Server::default()
     };
     let mut streamed = Client::new(StreamMode::On(limit));
@@ -41,7 +46,7 @@ fn run(u: &mut Unstructured<'_>) -> Result<()> {
             assert!(streamed.streams.held_bytes() <= limit);
             assert!(is_garbled || read.is_ok(), "{read:?}");
             if read != Ok(true) {
-                let is_expected = is_garbled || limit < 1 << 20 || server.has_omitted_abort;
+                let is_expected = is_garbled || limit < 1 << 20 || server.needs_fallback;
                 assert!(is_expected, "{:?}", streamed.streams.doubt());
                 assert!(is_garbled || streamed.seen == plain.seen);
                 return Ok(());
@@ -52,7 +57,7 @@ fn run(u: &mut Unstructured<'_>) -> Result<()> {
         }
         if !is_garbled {
             assert_eq!(streamed.seen, plain.seen);
-            assert_eq!(streamed.relay.ignored(), plain.relay.ignored());
+            assert_eq!(streamed.ignored(), plain.ignored());
             assert_eq!(streamed.relay.published(), plain.relay.published());
             let is_idle = server.open.iter().all(Option::is_none);
             assert!(!is_idle || streamed.streams.held_bytes() == 0);
@@ -84,13 +89,28 @@ impl Client {
             partitions: 3,
             limits,
         };
-        let sources = Sources::new(vec![Source::new(outbox, OUTBOX_OID)], vec![topic]);
+        let mut emitted = outbox.clone();
+        (emitted.schema, emitted.table) = Default::default();
+        emitted.prefix = Some(PREFIX.into());
+        let outboxes = vec![
+            Source::new(outbox, OUTBOX_OID),
+            Source::new(emitted, prefix_id(PREFIX)),
+        ];
+        let sources = Sources::new(outboxes, vec![topic]);
         let mut relay = Relay::with_options(sources, Default::default(), true);
         relay.track_last_published(1, None);
         Client {
             streams: StreamedTransactions::new(mode),
             relay,
             seen: vec![],
+        }
+    }
+
+    /// Returns the counts without the messages of other prefixes, which a block does not count.
+    fn ignored(&self) -> Ignored {
+        Ignored {
+            logical_messages: 0,
+            ..self.relay.ignored()
         }
     }
 
@@ -139,7 +159,10 @@ struct Server {
     /// The column order that the streaming client is assumed to know outside a block.
     described: Option<bool>,
     rolled_back: Vec<u32>,
-    has_omitted_abort: bool,
+    /// Whether some logical decoding messages have the configured prefix.
+    has_prefix: bool,
+    /// Whether such a message was streamed, or a Stream Abort was omitted.
+    needs_fallback: bool,
 }
 
 #[derive(Default)]
@@ -183,7 +206,22 @@ impl Server {
                 OUTBOX_OID,
                 &[Some(&self.lsn.to_string()), Some("k"), Some("{}")],
             )),
-            4 | 5 => change(wire::insert(OTHER_OID, &[None])),
+            4 => change(wire::insert(OTHER_OID, &[None])),
+            5 => {
+                let prefix = if self.has_prefix && u.arbitrary()? {
+                    PREFIX
+                } else {
+                    "other"
+                };
+                let content = format!(r#"{{"id":{},"key":"k","payload":1}}"#, self.lsn);
+                let message = LogicalMessage {
+                    is_transactional: true,
+                    lsn: self.lsn.into(),
+                    prefix: prefix.as_bytes(),
+                    content: content.as_bytes(),
+                };
+                change(message.encode());
+            }
             6 => change(match u.int_in_range(0..=2)? {
                 0 => [&b"U"[..], &oid, b"N\0\0"].concat(),
                 1 => [&b"D"[..], &oid, b"K\0\0"].concat(),
@@ -221,6 +259,13 @@ impl Server {
             .push(Control::Start { xid, is_first }.encode());
         open.streamed_xids.push(xid);
         for (subxid, is_reversed, message) in &open.changes[open.sent..] {
+            if let [b'M', body @ ..] = &message[..] {
+                let prefix = LogicalMessage::decode(body).unwrap().prefix;
+                self.needs_fallback |= prefix == PREFIX.as_bytes();
+                open.streamed_xids.push(*subxid);
+                self.streamed.push(with_xid(message, xid));
+                continue;
+            }
             if open.described.replace(*is_reversed) != Some(*is_reversed) {
                 let described = descriptions(*is_reversed);
                 self.streamed
@@ -254,7 +299,7 @@ impl Server {
         open.changes.retain(|(subxid, ..)| !is_inside(subxid));
         open.sent = open.sent.min(open.changes.len());
         self.rolled_back.extend(&subxids);
-        self.has_omitted_abort |= omits_abort && !subxids.is_empty();
+        self.needs_fallback |= omits_abort && !subxids.is_empty();
         for subxid in subxids.into_iter().filter(|_| !omits_abort) {
             self.streamed.push(Control::Abort { xid, subxid }.encode());
             open.described = None;

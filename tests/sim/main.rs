@@ -2,7 +2,8 @@
 //! with injected faults. Each seed determines one history.
 //!
 //! - [`server`]: PostgreSQL with its slot, walsender and position row.
-//! - [`streaming`]: subtransactions, and a walsender that streams open transactions.
+//! - [`streaming`]: subtransactions, logical decoding messages, and a walsender that streams open
+//!   transactions.
 //! - [`broker`]: partitions, idempotent producers and delivery reports.
 //! - [`transactions`]: Kafka transactions, which only the `exactly_once` histories use.
 //! - [`worker`]: a process that follows the real `Startup` and `SessionState`.
@@ -68,6 +69,7 @@ fn variable(name: &str, default: u64) -> u64 {
 enum Variant {
     Plain,
     Streaming,
+    Messages,
     Recovery,
 }
 
@@ -81,6 +83,7 @@ fn history(
     match variant {
         Variant::Plain => {}
         Variant::Streaming => world.enable_streaming(),
+        Variant::Messages => world.enable_messages(),
         Variant::Recovery => world.enable_recovery(),
     }
     catch_unwind(AssertUnwindSafe(|| world.run()))
@@ -152,6 +155,15 @@ fn every_history_with_streaming_satisfies_the_invariants() {
             exactly_once,
             Variant::Streaming,
         );
+    }
+}
+
+/// Some events are logical decoding messages, in streamed transactions and savepoints too.
+#[test]
+fn every_history_with_messages_satisfies_the_invariants() {
+    for exactly_once in [false, true] {
+        let seeds = variable("SEEDS", 5_000).div_ceil(10);
+        run_histories(seeds, exactly_once, Variant::Messages);
     }
 }
 

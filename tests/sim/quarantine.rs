@@ -7,6 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use outbox_tailer::core::driver::{Driver, Goal, NextStep, Outcome};
 use outbox_tailer::core::event::OnPoison;
+use outbox_tailer::core::logical::MessageSource;
 use outbox_tailer::core::pgoutput::{self, Message};
 use outbox_tailer::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
 use outbox_tailer::core::routing::{Router, RouterOptions};
@@ -16,7 +17,6 @@ use outbox_tailer::core::{EventPosition, Lsn, Sources, UnpublishableEvent};
 
 use crate::broker::Broker;
 use crate::server::{Event, Server};
-use crate::wire::OUTBOX_OID;
 use crate::worker;
 use crate::world::Env;
 
@@ -184,7 +184,7 @@ impl Server {
         let mut asides = Quarantine::new(Limit::new(1_000_000, u64::MAX));
         for parked in &self.parked {
             asides.record_parked(
-                OUTBOX_OID,
+                parked.copy.table,
                 Some(parked.event.key.to_string().into_bytes()),
                 1,
             );
@@ -299,7 +299,12 @@ impl ParkedRetry {
         else {
             panic!("the copy of event {} is damaged", next.event.id);
         };
-        let format = self.driver.router.bind(relation).unwrap().unwrap();
+        let router = &self.driver.router;
+        let mut messages = MessageSource::new(router);
+        let (format, new) = match messages.find_by_id(relation.oid) {
+            Some(prefix) => messages.parked_row(router, prefix, new),
+            None => (Arc::new(router.bind(relation).unwrap().unwrap()), new),
+        };
         let event = row::Event::new(
             &format,
             RawRow::Tuple(new),

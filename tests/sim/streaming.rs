@@ -1,15 +1,19 @@
 //! Models what streamed transactions add to the server: subtransactions, a WAL with the records of
-//! open transactions, and a walsender that sends them in blocks.
+//! open transactions, and a walsender that sends them in blocks. In some histories the application
+//! emits a part of its events as logical decoding messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use fastrand::Rng;
 use outbox_tailer::core::Lsn;
+use outbox_tailer::core::pgoutput::logical::LogicalMessage;
 use outbox_tailer::core::pgoutput::stream::{Control, with_xid};
 use outbox_tailer::core::pgoutput::{Begin, Commit};
 
 use crate::server::{Event, Message, descriptions, insert_message};
 use crate::wire;
+
+pub const PREFIX: &str = "orders";
 
 #[derive(Debug, Clone)]
 pub enum Record {
@@ -32,6 +36,8 @@ pub struct Wal {
     records: Vec<(u64, u32, Record)>,
     next_xid: u32,
     rolled_back: BTreeSet<u32>,
+    /// Selects the events that are logical decoding messages, if there are any.
+    pub is_message: Option<fn(&Event) -> bool>,
 }
 
 impl Wal {
@@ -40,6 +46,7 @@ impl Wal {
             records: vec![],
             next_xid: u32::MAX - 20, // so that the ids wrap around
             rolled_back: BTreeSet::new(),
+            is_message: None,
         }
     }
 
@@ -53,6 +60,32 @@ impl Wal {
             self.rolled_back.extend(subxids);
         }
         self.records.push((lsn, xid, record));
+    }
+
+    /// Returns the pgoutput message of the change at `lsn`. Among messages, half of the changes that
+    /// are no event have another prefix.
+    fn encode(&self, lsn: u64, event: Option<Event>) -> Vec<u8> {
+        let (prefix, content) = match (self.is_message, event) {
+            (Some(is_message), Some(event @ Event { id, key, bytes })) if is_message(&event) => {
+                let payload = match bytes {
+                    0 => "null".to_owned(),
+                    _ => format!("\"{}\"", "x".repeat(bytes.into())),
+                };
+                (
+                    PREFIX,
+                    format!(r#"{{"id":{id},"key":{key},"payload":{payload}}}"#),
+                )
+            }
+            (Some(_), None) if lsn.is_multiple_of(20) => ("other", String::new()),
+            _ => return insert_message(event),
+        };
+        let message = LogicalMessage {
+            is_transactional: true,
+            lsn: lsn.into(),
+            prefix: prefix.as_bytes(),
+            content: content.as_bytes(),
+        };
+        message.encode()
     }
 
     pub fn is_rolled_back(&self, subxid: u32) -> bool {
@@ -109,7 +142,7 @@ impl Decoder {
                 open.rows.push((lsn, *subxid, *event));
                 // The WAL before the start is only spilled.
                 if self.streams && lsn >= start && rng.u8(..3) == 0 {
-                    messages = open.block(xid, rng);
+                    messages = open.block(wal, xid, rng);
                 }
             }
             Record::RollBackTo(subxids) => {
@@ -128,12 +161,12 @@ impl Decoder {
             }
             // The last block precedes the Stream Commit, and a keepalive can come in between.
             Record::Commit { .. } if !open.streamed.is_empty() && !open.rows.is_empty() => {
-                return (open.block(xid, rng), None);
+                return (open.block(wal, xid, rng), None);
             }
             Record::Commit { end_lsn } => {
                 let open = self.open.remove(&xid).expect("the entry was just created");
                 if lsn >= start {
-                    messages = self.commit(xid, &open, lsn, *end_lsn);
+                    messages = self.commit(wal, xid, &open, lsn, *end_lsn);
                     end = Some(*end_lsn);
                 }
             }
@@ -142,7 +175,14 @@ impl Decoder {
         (messages, end)
     }
 
-    fn commit(&mut self, xid: u32, open: &Reordered, lsn: u64, end_lsn: u64) -> Vec<Message> {
+    fn commit(
+        &mut self,
+        wal: &Wal,
+        xid: u32,
+        open: &Reordered,
+        lsn: u64,
+        end_lsn: u64,
+    ) -> Vec<Message> {
         let commit = Commit {
             commit_lsn: Lsn::from(lsn),
             end_lsn: Lsn::from(end_lsn),
@@ -164,7 +204,7 @@ impl Decoder {
         if !std::mem::replace(&mut self.is_described, true) {
             messages.extend(descriptions().map(|bytes| message(*first, bytes)));
         }
-        let insert = |(lsn, _, event): &(u64, u32, _)| message(*lsn, insert_message(*event));
+        let insert = |(lsn, _, event): &(u64, u32, _)| message(*lsn, wal.encode(*lsn, *event));
         messages.extend(open.rows.iter().map(insert));
         messages.push(message(end_lsn, wire::commit(lsn, end_lsn)));
         messages
@@ -172,18 +212,24 @@ impl Decoder {
 }
 
 impl Reordered {
-    fn block(&mut self, xid: u32, rng: &mut Rng) -> Vec<Message> {
+    fn block(&mut self, wal: &Wal, xid: u32, rng: &mut Rng) -> Vec<Message> {
         let is_first = self.streamed.insert(xid);
         let first = self.rows[0].0;
         let mut messages = vec![message(first, Control::Start { xid, is_first }.encode())];
         self.is_described &= rng.u8(..8) > 0; // a cache invalidation
         for (lsn, subxid, event) in self.rows.drain(..) {
             self.streamed.insert(subxid);
+            let plain = wal.encode(lsn, event);
+            if plain[0] == b'M' {
+                // A message carries the id of the top-level transaction even inside a savepoint.
+                messages.push(message(lsn, with_xid(&plain, xid)));
+                continue;
+            }
             let change = |bytes: Vec<u8>| message(lsn, with_xid(&bytes, subxid));
             if !std::mem::replace(&mut self.is_described, true) {
                 messages.extend(descriptions().map(change));
             }
-            messages.push(change(insert_message(event)));
+            messages.push(change(plain));
         }
         messages.push(message(first, Control::Stop.encode()));
         messages

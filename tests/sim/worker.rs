@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use outbox_tailer::core::driver;
 use outbox_tailer::core::fallback::{Fallback, ServerProgress};
+use outbox_tailer::core::logical::prefix_id;
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::quarantine::Quarantine;
 use outbox_tailer::core::router::{Limits, Record, TopicMetadata};
@@ -27,6 +28,7 @@ use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources, Unpub
 use crate::broker::PARTITIONS;
 use crate::quarantine::{DEAD_LETTER_TOPIC, ParkedRetry};
 use crate::server::{Event, Message, Row, walsender};
+use crate::streaming::PREFIX;
 use crate::wire::OUTBOX_OID;
 use crate::world::automatic::{self, Recovery};
 use crate::world::{Env, Settings, Statement, note};
@@ -955,9 +957,15 @@ pub fn sources(env: &Env) -> Sources {
     if let Some(poisoning) = &env.settings.unpublishable {
         outbox.on_poison = poisoning.on_poison.clone();
     }
-    let source = Source::new(outbox, OUTBOX_OID);
+    let mut sources = vec![Source::new(outbox.clone(), OUTBOX_OID)];
+    let wal = env.servers[0].wal.as_ref();
+    if wal.is_some_and(|wal| wal.is_message.is_some()) {
+        (outbox.schema, outbox.table) = Default::default();
+        outbox.prefix = Some(PREFIX.to_owned());
+        sources.push(Source::new(outbox, prefix_id(PREFIX)));
+    }
     let topics = vec![topic("t", limit), topic(DEAD_LETTER_TOPIC, 100_000)];
-    Sources::new(vec![source], topics)
+    Sources::new(sources, topics)
 }
 
 pub fn event(record: &Record<'_>) -> Event {

@@ -861,6 +861,17 @@ impl World {
         env.settings.streaming_bytes = env.rng.choice([1500, 4000, 1 << 20, 1 << 20]);
     }
 
+    /// Works like [`Self::enable_streaming`], and makes some events logical decoding messages.
+    pub fn enable_messages(&mut self) {
+        self.enable_streaming();
+        // A key is parked in one outbox only, so with parking it must not span both.
+        let is_message: fn(&Event) -> bool = match self.env.settings.unpublishable {
+            Some(_) => |event| event.key % 2 == 1,
+            None => |event| event.id % 3 == 0,
+        };
+        self.env.servers[0].wal.as_mut().unwrap().is_message = Some(is_message);
+    }
+
     /// Runs the history to its end, and panics if an invariant is violated.
     pub fn run(mut self) -> HistoryStats {
         let steps = self.env.settings.steps;

@@ -478,7 +478,9 @@ fn decline(env: &mut Env, reason: Decline) -> End {
         Decline::DeletedRows => !records.deleted.is_empty(),
         Decline::ReusedIds => automatic.has_counted_ids && env.oracle.promoted,
         Decline::UnknownOrder => !automatic.has_order_column,
-        Decline::Position | Decline::ForeignSlot | Decline::UnknownDelivery => false,
+        Decline::Position | Decline::ForeignSlot | Decline::Messages | Decline::UnknownDelivery => {
+            false
+        }
     };
     assert!(has_cause, "recovery declines without a cause: {reason:?}");
     if reason == Decline::DeletedRows {

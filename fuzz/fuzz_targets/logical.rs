@@ -1,0 +1,9 @@
+#![no_main]
+
+#[path = "../../tests/fuzz/logical.rs"]
+mod logical;
+#[allow(dead_code)] // this one needs a part of it
+#[path = "../../tests/core/wire.rs"]
+mod wire;
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| logical::check(input));
