@@ -119,8 +119,7 @@ impl SchemaCache {
 /// Replaces `out` with the encoding of a key or a value. `is_json` says whether `text` is JSON, rather
 /// than the output of a column of another type.
 ///
-/// JSON that does not fit is tried as text, so that a schema that is just a string takes the whole
-/// document, as it does with Debezium.
+/// A schema that is just a string takes the text of a JSON document, as it does with Debezium.
 pub fn encode(
     schema: &AvroSchema,
     id: u32,
@@ -132,8 +131,10 @@ pub fn encode(
     if !is_json {
         return schema.encode_text(id, text, out);
     }
-    let encoded = schema.encode_json(id, text, out);
-    encoded.or_else(|error| schema.encode_text(id, text, out).map_err(|_| error))
+    match schema.encode_json(id, text, out) {
+        Err(_) if schema.is_string() => schema.encode_text(id, text, out),
+        encoded => encoded,
+    }
 }
 
 /// Decodes an Avro key. A string loses its JSON quotes, so that it reads as it does in its column.

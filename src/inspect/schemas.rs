@@ -1,6 +1,5 @@
 //! Checks the schema registry and the subjects, and tries stored rows against their Avro schemas.
 
-use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -49,9 +48,7 @@ pub(crate) async fn check(config: &Config, routed: &RoutedTopics) -> Vec<Finding
         has_given_up: false,
         findings: Vec::from_iter(config.entries().filter_map(key_subject)),
     };
-    let topics = config.topics().into_iter();
-    let topics = BTreeSet::from_iter(topics.chain(routed.stored.iter().cloned()));
-    for name in known_names(config, &topics) {
+    for name in known_names(config, routed) {
         check.schema(&name).await;
     }
     let tried = timeout(TIME_LIMIT, check.tables()).await;
@@ -74,15 +71,18 @@ pub(crate) async fn check(config: &Config, routed: &RoutedTopics) -> Vec<Finding
     check.findings
 }
 
-/// Returns the schemas whose subjects depend on nothing but one of these topics.
-fn known_names(config: &Config, topics: &BTreeSet<String>) -> Vec<SchemaName> {
+/// Returns the schemas whose subjects depend on nothing but a topic that an entry is known to use.
+fn known_names(config: &Config, routed: &RoutedTopics) -> Vec<SchemaName> {
     let mut names = Vec::new();
-    let is_event_topic = |topic: &&String| config.dead_letter_topics().all(|other| other != *topic);
-    for topic in topics.iter().filter(is_event_topic) {
-        for table in config
-            .entries()
-            .filter(|table| table.topic.may_route_to(topic))
-        {
+    for table in config.entries().filter(|table| table.uses_avro()) {
+        let is_only_source = |topic: &&str| {
+            let entries = config.entries();
+            let sources = entries.filter(|entry| entry.topic.may_route_to(topic));
+            table.topic.may_route_to(topic) && sources.count() == 1
+        };
+        let stored = routed.stored.iter().map(String::as_str);
+        let named = table.topic.fixed().into_iter().chain(table.topic.allowed());
+        for topic in named.chain(stored.filter(is_only_source)) {
             for (choice, is_key) in [(&table.key_schema, true), (&table.payload_schema, false)] {
                 names.extend(choice.as_ref().and_then(|choice| {
                     Some(SchemaName {

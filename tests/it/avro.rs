@@ -3,8 +3,11 @@
 mod stored;
 
 use std::process::Command;
+use std::sync::Arc;
 
+use outbox_tailer::core::avro::{AvroSchema, AvroType};
 use outbox_tailer::core::router::partition;
+use outbox_tailer::core::schemas::{SchemaCache, SchemaName, SchemaVersion};
 use serde_json::{Value, json};
 
 use crate::monitoring::scrape;
@@ -261,6 +264,11 @@ fn check_and_peek_use_the_registry() {
     assert_eq!(peeked["key_schema_id"], key);
     assert_eq!(peeked["value_schema_id"], value);
 
+    registry.require_bearer("s3cret");
+    assert!(finding(&env, "registry_denied").is_some());
+    configure(&mut env, &registry, "token = 's3cret'", BOTH);
+    assert_eq!(finding(&env, "registry_denied"), None);
+
     registry.down();
     assert_eq!(env.run(&["peek"]).code, Some(4));
     let checked = env.run(&["check"]).stdout;
@@ -292,6 +300,67 @@ fn check_and_peek_use_the_registry() {
     env.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\n{BOTH}");
     env.write_config();
     env.assert_usage_error(&["run"], &["requires a schema registry"]);
+}
+
+#[apply(test)]
+#[before_release]
+fn envelopes_strings_record_keys_and_nulls_are_encoded() {
+    let (mut env, registry) = environment("");
+    let wrapped = json!({ "type": "record", "name": "Envelope", "fields": [
+        { "name": "type", "type": "string" }, { "name": "payload", "type": serde_json::from_str::<Value>(V1).unwrap() },
+    ]});
+    registry.register("envelope", &wrapped.to_string());
+    registry.register("string", r#"["null", "string"]"#);
+    registry.register("either", &format!(r#"["string", {V3}]"#));
+    registry.register("record", V1);
+    env.sql("ALTER TABLE outbox_event ADD nothing jsonb");
+    env.init();
+    env.insert(42, 1);
+    let mut peek = |subject: &str, more: &str| {
+        let outbox = format!("payload_format = 'avro'\npayload_subject = '{subject}'\n{more}");
+        configure(&mut env, &registry, "", &outbox);
+        let output = env.run_retrying_timeouts(&["peek", "--json"]);
+        serde_json::from_str::<Value>(&output.stdout).map_err(|_| output.stderr)
+    };
+    let envelope = "envelope = [{ name = 'type', column = 'event_type' }]";
+    let wrapped = peek("envelope", envelope).unwrap();
+    assert_eq!(
+        wrapped["value"],
+        r#"{"type":"OrderPaid","payload":{"n":1}}"#
+    );
+    let string = peek("string", "key_format = 'avro'\nkey_subject = 'record'").unwrap();
+    assert_eq!(string["value"], r#""{\"n\": 1}""#);
+    assert_eq!(string["key"], r#"{"n":42}"#);
+    // An object that fits no record of a union must not become its string.
+    assert!(peek("either", "").unwrap_err().contains("does not fit"));
+    assert!(peek("{nothing}", "").unwrap_err().contains("is NULL"));
+    let null = peek("unregistered", "payload = 'nothing'").unwrap();
+    assert_eq!(null["value"], Value::Null);
+}
+
+#[apply(test)]
+fn the_cache_forgets_its_oldest_subject() {
+    let mut cache = SchemaCache::default();
+    let avro = Arc::new(AvroSchema::new(vec![AvroType::Long]).unwrap());
+    for id in 0..5000 {
+        let name = SchemaName {
+            subject: id.to_string(),
+            version: None,
+            is_key: false,
+        };
+        let schema = SchemaVersion {
+            id,
+            version: 1,
+            avro: Arc::clone(&avro),
+        };
+        cache.add(name, schema, 0.into());
+    }
+    let ids = Vec::from_iter(
+        cache
+            .names()
+            .map(|name| name.subject.parse::<u32>().unwrap()),
+    );
+    assert_eq!((ids.len(), ids.iter().min()), (4096, Some(&904)));
 }
 
 #[apply(test)]

@@ -84,6 +84,18 @@ impl AvroSchema {
         self.encode(id, text, self.as_scalar(of_type), out)
     }
 
+    /// Returns whether the schema is a string, or a union of a string and null.
+    pub fn is_string(&self) -> bool {
+        let definition = |at: &usize| &self.nodes[*at].definition;
+        match definition(&0) {
+            AvroType::Union(branches) => {
+                let others = branches.iter().map(definition);
+                (others.filter(|branch| **branch != AvroType::Null)).eq([&AvroType::String])
+            }
+            root => *root == AvroType::String,
+        }
+    }
+
     /// Returns `of_type` if it, or one of its branches, can be read from text that is not JSON.
     fn as_scalar(&self, of_type: usize) -> Option<usize> {
         let (node, text) = (&self.nodes[of_type], JsonToken::Plain(""));

@@ -3,12 +3,13 @@
 use serde_json::Value;
 
 use super::{BOTH, KEY_V1, KEY_V2, V1, V2, V3};
-use super::{configure, environment, finding, framed, publish, register};
+use super::{configure, environment, finding, framed, insert, publish, register};
 use crate::recover::delete_records;
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::registry::Registry;
-use crate::support::test_env::{POSITIONS, TestEnv};
+use crate::support::servers;
+use crate::support::test_env::{OUTBOX, POSITIONS, TestEnv};
 use crate::support::verification::{named, sorted, verify};
 use crate::verify::produce;
 
@@ -218,4 +219,30 @@ fn init_backfill_and_automatic_recovery_publish_what_continuous_verification_acc
     let unverified = json(&env, &["unverified", "--json"]);
     assert_eq!(unverified["events"], Value::Array(Vec::new()));
     worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn cutover_tries_the_pollers_rows_before_it_publishes_them() {
+    let table = format!("{OUTBOX}; ALTER TABLE outbox_event ADD published_at timestamptz");
+    let postgres = servers::short_transaction_postgres();
+    let mut env = TestEnv::with(postgres, servers::shared_kafka(), &table, &[]);
+    let registry = Registry::start();
+    configure(&mut env, &registry, "", "payload_format = 'avro'");
+    register(&env, &registry, "value", V1);
+    let id = insert(&mut env, 1, "Paid", r#"{"n": 1, "note": "a"}"#);
+    let cutover = ["cutover", "--drain", "--wait", "60"];
+    let before = env.inventory();
+    let refused = env.run_retrying_timeouts(&cutover);
+    assert!(
+        refused.code == Some(3) && refused.stderr.contains(&id),
+        "{refused:#?}"
+    );
+    assert_eq!(env.inventory(), before);
+    let v2 = register(&env, &registry, "value", V2);
+    env.run_ok(&cutover);
+    assert_eq!(
+        env.topic.wait_for_count(1)[0].value,
+        framed(v2, b"\x02\x02\x02a")
+    );
 }
