@@ -8,7 +8,7 @@ use crate::core::Diagnostic;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistryError {
     pub kind: RegistryErrorKind,
-    pub diagnostic: Diagnostic,
+    pub diagnostic: Box<Diagnostic>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ impl RegistryErrorKind {
     pub(super) fn because(self, diagnostic: impl Into<Diagnostic>) -> RegistryError {
         RegistryError {
             kind: self,
-            diagnostic: diagnostic.into(),
+            diagnostic: Box::new(diagnostic.into()),
         }
     }
 }

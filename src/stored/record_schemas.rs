@@ -42,7 +42,7 @@ impl RecordSchemas {
             Err(e) => match e.kind {
                 RegistryErrorKind::NotFound | RegistryErrorKind::Unusable => None,
                 RegistryErrorKind::Unavailable | RegistryErrorKind::Denied => {
-                    return Err(Error::transient(e.diagnostic));
+                    return Err(Error::transient(*e.diagnostic));
                 }
             },
         };

@@ -24,7 +24,7 @@ impl FetchError {
 
     pub(crate) fn into_error(self) -> Error {
         match self {
-            FetchError::Registry(error) => Error::transient(error.diagnostic),
+            FetchError::Registry(error) => Error::transient(*error.diagnostic),
             FetchError::Other(error) => error,
         }
     }
