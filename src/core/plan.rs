@@ -68,6 +68,8 @@ pub(super) struct TablePlan {
     fixed: Option<TopicIndex>,
     /// The role of each entry in `mapping.headers`.
     pub layout: ColumnLayout,
+    /// Caches [`Outbox::uses_avro`], which is needed for every event.
+    pub uses_avro: bool,
 }
 
 /// The indexes and types of a table's configured columns in one Relation message.
@@ -172,6 +174,7 @@ impl TablePlan {
             fixed: outbox.topic.fixed().and_then(|name| topics.find(name)),
             catalog: columns,
             layout: ColumnLayout::new(&outbox),
+            uses_avro: outbox.uses_avro(),
             outbox,
         }
     }

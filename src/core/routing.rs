@@ -276,7 +276,7 @@ impl Router {
             TopicLookup::Known(topic) => topic,
             TopicLookup::New(name) => return self.needs_topic(name),
         };
-        if plan.outbox().uses_avro() {
+        if plan.uses_avro {
             return self.avro_record(plan, event, fields, topic, blocked, buffers);
         }
         let mut unexpanded = None;

@@ -223,6 +223,46 @@ fn init_backfill_and_automatic_recovery_publish_what_continuous_verification_acc
 
 #[apply(test)]
 #[before_release]
+fn members_of_a_json_column_can_be_the_key_the_payload_and_the_subjects() {
+    let outbox = format!(
+        "{BOTH}\nkey = 'order'\npayload = 'body'\nkey_subject = '{{kind}}-key'\npayload_subject = '{{kind}}'
+         members.order = {{ column = 'payload', path = 'order', type = 'bigint' }}
+         members.kind = {{ column = 'payload', path = 'kind' }}
+         members.body = {{ column = 'payload', path = 'body', type = 'json' }}"
+    );
+    let (mut env, registry) = environment(&outbox);
+    env.exempt(POSITIONS, "the slot is replaced");
+    let key = registry.register("paid-key", KEY_V1);
+    let v1 = registry.register("paid", V1);
+    env.init();
+    let mut worker = env.start_streaming();
+    let payload = r#"{"order": 9, "kind": "paid", "body": {"n": 1}}"#;
+    let record = publish(&mut env, 1, payload);
+    assert_eq!(
+        (record.key, record.value),
+        (framed(key, &[18]), framed(v1, &[2]))
+    );
+    registry.register("paid", V2);
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 1);
+    assert!(finding(&env, "key_subject").is_some());
+    assert_eq!(
+        finding(&env, "rows_untried").or(finding(&env, "rows_unfit")),
+        None
+    );
+    worker.stop();
+
+    drop_slot(&mut env);
+    insert(&mut env, 1, "Paid", payload);
+    env.sql("DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'");
+    let report = json(&env, &["recover", "--json"]);
+    assert!(
+        report["published"] == 1 && report["delivered"] == 1,
+        "{report:#}"
+    );
+}
+
+#[apply(test)]
+#[before_release]
 fn cutover_tries_the_pollers_rows_before_it_publishes_them() {
     let table = format!("{OUTBOX}; ALTER TABLE outbox_event ADD published_at timestamptz");
     let postgres = servers::short_transaction_postgres();
