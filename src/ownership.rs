@@ -14,8 +14,8 @@
 //! drivers cannot read `infinity`.
 //!
 //! A row that is written during a handback is held until the worker has stopped, and then becomes
-//! pending. A row that is inserted with a flag that is neither pending nor delivered, such as
-//! `Delayed`, is also held. It keeps its flag, by which the pollers find it when it is due.
+//! pending. A row that is inserted with a flag value that the `delayed` setting names is
+//! also held. It keeps its flag, by which the pollers find it when it is due.
 //!
 //! ```text
 //! draining ──cutover──▶ ours ──handback──▶ returning ──▶ returned ──cutover──▶ draining

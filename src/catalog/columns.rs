@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use postgres_types::Type;
 use tokio_postgres::{Client, GenericClient, Row};
 
 use crate::catalog::descriptor::table_parameters;
@@ -61,6 +62,7 @@ pub(crate) async fn check_columns(client: &Client, tables: &[TableConfig]) -> Re
         }
         check_timestamp_column(table, &types)?;
         MemberSql::read(client, table).await?;
+        check_delayed_values(client, table).await?;
     }
     Ok(())
 }
@@ -110,6 +112,38 @@ fn check_timestamp_column(table: &TableConfig, types: &BTreeMap<String, String>)
             ))
         }
         None => Ok(()),
+    }
+}
+
+/// Checks that each of `delayed.values` is a text that its column can have. With any other, delayed
+/// rows would silently be published.
+async fn check_delayed_values(client: &Client, table: &TableConfig) -> Result<()> {
+    let Some(delayed) = table.delayed.as_ref().filter(|d| !d.values.is_empty()) else {
+        return Ok(());
+    };
+    let columns = read_columns(client, table).await?;
+    let find = |name: &String| columns.iter().find(|column| column.name == *name);
+    let Some(column) = delayed.column.0.iter().find_map(find) else {
+        return Ok(()); // it is a member
+    };
+    let is_possible = |value: &&String| match Type::from_oid(column.type_oid) {
+        Some(Type::TEXT | Type::VARCHAR | Type::BPCHAR) => true,
+        Some(Type::BOOL) => ["true", "false", "t", "f"].contains(&value.as_str()),
+        Some(Type::INT2 | Type::INT4 | Type::INT8) => {
+            value.parse::<i64>().is_ok_and(|n| n.to_string() == **value)
+        }
+        _ => column.labels.contains(value),
+    };
+    match delayed.values.iter().find(|value| !is_possible(value)) {
+        None => Ok(()),
+        Some(value) => Err(Error::usage(
+            Diagnostic::new(format!(
+                "the value {value:?} in delayed cannot be compared with column {:?} of table {}",
+                column.name,
+                table.name()
+            ))
+            .with_hint("use a text, enum, integer or boolean column, and write each value as a cast to text gives it"),
+        )),
     }
 }
 

@@ -19,6 +19,14 @@ static DUE_TIME: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(names).expect("the expression is valid")
 });
 
+/// A regular expression, for PostgreSQL too, that matches a status which suggests a delay. It must
+/// be applied without regard to case.
+pub(crate) const DELAYED_STATUS: &str = "delay|defer|postpone";
+
+static STATUS: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(&format!("(?i-u){DELAYED_STATUS}")).expect("the expression is valid")
+});
+
 /// Returns a warning for each table whose columns suggest delayed rows, unless the configuration
 /// provides for them.
 pub(crate) async fn warnings(
@@ -33,6 +41,12 @@ pub(crate) async fn warnings(
         .collect())
 }
 
+/// Returns the column's name and a label of its enum type that suggests a delay, if it has one.
+fn status(column: &Column) -> Option<(&String, &String)> {
+    let label = column.labels.iter().find(|label| STATUS.is_match(label))?;
+    Some((&column.name, label))
+}
+
 fn warning(table: &TableConfig, columns: &[Column]) -> Option<Diagnostic> {
     let has = |name: &str| columns.iter().any(|column| column.name == name);
     let is_time = |column: &&Column| {
@@ -41,7 +55,9 @@ fn warning(table: &TableConfig, columns: &[Column]) -> Option<Diagnostic> {
             .any(|kind| kind.oid() == column.type_oid)
     };
     let sign = if has("StatusName") && has("ExpiresAt") && has("Content") {
-        "it has the columns of CAP's outbox, which also stores delayed messages".to_owned()
+        "it has the columns of CAP's outbox, which also stores Delayed messages".to_owned()
+    } else if let Some((column, label)) = columns.iter().find_map(status) {
+        format!("column {column:?} can have the value {label:?}")
     } else {
         let mut times = columns.iter().filter(is_time);
         let due = times.find(|column| DUE_TIME.is_match(&column.name))?;

@@ -45,7 +45,8 @@ use crate::setup::errors::handback_unfinished;
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::{COMPATIBLE_WITH_ALTER, execute_with_retry, lock_out_writers};
 use crate::setup::trigger::{
-    CutoverTable, FlagColumn, drop_trigger_sql, function_name, has_cutover_trigger,
+    CutoverTable, FlagColumn, TriggerMode, drop_trigger_sql, function_name, has_cutover_trigger,
+    has_outdated_values,
 };
 use crate::signals::interruptible;
 use crate::state::audit::{AuditAction, CutoverDetail};
@@ -121,6 +122,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
                 .with_hint("run the cutover, and later `outbox-tailer cutover --for-good`, with a slot and a publication that have no row filter, and only then split the outbox with row filters"),
         ));
     }
+    tables.iter().try_for_each(check_delayed_values)?;
     let triggered_before = begun.filter(|ownership| ownership.cutover_lsn.is_some());
     if triggered_before.is_none() {
         flag_values::check(&init, args, &tables).await?;
@@ -129,6 +131,9 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     let mut needs_trigger = true;
     if let Some(ownership) = &triggered_before {
         let stands = is_trigger_intact(&init, ownership, &tables).await?;
+        if stands {
+            update_delayed_values(&init, args, &tables).await?;
+        }
         let is_ours = ownership.phase == OwnershipPhase::Streaming;
         if is_ours {
             if stands && is_done(&init, ownership).await? {
@@ -168,10 +173,15 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     ownership.take_over(&init.sql.client).await?;
     outln!("{}", boundary(&init, &ownership).await?);
     require_no_gap(&init).await?;
-    report_other_flags(&tables);
-    outln!(
-        "cutover complete: `outbox-tailer run` publishes all events from now on; the pollers will find no pending rows and can be stopped"
-    );
+    if tables.iter().any(|table| !table.delayed.is_empty()) {
+        outln!(
+            "cutover complete: `outbox-tailer run` publishes all events from now on, except delayed ones; keep a poller running for those"
+        );
+    } else {
+        outln!(
+            "cutover complete: `outbox-tailer run` publishes all events from now on; the pollers will find no pending rows and can be stopped"
+        );
+    }
     Ok(())
 }
 
@@ -621,29 +631,66 @@ async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]
     Ok(())
 }
 
-/// Says what happens to rows with a third status, such as those that are meant for later.
-fn report_other_flags(tables: &[CutoverTable]) {
+/// Fails if the trigger cannot leave the rows that `delayed` names to the pollers.
+fn check_delayed_values(table: &CutoverTable) -> Result<()> {
+    let is_own = |flag: &FlagColumn| {
+        table.delayed.contains(&flag.pending) || table.delayed.contains(&flag.delivered)
+    };
+    let (detail, hint) = if table.flag.as_ref().is_some_and(is_own) {
+        (
+            "delayed includes the --pending or the --delivered value",
+            "list only the values of rows that are meant for later",
+        )
+    } else if table.is_constrained {
+        (
+            "a CHECK constraint involves the ownership column, and might reject the marker that such a row gets",
+            "drop the constraint",
+        )
+    } else {
+        return Ok(());
+    };
+    let fact = format!(
+        "cannot leave the delayed rows of {} to the pollers",
+        table.table
+    );
+    Err(Error::usage(
+        Diagnostic::new(fact).with_detail(detail).with_hint(hint),
+    ))
+}
+
+/// Replaces the triggers that were created with other `delayed` values. No row bypasses the trigger
+/// meanwhile, so the cutover LSN stays.
+async fn update_delayed_values(
+    init: &Init<'_>,
+    args: &CutoverArgs,
+    tables: &[CutoverTable],
+) -> Result<()> {
+    let client = &init.sql.client;
     for table in tables {
-        let Some(flag) = table.flag.as_ref().filter(|flag| flag.is_status()) else {
+        if !has_outdated_values(client, table).await? {
             continue;
-        };
-        let row = format!(
-            "a row that is inserted into {} with {} other than {} or {}",
-            table.table,
-            quote::quoted_identifier(&flag.column),
-            quote::value(&flag.pending),
-            quote::value(&flag.delivered)
-        );
-        if table.can_hold_other_flags {
-            outln!(
-                "{row} is left to the pollers; keep one running if the application writes such rows"
-            );
-        } else {
-            note(&visible(&format!(
-                "warning: {row} is published immediately, even if it is meant for later, because a CHECK constraint on the ownership column might not allow leaving it to the pollers"
-            )));
         }
+        preflight::privileges(init, true).await?;
+        let sql = table.create_trigger_sql(TriggerMode::StreamOwned);
+        if args.dry_run {
+            out_sql!("{sql};");
+            continue;
+        }
+        let wait = Duration::from_secs(args.wait);
+        execute_with_retry(
+            client,
+            &init.config.tables,
+            wait,
+            COMPATIBLE_WITH_ALTER,
+            &sql,
+        )
+        .await?;
+        outln!(
+            "updated the cutover trigger of {} with the values of delayed; keep a poller running for such rows",
+            table.table
+        );
     }
+    Ok(())
 }
 
 /// Fails while rows wait for a poller. Without the cutover state, `prune` would treat them as

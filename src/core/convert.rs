@@ -7,7 +7,7 @@
 //!   and times.
 //! - `column`, `value`, `schema` and `default` implement Debezium's mapping of each column type.
 //! - `document` parses JSON as Jackson does, and `expand` implements `table.expand.json.payload`.
-//! - `json` reads the members of a JSON object.
+//! - `json` reads the members of a JSON object, and `skim` those of one that is too large to parse.
 //! - `text` and `digits` format strings and numbers as Java does. `array` parses PostgreSQL arrays.
 //!
 //! `tests/golden/connect*` contains Debezium's actual output for every type and format.
@@ -22,6 +22,7 @@ mod format;
 mod headers;
 mod json;
 mod schema;
+mod skim;
 mod text;
 mod time;
 #[doc(hidden)]

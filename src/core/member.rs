@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::core::convert::{self, ConvertError, JsonObject};
+use crate::core::convert::{self, ConvertError, JsonObject, JsonValue};
 use crate::core::outbox::{BYTEA_OID, BindError, ColumnName};
 use crate::core::pgoutput::{Column, Relation};
 use crate::core::quote;
@@ -72,18 +72,28 @@ impl Member {
     /// Returns the member's value in PostgreSQL's text format, given the text of its column. A
     /// value that cannot be read is `None`.
     pub fn value_in(&self, column: Option<&[u8]>) -> Option<Vec<u8>> {
-        let object = parse(column).ok()??;
-        self.read(&object, &mut None).map(Cow::into_owned)
+        let value = match parse(column) {
+            Ok(object) => self.read(|path| object.as_ref()?.get(path), &mut None),
+            Err(_) => self.read_beyond_limits(column),
+        };
+        value.map(Cow::into_owned)
+    }
+
+    /// Returns the member's value in a column that exceeds the parser's limits. The event is
+    /// unpublishable, but PostgreSQL can still read its id. It must be skipped under that id, or
+    /// `prune` would take its row for a published one.
+    fn read_beyond_limits<'a>(&self, column: Option<&'a [u8]>) -> Option<Cow<'a, [u8]>> {
+        self.read(|path| JsonValue::beyond_limits(column?, path), &mut None)
     }
 
     /// Returns the member's value in PostgreSQL's text format. If the value is invalid, `problem`
     /// is set to the end of a sentence about the member.
     fn read<'a>(
         &self,
-        object: &JsonObject<'a>,
+        get: impl Fn(&[String]) -> Option<JsonValue<'a>>,
         problem: &mut Option<String>,
     ) -> Option<Cow<'a, [u8]>> {
-        let mut values = self.paths.iter().filter_map(|path| object.get(path));
+        let mut values = self.paths.iter().filter_map(|path| get(path));
         let (json, text) = values.find_map(|value| Some((value.json(), value.text()?)))?;
         let mut invalid = |what: &str| {
             *problem = Some(format!("{what}: {}", convert::excerpt(json)));
@@ -235,10 +245,10 @@ impl BoundMembers {
             let mut problem = None;
             let mut value = match &objects[parsed].1 {
                 Ok(None) => None,
-                Ok(Some(object)) => member.read(object, &mut problem),
+                Ok(Some(object)) => member.read(|path| object.get(path), &mut problem),
                 Err(why) => {
                     problem = Some(format!("cannot be read, because the column {why}"));
-                    None
+                    member.read_beyond_limits(column(at))
                 }
             };
             if let Some(problem) = problem {
@@ -266,7 +276,8 @@ impl BoundMembers {
 
 impl Delayed {
     fn problem(&self, value: &[u8]) -> Option<String> {
-        let is_listed = self.values.iter().any(|listed| listed.as_bytes() == value);
+        let mut listed = self.values.iter();
+        let is_listed = listed.any(|listed| comparable(listed.as_bytes()) == comparable(value));
         (self.values.is_empty() || is_listed).then(|| {
             format!(
                 "the event is meant for later ({} is {}), and the worker cannot delay it",
@@ -274,6 +285,15 @@ impl Delayed {
                 quote::value(&String::from_utf8_lossy(value))
             )
         })
+    }
+}
+
+/// Removes the padding of a `char(n)`, and spells a boolean as PostgreSQL prints it.
+fn comparable(value: &[u8]) -> &[u8] {
+    match value.trim_ascii_end() {
+        b"true" => b"t",
+        b"false" => b"f",
+        other => other,
     }
 }
 

@@ -7,11 +7,13 @@ use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::server::InspectedServer;
 use crate::ownership::{Ownership, OwnershipPhase};
+use crate::setup::trigger::overwritten_delayed_values;
 
 pub(crate) async fn check(server: &InspectedServer<'_>) -> Result<Vec<Finding>> {
     let client = &server.sql.client;
     let needed = "no event is published before it is due";
-    let warnings = warnings(client, server.config).await?;
+    let mut warnings = warnings(client, server.config).await?;
+    warnings.extend(overwritten_delayed_values(client, &server.config.tables).await?);
     let finding = |warning| Finding::of(Severity::Warning, "delayed_rows", warning, needed);
     Ok(warnings.iter().map(finding).collect())
 }
@@ -30,11 +32,11 @@ pub(crate) async fn left_to_pollers(
         Finding::warning(
             "left_to_pollers",
             format!(
-                "{} for a poller: a row that is inserted with neither the --pending nor the --delivered value is not streamed",
+                "{} for a poller: a row that is inserted with a status that delayed names is not streamed",
                 counted_as(rows, "event waits", "events wait")
             ),
             "a running poller for as long as the application writes such rows",
-            "keep a poller running; if these rows are due immediately, run `outbox-tailer handback` and repeat the cutover with their value as --pending",
+            "keep a poller running, and accept this warning",
         )
     }))
 }

@@ -10,6 +10,7 @@ use tokio_postgres::GenericClient;
 use tokio_postgres::error::SqlState;
 
 use self::dependents::{Dependency, Dependent, dependents};
+use crate::catalog::delayed::DELAYED_STATUS;
 use crate::catalog::descriptor::Descriptor;
 use crate::config::{TableConfig, qualified};
 use crate::core::Diagnostic;
@@ -58,10 +59,11 @@ impl FlagColumn {
             .join(" ")
     }
 
-    /// Returns whether the column might have more than two values.
-    pub(crate) fn is_status(&self) -> bool {
-        let is_binary = |value: &str| ["true", "false", "t", "f", "0", "1"].contains(&value);
-        !is_binary(&self.pending) || !is_binary(&self.delivered)
+    /// Returns the values of this column that the table's `delayed` setting names.
+    fn delayed_values(&self, table: &TableConfig) -> Vec<String> {
+        let delayed = table.delayed.iter();
+        let of_flag = delayed.filter(|delayed| delayed.column.0.contains(&self.column));
+        of_flag.flat_map(|delayed| delayed.values.clone()).collect()
     }
 
     /// Reads the flag column that a table's cutover trigger maintains, if any.
@@ -129,8 +131,11 @@ pub(crate) struct CutoverTable {
     /// The name of the trigger function, quoted for SQL.
     pub function: String,
     pub flag: Option<FlagColumn>,
-    /// Whether a row may have a marker together with a flag other than the delivered one.
-    pub can_hold_other_flags: bool,
+    /// The values of the flag with which a new row is left to the pollers.
+    pub delayed: Vec<String>,
+    /// Whether a CHECK constraint involves the ownership column. It might then reject a marker in
+    /// a row that is not flagged as delivered, so no row is left to the pollers.
+    pub is_constrained: bool,
 }
 
 impl CutoverTable {
@@ -160,8 +165,9 @@ impl CutoverTable {
             let flag = FlagColumn::of(client, oid)
                 .await?
                 .or_else(|| given.cloned());
-            let can_hold_other_flags =
-                flag.is_some() && !is_constrained(client, oid, column).await?;
+            let delayed = flag.as_ref().map(|flag| flag.delayed_values(table));
+            let delayed = delayed.unwrap_or_default();
+            let is_constrained = !delayed.is_empty() && is_constrained(client, oid, column).await?;
             let table = qualified(table);
             let column = OwnerColumn::new(column);
             all.push(CutoverTable {
@@ -171,7 +177,8 @@ impl CutoverTable {
                 type_name,
                 function,
                 flag,
-                can_hold_other_flags,
+                delayed,
+                is_constrained,
             });
         }
         Ok(all)
@@ -213,10 +220,20 @@ impl CutoverTable {
         format!("{}{flagged}", self.column.is_pending())
     }
 
-    /// Returns the part of the trigger that leaves a row to the pollers if it is inserted with a
-    /// flag that is neither pending nor delivered, such as `Delayed`. The row keeps its flag, and
-    /// has the marker `held` until a poller delivers it. That distinguishes it from a row that a
-    /// handback holds, whose flag is the delivered value.
+    /// Returns the values of the flag with which the trigger that this creates leaves a new row to
+    /// the pollers.
+    pub(crate) fn values_left_to_pollers(&self) -> &[String] {
+        if self.is_constrained {
+            &[]
+        } else {
+            &self.delayed
+        }
+    }
+
+    /// Returns the part of the trigger that leaves a row to the pollers if it is inserted with one
+    /// of the `delayed` values. The row keeps its flag, and has the marker `held` until a poller
+    /// delivers it. That distinguishes it from a row that a handback holds, whose flag is the
+    /// delivered value.
     fn left_to_pollers_sql(&self, mode: TriggerMode, held: &str) -> String {
         let Some(flag) = &self.flag else {
             return String::new();
@@ -224,15 +241,30 @@ impl CutoverTable {
         let column = self.column.quoted();
         let [pending, delivered] = [&flag.pending, &flag.delivered].map(|v| escape_literal(v));
         let flag = escape_identifier(&flag.column);
+        let values = self.values_left_to_pollers().iter();
+        let values =
+            Vec::from_iter(values.map(|value| escape_literal(value.trim_end()))).join(", ");
         let (inserted, waiting) = match mode {
-            TriggerMode::StreamOwned | TriggerMode::Held if self.can_hold_other_flags => (
-                format!(
-                    "TG_OP = 'INSERT' AND NEW.{flag} NOT IN ({pending}, {delivered})\n     OR "
-                ),
+            TriggerMode::StreamOwned | TriggerMode::Held if values.is_empty() => {
+                (String::new(), held)
+            }
+            TriggerMode::StreamOwned | TriggerMode::Held => (
+                format!("TG_OP = 'INSERT' AND NEW.{flag}::text IN ({values})\n     OR "),
                 held,
             ),
-            TriggerMode::StreamOwned | TriggerMode::Held => (String::new(), held),
             TriggerMode::PassThrough | TriggerMode::KeepDelivered => (String::new(), "NULL"),
+        };
+        // The trigger overwrites the flag, so the worker cannot notice such a value.
+        let warning = if mode == TriggerMode::StreamOwned {
+            format!(
+                "
+  IF TG_OP = 'INSERT' AND NEW.{flag} NOT IN ({pending}, {delivered}) AND NEW.{flag}::text COLLATE \"C\" ~* '{DELAYED_STATUS}' THEN
+    RAISE WARNING 'outbox-tailer publishes this row of % immediately, although its status is %', TG_TABLE_NAME, NEW.{flag}
+      USING HINT = 'Set delayed in [[outbox]], and repeat the cutover.';
+  END IF;"
+            )
+        } else {
+            String::new()
         };
         format!(
             "
@@ -242,7 +274,7 @@ impl CutoverTable {
       NEW.{column} := now();
     END IF;
     RETURN NEW;
-  END IF;"
+  END IF;{warning}"
         )
     }
 
@@ -322,7 +354,11 @@ END",
         // cannot be dropped without the trigger, which would make every INSERT fail.
         let (used, comment) = self.flag.as_ref().map_or_else(Default::default, |flag| {
             let name = escape_identifier(&flag.column);
-            let text = json!(flag).to_string();
+            let mut comment = json!(flag);
+            if !self.values_left_to_pollers().is_empty() {
+                comment["delayed"] = json!(self.delayed);
+            }
+            let text = comment.to_string();
             (
                 format!(" OR NEW.{name} IS NULL"),
                 format!(
@@ -338,6 +374,62 @@ CREATE OR REPLACE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {table} FOR EACH 
 ALTER TABLE {table} ENABLE ALWAYS TRIGGER {trigger}{comment}"
         )
     }
+}
+
+/// The comment on the function of a cutover trigger that maintains a flag.
+#[derive(Deserialize)]
+struct TriggerComment {
+    #[serde(flatten)]
+    flag: FlagColumn,
+    #[serde(default)]
+    delayed: Vec<String>,
+}
+
+async fn read_comment(client: &impl GenericClient, table: &str) -> Result<Option<TriggerComment>> {
+    // Unlike a cast to regclass, this needs no privilege on the table's schema.
+    let sql = "SELECT obj_description(g.tgfoid, 'pg_proc') FROM pg_trigger g
+               JOIN pg_class c ON c.oid = g.tgrelid JOIN pg_namespace n ON n.oid = c.relnamespace
+               WHERE n.nspname = (parse_ident($1))[1] AND c.relname = (parse_ident($1))[2] AND g.tgname = $2::text::name";
+    let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
+    let found =
+        found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
+    Ok(found.and_then(|row| serde_json::from_str(row.get::<_, Option<&str>>(0)?).ok()))
+}
+
+/// Returns whether the existing cutover trigger leaves other rows to the pollers than `table` says.
+pub(crate) async fn has_outdated_values(
+    client: &impl GenericClient,
+    table: &CutoverTable,
+) -> Result<bool> {
+    let comment = read_comment(client, &table.table).await?;
+    Ok(comment.is_some_and(|comment| comment.delayed != table.values_left_to_pollers()))
+}
+
+/// Returns a warning for each table whose cutover trigger overwrites a value that `delayed` names,
+/// so that the worker never sees it.
+pub(crate) async fn overwritten_delayed_values(
+    client: &impl GenericClient,
+    tables: &[TableConfig],
+) -> Result<Vec<Diagnostic>> {
+    let mut warnings = Vec::new();
+    for table in tables.iter().filter(|table| table.delayed.is_some()) {
+        let Some(comment) = read_comment(client, &qualified(table)).await? else {
+            continue;
+        };
+        let values = comment.flag.delayed_values(table);
+        if let Some(value) = values.iter().find(|value| !comment.delayed.contains(value)) {
+            let fact = format!(
+                "rows of table {} with the status {value:?} are published immediately",
+                table.name()
+            );
+            warnings.push(
+                Diagnostic::new(fact)
+                    .with_detail("the cutover trigger was created before delayed named that value, and overwrites it")
+                    .with_hint("run `outbox-tailer cutover` again"),
+            );
+        }
+    }
+    Ok(warnings)
 }
 
 /// Returns whether a CHECK constraint of the table or of a partition involves `column`.

@@ -35,8 +35,6 @@ pub(crate) struct StoredTable {
     pub from: String,
     pub members: MemberSql,
     pub id: String,
-    /// The SQL type of the id column, for casts.
-    pub id_type: String,
     pub key: String,
     /// The SQL expressions that order the events of a key; see [`StoredTable::check_order`].
     pub order: Vec<String>,
@@ -67,7 +65,6 @@ pub(crate) struct StoredTable {
 struct StoredColumn {
     column: Column,
     is_unique: bool,
-    type_name: String,
 }
 
 /// The type OIDs of int8, int2 and int4 (`pg_type.dat`).
@@ -100,8 +97,7 @@ impl StoredTable {
     ) -> Result<Self> {
         let sql = "SELECT a.attname::text, a.atttypid,
                           EXISTS (SELECT FROM pg_index i WHERE i.indrelid = a.attrelid AND i.indisunique
-                                    AND i.indnkeyatts = 1 AND i.indkey[0] = a.attnum),
-                          format_type(a.atttypid, a.atttypmod) -- without its length, char(36) would be char(1)
+                                    AND i.indnkeyatts = 1 AND i.indkey[0] = a.attnum)
                    FROM pg_attribute a WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
         let found = client
             .query(sql, &[&oid])
@@ -114,22 +110,17 @@ impl StoredTable {
                 type_oid: row.get(1),
             },
             is_unique: row.get(2),
-            type_name: row.get(3),
         });
-        let computed = table.members.iter().filter_map(|member| {
-            let type_name = match member.kind {
-                MemberType::Text | MemberType::Json => "text",
-                MemberType::Bigint => "bigint",
-                MemberType::Base64 => return None,
-            };
-            Some(StoredColumn {
-                column: Column {
-                    name: member.name.clone(),
-                    type_oid: member.kind.type_oid(),
-                },
-                is_unique: false,
-                type_name: type_name.to_owned(),
-            })
+        let computed = table
+            .members
+            .iter()
+            .filter(|m| m.kind != MemberType::Base64);
+        let computed = computed.map(|member| StoredColumn {
+            column: Column {
+                name: member.name.clone(),
+                type_oid: member.kind.type_oid(),
+            },
+            is_unique: false,
         });
         let found = Vec::from_iter(found.chain(computed));
         let name = table.name();
@@ -216,7 +207,6 @@ impl StoredTable {
             from: members.relation(&qualified(table), None),
             members,
             id: quoted(id),
-            id_type: found[id].type_name.clone(),
             key: quoted(key),
             order,
             order_source: known_by,
@@ -274,12 +264,17 @@ impl StoredTable {
 
     /// Returns a query for the rows that match `condition`, grouped by key and in event order.
     pub(crate) fn select(&self, condition: &str) -> String {
+        self.select_with("", condition)
+    }
+
+    /// Works like [`StoredTable::select`], and appends `more` to the select list.
+    pub(crate) fn select_with(&self, more: &str, condition: &str) -> String {
         let columns = self
             .columns
             .iter()
             .map(|c| text(&format!("r.{}", escape_identifier(&c.name))));
         self.in_order(
-            &columns.collect::<Vec<_>>().join(", "),
+            &(columns.collect::<Vec<_>>().join(", ") + more),
             &self.without_unconvertible(condition),
         )
     }
@@ -426,7 +421,6 @@ mod tests {
             from: "\"public\".\"o\" r".into(),
             members: MemberSql::default(),
             id: "r.\"id\"".into(),
-            id_type: "uuid".into(),
             key: "r.\"k\"".into(),
             order: vec!["r.\"n\"".into()],
             order_source: EventOrder::Configured("n".into()),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::catalog::columns::check_columns;
+use crate::catalog::delayed;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters;
 use crate::catalog::slot::{database, read_slot};
@@ -30,6 +31,7 @@ use crate::ownership::{HELD_BACK, Ownership, OwnershipPhase};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::{self, Protocol, ReplicationStream};
 use crate::postgres::{self, SqlSession};
+use crate::setup::trigger::overwritten_delayed_values;
 use crate::state::diagnosis;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::position::PositionRow;
@@ -326,6 +328,11 @@ impl StartupDriver<'_> {
         self.results.accepted = Some(accepted);
         check_columns(client, &config.tables).await?;
         row_filters::check_keys(client, config).await?;
+        let mut warnings = delayed::warnings(client, config).await?;
+        warnings.extend(overwritten_delayed_values(client, &config.tables).await?);
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
         self.results.skips = audit::skips(client, &config.postgres.slot).await?;
         Ok(())
     }

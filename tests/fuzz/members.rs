@@ -2,7 +2,7 @@
 //! finds in it, or an unpublishable event.
 //!
 //! `serde_json` cannot represent some valid JSON, such as an unpaired surrogate. For such text, only
-//! the syntax is compared. The limits are 1000 levels of nesting, 1000 digits in a number and 50000
+//! the syntax is compared. The limits are 16 MiB, 1000 levels of nesting, 1000 digits in a number and 50000
 //! characters in a name.
 
 use outbox_tailer::core::driver::Driver;
@@ -53,6 +53,14 @@ pub fn check(text: &[u8]) {
         }
     }
 
+    // An event beyond the limits must have the id that it would otherwise have.
+    if let Some(rest) = json.trim_start().strip_prefix('{') {
+        let beyond = format!("{{\"\":{},{rest}", "1".repeat(1001));
+        let id = |text: &[u8]| definition(Text).value_in(Some(text));
+        let found = id(beyond.as_bytes());
+        assert!(parsed.is_none() || found == id(text));
+    }
+
     let spread = publish(text, |outbox| {
         outbox.headers = vec![Header::SpreadBase64(ColumnName::new("json"))];
     });
@@ -86,17 +94,21 @@ fn is_json(text: &str) -> bool {
     }
 }
 
+fn definition(kind: MemberType) -> Member {
+    Member {
+        name: "m".to_owned(),
+        column: Some(ColumnName::new("json")),
+        paths: vec![vec!["a".into(), "b".into()], vec!["c".into()]],
+        kind,
+    }
+}
+
 /// Returns the payload if it is the member at `a.b`, or else at `c`. Returns `None` if the event is
 /// unpublishable.
 fn member(text: &[u8], kind: MemberType) -> Option<Option<Vec<u8>>> {
     let record = publish(text, |outbox| {
         outbox.payload = ColumnName::new("m");
-        outbox.members.push(Member {
-            name: "m".to_owned(),
-            column: Some(ColumnName::new("json")),
-            paths: vec![vec!["a".into(), "b".into()], vec!["c".into()]],
-            kind,
-        });
+        outbox.members.push(definition(kind));
     });
     record.map(|record| record.value)
 }
@@ -236,7 +248,9 @@ fn a_document_at_a_limit_is_read_and_one_beyond_it_is_unpublishable() {
     for text in at_limits(0) {
         assert_eq!(member(&text, MemberType::Text), Some(Some(b"1".to_vec())));
     }
-    for text in at_limits(1) {
+    let sized = |bytes: usize| format!("{{\"c\":1}}{}", " ".repeat(bytes - 7)).into_bytes();
+    assert!(member(&sized(16 << 20), MemberType::Text).is_some());
+    for text in at_limits(1).into_iter().chain([sized((16 << 20) + 1)]) {
         assert_eq!(member(&text, MemberType::Text), None);
     }
 }

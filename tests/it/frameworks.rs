@@ -364,3 +364,19 @@ fn cutover_drains_eventuates_table_with_an_id_from_a_member() {
     assert_eq!(site.env.value::<i64>(pending), 0);
     worker.stop();
 }
+
+#[apply(test)]
+#[before_release]
+fn cutover_drains_every_row_although_their_ids_are_equal() {
+    let mut env = with_tables(
+        r#"CREATE TABLE events (n serial, payload jsonb, published_at timestamptz);
+           INSERT INTO events (payload) SELECT '{"id": 1}' FROM generate_series(1, 1010)"#,
+    );
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'm'\nkey = 'n'\nheaders = []\nmembers.m = {{ column = 'payload', path = 'id' }}",
+        env.topic.name
+    );
+    env.write_config();
+    env.run_ok(&["cutover", "--drain", "--wait", "100"]);
+    assert_eq!(env.topic.count(), 1010);
+}

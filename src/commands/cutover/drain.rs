@@ -174,18 +174,18 @@ async fn deliver_batch(
 ) -> Result<DrainOutcome> {
     let pending = target.column.is_pending();
     let first = format!("LIMIT {BATCH} FOR UPDATE OF r");
-    let select = format!("{} {first}", table.select(&pending));
+    // An id need not be unique, so the rows are marked by their location, which the lock keeps fixed.
+    let select = table.select_with(", r.tableoid, r.ctid::text", &pending);
+    let select = format!("{select} {first}");
     let lock = format!(
         "SET LOCAL lock_timeout = '800ms'; {} {first}; SET LOCAL lock_timeout TO DEFAULT",
         table.in_order("", &pending)
     );
     let mark = format!(
-        "UPDATE {} r SET {} = now() WHERE {} = ANY ($1::text[]::{}[]) AND {}",
+        "UPDATE {} r SET {} = now() WHERE r.ctid = ANY ($2::text[]::tid[])
+           AND (r.tableoid, r.ctid) IN (SELECT * FROM unnest($1::oid[], $2::text[]::tid[]))",
         target.table,
-        target.column.quoted(),
-        table.id_in_table(),
-        table.id_type,
-        target.column.is_pending()
+        target.column.quoted()
     );
     let transaction = client.transaction().await.map_err(unreadable)?;
     disable_timeouts(&transaction).await?;
@@ -199,24 +199,28 @@ async fn deliver_batch(
             Err(unreadable(e))
         };
     }
-    let mut ids = Vec::new();
+    let (mut heaps, mut ctids) = (Vec::<u32>::new(), Vec::<String>::new());
     {
         let mut rows = pin!(reading::rows(&transaction, &select).await?);
         while let Some(row) = reading::next(&mut rows).await? {
             publisher.publish(table, &row).await?;
-            ids.push(String::from_utf8_lossy(table.id_of(&row).unwrap_or_default()).into_owned());
+            heaps.push(row.get(table.columns.len()));
+            ctids.push(row.get(table.columns.len() + 1));
         }
     }
     publisher.flush().await?;
     let failed = |e| sql_error("could not mark the published events as delivered", e);
-    let marked = transaction.execute(&mark, &[&ids]).await.map_err(failed)?;
+    let marked = transaction
+        .execute(&mark, &[&heaps, &ctids])
+        .await
+        .map_err(failed)?;
     transaction.commit().await.map_err(failed)?;
-    if marked == 0 && !ids.is_empty() {
+    if marked == 0 && !ctids.is_empty() {
         return Err(Error::bug(
-            "could not mark the published events as delivered: no row matches their ids",
+            "could not mark the published events as delivered: no row was updated",
         ));
     }
-    Ok(if ids.is_empty() {
+    Ok(if ctids.is_empty() {
         DrainOutcome::Empty
     } else {
         DrainOutcome::Delivered(marked)

@@ -4,7 +4,11 @@ use std::borrow::Cow;
 
 use super::document::{JsonDocument, JsonKind, decoded};
 use super::format::{ConvertError, excerpt};
+use super::skim;
 use super::unexpanded::UnexpandedReason;
+
+/// The size of the largest text that is parsed. Parsing can take 16 times as much memory.
+const BYTES_MAX: usize = 16 << 20;
 
 /// Checks that `source` is one JSON value, within the limits of [`JsonObject::parse`].
 pub(super) fn validate(source: &[u8]) -> Result<(), ConvertError> {
@@ -12,6 +16,12 @@ pub(super) fn validate(source: &[u8]) -> Result<(), ConvertError> {
 }
 
 fn parse(source: &[u8], keeps_duplicates: bool) -> Result<JsonDocument<'_>, ConvertError> {
+    if source.len() > BYTES_MAX {
+        return Err(ConvertError::new(format!(
+            "contains {} bytes, and the limit for JSON is {BYTES_MAX}",
+            source.len()
+        )));
+    }
     let problem = match JsonDocument::parse(source, keeps_duplicates) {
         Ok(document) if document.is_complete() => return Ok(document),
         Err(UnexpandedReason::TooDeep) => "contains JSON with more than 1000 levels of nesting",
@@ -45,7 +55,7 @@ pub(in crate::core) struct JsonValue<'a> {
 
 impl<'a> JsonObject<'a> {
     /// Parses `source`, which must be one object with only whitespace around it. The limits are
-    /// 1000 levels of nesting, 1000 digits in a number and 50000 characters in a name.
+    /// 16 MiB, 1000 levels of nesting, 1000 digits in a number and 50000 characters in a name.
     ///
     /// The error continues a sentence whose subject is the source, such as a column.
     pub(in crate::core) fn parse(source: &'a [u8]) -> Result<Self, ConvertError> {
@@ -107,6 +117,29 @@ impl<'a> JsonObject<'a> {
 }
 
 impl<'a> JsonValue<'a> {
+    /// Works like [`JsonObject::get`] for an object that [`JsonObject::parse`] rejects because of a
+    /// limit. Returns `None` for any other text.
+    pub(in crate::core) fn beyond_limits(object: &'a [u8], path: &[String]) -> Option<Self> {
+        let is_beyond = object.len() > BYTES_MAX
+            || matches!(
+                JsonDocument::parse(object, true),
+                Err(UnexpandedReason::TooDeep | UnexpandedReason::TooLong)
+            );
+        let mut source = Some(object).filter(|_| is_beyond)?;
+        for name in path {
+            source = skim::member(source, name)?;
+        }
+        let kind = match source.first()? {
+            b'"' => skim::content(source).map(|_| JsonType::String)?,
+            b'{' => JsonType::Object,
+            b'[' => JsonType::Array,
+            b'n' => JsonType::Null,
+            b't' | b'f' => JsonType::Boolean,
+            _ => JsonType::Number,
+        };
+        Some(JsonValue { kind, source })
+    }
+
     /// Returns the value as PostgreSQL's `->>` operator does: `None` for null, a string's decoded
     /// content, and otherwise the source text.
     pub(in crate::core) fn text(&self) -> Option<Cow<'a, [u8]>> {

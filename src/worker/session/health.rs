@@ -151,7 +151,7 @@ impl Session {
         let new = all - std::mem::replace(&mut stats.counts.left_to_pollers, all);
         if new > 0 {
             tracing::warn!(
-                "{} left to the pollers, which must be running: the worker does not publish a row that is inserted during a handback, or with a flag that is neither pending nor delivered",
+                "{} left to the pollers, which must be running: the worker does not publish a row that is inserted during a handback, or with a status that delayed names",
                 crate::core::plural::counted_as(new, "event is", "events are")
             );
         }

@@ -18,6 +18,8 @@ const CUTOVER: [&str; 9] = [
     "100",
 ];
 
+const DELAYED: &str = "delayed = { column = 'StatusName', values = ['Delayed'] }\n";
+
 fn cap_table() -> TestEnv {
     let mut env = with_tables(TABLES);
     env.sql("ALTER TABLE cap.published ADD published_at timestamptz");
@@ -53,20 +55,21 @@ fn ids(env: &TestEnv, count: usize) -> Vec<String> {
 
 #[apply(test)]
 #[before_release]
-fn a_row_with_a_third_status_is_left_to_the_pollers_and_reported() {
+fn a_row_with_a_delayed_status_is_left_to_the_pollers_and_reported() {
     let mut env = cap_table();
     let has = |env: &TestEnv, name: &str| findings(env).iter().any(|found| found == name);
-    assert!(has(&env, "delayed_rows"));
-    let cutover = env.run_ok(&CUTOVER);
+    env.settings.outbox += DELAYED;
+    env.write_config();
+    let cutover = env.run_ok(&CUTOVER).stdout;
     assert!(
-        cutover.stderr.contains("meant for later")
-            && cutover.stdout.contains("is left to the pollers"),
-        "{cutover:#?}"
+        cutover.ends_with("keep a poller running for those\n"),
+        "{cutover}"
     );
+    assert!(!has(&env, "delayed_rows"));
     let mut worker = env.start_streaming();
     insert(&mut env, 2, "Delayed");
     insert(&mut env, 3, "Delayed");
-    insert(&mut env, 4, "Scheduled");
+    insert(&mut env, 4, "Other");
     assert_eq!(ids(&env, 1), ["4"]);
     assert_eq!(worker.wait_for_log("left to the pollers")["level"], "WARN");
     eventually("status shows the rows", || {
@@ -110,12 +113,75 @@ fn a_constraint_on_the_ownership_column_never_makes_a_delayed_insert_fail() {
         r#"UPDATE cap.published SET published_at = now();
            ALTER TABLE cap.published ADD CHECK (("StatusName" = 'Succeeded') = (published_at IS NOT NULL))"#,
     );
-    let cutover = env.run_ok(&CUTOVER);
-    assert!(
-        cutover.stderr.contains("is published immediately"),
-        "{cutover:#?}"
+    env.settings.outbox += DELAYED;
+    env.write_config();
+    env.assert_usage_error(&CUTOVER, &["delayed rows", "CHECK constraint"]);
+}
+
+#[apply(test)]
+#[before_release]
+fn every_status_is_streamed_with_warnings_until_delayed_names_it() {
+    let mut env = cap_table();
+    let warns = |env: &TestEnv| findings(env).iter().any(|found| found == "delayed_rows");
+    assert!(warns(&env));
+    assert!(env.run_ok(&CUTOVER).stderr.contains("meant for later"));
+    let mut worker = env.start_streaming();
+    assert_eq!(worker.wait_for_log("meant for later")["level"], "WARN");
+    insert(&mut env, 2, "Pending");
+    insert(&mut env, 3, "Delayed");
+    assert_eq!(ids(&env, 2), ["2", "3"]);
+    eventually("the trigger's warning is logged", || {
+        let log = env.postgres.log();
+        log.contains("immediately, although its status is Delayed")
+            .then_some(())
+    });
+    worker.stop();
+
+    env.settings.outbox += DELAYED;
+    env.write_config();
+    assert!(warns(&env), "the trigger still overwrites the status");
+    let mut worker = env.start_streaming();
+    worker.wait_for_log("are published immediately");
+    assert!(env.run_ok(&CUTOVER).stdout.contains("updated the cutover"));
+    assert!(!warns(&env));
+    insert(&mut env, 4, "Delayed");
+    insert(&mut env, 5, "Scheduled");
+    assert_eq!(ids(&env, 3), ["2", "3", "5"]);
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn delayed_values_match_booleans_and_padded_text_or_are_rejected() {
+    let mut env = with_tables(
+        "CREATE TABLE flags (id text, payload text, later boolean); CREATE TABLE padded (id text, payload text, later char(10))",
     );
-    insert(&mut env, 2, "Delayed");
+    let configure = |env: &mut TestEnv, flag: &str| {
+        let table = |(name, value)| {
+            format!(
+                "[[outbox]]\ntable = '{name}'\ntopic = '{}'\nid = 'id'\nkey = 'id'\nheaders = []\non_poison = 'park_key'
+                 delayed = {{ column = 'later', values = ['{value}'] }}\n",
+                env.topic.name
+            )
+        };
+        let tables = [("flags", flag), ("padded", "Delayed")].map(table);
+        env.settings.outbox = tables.concat();
+        env.write_config();
+    };
+    configure(&mut env, "yes");
+    env.assert_usage_error(&["init"], &["\"yes\" in delayed cannot be compared"]);
+    configure(&mut env, "true");
+    env.run_ok(&["init", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    env.sql(
+        "INSERT INTO flags VALUES ('1', '', true), ('2', '', false); INSERT INTO padded VALUES ('3', '', 'Delayed'), ('4', '', 'Due')",
+    );
+    eventually("two events are parked", || {
+        let parked: i64 = env.value("SELECT count(*) FROM outbox_tailer.set_aside");
+        (parked == 2).then_some(())
+    });
+    assert_eq!(ids(&env, 2), ["2", "4"]);
+    worker.stop();
 }
 
 #[apply(test)]

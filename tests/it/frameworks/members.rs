@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{FREQUENT_WATERMARKS, drop_slot, with_tables};
 use crate::prune::{prune, watermark_passed};
+use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::registry::Registry;
 use crate::support::servers::{Postgres, shared_kafka};
@@ -310,5 +311,40 @@ fn members_work_in_logical_messages_and_as_avro() {
     env.sql(&emit(r#""id": "later", "due": 5"#));
     let refusal = worker.wait_for_refusal("poison");
     assert!(refusal.contains("meant for later"), "{refusal}");
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn an_event_beyond_the_limits_is_skipped_under_its_id_and_its_row_is_kept() {
+    let mut env = with_tables("CREATE TABLE events (n integer, body jsonb)");
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'm'\nkey = 'n'\npayload = 'n'\nheaders = []
+         members.m = {{ column = 'body', path = ['e', 'id'] }}",
+        env.topic.name
+    );
+    env.write_config();
+    env.run_ok(&["init", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    let others = [
+        ("(repeat('[', 1000) || repeat(']', 1000))::jsonb", "nesting"),
+        ("'1e1001'::jsonb", "1000 digits"),
+        ("repeat('x', 17000000)", "the limit for JSON"),
+    ];
+    for (n, (other, reason)) in others.into_iter().enumerate() {
+        env.sql(&format!(
+            "INSERT INTO events SELECT {n}, jsonb_build_object('a', {other}, 'e', jsonb_build_object('id', 'id-{n}'))"
+        ));
+        worker.wait_for_log(reason);
+        eventually("the event is skipped", || {
+            (env.run(&["skip", &format!("id-{n}")]).code == Some(0)).then_some(())
+        });
+    }
+    env.sql(r#"INSERT INTO events VALUES (9, '{"e": {"id": "good"}}')"#);
+    assert_eq!(env.topic.wait_for_count(1)[0].id(), "good");
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    let kept: Vec<i32> = env.value("SELECT array_agg(n ORDER BY n) FROM events");
+    assert_eq!(kept, [0, 1, 2]);
     worker.stop();
 }
