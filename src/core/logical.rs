@@ -161,7 +161,7 @@ impl Prefix {
             ));
         }
         if std::str::from_utf8(content).is_err() {
-            return Err("the message content is not valid UTF-8".to_owned());
+            return Err("the message content is not valid UTF-8; in a database with another encoding, emit convert_to(content, 'UTF8')".to_owned());
         }
         let object = JsonObject::parse_with_duplicates(content)
             .map_err(|why| format!("the message content {why}"))?;
@@ -173,7 +173,10 @@ impl Prefix {
             };
             let name = &self.names[at];
             types[at] = self.column_type(name, value).oid();
-            values[at] = value.text();
+            values[at] = match value.json() {
+                b"-0" => Some(Cow::Borrowed(b"0")), // as in an integer column
+                _ => value.text(),
+            };
             // Ids, keys and topics are stored in PostgreSQL's text and jsonb, which cannot hold NUL.
             let is_payload = self.outbox.payload.0.contains(name);
             if matches!(&values[at], Some(Cow::Owned(text)) if !is_payload && text.contains(&0)) {
