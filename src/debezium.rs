@@ -1,6 +1,7 @@
 //! Translates a Debezium connector's configuration into the worker's, and compares the records that
 //! each produces.
 
+mod avro;
 pub(crate) mod columns;
 pub(crate) mod compare;
 pub(crate) mod connector;
@@ -10,6 +11,7 @@ mod delivery;
 pub(crate) mod differences;
 mod event_router;
 mod file;
+mod logical_messages;
 mod new_topics;
 mod outbox;
 mod patterns;

@@ -152,7 +152,7 @@ fn second_slot_advice(plan: &AdoptionPlan) -> Option<String> {
 async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Result<()> {
     check_configuration(config, plan)?;
     let config = &tables::expand_connecting(config, Scope::Streamed).await?;
-    let mut noticed = differences::in_configuration(&config.tables, plan);
+    let mut noticed = differences::in_configuration(config, plan);
     if plan.exactly_once && !config.kafka.exactly_once {
         let why = "Debezium delivers exactly once; unless this is set to \"exactly_once\", consumers will see duplicates after a crash";
         noticed.push(("kafka.delivery".to_owned(), why.to_owned()));

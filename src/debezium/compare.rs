@@ -11,17 +11,20 @@ use postgres_protocol::escape::escape_identifier;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::message::{BorrowedMessage, Message as _};
 use serde_json::Value;
+use tokio::runtime::Handle;
 use tokio_postgres::{Client, Row};
 
 use super::differences::RecordDifference;
 use crate::catalog::columns::read_columns;
 use crate::config::{Config, KafkaConfig, TableConfig, qualified};
+use crate::core::avro::schema_id;
 use crate::core::convert::{Column, Format};
 use crate::core::event::Time;
 use crate::core::pgoutput::{self, Relation};
 use crate::core::plural::{counted, counted_as};
 use crate::core::router::{ID_HEADER, Record};
 use crate::core::row::EventOrigin;
+use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::core::topics::TopicPattern;
 use crate::core::{Outbox, RelayError, Source, Sources};
 use crate::error::{Error, Result};
@@ -32,6 +35,7 @@ use crate::stored::reading::{self, text};
 use crate::stored::records::{
     NoRecord, RecordBuilder, RecordHeader, headers_of, is_event_header, unlimited_topic,
 };
+use crate::stored::schemas::SchemaFetcher;
 use crate::stored::topic::{ReadStart, read_topic};
 
 /// The number of newest rows per table to compare.
@@ -65,6 +69,33 @@ struct ExpectedRecord {
     message: std::result::Result<ComparedRecord, String>,
     /// Whether the payload is expanded to JSON, in which case field order is ignored.
     expanded: bool,
+    /// Whether the key and the value, respectively, are encoded as Avro.
+    is_avro: [bool; 2],
+}
+
+/// The Avro schemas that the worker would use, or the reasons why they could not be fetched.
+struct WorkerSchemas {
+    fetcher: SchemaFetcher,
+    runtime: Handle,
+    known: Vec<(SchemaName, std::result::Result<SchemaVersion, String>)>,
+}
+
+impl WorkerSchemas {
+    /// Returns a schema. This blocks while it is fetched.
+    fn get(&mut self, name: &SchemaName) -> std::result::Result<SchemaVersion, String> {
+        if let Some((_, schema)) = self.known.iter().find(|(known, _)| known == name) {
+            return schema.clone();
+        }
+        let fetched = self.runtime.block_on(self.fetcher.fetch(name));
+        let fetched = fetched.map_err(|e| {
+            format!(
+                "outbox-tailer would wait for its schema: {}",
+                e.into_error().line()
+            )
+        });
+        self.known.push((name.clone(), fetched.clone()));
+        fetched
+    }
 }
 
 /// An outbox table with its newest rows.
@@ -181,7 +212,13 @@ pub(crate) async fn compare(
         });
     }
     let settings = config.kafka.clone();
-    let compared = tokio::task::spawn_blocking(move || compare_with_topics(&settings, &read)).await;
+    let schemas = WorkerSchemas {
+        fetcher: SchemaFetcher::new(config),
+        runtime: Handle::current(),
+        known: Vec::new(),
+    };
+    let compared =
+        tokio::task::spawn_blocking(move || compare_with_topics(&settings, &read, schemas)).await;
     compared.map_err(|e| Error::bug("the record comparison task failed").with_source(e))?
 }
 
@@ -206,7 +243,11 @@ async fn newest(client: &mut Client, table: &TableConfig, columns: &[Column]) ->
     Ok(rows)
 }
 
-fn compare_with_topics(kafka: &KafkaConfig, tables: &[TableSample]) -> Result<RecordComparison> {
+fn compare_with_topics(
+    kafka: &KafkaConfig,
+    tables: &[TableSample],
+    mut schemas: WorkerSchemas,
+) -> Result<RecordComparison> {
     let reader = kafka::consumer(kafka, &[])?;
     let mut partitions: HashMap<String, Option<i32>> = HashMap::new();
     let mut count = |topic: &str| {
@@ -227,9 +268,11 @@ fn compare_with_topics(kafka: &KafkaConfig, tables: &[TableSample]) -> Result<Re
         compared.rows += rows.len();
         let mut debezium = ours.clone();
         debezium.outbox.topic = theirs.clone();
+        // Only the topic of this record is used.
+        (debezium.outbox.key_schema, debezium.outbox.payload_schema) = (None, None);
         for row in rows {
-            let message = expected_record(ours, row, &mut count);
-            let topic = expected_record(&debezium, row, &mut count)
+            let message = expected_record(ours, row, &mut count, &mut schemas);
+            let topic = expected_record(&debezium, row, &mut count, &mut schemas)
                 .map(|message| message.topic)
                 .unwrap_or_default();
             let expanded = matches!(ours.outbox.payload_form, Format::Expanded { .. });
@@ -238,6 +281,8 @@ fn compare_with_topics(kafka: &KafkaConfig, tables: &[TableSample]) -> Result<Re
                 id: id(ours, row),
                 message,
                 expanded,
+                is_avro: [&ours.outbox.key_schema, &ours.outbox.payload_schema]
+                    .map(Option::is_some),
             });
         }
     }
@@ -275,7 +320,8 @@ fn compare_with_topics(kafka: &KafkaConfig, tables: &[TableSample]) -> Result<Re
             theirs.value.clone_from(&ours.value);
             compared.reordered += 1;
         }
-        let Some(what) = difference(theirs, written.message.as_ref()) else {
+        let what = schema_difference(theirs, &written);
+        let Some(what) = what.or_else(|| difference(theirs, written.message.as_ref())) else {
             continue;
         };
         compared.differ += 1;
@@ -301,6 +347,7 @@ fn expected_record(
     source: &Source,
     row: &Row,
     count: &mut impl FnMut(&str) -> Option<i32>,
+    schemas: &mut WorkerSchemas,
 ) -> std::result::Result<ComparedRecord, String> {
     let sources = Sources {
         tables: vec![source.clone()],
@@ -329,7 +376,8 @@ fn expected_record(
                 builder.add_topic(unlimited_topic(name, partitions));
             }
             Err(NoRecord::NeedsSchema(name)) => {
-                return Err(format!("the record needs the Avro schema of {name}"));
+                let schema = schemas.get(&name)?;
+                builder.add_schema(name, schema);
             }
             Err(NoRecord::Unpublishable(event)) => {
                 return Err(RelayError::Poison(event).to_string());
@@ -405,6 +453,24 @@ fn sort_fields(schema: &mut Value) {
         Value::Object(members) => members.values_mut().for_each(sort_fields),
         _ => {}
     }
+}
+
+/// Describes an Avro key or value for which the worker would use another schema than Debezium did.
+fn schema_difference(theirs: &ComparedRecord, expected: &ExpectedRecord) -> Option<String> {
+    let ours = expected.message.as_ref().ok()?;
+    let parts = [
+        ("key", "key", &theirs.key, &ours.key),
+        ("value", "payload", &theirs.value, &ours.value),
+    ];
+    let mut avro = std::iter::zip(parts, expected.is_avro).filter(|(_, is_avro)| *is_avro);
+    avro.find_map(|((part, setting, theirs, ours), _)| {
+        let (theirs, ours) = (schema_id(theirs.as_ref()?)?, schema_id(ours.as_ref()?)?);
+        (theirs != ours).then(|| {
+            format!(
+                "Debezium wrote the {part} with schema id {theirs}, but outbox-tailer would use schema id {ours}; outbox.{setting}_schema_version selects another version"
+            )
+        })
+    })
 }
 
 /// Describes the first part in which the two records differ, or returns `None` if they are equal.

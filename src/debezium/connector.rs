@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
 
+use super::avro;
 use super::columns;
 use super::converters;
 use super::database::ConnectorDatabase;
 use super::file::{self, ConnectSettings, ConnectorFile, ConnectorRuntime};
+use super::logical_messages::{self, MessageTransforms};
 use super::outbox::{OutboxSection, toml_string};
 use super::patterns;
 use super::plan::{AdoptionPlan, RouterPlan};
@@ -142,11 +144,19 @@ pub(crate) async fn read(
         Some(ours) => Ok(ConnectorDatabase::open(ours).await?),
         None => ConnectorDatabase::connect_as_connector(&connector.settings).await,
     };
+    let has_messages = logical_messages::transforms(&connector.settings).is_some();
     let tables = match (tables::named(&connector.settings), &database) {
         (Some(named), Ok(database)) => database.with_actual_case(named),
         (Some(named), Err(_)) => named,
-        (None, Ok(database)) => {
-            tables::find(&connector.settings, &database.tables).map_err(usage_error)?
+        (None, Ok(database)) => match tables::find(&connector.settings, &database.tables) {
+            Err(_) if has_messages => ConnectorTables::default(),
+            found => found.map_err(usage_error)?,
+        },
+        // The takeover looks the tables up, and reports any that the configuration lacks.
+        (None, Err(_))
+            if has_messages && !connector.settings.contains_key("table.include.list") =>
+        {
+            ConnectorTables::default()
         }
         (None, Err(e)) => {
             let Some(names) = patterns::translate_unchecked(&connector.settings) else {
@@ -204,17 +214,38 @@ fn plan(
         source_topics(settings, &[table.to_owned()]).remove(0)
     };
     let has_predicates = settings.contains_key("predicates");
-    let own = tables::take_auxiliary(&settings, &mut tables);
+    let messages = logical_messages::transforms(&settings);
+    let has_messages = messages.is_some();
+    let own = tables::take_auxiliary(&settings, &mut tables, has_messages);
     let patterns = match existing {
+        _ if tables.names.is_empty() => None,
         // A predicate might send the events of a future table elsewhere.
         _ if has_predicates => None,
         Some(existing) => patterns::translate(&settings, &tables.names, existing),
         None => Some(tables.names.clone()).filter(|_| tables::named(&settings).is_none()),
     };
-    let (shares, left) = predicates::assign_tables(settings.clone(), tables, source)?;
-    let plans = shares.into_iter().map(|(settings, tables)| {
-        translate_router(settings, &worker, way, tables, brokers, has_predicates)
+    let (shares, left) = predicates::assign_tables(settings.clone(), tables, has_messages, source)?;
+    let shared = SharedSettings {
+        worker: &worker,
+        runtime: way,
+        brokers,
+        has_predicates,
+        has_messages,
+    };
+    let of_tables = shares
+        .into_iter()
+        .map(|(settings, tables)| translate_router(settings, &shared, tables, None));
+    let of_messages = messages.map(|messages| {
+        // A predicate that cannot be evaluated is kept, so that it is reported.
+        let topic = logical_messages::source_topic(&settings);
+        let mut own = predicates::settings_for_router(&settings, &messages.router);
+        if transforms::applies_to_topic(&settings, &messages.router, &topic).is_none() {
+            let name = format!("transforms.{}.predicate", messages.router);
+            own.extend(settings.get(&name).cloned().map(|value| (name, value)));
+        }
+        translate_router(own, &shared, ConnectorTables::default(), Some(&messages))
     });
+    let plans = of_tables.chain(of_messages);
     let plans = plans
         .collect::<Result<Vec<_>, _>>()?
         .into_iter()
@@ -244,6 +275,9 @@ fn plan(
     plan.lines.extend(tracker.lines);
     plan.differences.extend(tracker.differences);
     let sections = plan.routers.iter().map(|part| {
+        if !part.prefixes.is_empty() {
+            return part.outbox.prefix_sections(&part.prefixes);
+        }
         part.outbox
             .sections(patterns.as_ref().unwrap_or(&part.tables))
     });
@@ -251,15 +285,32 @@ fn plan(
     Ok(plan)
 }
 
-/// Translates a connector that has exactly one event router.
+/// The facts that apply to all event routers of a connector.
+#[derive(Clone, Copy)]
+struct SharedSettings<'a> {
+    worker: &'a ConnectSettings,
+    runtime: ConnectorRuntime,
+    brokers: Option<&'a str>,
+    has_predicates: bool,
+    /// Whether one of the routers receives logical decoding messages.
+    has_messages: bool,
+}
+
+/// Translates a connector that has exactly one event router, for either its `tables` or its logical
+/// decoding `messages`.
 fn translate_router(
     settings: ConnectSettings,
-    worker: &ConnectSettings,
-    way: ConnectorRuntime,
+    shared: &SharedSettings<'_>,
     tables: ConnectorTables,
-    brokers: Option<&str>,
-    has_predicates: bool,
+    messages: Option<&MessageTransforms>,
 ) -> Result<AdoptionPlan, String> {
+    let SharedSettings {
+        worker,
+        runtime: way,
+        brokers,
+        has_predicates,
+        has_messages,
+    } = *shared;
     let mut tracker = SettingTracker::new(settings);
     tracker.take(new_topics::PREFIX); // topic creation is translated once, for all routers
     let chain = transforms::find(&mut tracker)?;
@@ -280,12 +331,24 @@ fn translate_router(
         tracker.explain("publication.name", "left unchanged so that you can switch back to Debezium; outbox-tailer uses its own publication (postgres.publication)");
     let exactly_once = delivery::exactly_once(&mut tracker, worker);
     kafka(&mut tracker, &mut file, brokers, exactly_once);
-    tracker.becomes("table.include.list", "outbox.table");
     let ConnectorTables {
         names: tables,
         captured,
     } = tables;
-    let sources = source_topics(&tracker.remaining, &captured);
+    let mut sources = source_topics(&tracker.remaining, &captured);
+    let mut prefixes = Vec::new();
+    if messages.is_some() {
+        sources.push(logical_messages::source_topic(&tracker.remaining));
+        prefixes = logical_messages::prefixes(&mut tracker);
+        // These settings affect only rows.
+        tracker.take("table.include.list");
+        tracker.take("column.");
+    } else {
+        tracker.becomes("table.include.list", "outbox.table");
+        if has_messages {
+            tracker.take("message.prefix.");
+        }
+    }
     let mut by_type = columns::options(&mut tracker);
     let decimals = columns::decimals(&mut tracker, &mut by_type);
     let set: Vec<String> = tracker
@@ -296,7 +359,7 @@ fn translate_router(
         .collect();
     // Comparing records can settle a setting that the file omits, but not a delivery guarantee.
     let is_set = |name: &String| set.contains(name) || name.starts_with("exactly.once.");
-    let forms = converters::read(&mut tracker, worker);
+    let (forms, avro_converters) = converters::read(&mut tracker, worker);
     let unsure = tracker
         .differences
         .iter()
@@ -305,6 +368,11 @@ fn translate_router(
         .collect();
     let mut outbox = event_router::read(&mut tracker, &chain.router, forms, way);
     outbox.prefix = tracker.get("topic.prefix").unwrap_or_default().to_owned();
+    if let Some(messages) = messages {
+        logical_messages::adapt(&mut tracker, messages, forms.value, &mut outbox);
+    }
+    let is_object = outbox.is_expanded || messages.is_some();
+    file += &avro::read(&mut tracker, avro_converters, is_object, &mut outbox);
     transforms::read(&mut tracker, &chain, &sources, forms, &mut outbox);
     event_router::check_topic(&mut tracker, &chain.router, &outbox);
     columns::read(&mut tracker, &tables, &mut outbox);
@@ -315,6 +383,9 @@ fn translate_router(
         outbox.time_precision = mode.filter(|mode| mode != "adaptive");
     }
     auxiliary_records(&mut tracker);
+    if !has_messages {
+        logical_messages::report_unrouted(&mut tracker);
+    }
     delivery::read(&mut tracker, has_predicates || outbox.has_envelope_schema());
     error_tolerance(&mut tracker);
     remaining_settings(&mut tracker, &chain.router, &outbox);
@@ -333,7 +404,11 @@ fn translate_router(
         publication: publication.unwrap_or_else(|| "dbz_publication".to_owned()),
         database,
         file,
-        routers: vec![RouterPlan { tables, outbox }],
+        routers: vec![RouterPlan {
+            tables,
+            prefixes,
+            outbox,
+        }],
     })
 }
 
@@ -482,12 +557,17 @@ fn remaining_settings(tracker: &mut SettingTracker, router: &str, outbox: &Outbo
     ]
     .iter()
     .any(|format| format.ends_with("-schema"));
+    let is_avro = [outbox.key_format, outbox.payload_format].contains(&"avro");
     let has_members = outbox.payload_format.starts_with("expanded");
     let names: BTreeSet<String> = tracker.remaining.keys().cloned().collect();
     for name in names {
         let own = name.strip_prefix(router).unwrap_or(&name);
         let is_off = tracker.is(&name, "none") || tracker.is(&name, "false");
-        if known(&name) || (NAMING.contains(&own) && (is_off || !(has_schemas || has_members))) {
+        if is_avro && own == "field.name.adjustment.mode" && !is_off {
+            tracker.differs(&name, "outbox-tailer does not adjust the names of members, so each must be the name of a field in the Avro schema");
+        } else if known(&name)
+            || (NAMING.contains(&own) && (is_off || !(has_schemas || has_members)))
+        {
             tracker.note(&name, "not needed");
         } else if own.starts_with("tracing.") {
             tracker.note(&name, "Debezium writes trace headers only if OpenTelemetry is installed; if your consumers receive traceparent, add { column = \"tracingspancontext\", span_context = true } to outbox.headers");
@@ -551,7 +631,7 @@ mod tests {
     #[test]
     fn an_unsupported_converter_is_not_called_string_converter() {
         let plan = planned(
-            "value.converter=io.confluent.connect.avro.AvroConverter\ntransforms.outbox.table.expand.json.payload=true",
+            "value.converter=io.confluent.connect.protobuf.ProtobufConverter\ntransforms.outbox.table.expand.json.payload=true",
         );
         let line = plan
             .lines

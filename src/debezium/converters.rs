@@ -1,5 +1,6 @@
 //! Maps Kafka Connect's key, value and header converters to record formats.
 
+use super::avro::AvroConverter;
 use super::file::ConnectSettings;
 use super::tracker::SettingTracker;
 use crate::output::visible;
@@ -16,6 +17,7 @@ pub(crate) enum ConverterFormat {
     },
     Bytes,
     Integer,
+    Avro,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,26 +35,33 @@ impl ConverterFormat {
             ConverterFormat::Header => "connect",
             ConverterFormat::Bytes => "bytes",
             ConverterFormat::Integer => "integer",
+            ConverterFormat::Avro => "avro",
             ConverterFormat::Json { schema: false } => "json",
             ConverterFormat::Json { schema: true } => "json-schema",
         }
     }
 }
 
-/// Consumes the converter settings and returns their formats. `worker` holds the Connect worker's
-/// settings, or is empty if they are unknown.
-pub(crate) fn read(tracker: &mut SettingTracker, worker: &ConnectSettings) -> ConverterFormats {
-    ConverterFormats {
-        key: converter(tracker, worker, "key.converter"),
-        value: converter(tracker, worker, "value.converter"),
-        header: converter(tracker, worker, "header.converter"),
-    }
+/// Consumes the converter settings, and returns their formats and the Avro converters, whose options
+/// are still untranslated. `worker` holds the Connect worker's settings, or is empty if they are unknown.
+pub(crate) fn read(
+    tracker: &mut SettingTracker,
+    worker: &ConnectSettings,
+) -> (ConverterFormats, Vec<AvroConverter>) {
+    let mut avro = Vec::new();
+    let formats = ConverterFormats {
+        key: converter(tracker, worker, "key.converter", &mut avro),
+        value: converter(tracker, worker, "value.converter", &mut avro),
+        header: converter(tracker, worker, "header.converter", &mut avro),
+    };
+    (formats, avro)
 }
 
 fn converter(
     tracker: &mut SettingTracker,
     worker: &ConnectSettings,
-    name: &str,
+    name: &'static str,
+    avro: &mut Vec<AvroConverter>,
 ) -> ConverterFormat {
     let mut options = tracker.take(&format!("{name}."));
     let (class, place) = match (tracker.remaining.remove(name), worker.get(name)) {
@@ -99,6 +108,11 @@ fn converter(
         "ByteArrayConverter" | "ByteBufferConverter" | "BinaryDataConverter" => {
             ConverterFormat::Bytes
         }
+        // Debezium Server names only the format.
+        "AvroConverter" | "avro" if name != "header.converter" => {
+            avro.push(AvroConverter::new(name, &class, options));
+            ConverterFormat::Avro
+        }
         _ => {
             tracker.differs(
                 name,
@@ -114,6 +128,7 @@ fn converter(
         ConverterFormat::Text | ConverterFormat::Header => "written as text",
         ConverterFormat::Bytes => "written as raw bytes",
         ConverterFormat::Integer => "written as a binary integer",
+        ConverterFormat::Avro => "written as Avro",
         ConverterFormat::Json { schema: false } => "written as JSON without schemas",
         ConverterFormat::Json { schema: true } => "written as JSON with schemas",
     };

@@ -6,7 +6,6 @@
 
 use super::file::ConnectSettings;
 use super::tracker::{SettingTracker, split_list};
-use crate::output::visible;
 
 const EXACTLY_ONCE: &str = "exactly.once.support";
 /// The Connect worker's setting for exactly-once delivery. It applies to every source connector of
@@ -47,7 +46,6 @@ pub(crate) fn exactly_once(tracker: &mut SettingTracker, worker: &ConnectSetting
 /// Reports the settings whose value changes which records are published. `uses_source_topics` is
 /// true if predicates or schema names depend on the names of Debezium's change topics.
 pub(crate) fn read(tracker: &mut SettingTracker, uses_source_topics: bool) {
-    logical_messages(tracker);
     let names: Vec<String> = tracker.remaining.keys().cloned().collect();
     for name in names {
         let value = tracker.get(&name).unwrap_or_default().to_ascii_lowercase();
@@ -56,39 +54,6 @@ pub(crate) fn read(tracker: &mut SettingTracker, uses_source_topics: bool) {
         } else if let Some(why) = remark(&name, &value) {
             tracker.note(&name, why);
         }
-    }
-}
-
-/// Reports that logical decoding messages will no longer be published. Debezium publishes each one
-/// unless a prefix list excludes it, and the event router passes it on.
-fn logical_messages(tracker: &mut SettingTracker) {
-    const LISTS: [&str; 2] = ["message.prefix.include.list", "message.prefix.exclude.list"];
-    if tracker
-        .get(LISTS[1])
-        .is_some_and(|list| split_list(list).any(|pattern| pattern == ".*"))
-    {
-        return tracker.note(
-            LISTS[1],
-            "not needed: outbox-tailer publishes no logical decoding messages either",
-        );
-    }
-    let prefix = tracker
-        .get("topic.prefix")
-        .or(tracker.get("database.server.name"))
-        .unwrap_or_default();
-    let why = format!(
-        "outbox-tailer does not publish logical decoding messages (pg_logical_emit_message), so topic {}.message will receive no more of them",
-        visible(prefix)
-    );
-    match LISTS
-        .into_iter()
-        .find(|name| tracker.get(name).is_some_and(|list| !list.is_empty()))
-    {
-        Some(name) => tracker.differs(name, &why),
-        None if tracker.is("plugin.name", "pgoutput") => {
-            tracker.note("message.prefix.*", &format!("not set; {why}"))
-        }
-        None => {}
     }
 }
 

@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use super::columns::TypeSetting;
 use super::outbox::OutboxSection;
 use super::plan::{AdoptionPlan, RouterPlan};
-use crate::config::{self, Overrides, TableConfig};
+use crate::config::{self, Config, Overrides, TableConfig};
 use crate::core::convert::{Decimals, Format};
 use crate::core::event::{Header, NullKey};
 use crate::core::outbox::ColumnName;
@@ -25,26 +25,33 @@ pub(crate) fn connector_table_config(
     plan: &AdoptionPlan,
     table: &TableConfig,
 ) -> Option<TableConfig> {
-    let part = plan.router_for(&table.name())?;
-    configuration(
-        part,
-        part.tables
-            .first()
-            .map(std::slice::from_ref)
-            .unwrap_or_default(),
-    )
-    .pop()
+    let part = router(plan, table)?;
+    let section = match &table.prefix {
+        Some(prefix) => part.outbox.prefix_sections(std::slice::from_ref(prefix)),
+        None => part.outbox.sections(part.tables.get(..1)?),
+    };
+    configuration(&section).pop()
+}
+
+fn router<'a>(plan: &'a AdoptionPlan, table: &TableConfig) -> Option<&'a RouterPlan> {
+    match table.prefix {
+        Some(_) => plan.message_router(),
+        None => plan.router_for(&table.name()),
+    }
 }
 
 /// Returns the table configurations generated for one event router's tables.
 pub(crate) fn generated_table_configs(part: &RouterPlan) -> Vec<TableConfig> {
-    configuration(part, &part.tables)
+    if part.tables.is_empty() {
+        return Vec::new();
+    }
+    configuration(&part.outbox.sections(&part.tables))
 }
 
-fn configuration(part: &RouterPlan, tables: &[String]) -> Vec<TableConfig> {
-    let servers =
-        "[postgres]\nurl = 'postgres://u:p@localhost/db'\n[kafka]\nbrokers = 'localhost:9092'\n";
-    let file = format!("{servers}{}", part.outbox.sections(tables));
+fn configuration(sections: &str) -> Vec<TableConfig> {
+    let servers = "[postgres]\nurl = 'postgres://u:p@localhost/db'\n[kafka]\nbrokers = 'localhost:9092'\n\
+                   [schema_registry]\nurl = 'http://localhost:8081'\n";
+    let file = format!("{servers}{sections}");
     let read = config::parse(
         Some(&file),
         "the connector".to_owned(),
@@ -55,16 +62,13 @@ fn configuration(part: &RouterPlan, tables: &[String]) -> Vec<TableConfig> {
         .unwrap_or_default()
 }
 
-/// Returns the differences between the configured tables and the configuration generated from the
+/// Returns the differences between the configured outboxes and the configuration generated from the
 /// connector.
-pub(crate) fn in_configuration(
-    tables: &[TableConfig],
-    plan: &AdoptionPlan,
-) -> Vec<RecordDifference> {
-    let mut noticed = Vec::new();
-    for table in tables {
-        let Some((theirs, part)) =
-            connector_table_config(plan, table).zip(plan.router_for(&table.name()))
+pub(crate) fn in_configuration(config: &Config, plan: &AdoptionPlan) -> Vec<RecordDifference> {
+    let tables = &config.tables;
+    let mut noticed = in_prefixes(config, plan);
+    for table in config.outboxes() {
+        let Some((theirs, part)) = connector_table_config(plan, table).zip(router(plan, table))
         else {
             continue;
         };
@@ -83,7 +87,10 @@ pub(crate) fn in_configuration(
                 .map_or("the default".to_owned(), |value| format!("{key} = {value}"));
             noticed.push((
                 format!("outbox.{key}"),
-                format!("the value for table {} does not match the connector, which corresponds to {value}", table.name()),
+                format!(
+                    "the value for {} does not match the connector, which corresponds to {value}",
+                    described(table)
+                ),
             ));
         }
     }
@@ -109,6 +116,37 @@ pub(crate) fn in_configuration(
         ));
     }
     noticed
+}
+
+fn described(table: &TableConfig) -> String {
+    match &table.prefix {
+        Some(prefix) => format!("prefix {prefix}"),
+        None => format!("table {}", table.name()),
+    }
+}
+
+/// Returns the prefixes that only the connector or only the configuration has.
+fn in_prefixes(config: &Config, plan: &AdoptionPlan) -> Vec<RecordDifference> {
+    let ours = config.prefix_ids();
+    let theirs = plan.message_router().map_or(&[][..], |part| &part.prefixes);
+    // Debezium ignores case.
+    let is_ours = |theirs: &String| ours.keys().any(|ours| ours.eq_ignore_ascii_case(theirs));
+    let is_theirs = |ours: &String| {
+        let matches = |theirs: &String| theirs.is_empty() || theirs.eq_ignore_ascii_case(ours);
+        theirs.iter().any(matches)
+    };
+    let dropped = theirs
+        .iter()
+        .filter(|prefix| !prefix.is_empty() && !is_ours(prefix))
+        .map(|prefix| {
+            let why = format!("messages with prefix {prefix} will no longer be published, because it is not in the outbox-tailer configuration");
+            ("message.prefix.include.list".to_owned(), why)
+        });
+    let added = ours.keys().filter(|ours| !is_theirs(ours)).map(|prefix| {
+        let why = format!("Debezium does not publish messages with prefix {prefix} as events");
+        ("outbox.prefix".to_owned(), why)
+    });
+    dropped.chain(added).collect()
 }
 
 /// Returns the Kafka Connect converter setting that corresponds to a `*_format` configuration key.
@@ -145,19 +183,23 @@ fn differing_keys(ours: &TableConfig, theirs: &TableConfig) -> Vec<&'static str>
             .topic
             .fixed()
             .is_some_and(|topic| theirs.topic.may_route_to(topic)); // the record comparison verifies this
+    let same_payload = ours.payload_form == theirs.payload_form
+        || (theirs.envelope.is_empty() && same_form(ours.payload_form, theirs.payload_form));
     let keys = [
         ("topic", same_topic),
         ("id", column(&ours.id, &theirs.id)),
         ("id_header", ours.id_header == theirs.id_header),
         ("key", column(&ours.key, &theirs.key)),
-        ("key_format", same_form(ours.key_form, theirs.key_form)),
+        (
+            "key_format",
+            same_form(ours.key_form, theirs.key_form)
+                && ours.key_schema.is_some() == theirs.key_schema.is_some(),
+        ),
         ("partition", same(&ours.partition, &theirs.partition)),
         ("payload", column(&ours.payload, &theirs.payload)),
         (
             "payload_format",
-            ours.payload_form == theirs.payload_form
-                || (theirs.envelope.is_empty()
-                    && same_form(ours.payload_form, theirs.payload_form)),
+            same_payload && ours.payload_schema.is_some() == theirs.payload_schema.is_some(),
         ),
         ("empty_payload", ours.tombstones == theirs.tombstones),
         ("envelope", same(&ours.envelope, &theirs.envelope)),
@@ -271,9 +313,17 @@ pub(crate) async fn in_column_types(
             continue;
         }
         let is_bytea = type_name == "bytea";
+        let is_avro = |used: &&ColumnUse<'_>| match used.part {
+            "key" => table.key_schema.is_some(),
+            "value" => table.payload_schema.is_some(),
+            _ => false,
+        };
         let as_printed = used
             .iter()
-            .any(|used| used.form == Format::Text && !(is_bytea && used.bytes));
+            .any(|used| used.form == Format::Text && !is_avro(used) && !(is_bytea && used.bytes));
+        if used.iter().any(is_avro) && default == Some(true) && !never_null {
+            notice("Debezium replaces NULL in this column with the column's DEFAULT, but format \"avro\" does not".to_owned());
+        }
         if always_differs {
             notice(format!(
                 "Debezium encodes type {kind} in a way that no outbox-tailer format reproduces"

@@ -266,11 +266,17 @@ fn payload(
     outbox: &mut OutboxSection,
 ) {
     let name = format!("{router}table.expand.json.payload");
+    if format == ConverterFormat::Avro {
+        outbox.is_expanded = is_enabled(tracker, &name, "outbox.payload_format");
+        outbox.payload_format = format.name();
+        return;
+    }
     let expanded = is_enabled(
         tracker,
         &name,
         "outbox.payload_format, which matches Debezium's output: null fields and empty arrays are dropped, numbers are formatted as in Java, and field order can vary in an array of objects with different fields; use \"text\" to publish the payload as stored",
     );
+    outbox.is_expanded = expanded;
     let enveloped = !outbox.envelope.is_empty();
     if format == ConverterFormat::Text && (expanded || enveloped) {
         // Text is also the substitute for an unsupported converter.

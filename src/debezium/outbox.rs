@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-/// The `[[outbox]]` settings that apply to all tables of one event router.
+/// The `[[outbox]]` settings that apply to all tables, or all prefixes, of one event router.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct OutboxSection {
     pub topic: String,
@@ -13,9 +13,13 @@ pub(crate) struct OutboxSection {
     pub id: String,
     pub key: String,
     pub key_format: &'static str,
+    pub key_subject: Option<&'static str>,
     pub partition: Option<String>,
     pub payload: String,
     pub payload_format: &'static str,
+    pub payload_subject: Option<&'static str>,
+    /// Whether the router expands a payload that contains JSON.
+    pub is_expanded: bool,
     /// The values of `expanded_keeps`: the JSON values that an expanded payload keeps instead of
     /// dropping.
     pub expanded_keeps: Vec<&'static str>,
@@ -102,6 +106,8 @@ impl OutboxSection {
         ]);
         let format = |key, form: &str| (form != "text").then(|| (key, toml_string(form)));
         keys.extend(format("key_format", self.key_format));
+        let subject = |key, subject: Option<&str>| Some((key, toml_string(subject?)));
+        keys.extend(subject("key_subject", self.key_subject));
         // Debezium also publishes events without a key.
         keys.push(("null_key", toml_string("spread")));
         keys.extend(
@@ -111,6 +117,7 @@ impl OutboxSection {
         );
         keys.push(("payload", toml_string(&self.payload)));
         keys.extend(format("payload_format", self.payload_format));
+        keys.extend(subject("payload_subject", self.payload_subject));
         if !self.expanded_keeps.is_empty() {
             let kept: Vec<String> = self
                 .expanded_keeps
@@ -190,6 +197,21 @@ impl OutboxSection {
             }
             if !self.headers.iter().any(|header| header.name == "revision") {
                 file.push_str("# A column that increases with each event of a key. recover, backfill and handover sort stored rows by it.\n# order = \"\"\n");
+            }
+        }
+        file
+    }
+
+    /// Renders one `[[outbox]]` section for each prefix of logical decoding messages.
+    pub(crate) fn prefix_sections(&self, prefixes: &[String]) -> String {
+        let mut file = String::new();
+        for prefix in prefixes {
+            file.push_str("\n[[outbox]]\n");
+            if prefix.is_empty() {
+                file.push_str("# Set this to a prefix that the application passes to pg_logical_emit_message, and copy the section for each further one\n");
+            }
+            for (key, value) in [vec![("prefix", toml_string(prefix))], self.keys()].concat() {
+                let _ = writeln!(file, "{key} = {value}");
             }
         }
         file

@@ -30,9 +30,11 @@ pub(crate) struct AdoptionPlan {
     pub routers: Vec<RouterPlan>,
 }
 
-/// The tables of one event router, and the `[[outbox]]` settings that correspond to that router.
+/// The tables or the prefixes of one event router, and the `[[outbox]]` settings that correspond to that router.
 pub(crate) struct RouterPlan {
     pub tables: Vec<String>,
+    /// The prefixes of logical decoding messages. An empty one stands for those that are unknown.
+    pub prefixes: Vec<String>,
     pub outbox: OutboxSection,
 }
 
@@ -41,14 +43,19 @@ impl AdoptionPlan {
         self.routers.iter().flat_map(|part| &part.tables)
     }
 
-    /// Returns the router that handles `table`, or the first router if the connector does not name
+    /// Returns the router that handles `table`, or the first router of tables if the connector does not name
     /// that table.
     pub(crate) fn router_for(&self, table: &str) -> Option<&RouterPlan> {
         let own = self
             .routers
             .iter()
             .find(|part| part.tables.iter().any(|name| name == table));
-        own.or(self.routers.first())
+        own.or(self.routers.iter().find(|part| part.prefixes.is_empty()))
+    }
+
+    /// Returns the router that receives logical decoding messages.
+    pub(crate) fn message_router(&self) -> Option<&RouterPlan> {
+        self.routers.iter().find(|part| !part.prefixes.is_empty())
     }
 
     /// Merges in the plan of another event router of the same connector.

@@ -13,25 +13,24 @@ pub(crate) type RouterAssignments = Vec<(ConnectSettings, ConnectorTables)>;
 /// Assigns each table to a router, and also returns the tables that no router receives. Fails if
 /// the predicates are ambiguous.
 ///
-/// `source` returns the topic to which Debezium publishes a table's change events.
+/// `source` returns the topic to which Debezium publishes a table's change events. `has_messages`
+/// is true if a router receives logical decoding messages, so that none has to receive a table.
 pub(crate) fn assign_tables(
     settings: ConnectSettings,
     tables: ConnectorTables,
+    has_messages: bool,
     source: impl Fn(&ConnectSettings, &str) -> String,
 ) -> Result<(RouterAssignments, Vec<String>), String> {
-    let transforms = settings.get("transforms").cloned().unwrap_or_default();
-    let is_router = |name: &&str| {
-        settings
-            .get(&format!("transforms.{name}.type"))
-            .is_some_and(|class| class.trim() == ROUTER)
-    };
-    let routers: Vec<&str> = split_list(&transforms).filter(is_router).collect();
+    let routers = routers(&settings);
     if let [router] = &*routers {
         let bypasses_router = |table: &String| {
             applies_to_topic(&settings, router, &source(&settings, table)) == Some(false)
         };
         let (left, kept): (Vec<String>, Vec<String>) =
             tables.names.iter().cloned().partition(bypasses_router);
+        if kept.is_empty() && has_messages {
+            return Ok((Vec::new(), left));
+        }
         // If partitions are captured, or no table reaches the router, keep all tables. The report
         // on the predicate covers these cases.
         if kept.is_empty() || tables.captured != tables.names {
@@ -72,9 +71,8 @@ pub(crate) fn assign_tables(
         .zip(shares)
         .filter(|(_, tables)| !tables.is_empty());
     let shares = used.map(|(router, tables)| {
-        let others = |name: &&str| name != router && routers.contains(name);
         (
-            settings_for_router(&settings, &transforms, router, others),
+            settings_for_router(&settings, router),
             ConnectorTables {
                 captured: tables.clone(),
                 names: tables,
@@ -84,15 +82,25 @@ pub(crate) fn assign_tables(
     Ok((shares.collect(), left))
 }
 
+fn transforms(settings: &ConnectSettings) -> impl Iterator<Item = &str> {
+    split_list(settings.get("transforms").map_or("", String::as_str))
+}
+
+fn routers(settings: &ConnectSettings) -> Vec<&str> {
+    let is_router = |name: &&str| {
+        settings
+            .get(&format!("transforms.{name}.type"))
+            .is_some_and(|class| class.trim() == ROUTER)
+    };
+    transforms(settings).filter(is_router).collect()
+}
+
 /// Returns the connector's settings without the other routers.
-fn settings_for_router(
-    settings: &ConnectSettings,
-    transforms: &str,
-    router: &str,
-    is_other: impl Fn(&&str) -> bool,
-) -> ConnectSettings {
+pub(crate) fn settings_for_router(settings: &ConnectSettings, router: &str) -> ConnectSettings {
+    let routers = routers(settings);
+    let is_other = |name: &&str| *name != router && routers.contains(name);
     let mut tracker = SettingTracker::new(settings.clone());
-    for name in split_list(transforms).filter(&is_other) {
+    for name in transforms(settings).filter(&is_other) {
         tracker.take(&format!("transforms.{name}."));
     }
     // The router receives all events of its assigned tables, so its predicate is redundant.
@@ -101,7 +109,7 @@ fn settings_for_router(
             .remaining
             .remove(&format!("transforms.{router}.{option}"));
     }
-    let kept: Vec<&str> = split_list(transforms)
+    let kept: Vec<&str> = transforms(settings)
         .filter(|name| !is_other(name))
         .collect();
     tracker

@@ -25,7 +25,7 @@ impl CapturableTable {
 }
 
 /// The tables that a connector captures.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct ConnectorTables {
     /// The table names for the worker's configuration.
     pub names: Vec<String>,
@@ -53,6 +53,7 @@ pub(crate) fn named(settings: &ConnectSettings) -> Option<ConnectorTables> {
 pub(crate) fn take_auxiliary(
     settings: &ConnectSettings,
     tables: &mut ConnectorTables,
+    has_messages: bool,
 ) -> Vec<String> {
     let of = |name: &str| {
         settings
@@ -71,8 +72,8 @@ pub(crate) fn take_auxiliary(
         let alone = table.rsplit('.').next().unwrap_or_default().to_lowercase();
         written.iter().any(|word| *word == name || *word == alone)
     };
-    // Keep the tables if none would remain: some connectors write their heartbeats to the outbox.
-    if tables.names.iter().all(is_own) {
+    // Keep the tables if no outbox would remain: some connectors write their heartbeats to the outbox.
+    if !has_messages && tables.names.iter().all(is_own) {
         return Vec::new();
     }
     tables.captured.retain(|table| !is_own(table));
@@ -340,7 +341,7 @@ mod tests {
                 names: all,
             };
             assert_eq!(
-                take_auxiliary(&settings(&[(setting, value)]), &mut tables),
+                take_auxiliary(&settings(&[(setting, value)]), &mut tables, false),
                 own,
                 "{value}"
             );

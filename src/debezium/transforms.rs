@@ -11,6 +11,8 @@ use super::tracker::{SettingTracker, split_list, trimmed};
 use crate::output::visible;
 
 pub(crate) const ROUTER: &str = "io.debezium.transforms.outbox.EventRouter";
+pub(crate) const DECODER: &str =
+    "io.debezium.connector.postgresql.transforms.DecodeLogicalDecodingMessageContent";
 
 /// The connector's transforms in order, each identified by the prefix of its settings.
 pub(crate) struct TransformChain {
@@ -167,6 +169,8 @@ fn transform(
         .trim_end_matches("$Value")
         .to_owned();
     match (kind.as_str(), gets) {
+        // It does not change rows, and is reported together with the prefixes.
+        _ if class == DECODER => {}
         (_, PredicateMatch::None) => tracker.note(
             setting,
             "not needed: its predicate selects no outbox events",
@@ -260,7 +264,10 @@ fn has_schema(class: &str, forms: ConverterFormats) -> bool {
     } else {
         forms.value
     };
-    format == ConverterFormat::Json { schema: true }
+    matches!(
+        format,
+        ConverterFormat::Json { schema: true } | ConverterFormat::Avro
+    )
 }
 
 /// Returns the header value that Connect writes for a literal, which it parses

@@ -18,8 +18,9 @@ use serde_json::json;
 use crate::prune::calm;
 use crate::support::eventually;
 use crate::support::oracle::Message;
+use crate::support::registry::Registry;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
-use crate::support::test_env::{Load, TestEnv};
+use crate::support::test_env::{EVENTS, Load, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
 /// Returns the reason why Debezium cannot run on this machine, if any.
@@ -594,7 +595,7 @@ fn the_connectors_database_reveals_differences_that_its_file_does_not() {
 }
 
 /// Publishes the newest event as Debezium would, with `value` instead of the payload if given.
-fn publish_as_debezium(env: &mut TestEnv, value: Option<&str>) {
+fn publish_as_debezium(env: &mut TestEnv, value: Option<&[u8]>) {
     let row =
         "SELECT event_id::text, order_id::text, event_type, revision::text, payload::text FROM outbox_event
                ORDER BY revision DESC LIMIT 1";
@@ -621,7 +622,7 @@ fn publish_as_debezium(env: &mut TestEnv, value: Option<&str>) {
         .unwrap();
     let record = BaseRecord::to(&env.topic.name)
         .key(&key)
-        .payload(value.unwrap_or(&payload))
+        .payload(value.unwrap_or(payload.as_bytes()))
         .headers(headers);
     producer.send(record).unwrap();
     producer.flush(Duration::from_secs(60)).unwrap();
@@ -684,7 +685,7 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
     }
 
     env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, 4, 'B', '{\"a\": 1.50}')");
-    publish_as_debezium(&mut env, Some("{\"a\":1.5}"));
+    publish_as_debezium(&mut env, Some(b"{\"a\":1.5}"));
     let refused = env.assert_usage_error(&["adopt", &connector], &["because of event "]);
     assert!(
         refused
@@ -700,6 +701,132 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
         "{}",
         accepted.stdout
     );
+}
+
+/// Adds or replaces settings in a connector's file.
+fn change_connector(connector: &str, changes: &[(&str, &str)]) {
+    let mut settings: serde_json::Value =
+        serde_json::from_str(&std::fs::read_to_string(connector).unwrap()).unwrap();
+    for (name, value) in changes {
+        settings["config"][name] = (*value).into();
+    }
+    std::fs::write(connector, settings.to_string()).unwrap();
+}
+
+/// Configures the worker with the sections that `adopt` generates after `[kafka]`.
+fn use_generated_sections(env: &mut TestEnv, connector: &str, first: &str) {
+    let printed = translate(&std::fs::read_to_string(connector).unwrap()).stdout;
+    let start = printed.find(&format!("\n{first}\n")).expect(&printed);
+    printed[start..].clone_into(&mut env.settings.outbox);
+    env.write_config();
+}
+
+#[apply(test)]
+#[before_release]
+fn avro_records_are_compared_with_the_schemas_that_the_worker_would_use() {
+    let mut env = calm();
+    let registry = Registry::start();
+    let connector = with_connector(&mut env);
+    change_connector(
+        &connector,
+        &[
+            ("value.converter", "io.confluent.connect.avro.AvroConverter"),
+            ("value.converter.schema.registry.url", &registry.url()),
+        ],
+    );
+    let dry_run = ["adopt", &connector, "--dry-run", "--accept-differences"];
+    let as_text = env.run_ok(&dry_run).stdout;
+    assert!(as_text.contains("! outbox.payload_format: "), "{as_text}");
+    use_generated_sections(&mut env, &connector, "[schema_registry]");
+
+    // The converter writes the payload as one string, whose length is a zig-zag number.
+    let subject = format!("{}-value", env.topic.name);
+    let id = registry.register(
+        &subject,
+        r#"{"type": "string", "connect.name": "io.debezium.data.Json"}"#,
+    );
+    env.insert(1, 1);
+    let value = [&[0][..], &id.to_be_bytes(), &[16], br#"{"n": 1}"#].concat();
+    publish_as_debezium(&mut env, Some(&value));
+    let says = |expected: &str| {
+        let output = env.run_ok(&dry_run).stdout;
+        assert!(output.contains(expected), "{expected}: {output}");
+        assert!(!output.contains("! outbox."), "{output}");
+    };
+    says("all are equal, byte for byte");
+    let newer = registry.register(&subject, r#"["null", "string"]"#);
+    says(&format!(
+        "the value with schema id {id}, but outbox-tailer would use schema id {newer}"
+    ));
+    registry.delete(&subject);
+    says("outbox-tailer would wait for its schema");
+}
+
+#[apply(test)]
+#[before_release]
+#[unless(missing)]
+fn debezium_is_taken_over_with_its_logical_messages() {
+    let mut env = calm();
+    env.exempt(EVENTS, "the observer slot does not decode messages");
+    let connector = with_connector(&mut env);
+    change_connector(
+        &connector,
+        &[
+            ("table.include.list", "public.heartbeats"),
+            ("signal.data.collection", "public.heartbeats"),
+            ("message.prefix.include.list", "orders"),
+            ("transforms", "decode,outbox"),
+            (
+                "transforms.decode.type",
+                "io.debezium.connector.postgresql.transforms.DecodeLogicalDecodingMessageContent",
+            ),
+            ("transforms.outbox.table.expand.json.payload", "true"),
+        ],
+    );
+    let says = ["because of message.prefix.include.list;"];
+    env.assert_usage_error(&["adopt", &connector], &says);
+    use_generated_sections(&mut env, &connector, "[[outbox]]");
+
+    let debezium = Debezium::start(&env, &connector);
+    let (mut client, mut ids) = (env.connect(), Vec::new());
+    let mut emit = || {
+        let revision = ids.len();
+        let content = json!({
+            "event_id": format!("e{revision}"), "order_id": 7, "revision": revision,
+            "event_type": "OrderPaid", "payload": { "total": 19.5 },
+        });
+        let sql = "SELECT pg_logical_emit_message(true, 'orders', $1::text)";
+        client.execute(sql, &[&content.to_string()]).unwrap();
+        ids.push(format!("e{revision}"));
+    };
+    let mut adopting = AdoptProcess::start(&env, &connector);
+    std::thread::scope(|scope| {
+        let prompt = scope.spawn(|| adopting.wait_for_output("connector shop now"));
+        eventually("Debezium has confirmed a message", || {
+            emit();
+            prompt.is_finished().then_some(())
+        });
+    });
+    debezium.stop();
+    assert!(env.topic.count() > 0, "Debezium has published nothing");
+    emit();
+    adopting.assert_succeeds();
+    emit();
+    let mut worker = env.start_streaming();
+    let records = env.topic.wait_for(&ids);
+    worker.stop();
+    let mut seen = std::collections::HashSet::new();
+    let first = records.iter().map(Message::id);
+    assert_eq!(
+        Vec::from_iter(first.filter(|id| seen.insert(id.clone()))),
+        ids
+    );
+    for record in &records {
+        assert_eq!(
+            (record.key(), record.value()),
+            ("7".to_owned(), "Struct{total=19.5}".to_owned())
+        );
+    }
 }
 
 #[apply(test)]

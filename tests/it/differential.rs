@@ -1,8 +1,10 @@
-//! Runs the real Debezium and the worker on the same generated connectors and rows, and compares
-//! every record. Run it with `make differential ROWS=n SEED=n`.
+//! Runs the real Debezium and the worker on the same generated connectors, rows and logical
+//! messages, and compares every record. Run it with `make differential ROWS=n SEED=n`.
 
 #[path = "differential/connectors.rs"]
 mod connectors;
+#[path = "differential/messages.rs"]
+mod messages;
 #[path = "differential/records.rs"]
 mod records;
 #[path = "differential/values.rs"]
@@ -39,6 +41,7 @@ const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
         "headers",
     ),
     ("transforms.source", "headers"), // a constant that is a date
+    ("transforms.decode", ""), // a kind of payload that is not generated for such a connector
 ];
 /// The number of differences to print for each connector.
 const SHOWN: usize = 3;
@@ -93,7 +96,12 @@ fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
     let brokers = kafka.brokers();
     let folder = servers::folder("debezium");
     let worker = connectors::worker(&mut random);
-    let all = connectors::connectors(&mut random, &run, postgres.port);
+    let mut all = connectors::connectors(&mut random, &run, postgres.port);
+    all.extend(connectors::message_connectors(
+        &mut random,
+        &run,
+        postgres.port,
+    ));
     let files: Vec<PathBuf> = all
         .iter()
         .map(|connector| write(&folder, connector))
@@ -156,6 +164,10 @@ fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
         differences.is_empty(),
         "SEED={seed}: {}",
         differences.join("\n\n")
+    );
+    assert!(
+        compared.equal_messages * 10 > rows,
+        "most messages are identical"
     );
     assert!(compared.dropped * 10 < rows * 2, "most rows are published");
     assert!(compared.equal * 2 > rows, "most records are identical");
@@ -235,12 +247,13 @@ impl<'a> Pair<'a> {
                 .batch_execute(&table.create())
                 .unwrap_or_else(|e| panic!("{}: {e:?}", table.create()));
         }
-        let tables: Vec<&str> = tables.iter().map(|table| &*table.name).collect();
-        let publication = format!(
-            "CREATE PUBLICATION dbz_publication FOR TABLE {}",
-            tables.join(", ")
-        );
-        client.batch_execute(&publication).unwrap();
+        client
+            .batch_execute("CREATE PUBLICATION dbz_publication")
+            .unwrap();
+        for table in tables.iter().filter(|table| table.messages.is_none()) {
+            let add = format!("ALTER PUBLICATION dbz_publication ADD TABLE {}", table.name);
+            client.batch_execute(&add).unwrap();
+        }
         let slot = "SELECT pg_create_logical_replication_slot($1::text::name, 'pgoutput')";
         client.execute(slot, &[name]).unwrap();
     }
@@ -443,6 +456,8 @@ fn publish(
 #[derive(Default)]
 struct Compared {
     equal: usize,
+    /// How many of the equal records come from logical messages.
+    equal_messages: usize,
     /// The number of rows that Debezium could not convert.
     dropped: usize,
     refused: usize,
@@ -467,6 +482,8 @@ impl Compared {
             };
             let found = their.differences(our, pair.connector, row);
             self.equal += usize::from(found.is_empty());
+            self.equal_messages +=
+                usize::from(found.is_empty() && row.insert.starts_with("SELECT"));
             for difference in found {
                 match difference {
                     Difference::Alike(why) => *self.alike.entry(why.to_owned()).or_default() += 1,
@@ -506,8 +523,8 @@ impl Compared {
 
     fn line(&self) -> String {
         format!(
-            "{} records are equal, tolerated differences: {:?}; Debezium could not convert {}, of which the worker halts at {}",
-            self.equal, self.alike, self.dropped, self.refused
+            "{} records are equal, {} of them from logical messages; tolerated differences: {:?}; Debezium could not convert {}, of which the worker halts at {}",
+            self.equal, self.equal_messages, self.alike, self.dropped, self.refused
         )
     }
 }

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 
 use fastrand::Rng;
 
+use super::messages::Contents;
 use super::values::{self, pick};
 
 pub const COUNT: usize = 12;
@@ -39,9 +40,11 @@ enum FileFormat {
     Properties,
 }
 
+/// An outbox table, or a prefix of logical decoding messages.
 pub struct Table {
     pub name: String,
     columns: Vec<Column>,
+    pub messages: Option<Contents>,
 }
 
 struct Column {
@@ -63,7 +66,7 @@ enum Role {
     Other,
 }
 
-/// An event and the statement that inserts it.
+/// An event and the statement that writes it.
 pub struct Row {
     pub id: String,
     /// Whether the record timestamp comes from a column.
@@ -254,6 +257,73 @@ pub fn connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
             new.tables(kept[at], several[at])
         })
         .collect()
+}
+
+/// Generates connectors that decode logical messages for the router. The first also has a table.
+pub fn message_connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
+    let mut keys = [STRING, JSON, JSON];
+    let mut headers = [None, Some(STRING), Some(JSON)];
+    let mut options = [(false, false), (true, false), (true, true)];
+    random.shuffle(&mut keys);
+    random.shuffle(&mut headers);
+    random.shuffle(&mut options);
+    let values = [Value::Json, Value::Text, Value::JsonSchema];
+    let connector = |(at, value): (usize, Value)| {
+        let name = format!("{run}x{}", COUNT + at);
+        let (expands, keeps_nulls) = options[at];
+        let mut new = ConnectorBuilder {
+            random,
+            name: &name,
+            settings: BTreeMap::new(),
+            columns: Vec::new(),
+        };
+        new.basics(port);
+        new.value(value, expands, false);
+        new.columns(false, value, Some(keys[at]), "text");
+        new.converter("header.converter", headers[at]);
+        new.topic(0);
+        let placement = new.other("text", "header");
+        new.set(
+            &format!("{ROUTER}table.fields.additional.placement"),
+            &placement,
+        );
+        new.set("transforms", "decode,outbox");
+        new.set(
+            "transforms.decode.type",
+            "io.debezium.connector.postgresql.transforms.DecodeLogicalDecodingMessageContent",
+        );
+        new.set(
+            "transforms.decode.fields.null.include",
+            &keeps_nulls.to_string(),
+        );
+        new.set(
+            &format!("{ROUTER}table.json.payload.null.behavior"),
+            if keeps_nulls {
+                "optional_bytes"
+            } else {
+                "ignore"
+            },
+        );
+        new.set("message.prefix.include.list", r"orders,shop\.(returns)");
+        let header = new.columns.last().unwrap().name.clone();
+        let mut connector = new.tables(FileFormat::Json, false);
+        if at > 0 {
+            connector.tables.clear();
+            connector.settings.remove("table.include.list");
+        }
+        connector
+            .tables
+            .extend(["orders", "shop.returns"].map(|prefix| Table {
+                name: prefix.to_owned(),
+                columns: Vec::new(),
+                messages: Some(Contents {
+                    header: header.clone(),
+                    expands,
+                }),
+            }));
+        connector
+    };
+    values.into_iter().enumerate().map(connector).collect()
 }
 
 /// Cycles through all types for the additional columns.
@@ -598,6 +668,7 @@ impl ConnectorBuilder<'_> {
         let table = |name: &&str| Table {
             name: (*name).to_owned(),
             columns: columns.iter().map(again).collect(),
+            messages: None,
         };
         Connector {
             name: name.to_owned(),
@@ -634,6 +705,9 @@ impl Connector {
 
 impl Table {
     pub fn create(&self) -> String {
+        if self.messages.is_some() {
+            return String::new();
+        }
         let columns = self.columns.iter().map(
             |Column {
                  name, kind, more, ..
@@ -648,6 +722,19 @@ impl Table {
 
     /// Generates a row. If `last` is true, both Debezium and the worker can publish it.
     pub fn row(&self, random: &mut Rng, connector: &str, number: usize, last: bool) -> Row {
+        if let Some(contents) = &self.messages {
+            let (id, content) = contents.generate(random, connector, number, last);
+            return Row {
+                id,
+                has_time: false,
+                has_partition: false,
+                insert: format!(
+                    "SELECT pg_logical_emit_message(true, '{}', '{}')",
+                    self.name,
+                    content.replace('\'', "''")
+                ),
+            };
+        }
         let mut id = String::new();
         let mut has_time = false;
         let mut has_partition = false;

@@ -170,7 +170,7 @@ const NAMES: &[&str] = &[
     "id", "a", "B", "größe", "a b", "x.y", "tags", "price", "a\\\"b", "\\u0061",
 ];
 
-fn object(random: &mut Rng, depth: u32) -> String {
+pub fn object(random: &mut Rng, depth: u32) -> String {
     let members = (0..random.usize(..6)).map(|_| {
         let space = pick(random, &["", " "]);
         format!("\"{}\":{space}{}", pick(random, NAMES), any(random, depth))
@@ -228,7 +228,7 @@ fn string(random: &mut Rng) -> String {
     }
 }
 
-fn scalar(random: &mut Rng) -> String {
+pub fn scalar(random: &mut Rng) -> String {
     const NUMBERS: &[&str] = &[
         "0",
         "-0",

@@ -196,3 +196,117 @@ fn adopt_suggests_new_topics_if_the_connector_does_not_create_topics() {
         "{output}"
     );
 }
+
+const DECODER: &str = "transforms=d,o
+transforms.d.type=io.debezium.connector.postgresql.transforms.DecodeLogicalDecodingMessageContent
+transforms.o.table.expand.json.payload=true";
+
+/// Returns the values of a key in the generated configuration.
+fn written<'a>(output: &'a str, key: &str) -> Vec<&'a str> {
+    let value = |line: &'a str| line.strip_prefix(key)?.strip_prefix(" = ");
+    let values = output.lines().filter_map(value);
+    values.map(|value| value.trim_matches('"')).collect()
+}
+
+#[apply(test)]
+fn decoded_logical_messages_become_prefixes() {
+    const LIST: &str = "message.prefix.include.list";
+    let only_messages = "predicates=m\npredicates.m.type=a.TopicNameMatches\npredicates.m.pattern=shop.message\n\
+                         transforms.o.predicate=m";
+    let heartbeats = "heartbeat.action.query=UPDATE outbox SET at = now()";
+    for (list, more, prefixes, tables, differences) in [
+        (
+            r"orders, a\\.(b|c)",
+            "",
+            &["a.b", "a.c", "orders"][..],
+            1,
+            &[][..],
+        ),
+        ("a|b", heartbeats, &["a", "b"], 0, &[]),
+        ("orders", only_messages, &["orders"], 0, &["transforms"]),
+        ("orders,pay.*", "", &["orders", ""], 1, &[LIST]),
+        ("", "", &[""], 1, &[LIST]),
+        ("", "message.prefix.exclude.list=.*", &[], 1, &[]),
+        ("orders", "transforms=o,d", &[], 1, &[LIST]),
+        (
+            "orders",
+            "transforms.d.fields.null.include=true",
+            &["orders"],
+            1,
+            &["transforms.d"],
+        ),
+    ] {
+        let (output, marked) = with(&format!("{DECODER}\n{LIST}={list}\n{more}"), None);
+        assert_eq!(written(&output, "prefix"), prefixes, "{output}");
+        assert_eq!(written(&output, "table").len(), tables, "{output}");
+        assert_eq!(marked, differences, "{output}");
+    }
+}
+
+#[apply(test)]
+fn an_avro_converter_is_translated_without_its_secrets() {
+    let converter = |class: &str, options: &str| {
+        let options = options
+            .split(' ')
+            .map(|one| format!("value.converter.{one}\n"));
+        let more = format!("value.converter={class}\n{}", options.collect::<String>());
+        let (output, marked) = with(&more, None);
+        assert!(!output.contains("S3cr3t"), "{output}");
+        assert_eq!(written(&output, "payload_format"), ["avro"], "{output}");
+        assert_eq!(marked[0], "value.converter", "{output}");
+        let options = marked[1..]
+            .iter()
+            .map(|name| &name["value.converter.".len()..]);
+        let url = written(&output, "url")[1].to_owned();
+        (url, options.collect::<Vec<_>>().join(" "))
+    };
+    for (options, url, differences) in [
+        (
+            "schema.registry.url=https://me:S3cr3t@a:8081/,https://b basic.auth.user.info=me:S3cr3t \
+             bearer.auth.token=S3cr3t schema.registry.ssl.truststore.password=S3cr3t \
+             request.header.Authorization=S3cr3t value.subject.name.strategy=a.TopicNameStrategy",
+            "https://a:8081,https://b",
+            "",
+        ),
+        ("schema.registry.url=http://me:1,S3cr3t@a", "", ""),
+        ("schema.registry.url=http://a?token=S3cr3t", "", ""),
+        (
+            "value.subject.name.strategy=a.RecordNameStrategy use.schema.id=7 rule.executors=S3cr3t",
+            "",
+            "value.subject.name.strategy rule.executors use.schema.id",
+        ),
+    ] {
+        let found = converter("io.confluent.connect.avro.AvroConverter", options);
+        assert_eq!(found, (url.to_owned(), differences.to_owned()), "{options}");
+    }
+    for (version, options, differences) in [
+        (3, "auth.password=S3cr3t", ""),
+        (3, "use-id=globalId", "use-id"),
+        (2, "auto-register=true", "headers.enabled id-handler use-id"),
+        (
+            2,
+            "headers.enabled=false as-confluent=true use-id=contentId",
+            "",
+        ),
+    ] {
+        let options = format!("url=http://a/apis/registry/v{version} {options}");
+        let options = options
+            .split(' ')
+            .map(|one| format!("apicurio.registry.{one}"));
+        let (url, marked) = converter(
+            "io.apicurio.registry.utils.converter.AvroConverter",
+            &options.collect::<Vec<_>>().join(" "),
+        );
+        assert_eq!(url, "http://a/apis/ccompat/v7");
+        assert_eq!(marked.replace("apicurio.registry.", ""), differences);
+    }
+    let of_worker = "value.converter=a.AvroConverter\rvalue.converter.schema.registry.url=http://b";
+    let text = PROPERTIES.replace("value.converter=", "#")
+        + "key.converter=a.AvroConverter\nkey.converter.schema.registry.url=http://a";
+    let output = adopt(text, Some(of_worker)).stdout;
+    assert_eq!(written(&output, "key_format"), ["avro"], "{output}");
+    assert!(
+        output.contains("! value.converter.schema.registry.url: keys and values have different"),
+        "{output}"
+    );
+}
