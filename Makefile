@@ -9,7 +9,8 @@ help:
 	@echo 'make differential [ROWS=n] [SEED=n]  compare the worker with Debezium on generated rows and connectors'
 	@echo 'make sim [SEEDS=n] [SEED=first]      simulate n histories; TRACE=1 prints each step'
 	@echo 'make fuzz [TARGET=t] [SECONDS=n]     fuzz the parsers with libFuzzer, one minute per target by default'
-	@echo 'make torture [KILLS=n] [PG=n] [BROKER=n] [REQUESTS=n] [PROMOTIONS=n] [COPIED_SLOTS=n] [POISON=n] [EXACTLY_ONCE=1] [SEED=n]'
+	@echo 'make torture [KILLS=n] [PG=n] [BROKER=n] [REQUESTS=n] [PROMOTIONS=n] [COPIED_SLOTS=n] [REGISTRY=n]'
+	@echo '             [POISON=n] [EXACTLY_ONCE=1] [STREAMING=1] [MESSAGES=1] [AVRO=1] [SEED=n]'
 	@echo '                                     kill the worker and the servers under load, and check that no event is lost'
 	@echo 'make torture ROWS=n | BACKLOG=n [AS_MB=n]'
 	@echo '                                     measure memory use for one large transaction, or for a Kafka outage'
@@ -39,6 +40,7 @@ fuzz:
 
 torture:
 	@KILLS='$(KILLS)' PG='$(PG)' BROKER='$(BROKER)' REQUESTS='$(REQUESTS)' PROMOTIONS='$(PROMOTIONS)' POISON='$(POISON)' EXACTLY_ONCE='$(EXACTLY_ONCE)' SEED='$(SEED)' \
+		REGISTRY='$(REGISTRY)' STREAMING='$(STREAMING)' MESSAGES='$(MESSAGES)' AVRO='$(AVRO)' \
 		COPIED_SLOTS='$(COPIED_SLOTS)' ROWS='$(ROWS)' BACKLOG='$(BACKLOG)' AS_MB='$(AS_MB)' scripts/torture.sh
 
 bench:

@@ -81,8 +81,9 @@ if [ -n "${ALL:-}" ]; then
 fi
 write_in_memory
 suite "real servers" 12 cargo test --test it --features "$features"
-suite "torture" 4 env KILLS=20 PG=4 BROKER=4 REQUESTS=1 PROMOTIONS=1 COPIED_SLOTS=1 cargo test --quiet --test torture --features "$features"
+suite "torture" 4 env KILLS=18 PG=4 BROKER=4 REQUESTS=1 PROMOTIONS=1 REGISTRY=1 COPIED_SLOTS=1 cargo test --quiet --test torture --features "$features"
 if [ -n "${ALL:-}" ]; then
     suite "torture with streamed transactions" 3 env STREAMING=1 EXACTLY_ONCE=1 KILLS=20 PG=4 PROMOTIONS=1 cargo test --quiet --test torture --features "$features"
+    suite "torture with logical messages and Avro" 4 env MESSAGES=1 AVRO=1 STREAMING=1 EXACTLY_ONCE=1 KILLS=20 PG=4 PROMOTIONS=2 REGISTRY=4 COPIED_SLOTS=2 cargo test --quiet --test torture --features "$features"
     suite "the benchmark still works" 2 cargo test --quiet --bench bench --features "$features"
 fi

@@ -2,9 +2,11 @@
 # make torture: builds the worker in release mode, then kills it and its servers under load.
 #   KILLS=n PG=n BROKER=n PROMOTIONS=n   number of faults of each kind; with several kinds, a quarter are mixed
 #   REQUESTS=n                           inject each Kafka request fault n times, with short producer expiry
+#   REGISTRY=n                           number of outages of the schema registry
 #   COPIED_SLOTS=n                       number of failovers with a slot copied as Patroni does
 #   POISON=n                             one in n events is initially unpublishable, and its key is parked
 #   STREAMING=1                          PostgreSQL streams some transactions (logical_decoding_work_mem = 64kB)
+#   MESSAGES=1 AVRO=1                    logical messages, or Avro, in every round; 0 for none; by default in mixed rounds
 #   SEED=n                               repeat the random choices of an earlier run
 #   ROWS=n                               instead, measure memory for one transaction of n rows
 #   BACKLOG=n                            instead, measure memory for n rows committed while Kafka is down

@@ -1,5 +1,5 @@
 //! Tests features in combination. A seed generates configurations, and for each a sequence of
-//! writes, kills and commands. The topics are then compared with the rows that were written.
+//! writes, kills and commands. The topics are then compared with the events that were written.
 //!
 //! `OUTBOX_SEED` selects another seed, and `OUTBOX_COMBINATION` runs only one of its
 //! configurations.
@@ -75,7 +75,15 @@ fn run(is_streamed: bool, mut is_selected: impl FnMut(&Options) -> bool) {
 #[apply(test)]
 fn one_configuration_for_each_on_poison_loses_nothing() {
     let mut seen = std::collections::HashSet::new();
-    run(false, |options| seen.insert(options.on_poison));
+    run(false, |options| {
+        // Every pair of values is in some configuration, so each of these exists.
+        let is_wanted = match options.on_poison {
+            "stop" => options.source == "rows",
+            "park_key" => options.source == "both",
+            _ => options.payload_format == "avro",
+        };
+        is_wanted && seen.insert(options.on_poison)
+    });
 }
 
 #[apply(test)]

@@ -2,20 +2,22 @@
 //!
 //! PostgreSQL might skip commits then. The worker must either publish every event or halt, and `recover` must repair the gap.
 //! A slot of the test's own would skip commits too, so the table is the oracle.
+//!
+//! Logical messages in a gap are lost. They may be missing only if `recover` has made the operator accept that.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use postgres::Client;
 use postgres::types::PgLsn;
 
-use crate::load::{self, Load};
-use crate::results::{Results, final_report};
+use crate::load::{self, Load, Mix};
+use crate::results::{Results, emitted, final_report};
 use crate::support::eventually;
-use crate::support::oracle::{self, Committed, Event};
+use crate::support::oracle::{self, Committed, Event, Message};
 use crate::support::servers::{self, Kafka, Postgres};
-use crate::support::test_env::{self, EVENTS, POSITIONS, TestEnv};
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::verification::ConcurrentRuns;
 use crate::support::worker::Worker;
 
@@ -25,6 +27,8 @@ const SETTINGS: &[&str] = &[
     "wal_keep_size=256MB",
 ];
 
+const ACCEPT: &str = "--abandon-messages";
+
 struct Cluster {
     env: TestEnv,
     worker: Worker,
@@ -32,6 +36,11 @@ struct Cluster {
     open: VecDeque<Client>,
     /// A transaction that stays open until the failover.
     long: Option<Client>,
+    has_messages: bool,
+    /// The ids of the logical messages that must be in the topic at the end.
+    certain: HashSet<String>,
+    /// The ids of those that might have been in a gap.
+    uncertain: HashSet<String>,
     verifications: ConcurrentRuns,
     random: fastrand::Rng,
 }
@@ -40,17 +49,17 @@ struct Cluster {
 pub fn run(
     kafka: Arc<Kafka>,
     failovers: usize,
+    has_messages: bool,
     exactly_once: bool,
     mut random: fastrand::Rng,
     figures: &mut Results,
 ) {
     let began = Instant::now();
-    let tables = format!(
-        "CREATE TABLE sales_order (order_id bigint PRIMARY KEY, revision bigint NOT NULL DEFAULT 0);
-         INSERT INTO sales_order SELECT generate_series(1, {}); CREATE TABLE other (n integer); {}",
-        load::ORDERS,
-        test_env::OUTBOX
-    );
+    let mix = Mix {
+        has_messages,
+        ..Mix::default()
+    };
+    let tables = format!("{}; CREATE TABLE other (n integer)", load::tables());
     let mut env = TestEnv::with(Arc::new(Postgres::start(SETTINGS)), kafka, &tables, &[]);
     env.exempt(EVENTS, "the test's own slot is not on the standby");
     env.exempt(POSITIONS, "there are several slots and rows");
@@ -62,15 +71,19 @@ pub fn run(
     if exactly_once {
         env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     }
+    env.settings.outbox = mix.outboxes(&env.topic.name);
     env.write_config();
     env.run_ok(&["init"]);
-    let load = Load::start(&env.primary_url, Default::default(), &mut random);
+    let load = Load::start(&env.primary_url, mix, &mut random);
     let worker = env.start_streaming();
     let mut cluster = Cluster {
         env,
         worker,
         open: VecDeque::new(),
         long: None,
+        has_messages,
+        certain: HashSet::new(),
+        uncertain: HashSet::new(),
         verifications: ConcurrentRuns::default(),
         random,
     };
@@ -86,6 +99,7 @@ pub fn run(
     let Cluster {
         mut env,
         mut worker,
+        uncertain,
         ..
     } = cluster;
     let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
@@ -95,13 +109,13 @@ pub fn run(
     });
     let report = final_report(&env);
     worker.stop();
-    let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
+    let sql = "SELECT order_id::text, event_id::text FROM all_events ORDER BY order_id, revision";
     let event = |row: postgres::Row| Event {
         key: row.get(0),
         id: row.get(1),
         end_lsn: 0,
     };
-    let committed = Committed {
+    let mut committed = Committed {
         events: env
             .client
             .query(sql, &[])
@@ -112,11 +126,19 @@ pub fn run(
     };
     // A committed Kafka transaction becomes visible a moment later.
     let deadline = Instant::now() + Duration::from_secs(10);
-    let found = eventually("the topic is read", || {
-        Some(oracle::compare(&committed, &env.topic.read()))
-            .filter(|found| found.lost.is_empty() || Instant::now() > deadline)
+    let records = eventually("the topic is read", || {
+        let records = env.topic.read();
+        let lost = oracle::compare(&committed, &records).lost;
+        (lost.iter().all(|id| uncertain.contains(id)) || Instant::now() > deadline)
+            .then_some(records)
     });
-    figures.add(committed.events.len(), &found, &report);
+    let published: HashSet<String> = records.iter().map(Message::id).collect();
+    let accepted: HashSet<&String> = uncertain.difference(&published).collect();
+    committed
+        .events
+        .retain(|event| !accepted.contains(&event.id));
+    figures.accepted_losses += accepted.len();
+    let found = figures.add(&committed, &records, &emitted(&mut env), &report);
     figures.seconds += began.elapsed().as_secs_f64();
     if exactly_once && found.duplicates > 0 {
         figures
@@ -205,6 +227,7 @@ impl Cluster {
         if dies {
             self.worker = env.start();
         }
+        let before = emitted(env);
         let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
         let halted = eventually("the worker catches up or halts", || {
             let halted = self.worker.logged("refused: ").len() > refusals;
@@ -216,11 +239,24 @@ impl Cluster {
             eprintln!("{}", refusal["message"]);
             env.wait_refusal_recorded();
             assert_eq!(env.run(&["prune", "--retention", "0s"]).code, Some(3));
-            env.run_ok(&["recover"]);
+            if self.has_messages {
+                let refused = env.run_retrying_timeouts(&["recover"]);
+                assert!(
+                    refused.code == Some(3) && refused.stderr.contains(ACCEPT),
+                    "{refused:#?}"
+                );
+                let accepted = env.run_retrying_timeouts(&["recover", ACCEPT]);
+                assert_eq!(accepted.code, Some(3), "{accepted:#?}");
+                self.uncertain.extend(&emitted(env) - &self.certain);
+            } else {
+                env.run_ok(&["recover"]);
+            }
             let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
             eventually("the worker catches up", || {
                 (env.positions().1 > end.into()).then_some(())
             });
+        } else {
+            self.certain = before;
         }
         halted
     }

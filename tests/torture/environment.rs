@@ -10,14 +10,15 @@ use postgres::types::PgLsn;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
 use crate::load::{self, Load, Mix};
+use crate::payloads::{self, Schemas};
 use crate::promotion;
 use crate::requests;
-use crate::results::{Results, final_report};
+use crate::results::{Results, emitted, final_report};
 use crate::support::eventually;
 use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::{self, Message};
 use crate::support::servers::{Kafka, Postgres};
-use crate::support::test_env::{self, Invariant, TestEnv};
+use crate::support::test_env::{Invariant, TestEnv};
 use crate::support::verification::ConcurrentRuns;
 use crate::support::worker::Worker;
 use crate::watch::Watch;
@@ -34,15 +35,18 @@ pub enum FaultKind {
     Requests,
     /// The standby becomes the primary.
     Promotion,
+    /// The schema registry is unreachable.
+    Registry,
 }
 
 impl FaultKind {
-    pub const ALL: [FaultKind; 5] = [
+    pub const ALL: [FaultKind; 6] = [
         FaultKind::Kill,
         FaultKind::Postgres,
         FaultKind::Broker,
         FaultKind::Requests,
         FaultKind::Promotion,
+        FaultKind::Registry,
     ];
 
     pub fn name(self) -> &'static str {
@@ -52,6 +56,7 @@ impl FaultKind {
             FaultKind::Broker => "broker",
             FaultKind::Requests => "requests",
             FaultKind::Promotion => "promotions",
+            FaultKind::Registry => "registry",
         }
     }
 
@@ -62,6 +67,7 @@ impl FaultKind {
             FaultKind::Broker => "BROKER",
             FaultKind::Requests => "REQUESTS",
             FaultKind::Promotion => "PROMOTIONS",
+            FaultKind::Registry => "REGISTRY",
         }
     }
 
@@ -69,7 +75,7 @@ impl FaultKind {
     pub fn faults_per_round(self) -> usize {
         match self {
             FaultKind::Kill => 200,
-            FaultKind::Postgres => 100,
+            FaultKind::Postgres | FaultKind::Registry => 100,
             FaultKind::Broker | FaultKind::Requests | FaultKind::Promotion => 20,
         }
     }
@@ -95,6 +101,8 @@ pub struct TortureEnv<'a> {
     cluster: Vec<Arc<Kafka>>,
     /// The proxy between the worker and the brokers, in a round with request faults.
     proxy: Option<KafkaProxy>,
+    /// The schema registry, in a round with Avro.
+    schemas: Option<Schemas>,
     /// The thread that is restarting a killed broker.
     returning: Option<JoinHandle<()>>,
     /// The write load, which must stop before the servers do.
@@ -131,12 +139,7 @@ impl<'a> TortureEnv<'a> {
     ) -> Self {
         let poison = mix.poison;
         let with_standby = faults.contains(&FaultKind::Promotion);
-        let tables = format!(
-            "CREATE TABLE sales_order (order_id bigint PRIMARY KEY, revision bigint NOT NULL DEFAULT 0);
-             INSERT INTO sales_order SELECT generate_series(1, {}); {}",
-            load::ORDERS,
-            test_env::OUTBOX
-        );
+        let tables = load::tables();
         let settings = if with_standby {
             promotion::SETTINGS
         } else {
@@ -152,6 +155,19 @@ impl<'a> TortureEnv<'a> {
         if let Some(proxy) = &proxy {
             env.brokers = proxy.brokers();
             env.write_config();
+        }
+        env.settings.outbox = mix.outboxes(&env.topic.name);
+        let schemas = mix.is_avro.then(|| Schemas::start(&env.topic.name));
+        if let Some(schemas) = &schemas {
+            env.settings.outbox += &schemas.registry.config();
+        }
+        env.write_config();
+        if mix.has_messages {
+            env.use_separate_publication();
+            let publication = &env.observer_publication;
+            env.sql(&format!(
+                "ALTER PUBLICATION {publication} ADD TABLE emitted"
+            ));
         }
         if poison.is_some() {
             enable_parking(&mut env);
@@ -189,6 +205,7 @@ impl<'a> TortureEnv<'a> {
             phantoms: HashSet::new(),
             cluster,
             proxy,
+            schemas,
             returning: None,
             load,
             watch,
@@ -225,6 +242,7 @@ impl<'a> TortureEnv<'a> {
                 FaultKind::Broker => self.broker(),
                 FaultKind::Requests => self.requests(),
                 FaultKind::Promotion => self.promotion(),
+                FaultKind::Registry => self.registry(),
             }
             if last_progress.elapsed() > PROGRESS {
                 last_progress = Instant::now();
@@ -266,6 +284,28 @@ impl<'a> TortureEnv<'a> {
                 self.wait_for_catch_up();
             }
         }
+    }
+
+    /// Takes the registry down. The worker must continue with the schema that it has, and its
+    /// successor must wait until the registry returns with a new version.
+    fn registry(&mut self) {
+        self.watch.record_fault();
+        self.wait_for_new_messages(false);
+        self.schemas().registry.down();
+        self.record_fault(FaultKind::Registry);
+        self.wait_for_new_messages(false);
+        self.worker.kill();
+        self.worker = self.env.start();
+        self.random_pause(1500);
+        self.schemas().add_version();
+        self.schemas().registry.up();
+        self.watch.record_fault();
+        self.wait_for_recovery(false);
+        self.wait_for_catch_up();
+    }
+
+    fn schemas(&mut self) -> &mut Schemas {
+        self.schemas.as_mut().expect("the round uses Avro")
     }
 
     fn postgres(&mut self) {
@@ -451,8 +491,16 @@ impl<'a> TortureEnv<'a> {
         let messages = self.messages();
         self.figures.samples += samples.count();
         self.figures.seconds += self.began.elapsed().as_secs_f64();
-        let found = oracle::compare(&committed, &messages);
-        self.figures.add(committed.events.len(), &found, &report);
+        let emitted = emitted(&mut self.env);
+        let found = self.figures.add(&committed, &messages, &emitted, &report);
+        if self.schemas.is_some() {
+            self.figures.avro += committed.events.len();
+        }
+        if let [id, ..] = &payloads::altered(&messages, self.schemas.as_ref())[..] {
+            self.figures
+                .broken
+                .push(format!("the value of event {id} was altered"));
+        }
         if self.exactly_once && found.duplicates > 0 {
             self.figures
                 .broken
@@ -490,7 +538,7 @@ impl<'a> TortureEnv<'a> {
     /// same faults as the worker's.
     fn agrees_with_the_table(&mut self, committed: &oracle::Committed) {
         let sql = "SELECT order_id::text, array_agg(event_id::text ORDER BY revision),
-                          count(*) = max(revision) FROM outbox_event GROUP BY 1";
+                          count(*) = max(revision) FROM all_events GROUP BY 1";
         let rows = self.env.client.query(sql, &[]).unwrap();
         let table: BTreeMap<String, Vec<String>> =
             rows.iter().map(|row| (row.get(0), row.get(1))).collect();
@@ -508,13 +556,9 @@ impl<'a> TortureEnv<'a> {
     }
 }
 
-/// Enables `park_key`. With compression, the worker cannot detect every oversized event, so the
-/// broker rejects some.
+/// Prepares for parked events. With compression, the worker cannot detect every oversized event, so
+/// the broker rejects some.
 fn enable_parking(env: &mut TestEnv) {
-    let topic = &env.topic.name;
-    env.settings.outbox = format!(
-        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n"
-    );
     env.settings.properties = "\"compression.type\" = \"lz4\"".to_owned();
     env.write_config();
     env.exempt(

@@ -5,6 +5,7 @@
 mod copied_slot;
 mod environment;
 mod load;
+mod payloads;
 mod promotion;
 mod requests;
 mod results;
@@ -25,7 +26,7 @@ use support::servers::{self, Kafka};
 
 /// The options of a run, read from environment variables.
 struct Plan {
-    /// `KILLS`, `PG`, `BROKER`, `REQUESTS`, `PROMOTIONS`: the number of faults of each kind.
+    /// `KILLS`, `PG`, `BROKER`, `REQUESTS`, `PROMOTIONS`, `REGISTRY`: the number of faults of each kind.
     faults: Vec<(FaultKind, usize)>,
     /// `COPIED_SLOTS`: the number of failovers with a copied slot, which run in a round of their
     /// own.
@@ -38,6 +39,11 @@ struct Plan {
     exactly_once: bool,
     /// `STREAMING`: `logical_decoding_work_mem` is 64 kB, and some transactions exceed it.
     is_streamed: bool,
+    /// `MESSAGES`: half of the events are logical messages. By default, only in mixed rounds.
+    has_messages: Option<bool>,
+    /// `AVRO`: the payloads are encoded as Avro. By default, only in mixed rounds. A round with
+    /// registry outages always uses Avro.
+    is_avro: Option<bool>,
     /// `ROWS`: instead of injecting faults, measures the worker's memory for one transaction of
     /// this many rows.
     rows: Option<u64>,
@@ -71,6 +77,8 @@ impl Plan {
             poison: number("POISON").map(|one_of| one_of.try_into().expect("POISON is small")),
             exactly_once: number("EXACTLY_ONCE").is_some_and(|n| n != 0),
             is_streamed: number("STREAMING").is_some_and(|n| n != 0),
+            has_messages: number("MESSAGES").map(|n| n != 0),
+            is_avro: number("AVRO").map(|n| n != 0),
             rows: number("ROWS"),
             backlog: number("BACKLOG"),
         }
@@ -83,7 +91,12 @@ impl Plan {
         let mut rounds = Vec::new();
         let mut mixed = Vec::new();
         for &(kind, count) in &self.faults {
-            let apart = if several { count / 4 } else { 0 };
+            let apart = match kind {
+                // One outage does not justify a round of its own.
+                FaultKind::Registry if several && count == 1 => 1,
+                _ if several => count / 4,
+                _ => 0,
+            };
             mixed.extend(std::iter::repeat_n(kind, apart));
             let alone = vec![kind; count - apart];
             let round = |faults: &[FaultKind]| Round {
@@ -155,6 +168,9 @@ fn torture(plan: &Plan, figures: &mut Results) -> bool {
                 load::Mix {
                     poison: plan.poison,
                     is_streamed: plan.is_streamed,
+                    has_messages: plan.has_messages.unwrap_or(mixed),
+                    is_avro: plan.is_avro.unwrap_or(mixed)
+                        || round.faults.contains(&FaultKind::Registry),
                 },
                 plan.exactly_once,
                 random.fork(),
@@ -184,6 +200,7 @@ fn torture(plan: &Plan, figures: &mut Results) -> bool {
             copied_slot::run(
                 kafka,
                 plan.copied_slots,
+                plan.has_messages == Some(true),
                 plan.exactly_once,
                 random.fork(),
                 figures,

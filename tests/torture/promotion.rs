@@ -183,7 +183,7 @@ impl TortureEnv<'_> {
         alarms: usize,
     ) {
         let ids: Vec<&String> = lost.iter().map(|event| &event.id).collect();
-        let sql = "SELECT count(*) FROM outbox_event WHERE event_id::text = ANY($1)";
+        let sql = "SELECT count(*) FROM all_events WHERE event_id::text = ANY($1)";
         let left: i64 = self.env.client.query_one(sql, &[&ids]).unwrap().get(0);
         assert_eq!(
             left, 0,

@@ -1,18 +1,23 @@
 //! The torture test's counts and measurements, and the summary line that prints them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::time::Duration;
 
 use serde_json::Value;
 
 use crate::environment::FaultKind;
-use crate::support::oracle::Findings;
+use crate::support::oracle::{self, Committed, Findings, Message};
 use crate::support::test_env::TestEnv;
 
 #[derive(Default)]
 pub struct Results {
     pub events: usize,
+    /// How many of the events were logical messages, and how many were encoded as Avro.
+    pub messages: usize,
+    pub avro: usize,
+    /// Logical messages that were lost in a gap, which an operator had to accept.
+    pub accepted_losses: usize,
     pub lost: usize,
     pub inverted: usize,
     pub invented: usize,
@@ -51,22 +56,47 @@ pub fn final_report(env: &TestEnv) -> Value {
     serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:#?}"))
 }
 
+/// Returns the ids of the committed logical messages.
+pub fn emitted(env: &mut TestEnv) -> HashSet<String> {
+    let rows = env.client.query("SELECT event_id::text FROM emitted", &[]);
+    rows.unwrap().iter().map(|row| row.get(0)).collect()
+}
+
 impl Results {
-    /// Adds the findings of a round, with which the `report` of `verify` must agree.
-    pub fn add(&mut self, events: usize, found: &Findings, report: &Value) {
+    /// Checks that the `report` of `verify` agrees with the findings about the `rows` of a round.
+    /// Logical messages are not stored, so it cannot compare them.
+    fn check_report(&mut self, rows: usize, found: &Findings, report: &Value) {
         let verdicts = &report["verdicts"];
         let is_intact = found.lost.is_empty() && found.inverted.is_empty();
-        let agrees = report["compared"] == events
+        let agrees = report["compared"] == rows
             && report["duplicates"] == found.duplicates
             && verdicts["missing"] == found.lost.len()
-            && (verdicts["present"] == events) == is_intact;
+            && (verdicts["present"] == rows) == is_intact;
         if !agrees {
             self.broken.push(format!(
-                "verify disagrees with {events} events, {} lost, {} inverted and {} duplicates: {report}",
+                "verify disagrees with {rows} rows, {} lost, {} inverted and {} duplicates: {report}",
                 found.lost.len(), found.inverted.len(), found.duplicates
             ));
         }
-        self.events += events;
+    }
+
+    /// Compares the records of a round with its events, and adds the findings. `emitted` has the ids
+    /// of the logical messages.
+    pub fn add(
+        &mut self,
+        committed: &Committed,
+        records: &[Message],
+        emitted: &HashSet<String>,
+        report: &Value,
+    ) -> Findings {
+        let mut rows = committed.clone();
+        rows.events.retain(|event| !emitted.contains(&event.id));
+        let mut of_rows = records.to_vec();
+        of_rows.retain(|record| !emitted.contains(&record.id()));
+        self.check_report(rows.events.len(), &oracle::compare(&rows, &of_rows), report);
+        let found = oracle::compare(committed, records);
+        self.messages += emitted.len();
+        self.events += committed.events.len();
         self.lost += found.lost.len();
         self.inverted += found.inverted.len();
         self.invented += found.spurious.len();
@@ -83,6 +113,7 @@ impl Results {
                 ));
             }
         }
+        found
     }
 
     pub fn has_passed(&self) -> bool {
@@ -114,8 +145,15 @@ impl fmt::Display for Results {
             self.events as f64 / self.seconds.max(1.0)
         )?;
         write!(f, " verifications={}", self.verifications)?;
-        if self.retries > 0 {
-            write!(f, " retries={}", self.retries)?;
+        for (name, count) in [
+            ("messages", self.messages),
+            ("avro", self.avro),
+            ("accepted_losses", self.accepted_losses),
+            ("retries", self.retries),
+        ] {
+            if count > 0 {
+                write!(f, " {name}={count}")?;
+            }
         }
         if self.copied_slots > 0 {
             write!(f, " copied_slots={} gaps={}", self.copied_slots, self.gaps)?;

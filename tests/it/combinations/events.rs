@@ -1,6 +1,7 @@
 //! The events that a scenario writes, and the records that they must become.
 
 use fastrand::Rng;
+use serde_json::{Value, json};
 
 use super::options::Options;
 use crate::support::oracle::Message;
@@ -11,6 +12,29 @@ pub const TABLE: &str =
 /// The values of `event_type`. Each key has one, so that its events share a topic.
 pub const TYPES: [&str; 2] = ["a", "b"];
 const KEYS: usize = 4;
+/// The prefix of the logical messages.
+pub const PREFIX: &str = "orders";
+
+/// Returns a version of the payload's Avro schema. Only the default of its last field differs.
+pub fn schema(version: usize) -> String {
+    let schema = json!({ "type": "record", "name": "Event", "fields": [
+        { "name": "n", "type": "long" },
+        { "name": "note", "type": "string" },
+        { "name": "version", "type": "int", "default": version },
+    ]});
+    schema.to_string()
+}
+
+/// Encodes a number that is not negative as an Avro `long`.
+fn long(number: usize) -> Vec<u8> {
+    let (mut rest, mut bytes) = (number * 2, Vec::new());
+    while rest >= 0x80 {
+        bytes.push((rest % 0x80) as u8 | 0x80);
+        rest /= 0x80;
+    }
+    bytes.push(rest as u8);
+    bytes
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
@@ -22,11 +46,16 @@ pub enum EventKind {
     NullKey,
     /// The payload has a byte for which WIN1252 has no character.
     NotUtf8,
+    /// The payload does not fit the Avro schema.
+    Misfit,
 }
 
 impl EventKind {
     pub fn is_never_publishable(self) -> bool {
-        matches!(self, EventKind::NullKey | EventKind::NotUtf8)
+        matches!(
+            self,
+            EventKind::NullKey | EventKind::NotUtf8 | EventKind::Misfit
+        )
     }
 }
 
@@ -35,7 +64,11 @@ pub struct Event {
     pub kind: EventKind,
     pub key: Option<String>,
     pub event_type: &'static str,
+    /// Whether the event is a logical message. Each key has one source, because a parked key holds
+    /// back only the events of its own outbox.
+    pub is_message: bool,
     revision: usize,
+    note: String,
     payload: String,
 }
 
@@ -47,18 +80,53 @@ impl Event {
             _ => rng.usize(..500),
         };
         let note: String = (0..bytes).map(|_| rng.alphanumeric()).collect();
-        let key = rng.usize(..KEYS);
+        let note = format!("é{note}");
+        let key = match kind {
+            EventKind::NotUtf8 => rng.usize(..KEYS / 2), // the keys of rows
+            _ => rng.usize(..KEYS),
+        };
+        let n = match kind {
+            EventKind::Misfit => "true".to_owned(),
+            _ => revision.to_string(),
+        };
         Event {
             id: format!("e{revision}"),
             kind,
             key: (kind != EventKind::NullKey).then(|| format!("ké{key}")),
             event_type: TYPES[key % TYPES.len()],
+            is_message: options.source == "messages"
+                || (options.source == "both" && key >= KEYS / 2),
             revision,
-            payload: format!(r#"{{"n":{revision},"note":"é{note}"}}"#),
+            payload: format!(r#"{{"n":{n},"note":"{note}"}}"#),
+            note,
         }
     }
 
-    pub fn insert_statement(&self) -> String {
+    /// Returns the content of the event's logical message.
+    fn content(&self, options: &Options) -> String {
+        // Only the format `json` distinguishes an object from a string that contains it.
+        let payload = if options.payload_format == "json" || self.revision % 2 == 1 {
+            Value::from(&*self.payload).to_string()
+        } else {
+            self.payload.clone()
+        };
+        format!(
+            r#"{{"event_id": "{}", "order_id": {}, "revision": {}, "event_type": "{}", "payload": {payload}}}"#,
+            self.id,
+            json!(self.key),
+            self.revision,
+            self.event_type
+        )
+    }
+
+    /// Returns the statement that writes the event.
+    pub fn statement(&self, options: &Options) -> String {
+        if self.is_message {
+            return format!(
+                "SELECT pg_logical_emit_message(true, '{PREFIX}', convert_to('{}', 'UTF8'));",
+                self.content(options)
+            );
+        }
         let Event {
             id,
             revision,
@@ -78,7 +146,8 @@ impl Event {
         )
     }
 
-    pub fn assert_is_record(&self, record: &Message, options: &Options) {
+    /// `schema_ids` has the id of each version of the Avro schema.
+    pub fn assert_is_record(&self, record: &Message, options: &Options, schema_ids: &[u32]) {
         let id = &self.id;
         assert!(
             !self.kind.is_never_publishable(),
@@ -86,12 +155,26 @@ impl Event {
             self.kind
         );
         // The payload is compact JSON without anything that `expanded` drops.
-        let value = match options.payload_format {
-            "json" => serde_json::to_string(&self.payload).unwrap(),
-            _ => self.payload.clone(),
+        let values = match options.payload_format {
+            "json" => vec![serde_json::to_vec(&self.payload).unwrap()],
+            "avro" => Vec::from_iter(schema_ids.iter().enumerate().map(|(version, id)| {
+                [
+                    &[0][..],
+                    &id.to_be_bytes(),
+                    &long(self.revision),
+                    &long(self.note.len()),
+                    self.note.as_bytes(),
+                    &long(version),
+                ]
+                .concat()
+            })),
+            _ => vec![self.payload.clone().into_bytes()],
         };
         assert!(
-            record.value.as_deref() == Some(value.as_bytes()),
+            record
+                .value
+                .as_ref()
+                .is_some_and(|value| values.contains(value)),
             "the value of {id} was altered"
         );
         assert_eq!(Some(record.key()), self.key, "{id}");
@@ -107,7 +190,7 @@ impl Event {
         );
     }
 
-    pub fn assert_is_dead_letter(&self, record: &Message) {
+    pub fn assert_is_dead_letter(&self, record: &Message, options: &Options) {
         let id = &self.id;
         assert_ne!(
             self.kind,
@@ -116,8 +199,11 @@ impl Event {
             record.headers
         );
         assert!(record.header("dead_letter_reason").is_some(), "{id}");
+        let content = self.content(options);
         let row = if self.kind == EventKind::NotUtf8 {
             b"c\x81"
+        } else if self.is_message {
+            content.as_bytes()
         } else {
             self.payload.as_bytes()
         };

@@ -5,15 +5,17 @@ use std::collections::BTreeSet;
 use fastrand::Rng;
 
 /// The values of each field of [`Options`], in the order of the fields.
-const VALUES: [&[&str]; 8] = [
+const VALUES: [&[&str]; 10] = [
     &["at_least_once", "exactly_once"],
     &["stop", "park_key", "dead_letter"],
     &["", ".{event_type}"],
-    &["text", "json", "expanded"],
+    &["text", "json", "expanded", "avro"],
     &["UTF8", "LATIN1", "WIN1252"],
     &["none", "lz4", "zstd"],
     &["", "window_events = 1", "window_bytes = 4096"],
     &["20000", "200000", "1048588"],
+    &["rows", "messages", "both"],
+    &["", "[verify]\ninterval = '1s'\n"],
 ];
 
 #[derive(Debug, Clone, Copy)]
@@ -29,6 +31,10 @@ pub struct Options {
     pub window: &'static str,
     /// The topics' `max.message.bytes`, until it is raised.
     pub limit_bytes: usize,
+    /// Whether the events are written as `rows`, as logical `messages`, or as `both`.
+    pub source: &'static str,
+    /// The section `[verify]`.
+    pub verify: &'static str,
     /// Whether every transaction is large enough to be streamed. It is not part of the pairs.
     pub is_streamed: bool,
 }
@@ -48,7 +54,7 @@ fn pairs(row: Row) -> impl Iterator<Item = Pair> {
 /// Draws configurations until every pair of values of two options is in one of them.
 pub fn covering_set(rng: &mut Rng) -> Vec<Options> {
     const CANDIDATES: usize = 500;
-    const MOST_ROWS: usize = 20;
+    const MOST_ROWS: usize = 28;
     let all: usize = option_pairs()
         .map(|(first, second)| VALUES[first].len() * VALUES[second].len())
         .sum();
@@ -75,6 +81,8 @@ pub fn covering_set(rng: &mut Rng) -> Vec<Options> {
             compression,
             window,
             limit,
+            source,
+            verify,
         ] = row;
         set.push(Options {
             delivery,
@@ -85,6 +93,8 @@ pub fn covering_set(rng: &mut Rng) -> Vec<Options> {
             compression,
             window,
             limit_bytes: limit.parse().unwrap(),
+            source,
+            verify,
             is_streamed: false,
         });
     }

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use serde_json::Value;
 
-use super::events::{Event, EventKind, TABLE, TYPES};
+use super::events::{self, Event, EventKind, PREFIX, TABLE, TYPES};
 use super::options::Options;
 use crate::support::oracle::{self, Committed, Message, Reader, Topic};
+use crate::support::registry::Registry;
 use crate::support::test_env::TestEnv;
 use crate::support::verification::{ConcurrentRuns, verify};
 use crate::support::worker::{self, CommandOutput, Worker};
@@ -21,9 +22,13 @@ const PARTITIONS: i32 = 3;
 /// Exceeds `logical_decoding_work_mem = 64kB`.
 const FILL: &str = "INSERT INTO ledger SELECT repeat('x', 1000) FROM generate_series(1, 70);";
 
+const ACCEPT_LOSS: &str = "--abandon-messages";
+
 #[derive(Debug, Clone, Copy)]
 enum Step {
+    /// With Avro, the registry is down until the next step.
     Kill,
+    /// With Avro, the next worker finds a new version of the schema.
     Restart,
     Retry,
     KillDuringRetry,
@@ -55,8 +60,15 @@ pub struct Scenario {
     events: Vec<Event>,
     /// The ids that the operator has skipped or given up.
     skipped: HashSet<String>,
+    /// The ids of the logical messages that a lost slot might have taken with it.
+    at_risk: HashSet<String>,
+    registry: Option<Registry>,
+    /// The id of each version of the Avro schema.
+    schema_ids: Vec<u32>,
     /// The ids that a backfill had to publish again.
     backfilled: HashSet<String>,
+    /// The number of events that were accounted for at the last check.
+    settled: usize,
     is_limit_raised: bool,
     /// The steps so far, which are printed after a failure.
     history: Vec<String>,
@@ -73,16 +85,18 @@ impl Scenario {
         let mut verifications = ConcurrentRuns::default();
         for (number, step) in steps.into_iter().enumerate() {
             scenario.write();
+            scenario.end_outage();
             // The steps are shuffled, so `verify` overlaps with each kind in some configuration.
-            if number % 3 == 1 {
+            if number % 3 == 1 && options.source != "messages" {
                 verifications.start(&scenario.env);
             }
             scenario.history.push(format!("{step:?}"));
             scenario.take(step);
         }
+        scenario.end_outage();
         verifications.finish();
         let report = scenario.finish();
-        scenario.compare(&report);
+        scenario.compare(report.as_ref());
     }
 
     fn start(options: Options, rng: Rng) -> Self {
@@ -119,11 +133,24 @@ impl Scenario {
         env.settings.properties = format!("'compression.type' = '{compression}'");
         env.settings.witness = format!("topic = '{name}-witness'");
         options.window.clone_into(&mut env.settings.worker);
-        env.settings.outbox = format!(
-            "[[outbox]]\ntable = 'outbox_event'\ntopic = '{name}{topic_suffix}'\npayload_format = '{payload_format}'\non_poison = '{on_poison}'\n"
+        let mut mapping = format!(
+            "preset = 'order'\ntopic = '{name}{topic_suffix}'\npayload_format = '{payload_format}'\non_poison = '{on_poison}'\n"
         );
         if on_poison == "dead_letter" {
-            env.settings.outbox += &format!("dead_letter_topic = '{name}-dead'\n");
+            mapping += &format!("dead_letter_topic = '{name}-dead'\n");
+        }
+        let registry = (payload_format == "avro").then(Registry::start);
+        let mut schema_ids = Vec::new();
+        if let Some(registry) = &registry {
+            schema_ids.push(register(registry, &env, &options, 0));
+            env.settings.outbox += &registry.config();
+        }
+        if options.source != "messages" {
+            env.settings.outbox += options.verify;
+            env.settings.outbox += &format!("[[outbox]]\ntable = 'outbox_event'\n{mapping}");
+        }
+        if options.source != "rows" {
+            env.settings.outbox += &format!("[[outbox]]\nprefix = '{PREFIX}'\n{mapping}");
         }
         env.write_config();
 
@@ -145,7 +172,11 @@ impl Scenario {
             topics,
             events: Vec::new(),
             skipped: HashSet::new(),
+            at_risk: HashSet::new(),
+            registry,
+            schema_ids,
             backfilled: HashSet::new(),
+            settled: 0,
             is_limit_raised: false,
             history: Vec::new(),
         }
@@ -160,8 +191,11 @@ impl Scenario {
             EventKind::TooLarge,
             EventKind::NullKey,
         ];
-        if self.options.encoding == "WIN1252" {
+        if self.options.encoding == "WIN1252" && self.options.source != "messages" {
             unusual.push(EventKind::NotUtf8);
+        }
+        if self.registry.is_some() {
+            unusual.extend([EventKind::Misfit; 2]);
         }
         let mut kinds = vec![EventKind::Ordinary; self.rng.usize(4..16)];
         let at = self.rng.usize(..kinds.len());
@@ -175,7 +209,7 @@ impl Scenario {
             let mut statements = String::new();
             for kind in transaction {
                 let event = Event::draw(self.events.len() + 1, *kind, &self.options, &mut self.rng);
-                let insert = event.insert_statement();
+                let insert = event.statement(&self.options);
                 if self.options.is_streamed {
                     // The event is first inserted and rolled back, and then kept in a subtransaction.
                     statements +=
@@ -194,9 +228,15 @@ impl Scenario {
         match step {
             Step::Kill => {
                 self.worker.kill();
+                self.registry.iter().for_each(Registry::down);
                 self.start_worker();
             }
             Step::Restart => {
+                if let Some(registry) = &self.registry {
+                    let version = self.schema_ids.len();
+                    let id = register(registry, &self.env, &self.options, version);
+                    self.schema_ids.push(id);
+                }
                 self.worker.address(); // its signal handlers are installed by then
                 self.worker.stop();
                 self.start_worker();
@@ -217,6 +257,7 @@ impl Scenario {
                 // This sleep randomizes the moment of the kill.
                 std::thread::sleep(Duration::from_millis(self.rng.u64(..1000)));
                 self.take(Step::Kill);
+                self.end_outage();
                 self.settle();
                 retry.wait().unwrap();
             }
@@ -228,6 +269,10 @@ impl Scenario {
             Step::Backfill => self.backfill(),
             Step::LoseSlot => self.lose_slot(),
         }
+    }
+
+    fn end_outage(&self) {
+        self.registry.iter().for_each(Registry::up);
     }
 
     fn start_worker(&mut self) {
@@ -263,7 +308,7 @@ impl Scenario {
     fn settle(&mut self) {
         let began = Instant::now();
         loop {
-            let mut accounted = self.skipped.clone();
+            let mut accounted = &self.skipped | &self.at_risk;
             for reader in &mut self.readers {
                 let mut before = None;
                 while before.replace(reader.messages.len()) != Some(reader.messages.len()) {
@@ -290,6 +335,7 @@ impl Scenario {
                 .map(|event| (event.id.clone(), event.kind))
                 .collect();
             if missing.is_empty() {
+                self.settled = self.events.len();
                 return;
             }
             assert!(self.worker.try_wait().is_none(), "the worker has ended");
@@ -359,12 +405,10 @@ impl Scenario {
 
     fn backfill(&mut self) {
         self.settle();
-        let key = self
-            .events
-            .iter()
-            .rev()
-            .find_map(|event| event.key.clone())
-            .unwrap();
+        let mut rows = self.events.iter().rev().filter(|event| !event.is_message);
+        let Some(key) = rows.find_map(|event| event.key.clone()) else {
+            return; // messages are not stored
+        };
         let streamed = self.readers[..self.readers.len() - 1]
             .iter()
             .flat_map(|reader| &reader.messages);
@@ -391,12 +435,32 @@ impl Scenario {
             self.env.client.batch_execute(&drop_slot).ok()
         });
         self.write();
+        let has_messages = self.options.source != "rows";
+        if has_messages {
+            let refused = self
+                .env
+                .run_retrying_timeouts(&["recover", "--wait", "100"]);
+            assert!(
+                refused.code == Some(3) && refused.stderr.contains(ACCEPT_LOSS),
+                "{refused:#?}"
+            );
+            let messages = self.events[self.settled..]
+                .iter()
+                .filter(|event| event.is_message);
+            self.at_risk.extend(messages.map(|event| event.id.clone()));
+        }
         let mut skips: Vec<String> = Vec::new();
         loop {
             let mut arguments = vec!["recover", "--wait", "100"];
+            arguments.extend(has_messages.then_some(ACCEPT_LOSS));
             arguments.extend(skips.iter().flat_map(|id| ["--skip", id]));
             let ended = self.env.run_retrying_timeouts(&arguments);
-            if ended.code == Some(0) {
+            let exists = "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1)";
+            let exists = self.env.client.query_one(exists, &[&self.env.slot]);
+            if exists.unwrap().get(0) {
+                // A gap that might have held messages is never reported as a success.
+                let code = if has_messages { 3 } else { 0 };
+                assert_eq!(ended.code, Some(code), "{ended:#?}");
                 break;
             }
             let id = self
@@ -410,8 +474,8 @@ impl Scenario {
     }
 
     /// Retries all parked events, and skips those that can never be published. The size limit has
-    /// been raised by now. Returns the report of `verify`.
-    fn finish(&mut self) -> Value {
+    /// been raised by now. Returns the report of `verify`, if there is a table.
+    fn finish(&mut self) -> Option<Value> {
         self.settle();
         if self.options.on_poison == "park_key" {
             self.ask_worker(&["--retry"]);
@@ -431,46 +495,55 @@ impl Scenario {
                 .starts_with("FINE")
                 .then_some(())
         });
-        let report = verify(&self.env, &["--wait", "120"], 0);
+        let code = match self.options.source {
+            "rows" => Some(0),
+            "both" => Some(6), // the messages cannot be verified
+            _ => None,
+        };
+        let report = code.map(|code| verify(&self.env, &["--wait", "120"], code));
         self.worker.stop();
         report
     }
 
     /// Compares the topics with the events that were written, and with the report of `verify`.
-    fn compare(&self, report: &Value) {
+    fn compare(&self, report: Option<&Value>) {
         let (dead_letter_topic, topics) = self.topics.split_last().unwrap();
         let is_exactly_once = self.options.delivery == "exactly_once";
         let mut dead_letters = HashSet::new();
         for record in dead_letter_topic.read() {
             let id = record.id();
-            self.event(&id).assert_is_dead_letter(&record);
+            self.event(&id)
+                .assert_is_dead_letter(&record, &self.options);
             assert!(
                 dead_letters.insert(id.clone()) || !is_exactly_once,
                 "{id} has two dead letters"
             );
         }
-        let accounted_for = self.skipped.union(&dead_letters).count();
-        let verdicts = &report["verdicts"];
-        assert_eq!(verdicts["accounted_for"], accounted_for, "{report:#}");
-        assert_eq!(
-            verdicts["present"],
-            self.events.len() - accounted_for,
-            "{report:#}"
-        );
+        if let Some(report) = report {
+            let rows = self.events.iter().filter(|event| !event.is_message);
+            let (accounted_for, present): (Vec<_>, Vec<_>) = rows.partition(|event| {
+                self.skipped.contains(&event.id) || dead_letters.contains(&event.id)
+            });
+            let verdicts = &report["verdicts"];
+            assert_eq!(verdicts["accounted_for"], accounted_for.len(), "{report:#}");
+            assert_eq!(verdicts["present"], present.len(), "{report:#}");
+        }
         let mut backfilled = HashSet::new();
         for topic in topics {
             let records = topic.read();
             records.iter().for_each(|record| {
                 self.event(&record.id())
-                    .assert_is_record(record, &self.options)
+                    .assert_is_record(record, &self.options, &self.schema_ids)
             });
             let (copies, streamed): (Vec<_>, Vec<_>) = records
                 .into_iter()
                 .partition(|record| record.header("backfill").is_some());
+            let published: HashSet<String> = streamed.iter().map(Message::id).collect();
             let expected = self.events.iter().filter(|event| {
                 topic_name(&self.env, &self.options, event.event_type) == topic.name
                     && !self.skipped.contains(&event.id)
                     && !dead_letters.contains(&event.id)
+                    && (published.contains(&event.id) || !self.at_risk.contains(&event.id))
             });
             let as_committed = |event: &Event| oracle::Event {
                 key: event.key.clone().unwrap_or_default(),
@@ -514,6 +587,16 @@ impl Drop for Scenario {
         )
         .delete();
     }
+}
+
+/// Registers a version of the schema for each topic, and returns its id.
+fn register(registry: &Registry, env: &TestEnv, options: &Options, version: usize) -> u32 {
+    let ids = TYPES.map(|event_type| {
+        let subject = format!("{}-value", topic_name(env, options, event_type));
+        registry.register(&subject, &events::schema(version))
+    });
+    assert_eq!(ids[0], ids[1], "a schema has one id in all subjects");
+    ids[0]
 }
 
 fn topic_name(env: &TestEnv, options: &Options, event_type: &str) -> String {
