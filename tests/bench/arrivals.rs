@@ -56,6 +56,15 @@ pub fn create_topics(brokers: &str, names: &[String], partitions: i32) -> Vec<To
     Topic::create_all(brokers, names, partitions, &settings)
 }
 
+/// Returns the value of one of the first records.
+pub fn first_value(topics: &[Topic]) -> Vec<u8> {
+    let consumer = consumer(topics);
+    crate::support::eventually("a record is read", || {
+        let message = consumer.poll(Duration::from_millis(100))?.ok()?;
+        Some(message.payload().unwrap_or_default().to_vec())
+    })
+}
+
 /// Adds a record to the tally, and returns its event number.
 pub fn take(tally: &mut Tally, message: &BorrowedMessage<'_>) -> Option<u64> {
     let header = |name| message.headers()?.iter().find(|h| h.key == name)?.value;

@@ -17,6 +17,11 @@ use crate::support::servers::Postgres;
 use crate::support::{tally, test_env};
 
 pub const PUBLICATION: &str = "outbox";
+/// The prefix of the logical messages.
+pub const PREFIX: &str = "orders";
+/// The Avro schema of the payloads.
+pub const SCHEMA: &str = r#"{"type": "record", "name": "OrderPaid",
+    "fields": [{"name": "orderId", "type": "long"}, {"name": "note", "type": "string"}]}"#;
 const DATABASE: &str = "bench";
 /// The slot that each run copies. Nothing ever consumes it.
 const BASE: &str = "base";
@@ -32,6 +37,8 @@ pub struct Workload {
     pub types: u64,
     /// The number of rows that each transaction also inserts into a table that is not published.
     pub other_rows: u64,
+    /// Whether the events are logical messages instead of rows.
+    pub as_messages: bool,
 }
 
 /// With this many other rows per event, the outbox is about 5 % of the WAL.
@@ -52,6 +59,7 @@ impl Workload {
             fill_bytes: 180,
             types: 1,
             other_rows: 0,
+            as_messages: false,
         }
     }
 
@@ -106,8 +114,13 @@ impl Backlog {
         client
             .batch_execute("CREATE TABLE ledger (id bigint, note text)")
             .unwrap();
+        let tables = if workload.as_messages {
+            ""
+        } else {
+            "FOR TABLE outbox_event"
+        };
         let publish = format!(
-            "CREATE PUBLICATION {PUBLICATION} FOR TABLE outbox_event WITH (publish = 'insert', publish_via_partition_root = true)"
+            "CREATE PUBLICATION {PUBLICATION} {tables} WITH (publish = 'insert', publish_via_partition_root = true)"
         );
         client.batch_execute(&publish).unwrap();
         client
@@ -161,6 +174,7 @@ impl Backlog {
             fill_bytes,
             types,
             other_rows,
+            as_messages,
             ..
         } = self.workload;
         let event_type = match types {
@@ -174,6 +188,19 @@ impl Backlog {
                  other_bytes := other_bytes + (pg_current_wal_insert_lsn() - mark);",
                 insert_other_rows(rows)
             ),
+        };
+        let columns = "(event_id, order_id, revision, event_type, payload)";
+        let events = format!(
+            "SELECT {}, {event_type}, jsonb_build_object('orderId', n % keys, 'note', fill)
+             FROM generate_series(i, least(i + {transaction_events}, {end}) - 1) n",
+            tally::NUMBERED
+        );
+        let write = if as_messages {
+            format!(
+                "PERFORM pg_logical_emit_message(true, '{PREFIX}', to_json(event)::text) FROM ({events}) event {columns}"
+            )
+        } else {
+            format!("INSERT INTO outbox_event {columns} {events}")
         };
         self.client
             .batch_execute("SET synchronous_commit = off")
@@ -189,15 +216,12 @@ impl Backlog {
                  BEGIN
                    FOR i IN {start}..{end} - 1 BY {transaction_events} LOOP
                      {other}
-                     INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload)
-                     SELECT {numbered}, {event_type}, jsonb_build_object('orderId', n % keys, 'note', fill)
-                     FROM generate_series(i, least(i + {transaction_events}, {end}) - 1) n;
+                     {write};
                      COMMIT;
                    END LOOP;
                    PERFORM set_config('bench.share', (1 - other_bytes / (pg_current_wal_insert_lsn() - began))::text, false);
                  END $do$",
                 keys = self.workload.keys(),
-                numbered = tally::NUMBERED,
             ))
             .unwrap();
         let result = "SELECT pg_current_wal_insert_lsn(), current_setting('bench.share')::float8";

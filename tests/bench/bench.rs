@@ -32,7 +32,9 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use backlog::{Backlog, Workload};
-use contenders::Contender::{Bare, Debezium, Tailer, TailerOnce, TailerVerifying};
+use contenders::Contender::{
+    self, Bare, Debezium, Tailer, TailerAvro, TailerMessages, TailerOnce, TailerVerifying,
+};
 use contenders::Transport::{self, Tcp, Tls};
 use figures::Figure;
 use plan::{Entry, Plan, once, repeated};
@@ -83,6 +85,7 @@ fn bench(plan: &Plan) -> ExitCode {
         figures: Vec::new(),
     };
     run.drains();
+    run.formats();
     run.latencies();
     run.batch_jobs();
     run.interruptions();
@@ -130,6 +133,51 @@ impl Run<'_> {
         if plan.wants(path) {
             let workload = Workload::single("pending", plan.events.min(10_000));
             self.add(&[self.attempt(path, || poll::poll(workload, site))]);
+        }
+    }
+
+    /// Drains the same events as rows in plain text, as logical messages and as rows in Avro.
+    fn formats(&mut self) {
+        const TARGETS: [(Contender, f64); 2] = [(TailerMessages, 1.0), (TailerAvro, 0.7)];
+        let (plan, site) = (self.plan, self.site);
+        let mut is_warm = plan.quick;
+        for workload in [
+            Workload::single("single", plan.events / 4),
+            Workload::batched("batched", plan.events / 2),
+        ] {
+            let entries = [TailerMessages, Tailer, TailerAvro].map(|one| repeated(Tls, one));
+            if self.select("formats", workload.name, &entries).is_empty() {
+                continue;
+            }
+            let [mut rows, mut messages] = [false, true].map(|as_messages| {
+                let workload = Workload {
+                    as_messages,
+                    ..workload
+                };
+                Backlog::load(backlog::server(None), workload)
+            });
+            if !std::mem::replace(&mut is_warm, true) {
+                self.attempt("warm-up", || drain::drain(Tailer, Tcp, &mut rows, site));
+            }
+            self.rounds("formats", workload.name, &entries, |entry| {
+                let backlog = match entry.contender {
+                    TailerMessages => &mut messages,
+                    _ => &mut rows,
+                };
+                drain::drain(entry.contender, entry.transport, backlog, site)
+            });
+        }
+        for (contender, target) in TARGETS {
+            for figure in &self.figures {
+                if figure.contender == contender.name()
+                    && let Some(ratio) = report::format_ratio(&self.figures, figure)
+                {
+                    let key = figure.key();
+                    println!(
+                        "{key}: {ratio:.2} times the rate of rows as text (target {target:.1})"
+                    );
+                }
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use crate::backlog::{Backlog, PUBLICATION};
+use crate::backlog::{Backlog, PREFIX, PUBLICATION, SCHEMA};
 use crate::processes;
 use crate::site::BenchEnv;
 use crate::support::debezium::Connect;
@@ -37,6 +37,10 @@ pub enum Contender {
     TailerTopics,
     /// The worker with `delivery = "exactly_once"`.
     TailerOnce,
+    /// The worker with `prefix` instead of `table`, for a backlog of logical messages.
+    TailerMessages,
+    /// The worker with `payload_format = "avro"`.
+    TailerAvro,
     Debezium,
 }
 
@@ -50,6 +54,8 @@ impl Contender {
             Contender::TailerOnce => "outbox-tailer-exactly-once",
             Contender::TailerUnstreamed => "outbox-tailer-unstreamed",
             Contender::TailerVerifying => "outbox-tailer-verifying",
+            Contender::TailerMessages => "outbox-tailer-messages",
+            Contender::TailerAvro => "outbox-tailer-avro",
             Contender::Baseline => "baseline",
             Contender::Discard => "discarding-reader",
             Contender::Bare => "bare-producer",
@@ -165,6 +171,16 @@ impl Job<'_> {
         let delivery = only(Contender::TailerOnce, "delivery = 'exactly_once'");
         let verify = only(Contender::TailerVerifying, "[verify]\ninterval = '1s'");
         let topic = self.topic.to_owned() + only(Contender::TailerTopics, ".{event_type}");
+        let source = match contender {
+            Contender::TailerMessages => format!("prefix = '{PREFIX}'\npreset = 'order'"),
+            _ => "table = 'public.outbox_event'".to_owned(),
+        };
+        let mut avro = String::new();
+        if contender == Contender::TailerAvro {
+            let registry = &self.site.registry;
+            registry.register(&format!("{topic}-value"), SCHEMA);
+            avro = format!("payload_format = 'avro'\n{}", registry.config());
+        }
         let text = format!(
             "[postgres]
 url = {url:?}
@@ -180,8 +196,9 @@ brokers = {brokers:?}
 [observe]
 listen = '127.0.0.1:0'
 [[outbox]]
-table = 'public.outbox_event'
+{source}
 topic = {topic:?}
+{avro}
 "
         );
         let config = folder.join("outbox-tailer.toml");

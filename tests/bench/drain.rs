@@ -98,6 +98,14 @@ pub fn drain(
                 figure.fail("its metrics could not be read");
             }
             check(&mut figure, backlog, &topics, Some(streaming.since_ms));
+            // Confluent's wire format begins with a zero byte.
+            let first_byte = match contender {
+                Contender::TailerAvro => 0,
+                _ => b'{',
+            };
+            if arrivals::first_value(&topics).first() != Some(&first_byte) {
+                figure.fail("the values are not in the expected format");
+            }
             topics.iter().for_each(Topic::delete);
             if contender != Contender::Debezium && backlog.confirmed(&slot) < backlog.end {
                 figure.fail("the slot was not confirmed to the end");

@@ -11,11 +11,16 @@ use crate::support::servers::ROOT;
 type Table = fn(&Results<'_>) -> Vec<String>;
 
 /// The tables, as (name in the page, column headings, function that returns the rows).
-const TABLES: [(&str, &str, Table); 8] = [
+const TABLES: [(&str, &str, Table); 9] = [
     (
         "drain",
         "workload | connection | contender | events/s | × outbox-tailer over TLS | CPU µs/event | walsender µs/event | peak MB",
         drain,
+    ),
+    (
+        "formats",
+        "workload | source and format | events/s | × rows as text | CPU µs/event | walsender µs/event | peak MB",
+        formats,
     ),
     (
         "latency",
@@ -149,6 +154,31 @@ fn drain(results: &Results<'_>) -> Vec<String> {
             ]
         })
     })
+}
+
+fn formats(results: &Results<'_>) -> Vec<String> {
+    results.rows("formats", |f| {
+        let name = match f.contender.as_str() {
+            "outbox-tailer-messages" => "logical messages as text",
+            "outbox-tailer-avro" => "rows as Avro",
+            _ => "rows as text",
+        };
+        Some(vec![
+            f.workload.clone(),
+            name.to_owned(),
+            cell(f.events_per_s, 0),
+            cell(format_ratio(results.0, f), 2),
+            cell(f.cpu_us_per_event, 1),
+            cell(f.walsender_cpu_us_per_event, 1),
+            megabytes(f.rss_peak_bytes),
+        ])
+    })
+}
+
+/// Returns the rate of `figure` relative to that of the same workload as rows in plain text.
+pub fn format_ratio(figures: &[Figure], figure: &Figure) -> Option<f64> {
+    let key = format!("formats/tls/{}/outbox-tailer", figure.workload);
+    figure.ratio_to(Results(figures).get(&key)?)
 }
 
 fn latency(results: &Results<'_>) -> Vec<String> {

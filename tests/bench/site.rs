@@ -1,16 +1,19 @@
-//! The resources that all runs share: the broker, Debezium and a second network namespace.
+//! The resources that all runs share: the broker, a schema registry, Debezium and a second network namespace.
 //! Unavailable ones are skipped and reported.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::support::debezium;
+use crate::support::registry::Registry;
 use crate::support::servers::{self, Kafka};
 
 pub struct BenchEnv {
     pub kafka: Kafka,
+    pub registry: LazyLock<Registry>,
     /// The broker's address as seen from the other namespace.
     pub brokers_for_veth: Option<String>,
     pub veth: Result<Veth, String>,
@@ -46,6 +49,7 @@ impl BenchEnv {
         };
         BenchEnv {
             kafka,
+            registry: LazyLock::new(Registry::start),
             brokers_for_veth: listeners.ok().map(|(_, far)| far),
             veth,
             connect,
@@ -58,6 +62,7 @@ impl BenchEnv {
     pub fn for_latency(&self) -> Self {
         BenchEnv {
             kafka: Kafka::start_for_latency(),
+            registry: LazyLock::new(Registry::start),
             brokers_for_veth: None,
             veth: Err("not requested".to_owned()),
             connect: self.connect.clone(),
