@@ -67,7 +67,9 @@ pub(super) fn build_dead_letter<'a>(
     ];
     let kept = append(b"outbox_tailer.set_aside");
     let from = buffer.len();
-    let is_converted = bound.payload().is_some_and(|column| {
+    // The payload of a logical decoding message's dead letter is its whole content.
+    let column = bound.payload().filter(|_| plan.outbox().prefix.is_none());
+    let is_converted = column.is_some_and(|column| {
         matches!(
             write(Format::Text, column, payload, buffer),
             Ok(Written::Appended)

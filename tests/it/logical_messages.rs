@@ -424,6 +424,54 @@ fn members_choose_the_topic_the_headers_and_the_timestamp() {
     stop(&mut env, worker);
 }
 
+#[apply(test)]
+#[before_release]
+fn nested_members_work_in_a_database_that_is_not_utf8() {
+    let server = Postgres::start(&[]);
+    let latin = "UPDATE pg_database SET encoding = pg_char_to_encoding('LATIN1') WHERE datname = 'template1'";
+    server.connect("postgres").batch_execute(latin).unwrap();
+    let mut env = env_on(Arc::new(server), &[]);
+    let dead = Topic::create(&env.brokers, &format!("{}.dead", env.topic.name), 1, &[]);
+    let section = format!(
+        "{PREFIX}\nkey = 'order'\npayload = 'body'\non_poison = 'dead_letter'\ndead_letter_topic = '{}'
+         members = [{{ name = 'order', column = 'data', path = 'order' }}, {{ name = 'body', column = 'data', path = 'body', type = 'base64' }}]",
+        dead.name
+    );
+    configure(&mut env, &[&section]);
+    init(&env);
+    assert!(names(&findings(&env, &[])).contains("messages_encoding"));
+    let worker = env.start_streaming();
+    let content = |body| format!(r#"{{"id":"é","data":{{"order":7,"body":"{body}"}}}}"#);
+    let converted = |content: &str| emit_raw("orders", &format!("convert_to('{content}', 'UTF8')"));
+    let (no_base64, no_json) = (content(r"\\"), "é".repeat(100));
+    env.sql(&emit_raw("orders", &format!("'{}'", content("/w=="))));
+    for content in [&no_base64, &no_json, &content("/w==")] {
+        env.sql(&converted(content));
+    }
+    let record = assert_published(&env, "é").remove(0);
+    assert_eq!(
+        (record.key(), record.value),
+        ("7".to_owned(), Some(vec![0xff]))
+    );
+    let letters = dead.wait_for_count(3);
+    assert!(
+        letters[0]
+            .header("dead_letter_reason")
+            .unwrap()
+            .contains("not valid UTF-8")
+    );
+    assert_eq!(
+        [letters[1].value(), letters[2].value()],
+        [no_base64, no_json]
+    );
+    let stored = "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot !~ '/'";
+    eventually("the dead letters are recorded", || {
+        (env.value::<i64>(stored) == 3).then_some(())
+    });
+    stop(&mut env, worker);
+    dead.delete();
+}
+
 fn fallbacks(worker: &mut Worker) -> usize {
     let lines = worker.logged("reconnecting to read a large transaction");
     assert!(
