@@ -14,6 +14,7 @@ use crate::core::plural::counted_as;
 use crate::core::quote;
 use crate::error::{Error, Refusal, Result};
 use crate::output::{Waiter, print, seconds, visible};
+use crate::postgres::encoding::{storable, storable_json};
 use crate::postgres::{self, sql_error};
 use crate::setup::errors::no_position_row;
 use crate::state::audit::AuditAction;
@@ -58,8 +59,9 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
             if has_table && parked::retry(&sql.client, slot, key.as_deref()).await? > 0 =>
         {
             let is_meant = |event: &QuarantineEntry| {
-                key.as_ref()
-                    .is_none_or(|key| event.key.as_ref() == Some(key) || event.event_id == *key)
+                key.as_ref().is_none_or(|key| {
+                    event.key.as_ref() == Some(key) || quote::is_stored_as(key, &event.event_id)
+                })
             };
             report_outcome(&sql.client, slot, args.wait, is_meant).await
         }
@@ -115,10 +117,15 @@ fn print_line(text: &str, json: bool) -> Result<()> {
 
 async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) -> Result<()> {
     let failed = |e| sql_error("could not give up the parked event", e);
-    let transaction = client.transaction().await.map_err(failed)?;
-    let Some(mut detail) = parked::request_skip(&transaction, slot, event_id).await? else {
+    let stored_id = storable(client, event_id).await.map_err(failed)?;
+    let mut transaction = client.transaction().await.map_err(failed)?;
+    let Some(mut detail) = parked::request_skip(&transaction, slot, &stored_id).await? else {
         return Err(not_parked(event_id));
     };
+    let savepoint = transaction.transaction().await.map_err(failed)?;
+    let key = storable_json(&savepoint, detail["key"].take()).await;
+    savepoint.rollback().await.map_err(failed)?;
+    detail["key"] = key.map_err(failed)?;
     detail["reason"] = reason.into();
     AuditAction::Skip
         .record(&transaction, slot, &detail)

@@ -13,6 +13,7 @@ use thiserror::Error;
 
 use crate::core::event_position::{EventPosition, Lsn, RowPosition};
 use crate::core::plural::counted;
+use crate::core::quote;
 
 /// An event that was parked or dead-lettered instead of being published.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -196,7 +197,7 @@ impl Quarantine {
     pub(super) fn rejection(&self, place: EventPosition, event_id: &str) -> Option<&RejectedEvent> {
         self.rejected
             .get(&place)
-            .filter(|refused| refused.event_id == event_id)
+            .filter(|refused| quote::is_stored_as(event_id, &refused.event_id))
     }
 
     /// Checks that quarantining one more event stays within the limit.

@@ -46,6 +46,25 @@ pub fn denotes(argument: &str, data: &str) -> bool {
     argument == data || argument == text(data)
 }
 
+/// Escapes the characters beyond ASCII, for a database whose encoding lacks some of them. The
+/// escapes need no quotes, so a suggested command stays valid.
+pub fn ascii(data: &str) -> String {
+    let mut out = String::with_capacity(data.len());
+    for c in data.chars() {
+        if c.is_ascii() {
+            out.push(c);
+        } else {
+            let _ = write!(out, "U+{:04X}", u32::from(c));
+        }
+    }
+    out
+}
+
+/// Returns whether the database's copy of `data` can be `stored`, which is either the same or [`ascii`].
+pub fn is_stored_as(data: &str, stored: &str) -> bool {
+    data == stored || (!data.is_ascii() && ascii(data) == stored)
+}
+
 /// Escapes the [hidden](is_hidden) characters of finished output, except newlines and tabs.
 ///
 /// The escapes have JSON's syntax, so a JSON document keeps its value.

@@ -12,6 +12,7 @@ use crate::core::outbox::{BindError, OutboxEvent};
 use crate::core::pgoutput::{Relation, texts};
 use crate::core::plan::{DraftRecord, Sources, TablePlan, TopicLookup};
 use crate::core::quarantine::{Disposition, Quarantine, QuarantinedEvent};
+use crate::core::quote;
 use crate::core::router::{Record, TopicMetadata, Unpublishable};
 use crate::core::row::{Event, RowFormat};
 use crate::core::schemas::{SchemaCache, SchemaRequest, decode_key};
@@ -201,7 +202,7 @@ impl Router {
         // The reason is `None` for an event that is only parked behind an earlier event of its key.
         let reason = if event.origin.has_dead_letter {
             Some("the event's dead letter was published by an earlier streaming session".to_owned())
-        } else if !skips.is_empty() && skips.contains(&(place, event.name())) {
+        } else if !skips.is_empty() && self.is_skipped(event) {
             return RoutingDecision::Skip;
         } else if !quarantine.is_empty() && quarantine.is_parked(plan.mapping.oid, fields.key) {
             None
@@ -250,6 +251,15 @@ impl Router {
             }
             _ => RoutingDecision::Park(quarantined),
         }
+    }
+
+    #[inline(never)]
+    fn is_skipped(&self, event: &Event<'_>) -> bool {
+        let place = event.origin.place;
+        let from_here = self.options.skips.range((place, String::new())..);
+        from_here
+            .take_while(|(at, _)| *at == place)
+            .any(|(_, id)| quote::is_stored_as(&event.name(), id))
     }
 
     #[inline(always)]

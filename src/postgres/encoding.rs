@@ -8,9 +8,12 @@
 //! unpublishable.
 
 use bytes::Bytes;
+use serde_json::Value;
+use tokio_postgres::GenericClient;
 
 use crate::config::PostgresConfig;
 use crate::core::pgoutput::texts::{Text, marked, replace, texts};
+use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::postgres::replication::ReplicationSession;
 use crate::postgres::{self, SqlSession, sql_error};
@@ -28,6 +31,47 @@ pub(crate) fn is_untranslatable(error: &Error) -> bool {
     error
         .sqlstate()
         .is_some_and(|code| NO_SUCH_CHARACTER.contains(&code))
+}
+
+/// Works like [`is_untranslatable`], and also covers a parameter that the database cannot store.
+pub(crate) fn lacks_character(error: &tokio_postgres::Error) -> bool {
+    error
+        .code()
+        .is_some_and(|code| NO_SUCH_CHARACTER.contains(&code.code()))
+}
+
+/// Returns `text`, with escapes if the database's encoding lacks one of its characters. That can
+/// only be text from elsewhere, such as the content of a logical decoding message.
+///
+/// In that case the query fails, which aborts an open transaction.
+pub(crate) async fn storable(
+    client: &impl GenericClient,
+    text: &str,
+) -> Result<String, tokio_postgres::Error> {
+    if !text.is_ascii() {
+        match client.execute("SELECT $1::text", &[&text]).await {
+            Err(e) if lacks_character(&e) => return Ok(quote::ascii(text)),
+            probed => probed?,
+        };
+    }
+    Ok(text.to_owned())
+}
+
+/// Applies [`storable`] to each string of a JSON value.
+pub(crate) async fn storable_json(
+    client: &impl GenericClient,
+    mut json: Value,
+) -> Result<Value, tokio_postgres::Error> {
+    let mut open = vec![&mut json];
+    while let Some(value) = open.pop() {
+        match value {
+            Value::String(text) => *text = storable(client, text).await?,
+            Value::Array(elements) => open.extend(elements),
+            Value::Object(members) => open.extend(members.values_mut()),
+            _ => {}
+        }
+    }
+    Ok(json)
 }
 
 /// Converts values from the database encoding to UTF-8.
@@ -105,12 +149,7 @@ impl Utf8Converter {
             .await
         {
             Ok(row) => Ok(Some(row.get(0))),
-            Err(e)
-                if e.code()
-                    .is_some_and(|code| NO_SUCH_CHARACTER.contains(&code.code())) =>
-            {
-                Ok(None)
-            }
+            Err(e) if lacks_character(&e) => Ok(None),
             Err(e) => Err(sql_error("could not convert a value to UTF-8", e)),
         }
     }

@@ -9,6 +9,7 @@ use tokio_postgres::Client;
 use crate::core::quote;
 use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent};
 use crate::error::{Refusal, Result, skip_command};
+use crate::postgres::encoding::storable_json;
 use crate::postgres::sql_error;
 use crate::state::audit;
 use crate::state::notes::NoteKind;
@@ -102,9 +103,11 @@ impl BlockedEvent {
 
     /// Replaces the slot's stored event.
     pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
-        let note = [(NAME, serde_json::json!(self).to_string())];
+        let failed = |e| sql_error("could not record the blocked event", e);
+        let event = storable_json(client, serde_json::json!(self)).await;
+        let note = [(NAME, event.map_err(failed)?.to_string())];
         let stored = NoteKind::Blocked.write(client, slot, note).await;
-        stored.map_err(|e| sql_error("could not record the blocked event", e))
+        stored.map_err(failed)
     }
 
     /// Deletes the slot's stored event.
@@ -130,8 +133,8 @@ impl BlockedEvent {
     /// Returns whether an operator has skipped the event.
     pub(crate) async fn is_skipped(&self, client: &Client, slot: &str) -> Result<bool> {
         let skips = audit::skips(client, slot).await?;
-        Ok(self
-            .place()
-            .is_some_and(|place| skips.contains(&(place, self.event_id.clone()))))
+        Ok(skips.iter().any(|(place, id)| {
+            self.place() == Some(*place) && quote::is_stored_as(&self.event_id, id)
+        }))
     }
 }

@@ -12,6 +12,7 @@ use crate::core::outbox::ColumnName;
 use crate::core::pgoutput::texts;
 use crate::core::{Diagnostic, Lsn, quote};
 use crate::error::{Error, Result};
+use crate::postgres::encoding::storable;
 use crate::postgres::sql_error;
 
 mod added_columns;
@@ -182,6 +183,7 @@ impl ParkedStore<'_> {
     pub(crate) async fn keep_parked(&self, ids: &[i64], why: &str) -> Result<()> {
         let sql = "UPDATE outbox_tailer.set_aside SET wanted = NULL, why = CASE WHEN id = ($3::bigint[])[1] THEN $4 ELSE why END
                    WHERE id = ANY ($3) AND NOT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE id = ANY ($3) AND wanted = 'give_up')";
+        let why = storable(self.client, why).await.map_err(failed)?;
         self.change(sql, &[&ids, &why]).await.map(drop)
     }
 
@@ -282,6 +284,10 @@ pub(crate) async fn retry(
         .map(|row| row.get(0))
         .filter(is_meant)
         .collect();
+    let key = match key {
+        Some(key) => Some(storable(client, key).await.map_err(request_failed)?),
+        None => None,
+    };
     let sql = "UPDATE outbox_tailer.set_aside SET wanted = coalesce(wanted, 'retry')
                WHERE slot = $1 AND way = 'parked' AND ($2::text IS NULL OR key = ANY ($3) OR event_id = $2)";
     client

@@ -16,6 +16,7 @@ use crate::core::Lsn;
 use crate::core::start_check::System;
 use crate::error::{Error, Refusal, Result};
 use crate::ownership;
+use crate::postgres::encoding::storable_json;
 use crate::postgres::sql_error;
 use crate::state::refusal::LastRefusal;
 use crate::state::{prefixes, watermark};
@@ -362,8 +363,11 @@ pub(crate) async fn record_refusal(
          WHERE slot = $1 AND (refusal IS NULL OR NOT $3)
            AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active)"
     );
-    let written = client.execute(&sql, &[&slot, &Json(refusal), &again]).await;
-    Ok(written.map_err(|e| sql_error("could not record the refusal in the position row", e))? > 0)
+    let failed = |e| sql_error("could not record the refusal in the position row", e);
+    let refusal = storable_json(client, serde_json::json!(refusal)).await;
+    let refusal = refusal.map_err(failed)?;
+    let written = client.execute(&sql, &[&slot, &refusal, &again]).await;
+    Ok(written.map_err(failed)? > 0)
 }
 
 /// Records the Kafka cluster id and adds the partition counts that the partitioner uses for these

@@ -12,6 +12,7 @@ use crate::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
 use crate::core::quote::Command;
 use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent};
 use crate::error::{Error, Result};
+use crate::postgres::encoding::{lacks_character, storable};
 use crate::postgres::sql_error;
 use crate::postgres::time::{postgres_micros, system_time};
 
@@ -166,7 +167,7 @@ pub(crate) fn batch_len(sizes: impl Iterator<Item = u64>) -> usize {
 
 /// Inserts events in their order, with several statements if they are large.
 pub(crate) async fn insert(
-    client: &impl GenericClient,
+    client: &Client,
     slot: &str,
     mut quarantine: &[Arc<QuarantinedEvent>],
 ) -> Result<()> {
@@ -179,9 +180,35 @@ pub(crate) async fn insert(
 
 /// Inserts as many of the events as fit into one statement, and returns their number.
 pub(crate) async fn insert_batch(
-    client: &impl GenericClient,
+    client: &Client,
     slot: &str,
     quarantine: &[Arc<QuarantinedEvent>],
+) -> Result<usize, tokio_postgres::Error> {
+    let batch = &quarantine[..batch_len(quarantine.iter().map(|quarantined| quarantined.bytes))];
+    match insert_all(client, slot, batch).await {
+        Err(e) if lacks_character(&e) => {}
+        inserted => return inserted,
+    }
+    let mut escaped = Vec::new();
+    for event in batch {
+        let mut event = QuarantinedEvent::clone(event);
+        for field in std::iter::once(&mut event.event_id).chain(&mut event.why) {
+            *field = storable(client, &text(field)).await?;
+        }
+        escaped.push(Arc::new(event));
+    }
+    insert_all(client, slot, &escaped).await
+}
+
+/// Replaces NUL, which PostgreSQL's text cannot hold.
+fn text(text: &str) -> String {
+    text.replace('\0', "\u{fffd}")
+}
+
+async fn insert_all(
+    client: &Client,
+    slot: &str,
+    batch: &[Arc<QuarantinedEvent>],
 ) -> Result<usize, tokio_postgres::Error> {
     fn column<'a, T>(
         quarantine: &'a [Arc<QuarantinedEvent>],
@@ -199,8 +226,6 @@ pub(crate) async fn insert_batch(
                            $9::text[], $10::bigint[], $11::bytea[], $12::bytea[])
                  WITH ORDINALITY AS a (oid, id, key, lsn, ordinal, at, way, why, bytes, relation, message, n)
                ORDER BY a.n";
-    let batch = &quarantine[..batch_len(quarantine.iter().map(|quarantined| quarantined.bytes))];
-    let text = |text: &str| text.replace('\0', "\u{fffd}"); // PostgreSQL's text cannot hold NUL
     let parameters: [&(dyn ToSql + Sync); 12] = [
         &slot,
         &column(batch, |quarantined| quarantined.table),
@@ -291,16 +316,17 @@ pub(crate) async fn record_rejection(
         commit_lsn,
         ordinal,
     } = unpublishable.place;
+    let failed = |e| sql_error("could not record that the broker rejected an event", e);
+    let event_id = storable(client, &unpublishable.event_id).await;
+    let why = storable(client, &unpublishable.why.to_string()).await;
     let parameters: [&(dyn ToSql + Sync); 6] = [
         &slot,
         &unpublishable.table,
-        &unpublishable.event_id,
+        &event_id.map_err(failed)?,
         &commit_lsn,
         &(ordinal as i64),
-        &unpublishable.why.to_string(),
+        &why.map_err(failed)?,
     ];
     let noted = client.execute(sql, &parameters).await;
-    noted
-        .map(drop)
-        .map_err(|e| sql_error("could not record that the broker rejected an event", e))
+    noted.map(drop).map_err(failed)
 }

@@ -54,7 +54,7 @@ impl HaltedEvent {
     pub(crate) fn is_named(&self, argument: &str) -> bool {
         self.id
             .as_ref()
-            .is_some_and(|id| quote::denotes(argument, id))
+            .is_some_and(|id| quote::denotes(argument, id) || quote::is_stored_as(argument, id))
             || self
                 .place()
                 .is_some_and(|place| place.to_string() == argument)

@@ -426,50 +426,69 @@ fn members_choose_the_topic_the_headers_and_the_timestamp() {
 
 #[apply(test)]
 #[before_release]
-fn nested_members_work_in_a_database_that_is_not_utf8() {
-    let server = Postgres::start(&[]);
-    let latin = "UPDATE pg_database SET encoding = pg_char_to_encoding('LATIN1') WHERE datname = 'template1'";
-    server.connect("postgres").batch_execute(latin).unwrap();
-    let mut env = env_on(Arc::new(server), &[]);
+fn a_dead_letter_has_the_content_unchanged_if_the_payload_is_a_nested_member() {
+    let mut env = new_env(&[]);
     let dead = Topic::create(&env.brokers, &format!("{}.dead", env.topic.name), 1, &[]);
     let section = format!(
-        "{PREFIX}\nkey = 'order'\npayload = 'body'\non_poison = 'dead_letter'\ndead_letter_topic = '{}'
-         members = [{{ name = 'order', column = 'data', path = 'order' }}, {{ name = 'body', column = 'data', path = 'body', type = 'base64' }}]",
+        "{PREFIX}\nkey = false\npayload = 'body'\non_poison = 'dead_letter'\ndead_letter_topic = '{}'
+         members.body = {{ column = 'data', path = 'body', type = 'base64' }}",
         dead.name
     );
     configure(&mut env, &[&section]);
     init(&env);
-    assert!(names(&findings(&env, &[])).contains("messages_encoding"));
     let worker = env.start_streaming();
-    let content = |body| format!(r#"{{"id":"é","data":{{"order":7,"body":"{body}"}}}}"#);
-    let converted = |content: &str| emit_raw("orders", &format!("convert_to('{content}', 'UTF8')"));
-    let (no_base64, no_json) = (content(r"\\"), "é".repeat(100));
-    env.sql(&emit_raw("orders", &format!("'{}'", content("/w=="))));
-    for content in [&no_base64, &no_json, &content("/w==")] {
-        env.sql(&converted(content));
-    }
-    let record = assert_published(&env, "é").remove(0);
-    assert_eq!(
-        (record.key(), record.value),
-        ("7".to_owned(), Some(vec![0xff]))
-    );
-    let letters = dead.wait_for_count(3);
-    assert!(
-        letters[0]
-            .header("dead_letter_reason")
-            .unwrap()
-            .contains("not valid UTF-8")
-    );
-    assert_eq!(
-        [letters[1].value(), letters[2].value()],
-        [no_base64, no_json]
-    );
-    let stored = "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot !~ '/'";
-    eventually("the dead letters are recorded", || {
-        (env.value::<i64>(stored) == 3).then_some(())
-    });
+    let no_base64 = json!({ "id": "bad", "data": { "body": "\\" } });
+    env.sql(&emit_json("orders", no_base64.clone()));
+    env.sql(&emit_json(
+        "orders",
+        json!({ "id": "m1", "data": { "body": "/w==" } }),
+    ));
+    let record = assert_published(&env, "m1").remove(0);
+    assert_eq!((record.key, record.value), (None, Some(vec![0xff])));
+    assert_eq!(dead.wait_for_count(1)[0].value(), no_base64.to_string());
     stop(&mut env, worker);
     dead.delete();
+}
+
+#[apply(test)]
+#[before_release]
+fn an_event_can_be_parked_and_skipped_although_the_database_lacks_its_characters() {
+    let parks = "prefix = 'parks'\non_poison = 'park_key'";
+    let mut env = new_env(&[PREFIX, parks]);
+    env.database += "_latin1";
+    env.sql(&format!(
+        "CREATE DATABASE {} ENCODING 'LATIN1' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'",
+        env.database
+    ));
+    env.settings.url = env.postgres.url(&env.database);
+    env.primary_url.clone_from(&env.settings.url);
+    env.client = env.connect();
+    env.write_config();
+    init(&env);
+    assert!(names(&findings(&env, &[])).contains("messages_encoding"));
+    let no_payload = r#"'{"id":"\u65e5","aggregateid":"\u672c"}'"#;
+    let converted = r#"convert_to('{"id":"é","aggregateid":"k"}', 'UTF8')"#;
+    for content in ["'{\"é\":1}'", "repeat('x', 100)", converted, no_payload] {
+        env.sql(&emit_raw("parks", content));
+    }
+    env.sql(&emit_raw("orders", no_payload));
+    env.sql(&emit("m1"));
+    let mut worker = env.start();
+    worker.wait_for_refusal("poison");
+    env.wait_refusal_recorded();
+    env.run_ok(&["skip", "日"]);
+    assert_published(&env, "m1");
+    let ids = "SELECT array_agg(event_id ORDER BY id) FROM outbox_tailer.set_aside";
+    assert_eq!(env.value::<Vec<String>>(ids)[2..], ["é", "U+65E5"]);
+    assert!(env.run(&["parked"]).stdout.contains("not valid UTF-8"));
+    assert_fails(
+        &env,
+        &["parked", "--retry", "本", "--wait", "100"],
+        3,
+        "has no member",
+    );
+    env.run_ok(&["parked", "--give-up", "日", "--wait", "100"]);
+    stop(&mut env, worker);
 }
 
 fn fallbacks(worker: &mut Worker) -> usize {
