@@ -186,6 +186,7 @@ async fn select(
             );
             // An event with a NULL id can never have been published.
             let mut condition = format!("{} IS NOT NULL AND {has_key} AND {selection}", stored.id);
+            condition = format!("{condition} AND NOT {}", stored.is_delayed);
             if let Some(column) = &stored.owner_column {
                 condition = format!("{condition} AND {}", column.is_settled());
             }

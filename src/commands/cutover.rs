@@ -123,6 +123,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         ));
     }
     tables.iter().try_for_each(check_delayed_values)?;
+    warn_of_hidden_delayed_rows(config, &tables);
     let triggered_before = begun.filter(|ownership| ownership.cutover_lsn.is_some());
     if triggered_before.is_none() {
         flag_values::check(&init, args, &tables).await?;
@@ -169,6 +170,12 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     worker_role::grant(&init).await?;
     let mut ownership = read_ownership(&init).await?;
     delivery_timestamps::set_remaining_timestamps(&init, args, &tables).await?;
+    for hold in tables.iter().filter_map(CutoverTable::hold_delayed_sql) {
+        let held = init.sql.client.execute(&hold, &[]).await;
+        let held =
+            held.map_err(|e| sql_error("could not leave the delayed rows to the pollers", e))?;
+        outln!("left {} to the pollers", counted(held, "delayed event"));
+    }
     interruptible(finish_pollers(&mut init, args, &ownership, &tables)).await?;
     ownership.take_over(&init.sql.client).await?;
     outln!("{}", boundary(&init, &ownership).await?);
@@ -594,8 +601,18 @@ async fn boundary(init: &Init<'_>, ownership: &Ownership) -> Result<String> {
     let fence = ownership
         .cutover_lsn
         .map_or_else(String::new, |fence| fence.to_string());
+    let has_delayed = init
+        .config
+        .tables
+        .iter()
+        .any(|table| table.delayed.is_some());
+    let due = if has_delayed {
+        " that is not delayed and was"
+    } else {
+        ""
+    };
     Ok(format!(
-        "the pollers have delivered every event committed before {fence}; {} committed since then {} stream-owned",
+        "the pollers have delivered every event{due} committed before {fence}; {} committed since then {} stream-owned",
         counted(ours, "event"),
         if ours == 1 { "is" } else { "are" }
     ))
@@ -615,6 +632,9 @@ async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]
         "{};\n-- record the cutover LSN, after which every new row is stream-owned\nCOMMIT;",
         trial::statements(tables)
     );
+    for hold in tables.iter().filter_map(CutoverTable::hold_delayed_sql) {
+        out_sql!("{hold};");
+    }
     let mut pending = 0;
     for table in tables {
         pending += table.count(&init.sql.client, &table.is_pending()).await?;
@@ -629,6 +649,22 @@ async fn print_plan(init: &Init<'_>, args: &CutoverArgs, tables: &[CutoverTable]
         counted(pending, "event")
     );
     Ok(())
+}
+
+/// Warns of each table whose `delayed` setting is one that the trigger does not apply.
+fn warn_of_hidden_delayed_rows(config: &Config, tables: &[CutoverTable]) {
+    for table in config.tables.iter().filter(|table| table.delayed.is_some()) {
+        let name = qualified(table);
+        if tables
+            .iter()
+            .any(|t| t.table == name && t.delayed.is_empty())
+        {
+            note(&visible(&format!(
+                "warning: the cutover trigger will hide the delayed rows of table {} from the pollers, and the worker cannot publish them, so nothing will; only rows whose --flag value is named in delayed are left to the pollers",
+                table.name()
+            )));
+        }
+    }
 }
 
 /// Fails if the trigger cannot leave the rows that `delayed` names to the pollers.

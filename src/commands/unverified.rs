@@ -58,9 +58,15 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         "{} not pruned",
         counted_as(count, "unverified event is", "unverified events are")
     );
-    outln!(
-        "run `outbox-tailer repair` to publish missing events again; the next pass then verifies them"
-    );
+    let is_unpublishable =
+        |event: &UnverifiedEvent| event.reason.as_deref() == Some("unpublishable");
+    if count == events.len() as u64 && events.iter().all(is_unpublishable) {
+        outln!("these rows cannot be published as they are, so correct them or the configuration");
+    } else {
+        outln!(
+            "run `outbox-tailer repair` to publish missing events again; the next pass then verifies them"
+        );
+    }
     outln!("to let `prune` delete the rows anyway, add --release and --reason");
     Ok(())
 }

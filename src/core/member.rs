@@ -280,7 +280,7 @@ impl Delayed {
         let is_listed = listed.any(|listed| comparable(listed.as_bytes()) == comparable(value));
         (self.values.is_empty() || is_listed).then(|| {
             format!(
-                "the event is meant for later ({} is {}), and the worker cannot delay it",
+                "the event is meant for later ({} is {}), and the worker cannot delay it; before you skip it, make sure that something else will send it",
                 self.column,
                 quote::value(&String::from_utf8_lossy(value))
             )

@@ -217,7 +217,31 @@ impl CutoverTable {
         let flagged = self
             .only_flagged()
             .map_or_else(String::new, |which| format!(" AND {which} IS NOT TRUE"));
-        format!("{}{flagged}", self.column.is_pending())
+        let delayed = self.is_delayed("r");
+        let delayed = delayed.map_or_else(String::new, |which| format!(" AND {which} IS NOT TRUE"));
+        format!("{}{flagged}{delayed}", self.column.is_pending())
+    }
+
+    /// Returns the SQL condition that the flag of `row` has a value with which it is left to the
+    /// pollers, or `None` if there is no such value.
+    pub(crate) fn is_delayed(&self, row: &str) -> Option<String> {
+        let flag = escape_identifier(&self.flag.as_ref()?.column);
+        let values = self.values_left_to_pollers().iter();
+        let values = Vec::from_iter(values.map(|value| escape_literal(value.trim_end())));
+        (!values.is_empty()).then(|| format!("({row}.{flag}::text IN ({}))", values.join(", ")))
+    }
+
+    /// Returns the UPDATE that leaves the existing delayed rows to the pollers, so that the cutover
+    /// does not wait for them. The cutover trigger must exist.
+    pub(crate) fn hold_delayed_sql(&self) -> Option<String> {
+        Some(format!(
+            "UPDATE {} r SET {} = {} WHERE {} AND {}",
+            self.table,
+            self.column.quoted(),
+            escape_literal(&midnight(HELD_FOR_POLLERS)),
+            self.column.is_pending(),
+            self.is_delayed("r")?
+        ))
     }
 
     /// Returns the values of the flag with which the trigger that this creates leaves a new row to
@@ -230,7 +254,7 @@ impl CutoverTable {
         }
     }
 
-    /// Returns the part of the trigger that leaves a row to the pollers if it is inserted with one
+    /// Returns the part of the trigger that leaves a new or pending row to the pollers if it has one
     /// of the `delayed` values. The row keeps its flag, and has the marker `held` until a poller
     /// delivers it. That distinguishes it from a row that a handback holds, whose flag is the
     /// delivered value.
@@ -241,18 +265,15 @@ impl CutoverTable {
         let column = self.column.quoted();
         let [pending, delivered] = [&flag.pending, &flag.delivered].map(|v| escape_literal(v));
         let flag = escape_identifier(&flag.column);
-        let values = self.values_left_to_pollers().iter();
-        let values =
-            Vec::from_iter(values.map(|value| escape_literal(value.trim_end()))).join(", ");
-        let (inserted, waiting) = match mode {
-            TriggerMode::StreamOwned | TriggerMode::Held if values.is_empty() => {
-                (String::new(), held)
-            }
-            TriggerMode::StreamOwned | TriggerMode::Held => (
-                format!("TG_OP = 'INSERT' AND NEW.{flag}::text IN ({values})\n     OR "),
+        let (inserted, waiting) = match (mode, self.is_delayed("NEW")) {
+            (TriggerMode::StreamOwned | TriggerMode::Held, None) => (String::new(), held),
+            (TriggerMode::StreamOwned | TriggerMode::Held, Some(is_delayed)) => (
+                format!(
+                    "{is_delayed} AND (TG_OP = 'INSERT' OR OLD.{column} IS NULL AND (NEW.{column} IS NULL OR NEW.{column} = {held}))\n     OR "
+                ),
                 held,
             ),
-            TriggerMode::PassThrough | TriggerMode::KeepDelivered => (String::new(), "NULL"),
+            (TriggerMode::PassThrough | TriggerMode::KeepDelivered, _) => (String::new(), "NULL"),
         };
         // The trigger overwrites the flag, so the worker cannot notice such a value.
         let warning = if mode == TriggerMode::StreamOwned {

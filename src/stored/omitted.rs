@@ -12,7 +12,11 @@ use crate::stored::selection::selection_error;
 use crate::stored::skipped::SkipReason;
 
 /// The JSON key and the description of each reason to omit a row.
-const REASONS: [(&str, &str); 6] = [
+const REASONS: [(&str, &str); 7] = [
+    (
+        "delayed",
+        "meant for later; to publish them now, run backfill without the delayed setting",
+    ),
     (
         "dead_letter",
         "dead letters, which backfill does not republish; if the dead-letter topic has lost them, the rows are the last copy (`outbox-tailer parked` lists them)",
@@ -49,7 +53,13 @@ impl BackfillCounts {
         table: &StoredTable,
         condition: &str,
     ) -> Result<()> {
-        let StoredTable { id, key, from, .. } = table;
+        let StoredTable {
+            id,
+            key,
+            from,
+            is_delayed,
+            ..
+        } = table;
         let is_settled = table
             .owner_column
             .as_ref()
@@ -57,7 +67,8 @@ impl BackfillCounts {
         let is_readable = table.without_unconvertible("true");
         // The key decides whether a row with a skipped id is omitted, so those rows get groups of their own.
         let sql = format!(
-            "SELECT CASE WHEN {id} IS NULL OR {key} IS NULL THEN 'no_id_or_key'
+            "SELECT CASE WHEN {is_delayed} THEN 'delayed'
+                         WHEN {id} IS NULL OR {key} IS NULL THEN 'no_id_or_key'
                          WHEN NOT ({is_readable}) THEN 'not_utf8'
                          WHEN NOT {is_settled} THEN 'pollers' END,
                     s.id, CASE WHEN s.id IS NOT NULL AND {is_readable} THEN {} END, count(*)
@@ -70,6 +81,7 @@ impl BackfillCounts {
         for group in groups.map_err(selection_error)? {
             let id: Option<&str> = group.get(1);
             let reason = match id.and_then(|id| table.skipped.reason(id.as_bytes(), group.get(2))) {
+                _ if group.get::<_, Option<&str>>(0) == Some("delayed") => Some("delayed"),
                 Some(SkipReason::DeadLetter) => Some("dead_letter"),
                 Some(SkipReason::Parked) => Some("parked"),
                 Some(SkipReason::Operator) => Some("skipped"),

@@ -52,6 +52,8 @@ pub(crate) struct StoredTable {
     pub extra_value: Option<String>,
     /// The SQL condition for a row that is recorded as one that the slot never had to stream.
     pub not_streamed: String,
+    /// The SQL condition, never NULL, for a row that is meant for later.
+    pub is_delayed: String,
     /// The ownership column that marks poller-owned rows, or `None` if the table has no pollers.
     pub owner_column: Option<OwnerColumn>,
     /// The events that must not be published, because an operator skipped them or they are
@@ -194,6 +196,10 @@ impl StoredTable {
                 .position(|at| *at == column)
                 .unwrap_or_default()
         };
+        let is_delayed = match &table.delayed {
+            None => "false".to_owned(),
+            Some(delayed) => delayed_sql(&quoted(find(&delayed.column)?), &delayed.values),
+        };
         let id_at = at(id);
         let key_at = at(key);
         let column = |at: &usize| found[*at].column.clone();
@@ -203,6 +209,7 @@ impl StoredTable {
             skipped: SkippedEvents::default(),
             unconvertible: Vec::new(),
             not_streamed: is_recorded(&escape_literal(slot), &oid.to_string(), &quoted(id)),
+            is_delayed,
             oid,
             from: members.relation(&qualified(table), None),
             members,
@@ -410,6 +417,21 @@ impl StoredTable {
     }
 }
 
+/// Returns the condition that `column` has one of `values`, or any value if there are none. Both
+/// are compared as in `core::member`.
+fn delayed_sql(column: &str, values: &[String]) -> String {
+    if values.is_empty() {
+        return format!("({column} IS DISTINCT FROM NULL)");
+    }
+    let spellings = values.iter().flat_map(|value| match value.trim_end() {
+        "t" | "true" => vec!["t", "true"],
+        "f" | "false" => vec!["f", "false"],
+        other => vec![other],
+    });
+    let list = Vec::from_iter(spellings.map(escape_literal)).join(", ");
+    format!("((rtrim({column}::text) IN ({list})) IS TRUE)")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -442,6 +464,7 @@ mod tests {
             extra_value: mark.map(str::to_owned),
             topic: TopicPattern::constant("t"),
             not_streamed: String::new(),
+            is_delayed: String::new(),
             owner_column: None,
             skipped: SkippedEvents::default(),
             unconvertible: Vec::new(),

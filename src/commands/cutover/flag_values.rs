@@ -209,7 +209,9 @@ impl<'a> FlagValues<'a> {
             delivered,
             ..
         } = self;
-        format!("r.{time} IS NULL AND (r.{flag} IN ({pending}, {delivered})) IS NOT TRUE")
+        let delayed = self.target.is_delayed("r");
+        let delayed = delayed.map_or_else(String::new, |which| format!(" OR {which}"));
+        format!("r.{time} IS NULL AND (r.{flag} IN ({pending}, {delivered}){delayed}) IS NOT TRUE")
     }
 
     fn stuck_rows(&self, found: &str) -> Diagnostic {

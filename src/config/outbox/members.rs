@@ -8,7 +8,7 @@ use serde::Deserialize;
 use crate::config::messages::usage_error;
 use crate::config::validation::check_identifier;
 use crate::core::convert::Format;
-use crate::core::event::{Outbox, Time};
+use crate::core::event::{OnPoison, Outbox, Time};
 use crate::core::member::{Delayed, Member, MemberType};
 use crate::core::outbox::ColumnName;
 use crate::error::{Error, Result};
@@ -143,6 +143,15 @@ pub(super) fn check_uses(outbox: &Outbox, order: Option<&ColumnName>, context: &
             ));
         }
     }
+    let has_dead_letters = matches!(outbox.on_poison, OnPoison::DeadLetter(_));
+    if outbox.delayed.is_some() && outbox.prefix.is_none() && has_dead_letters {
+        return Err(usage_error(
+            format!(
+                "{context}: delayed cannot be combined with on_poison = \"dead_letter\", because prune would delete the rows before they are due"
+            ),
+            "use another on_poison, or leave the delayed rows out with a row filter",
+        ));
+    }
     let time = match &outbox.timestamp {
         Time::Column(column, _) => Some(column),
         Time::Produce | Time::Commit => None,
@@ -166,7 +175,13 @@ pub(super) fn check_uses(outbox: &Outbox, order: Option<&ColumnName>, context: &
     let selecting = own
         .into_iter()
         .chain(topic.map(|column| ("topic", column)))
-        .chain(outbox.partition.clone().map(|column| ("partition", column)));
+        .chain(outbox.partition.clone().map(|column| ("partition", column)))
+        .chain(
+            outbox
+                .delayed
+                .clone()
+                .map(|delayed| ("delay", delayed.column)),
+        );
     for (key, column) in selecting {
         let member = outbox.member(&column);
         if member.is_some_and(|member| member.kind == MemberType::Base64) {

@@ -60,6 +60,7 @@ fn a_row_with_a_delayed_status_is_left_to_the_pollers_and_reported() {
     let has = |env: &TestEnv, name: &str| findings(env).iter().any(|found| found == name);
     env.settings.outbox += DELAYED;
     env.write_config();
+    insert(&mut env, 6, "Delayed"); // the cutover must not wait for this one
     let cutover = env.run_ok(&CUTOVER).stdout;
     assert!(
         cutover.ends_with("keep a poller running for those\n"),
@@ -82,25 +83,31 @@ fn a_row_with_a_delayed_status_is_left_to_the_pollers_and_reported() {
 
     watermark_passed(&mut env);
     prune(&env, &[]);
-    assert_eq!(rows(&mut env), "2 Delayed marker, 3 Delayed marker");
+    assert_eq!(
+        rows(&mut env),
+        "2 Delayed marker, 3 Delayed marker, 6 Delayed marker"
+    );
     worker.stop();
     env.wait_slot_released();
     let refused = env.run_retrying_timeouts(&["cutover", "--for-good"]);
     assert!(
-        refused.code == Some(2) && refused.stderr.contains("2 delayed events wait"),
+        refused.code == Some(2) && refused.stderr.contains("3 delayed events wait"),
         "{refused:#?}"
     );
     drop_slot(&mut env);
     env.run_ok(&["recover", "--wait", "100"]);
     assert_eq!(env.topic.count(), 1);
 
-    // The poller claims both rows, and delivers one of them.
+    // The poller claims the rows, and delivers one of them.
     env.sql(r#"UPDATE cap.published SET "StatusName" = 'Queued', published_at = NULL"#);
     env.sql(r#"UPDATE cap.published SET "StatusName" = 'Succeeded' WHERE "Id" = 2"#);
-    assert_eq!(rows(&mut env), "2 Succeeded time, 3 Queued marker");
+    assert_eq!(
+        rows(&mut env),
+        "2 Succeeded time, 3 Queued marker, 6 Queued marker"
+    );
     let mut worker = env.start_streaming();
     env.run_ok(&["handback", "--wait", "100"]);
-    assert_eq!(rows(&mut env), "2 Succeeded time, 3 Queued");
+    assert_eq!(rows(&mut env), "2 Succeeded time, 3 Queued, 6 Queued");
     assert_eq!(env.topic.count(), 1);
     worker.stop();
 }
@@ -116,6 +123,17 @@ fn a_constraint_on_the_ownership_column_never_makes_a_delayed_insert_fail() {
     env.settings.outbox += DELAYED;
     env.write_config();
     env.assert_usage_error(&CUTOVER, &["delayed rows", "CHECK constraint"]);
+
+    env.settings.outbox = env
+        .settings
+        .outbox
+        .replace(DELAYED, "delayed = { column = 'ExpiresAt' }\n");
+    env.write_config();
+    let plan = env.run_ok(&[&CUTOVER[..], &["--dry-run"]].concat());
+    assert!(
+        plan.stderr.contains("will hide the delayed rows"),
+        "{plan:#?}"
+    );
 }
 
 #[apply(test)]
@@ -202,5 +220,11 @@ fn init_warns_of_delayed_rows_until_they_are_configured() {
         let parked = env.run(&["parked"]).stdout;
         parked.contains("meant for later").then_some(())
     });
+    let backfill = env.run_ok(&["backfill", "--wait", "100"]).stdout;
+    assert!(
+        backfill.contains("omitted 1: meant for later") && !backfill.contains("--retry"),
+        "{backfill}"
+    );
+    assert_eq!(ids(&env, 3), ["1", "3", "3"]);
     worker.stop();
 }

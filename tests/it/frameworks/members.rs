@@ -222,6 +222,10 @@ fn an_invalid_mapping_is_a_usage_error() {
     let member = "members.m = { column = 'meta', path = 'a' }";
     for (lines, says) in [
         ("key = true", "key = false"),
+        (
+            "on_poison = 'dead_letter'\ndelayed = { column = 'id' }",
+            "before they are due",
+        ),
         ("key = 7", "a list of names, or false"),
         ("key = false\nkey_format = 'json'", "key_format"),
         ("key = ['m', 'id']", "one of several names"),
