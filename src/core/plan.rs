@@ -13,10 +13,8 @@ use crate::core::pgoutput::Relation;
 use crate::core::router::{
     Placement, Record, TopicMetadata, Unpublishable, partition, record, unix_ms,
 };
+use crate::core::schemas::InputKind;
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
-
-/// The OIDs of types `json` and `jsonb`, from `pg_type.dat`.
-const JSON_OIDS: [u32; 2] = [114, 3802];
 
 /// A table that the relay publishes.
 #[derive(Debug, Clone)]
@@ -99,9 +97,8 @@ impl BoundColumns {
         self.columns[2].as_ref()
     }
 
-    pub(super) fn has_json_key(&self) -> bool {
-        let key = self.columns[1].as_ref();
-        key.is_some_and(|key| JSON_OIDS.contains(&key.type_oid))
+    pub(super) fn key_kind(&self) -> InputKind {
+        InputKind::of_type(self.columns[1].as_ref().map_or(0, |key| key.type_oid))
     }
 }
 
@@ -340,11 +337,12 @@ impl TablePlan {
         })
     }
 
-    /// Returns whether the drafted value is JSON. A `bytea` payload is expected to hold JSON too.
-    pub(super) fn has_json_value(&self, bound: &BoundColumns) -> bool {
-        let is_json =
-            |column: &Column| JSON_OIDS.contains(&column.type_oid) || column.type_oid == BYTEA_OID;
-        !self.outbox.envelope.is_empty() || bound.payload().is_some_and(is_json)
+    /// Returns what the value of a drafted record is.
+    pub(super) fn value_kind(&self, bound: &BoundColumns) -> InputKind {
+        match bound.payload() {
+            Some(column) if self.outbox.envelope.is_empty() => InputKind::of_type(column.type_oid),
+            _ => InputKind::Json,
+        }
     }
 
     /// Returns the table's qualified name.

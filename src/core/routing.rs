@@ -15,7 +15,7 @@ use crate::core::quarantine::{Disposition, Quarantine, QuarantinedEvent};
 use crate::core::quote;
 use crate::core::router::{Record, TopicMetadata, Unpublishable};
 use crate::core::row::{Event, RowFormat};
-use crate::core::schemas::{SchemaCache, SchemaRequest, decode_key};
+use crate::core::schemas::{InputKind, SchemaCache, SchemaRequest, decode_key};
 use crate::core::serializer::{AvroBuffers, AvroSerializer, NotEncoded};
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
 
@@ -159,9 +159,9 @@ impl Router {
         self.tables[usize::from(table)].outbox()
     }
 
-    /// Returns whether the value of these rows is JSON before it is encoded as Avro.
-    pub fn has_json_value(&self, format: &RowFormat) -> bool {
-        self.tables[usize::from(format.table)].has_json_value(&format.bound)
+    /// Returns what the value of these rows is before it is encoded as Avro.
+    pub fn value_kind(&self, format: &RowFormat) -> InputKind {
+        self.tables[usize::from(format.table)].value_kind(&format.bound)
     }
 
     /// Returns the key of a table's record for people to read, which means decoding an Avro key.

@@ -9,6 +9,7 @@ use crate::core::avro::{self, AvroError, AvroSchema};
 use crate::core::convert::{Format, Precision};
 use crate::core::event::plain;
 use crate::core::event_position::Lsn;
+use crate::core::outbox::BYTEA_OID;
 use crate::core::quote;
 
 /// The maximum number of cached schemas. Subjects can come from row data, so their number has no limit.
@@ -116,25 +117,64 @@ impl SchemaCache {
     }
 }
 
-/// Replaces `out` with the encoding of a key or a value. `is_json` says whether `text` is JSON, rather
-/// than the output of a column of another type.
-///
-/// A schema that is just a string takes the text of a JSON document, as it does with Debezium.
-pub fn encode(
-    schema: &AvroSchema,
-    id: u32,
-    text: &[u8],
-    is_json: bool,
-    out: &mut Vec<u8>,
-) -> Result<(), AvroError> {
-    out.clear();
-    if !is_json {
-        return schema.encode_text(id, text, out);
+/// What a key or a value is before it is encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InputKind {
+    Json,
+    /// The raw bytes of a `bytea`. They are read as text unless the schema takes bytes.
+    Bytes,
+    /// The output of a column of any other type.
+    Text,
+}
+
+impl InputKind {
+    pub fn of_type(oid: u32) -> Self {
+        match oid {
+            114 | 3802 => InputKind::Json, // json and jsonb, from `pg_type.dat`
+            BYTEA_OID => InputKind::Bytes,
+            _ => InputKind::Text,
+        }
     }
-    match schema.encode_json(id, text, out) {
-        Err(_) if schema.is_string() => schema.encode_text(id, text, out),
-        encoded => encoded,
+}
+
+/// A key or a value to encode.
+#[derive(Debug, Clone, Copy)]
+pub struct AvroInput<'a> {
+    pub bytes: &'a [u8],
+    pub kind: InputKind,
+    pub is_key: bool,
+}
+
+impl AvroInput<'_> {
+    /// Replaces `out` with the encoding. A schema that is just a string takes the text of a JSON
+    /// document, as it does with Debezium.
+    pub fn encode(self, schema: &AvroSchema, id: u32, out: &mut Vec<u8>) -> Result<(), AvroError> {
+        out.clear();
+        let encode_text = if self.is_key {
+            AvroSchema::encode_key
+        } else {
+            AvroSchema::encode_text
+        };
+        match self.kind {
+            InputKind::Json => match schema.encode_json(id, self.bytes, out) {
+                Err(_) if schema.is_string() => schema.encode_text(id, self.bytes, out),
+                encoded => encoded,
+            },
+            InputKind::Bytes if schema.takes_bytes(self.is_key) => {
+                encode_text(schema, id, &hex(self.bytes), out)
+            }
+            InputKind::Bytes | InputKind::Text => encode_text(schema, id, self.bytes, out),
+        }
     }
+}
+
+/// Returns bytes in PostgreSQL's hex format, in which the encoder reads them.
+fn hex(bytes: &[u8]) -> Vec<u8> {
+    let digit = |value: u8| b"0123456789abcdef"[usize::from(value)];
+    let digits = bytes
+        .iter()
+        .flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]);
+    b"\\x".iter().copied().chain(digits).collect()
 }
 
 /// Decodes an Avro key. A string loses its JSON quotes, so that it reads as it does in its column.

@@ -6,7 +6,7 @@ use crate::core::outbox::OutboxEvent;
 use crate::core::plan::{BoundColumns, DraftRecord, TablePlan};
 use crate::core::router::{TopicMetadata, Unpublishable};
 use crate::core::row::EventOrigin;
-use crate::core::schemas::{SchemaCache, SchemaName, SchemaRequest, encode};
+use crate::core::schemas::{AvroInput, SchemaCache, SchemaName, SchemaRequest};
 use crate::core::subject::{SchemaChoice, subject_name};
 
 /// The buffers that are reused for each event.
@@ -71,58 +71,51 @@ impl<'a> AvroSerializer<'a> {
             &event.headers[plan.layout.payload_subject.clone()],
             &mut value.subject,
         );
-        let key_text = event.key;
         let time = self.origin.commit_time_micros;
         let mut draft = plan.draft(bound, self.topic, event, time, buffer, unexpanded)?;
-        if let Some((version, text)) = key_version.zip(key_text) {
-            let part = AvroPart {
+        if let Some((version, bytes)) = key_version.zip(draft.key) {
+            let input = AvroInput {
+                bytes,
+                kind: bound.key_kind(),
                 is_key: true,
-                is_json: bound.has_json_key(),
-                version: version?,
             };
-            draft.key = Some(self.encode(part, text, key)?);
+            draft.key = Some(self.encode(input, version?, key)?);
         }
-        if let Some((version, text)) = value_version.zip(draft.value) {
-            let part = AvroPart {
+        if let Some((version, bytes)) = value_version.zip(draft.value) {
+            let input = AvroInput {
+                bytes,
+                kind: plan.value_kind(bound),
                 is_key: false,
-                is_json: plan.has_json_value(bound),
-                version: version?,
             };
-            draft.value = Some(self.encode(part, text, value)?);
+            draft.value = Some(self.encode(input, version?, value)?);
         }
         Ok(draft)
     }
 
     fn encode(
         &self,
-        part: AvroPart,
-        text: &[u8],
+        input: AvroInput<'_>,
+        version: Option<u32>,
         PartBuffers { subject, encoded }: &'a mut PartBuffers,
     ) -> Result<&'a [u8], NotEncoded> {
         let commit_lsn = self.origin.place.commit_lsn;
-        let Some(cached) = self.schemas.get(subject, part.version, part.is_key) else {
+        let Some(cached) = self.schemas.get(subject, version, input.is_key) else {
             let name = SchemaName {
                 subject: subject_name(subject)?.to_owned(),
-                version: part.version,
-                is_key: part.is_key,
+                version,
+                is_key: input.is_key,
             };
             return Err(request(name, commit_lsn));
         };
         let schema = &cached.schema;
-        let result = if part.is_key && !part.is_json {
-            encoded.clear();
-            schema.avro.encode_key(schema.id, text, encoded)
-        } else {
-            encode(&schema.avro, schema.id, text, part.is_json, encoded)
-        };
-        match result {
+        match input.encode(&schema.avro, schema.id, encoded) {
             Ok(()) => Ok(encoded.as_slice()),
             // The application might have been deployed with a newer schema.
             Err(_) if cached.name.follows_latest() && cached.current_until < commit_lsn => {
                 Err(request(cached.name.clone(), commit_lsn))
             }
             Err(error) => {
-                let what = if part.is_key { "key" } else { "payload" };
+                let what = if input.is_key { "key" } else { "payload" };
                 let name = SchemaName {
                     version: Some(schema.version),
                     ..cached.name.clone()
@@ -132,15 +125,6 @@ impl<'a> AvroSerializer<'a> {
             }
         }
     }
-}
-
-/// The key or the value of a record.
-#[derive(Clone, Copy)]
-struct AvroPart {
-    is_key: bool,
-    /// Whether its text is JSON, rather than the output of a column of any other type.
-    is_json: bool,
-    version: Option<u32>,
 }
 
 #[cold]

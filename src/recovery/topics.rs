@@ -101,11 +101,12 @@ impl Recovery<'_> {
             current: KeySchemaIds::default(),
             with_gaps: Vec::new(),
         };
-        for (labels, gaps) in self.labels.iter().zip(gaps) {
+        for ((labels, gaps), table) in self.labels.iter().zip(gaps).zip(&self.tables) {
             let used = labels.key_schemas.as_ref();
             used.iter().for_each(|used| keys.current.extend(used));
-            keys.with_gaps
-                .push(used.map(|_| KeyTexts::new(gaps.keys())));
+            keys.with_gaps.push(
+                used.map(|_| KeyTexts::new(table.columns[table.key_at].type_oid, gaps.keys())),
+            );
         }
         keys
     }

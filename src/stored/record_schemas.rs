@@ -8,7 +8,8 @@ use tokio::runtime::Handle;
 
 use crate::config::Config;
 use crate::core::avro::{AvroSchema, schema_id};
-use crate::core::schemas::decode_key;
+use crate::core::convert::{self, Column, Format, Written};
+use crate::core::schemas::{AvroInput, InputKind, decode_key};
 use crate::error::{Error, Result};
 use crate::registry::RegistryErrorKind;
 use crate::stored::schemas::SchemaFetcher;
@@ -113,6 +114,7 @@ impl KeySchemaIds {
 /// Decoding does not restore that text exactly, so the keys of interest are encoded and compared instead.
 #[derive(Clone)]
 pub(crate) struct KeyTexts {
+    column: Column,
     texts: BTreeSet<Vec<u8>>,
     /// The ids of the schemas with which `texts` have been encoded.
     schemas: BTreeSet<u32>,
@@ -120,8 +122,12 @@ pub(crate) struct KeyTexts {
 }
 
 impl KeyTexts {
-    pub(crate) fn new<'a>(texts: impl IntoIterator<Item = &'a [u8]>) -> Self {
+    pub(crate) fn new<'a>(type_oid: u32, texts: impl IntoIterator<Item = &'a [u8]>) -> Self {
         KeyTexts {
+            column: Column {
+                type_oid,
+                ..Column::default()
+            },
             texts: texts.into_iter().map(<[u8]>::to_vec).collect(),
             schemas: BTreeSet::new(),
             by_encoding: HashMap::new(),
@@ -137,13 +143,20 @@ impl KeyTexts {
             return Ok(key.to_vec());
         };
         if self.schemas.insert(id) {
-            // The type of the column decides whether its text is JSON. Where both fit, the text counts as it is.
-            for encode in [AvroSchema::encode_json, AvroSchema::encode_key] {
-                for text in &self.texts {
-                    let mut encoded = Vec::new();
-                    if encode(&schema, id, text, &mut encoded).is_ok() {
-                        self.by_encoding.insert(encoded, text.clone());
-                    }
+            for text in &self.texts {
+                let (mut raw, mut encoded) = (Vec::new(), Vec::new());
+                let written = convert::write(Format::Text, &self.column, Some(text), &mut raw);
+                let input = AvroInput {
+                    bytes: if written == Ok(Written::Appended) {
+                        &raw
+                    } else {
+                        text
+                    },
+                    kind: InputKind::of_type(self.column.type_oid),
+                    is_key: true,
+                };
+                if input.encode(&schema, id, &mut encoded).is_ok() {
+                    self.by_encoding.insert(encoded, text.clone());
                 }
             }
         }

@@ -10,7 +10,7 @@ use crate::core::pgoutput::Relation;
 use crate::core::router::{Limits, Record, TopicMetadata};
 use crate::core::routing::{Router, RouterOptions, RoutingDecision};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
-use crate::core::schemas::{SchemaName, SchemaVersion};
+use crate::core::schemas::{InputKind, SchemaName, SchemaVersion};
 use crate::core::{Sources, UnpublishableEvent};
 
 /// The header that `backfill` and `repair` add to the records they publish.
@@ -57,9 +57,9 @@ impl RecordBuilder {
         (self.driver.router.schemas).add(name, schema, u64::MAX.into());
     }
 
-    /// Returns whether the value is JSON before it is encoded as Avro.
-    pub(crate) fn has_json_value(&self) -> bool {
-        self.driver.router.has_json_value(&self.format)
+    /// Returns what the value is before it is encoded as Avro.
+    pub(crate) fn value_kind(&self) -> InputKind {
+        self.driver.router.value_kind(&self.format)
     }
 
     /// Builds the record of a row, whose `values` are in the order of the relation's columns.

@@ -22,7 +22,7 @@ use crate::config::{Config, TableConfig, qualified};
 use crate::core::event::Time;
 use crate::core::router::{TopicMetadata, murmur2};
 use crate::core::row::EventOrigin;
-use crate::core::schemas::SchemaName;
+use crate::core::schemas::{InputKind, SchemaName};
 use crate::core::{Outbox, Source, Sources};
 use crate::error::{Error, Result};
 use crate::output::ProgressMeter;
@@ -77,6 +77,8 @@ impl RowEntry {
     pub(super) const AVRO_VALUE: u8 = 16;
     /// That payload is JSON.
     pub(super) const JSON_VALUE: u8 = 32;
+    /// That payload comes from a `bytea`.
+    pub(super) const BYTES_VALUE: u8 = 128;
     /// That payload does not fit the current schema, but might have fitted an earlier one.
     pub(super) const UNFIT: u8 = 64;
 
@@ -241,7 +243,7 @@ impl<'a> RowScan<'a> {
             payload_schema: None,
             ..table.outbox.clone()
         })?;
-        let is_json = builder.has_json_value();
+        let kind = builder.value_kind();
         let encoder = table.payload_schema.as_ref().map(|_| table.outbox.clone());
         let mut encoder = encoder.map(new_builder).transpose()?;
 
@@ -377,7 +379,8 @@ impl<'a> RowScan<'a> {
                     | flag(selection.is_some(), RowEntry::SELECTED)
                     | flag(storage.has_updates, RowEntry::MAYBE_UPDATED)
                     | flag(is_avro, RowEntry::AVRO_VALUE)
-                    | flag(is_json, RowEntry::JSON_VALUE)
+                    | flag(kind == InputKind::Json, RowEntry::JSON_VALUE)
+                    | flag(kind == InputKind::Bytes, RowEntry::BYTES_VALUE)
                     | flag(unfit.is_some(), RowEntry::UNFIT)
                     | flag(order.is_exact, RowEntry::EXACT_ORDER),
                 _padding: [0; 2],

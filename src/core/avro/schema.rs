@@ -96,6 +96,23 @@ impl AvroSchema {
         }
     }
 
+    /// Returns whether the schema, or one of its branches, takes raw bytes. For a key, the only field
+    /// of a record stands for the schema.
+    pub fn takes_bytes(&self, is_key: bool) -> bool {
+        let definition = |at: &usize| &self.nodes[*at].definition;
+        let is_binary = |of: &AvroType| matches!(of, AvroType::Bytes(_) | AvroType::BinaryUuid(_));
+        let value = match definition(&0) {
+            AvroType::Record { fields, .. } if is_key && fields.len() == 1 => {
+                definition(&fields[0].of_type)
+            }
+            root => root,
+        };
+        match value {
+            AvroType::Union(branches) => branches.iter().map(definition).any(is_binary),
+            value => is_binary(value),
+        }
+    }
+
     /// Returns `of_type` if it, or one of its branches, can be read from text that is not JSON.
     fn as_scalar(&self, of_type: usize) -> Option<usize> {
         let (node, text) = (&self.nodes[of_type], JsonToken::Plain(""));

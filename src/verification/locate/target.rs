@@ -214,7 +214,10 @@ impl Target {
             .iter()
             .filter_map(|row| row.get::<_, Option<&[u8]>>(1));
         let keys = keys.chain(key.as_deref());
-        let avro_keys = table.key_schema.is_some().then(|| KeyTexts::new(keys));
+        let avro_keys = table
+            .key_schema
+            .is_some()
+            .then(|| KeyTexts::new(stored.columns[stored.key_at].type_oid, keys));
 
         let mut accounted = None;
         if let (Some(id), Some(_)) = (&id, partition_counts) {

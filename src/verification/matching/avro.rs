@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::config::Config;
-use crate::core::schemas::encode;
+use crate::core::schemas::{AvroInput, InputKind};
 use crate::error::Result;
 use crate::stored::record_schemas::RecordSchemas;
 use crate::verification::fingerprint::RecordHasher;
@@ -51,15 +51,21 @@ impl ValueMatcher {
                     break;
                 };
                 let payload = self.payloads.get(row.name)?;
-                let is_json = row.has(RowEntry::JSON_VALUE);
-                if encode(
-                    &schema,
-                    record.schema_id,
-                    &payload,
-                    is_json,
-                    &mut self.encoded,
-                )
-                .is_ok()
+                let kind = if row.has(RowEntry::JSON_VALUE) {
+                    InputKind::Json
+                } else if row.has(RowEntry::BYTES_VALUE) {
+                    InputKind::Bytes
+                } else {
+                    InputKind::Text
+                };
+                let input = AvroInput {
+                    bytes: &payload,
+                    kind,
+                    is_key: false,
+                };
+                if input
+                    .encode(&schema, record.schema_id, &mut self.encoded)
+                    .is_ok()
                     && self.hasher.hash(Some(&self.encoded[..])) == value
                 {
                     record.fingerprint.value = row.fingerprint.value;

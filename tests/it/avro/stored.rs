@@ -263,6 +263,51 @@ fn members_of_a_json_column_can_be_the_key_the_payload_and_the_subjects() {
 
 #[apply(test)]
 #[before_release]
+fn a_bytea_is_text_or_json_unless_its_schema_takes_bytes() {
+    let subjects = "key_subject = '{event_type}-key'\npayload_subject = '{event_type}'";
+    let (mut env, registry) = environment(&format!("{BOTH}\n{subjects}"));
+    env.sql("ALTER TABLE outbox_event ALTER order_id TYPE bytea USING '', ALTER payload TYPE bytea USING ''");
+    let string = registry.register("text-key", r#""string""#);
+    let record = registry.register("text", V1);
+    let record_key = registry.register("json-key", V1);
+    let json_value = registry.register("json", V1);
+    let binary_key = registry.register("binary-key", r#""bytes""#);
+    let binary = registry.register("binary", r#""bytes""#);
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(
+        r#"INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES
+           ('order', 1, 'text', '{"n": 1}'), ('{"n": 2}', 2, 'json', '{"n": 3}'), ('\xff00', 3, 'binary', '\x5c78fe')"#,
+    );
+    let mut messages = env.topic.wait_for_count(3);
+    messages.sort_by_key(|message| message.header("revision"));
+    let encoded = Vec::from_iter(
+        messages
+            .into_iter()
+            .map(|message| (message.key, message.value)),
+    );
+    let expected = [
+        (framed(string, b"\x0aorder"), framed(record, &[2])),
+        (framed(record_key, &[4]), framed(json_value, &[6])),
+        (
+            framed(binary_key, b"\x04\xff\x00"),
+            framed(binary, b"\x06\\x\xfe"),
+        ),
+    ];
+    assert_eq!(encoded, expected);
+    registry.register("text", V2);
+    registry.register("binary", r#"["null", "bytes"]"#);
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 3);
+    for key in ["order", r"\xff00"] {
+        let story = json(&env, &["locate", "--json", "--key", key]);
+        let records = story["events"][0]["records"].as_array().unwrap();
+        assert!(story["count"] == 1 && records.len() == 1, "{story:#}");
+    }
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
 fn cutover_tries_the_pollers_rows_before_it_publishes_them() {
     let table = format!("{OUTBOX}; ALTER TABLE outbox_event ADD published_at timestamptz");
     let postgres = servers::short_transaction_postgres();
