@@ -169,10 +169,11 @@ impl Record<'_> {
     fn count_batch_bytes(&self) -> usize {
         const BATCH_HEADER: usize = 61;
         let field = |bytes: Option<&[u8]>| {
-            let len = bytes.map_or(-1, |b| b.len() as i64);
-            varint_bytes(len) + bytes.map_or(0, <[u8]>::len)
+            // Null has length -1, which takes one byte, as 0 does.
+            let len = bytes.map_or(0, <[u8]>::len);
+            varint_bytes(len) + len
         };
-        let headers = varint_bytes(self.headers.len() as i64)
+        let headers = varint_bytes(self.headers.len())
             + self
                 .headers
                 .iter()
@@ -180,7 +181,7 @@ impl Record<'_> {
                 .sum::<usize>();
         // Attributes, timestamp delta and offset delta take a byte each in a batch of one.
         let body = 3 + field(self.has_key.then_some(self.key)) + field(self.value) + headers;
-        BATCH_HEADER + varint_bytes(body as i64) + body
+        BATCH_HEADER + varint_bytes(body) + body
     }
 
     /// Returns the total size of key, value and headers, which counts against the in-flight window.
@@ -194,10 +195,15 @@ impl Record<'_> {
     }
 }
 
-/// Returns the encoded length of `value` as a zigzag varint.
-fn varint_bytes(value: i64) -> usize {
-    let zigzag = ((value << 1) ^ (value >> 63)) as u64;
-    (64 - (zigzag | 1).leading_zeros() as usize).div_ceil(7)
+/// Returns the size of `length` as a zigzag varint, whose first byte holds six bits and the sign. Most
+/// lengths need only that byte, so a loop is cheaper than counting bits.
+#[inline]
+fn varint_bytes(length: usize) -> usize {
+    let (mut bytes, mut rest) = (1, length >> 6);
+    while rest > 0 {
+        (bytes, rest) = (bytes + 1, rest >> 7);
+    }
+    bytes
 }
 
 /// Converts microseconds since 2000-01-01 to milliseconds since 1970-01-01, rounding down.
