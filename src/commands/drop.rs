@@ -25,6 +25,7 @@ use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::{self, sql_error};
 use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::locks::lock_out_writers;
+use crate::setup::open_transactions::wait_for_emitters;
 use crate::setup::publication::check_slot_return;
 use crate::setup::teardown::{teardown_sql, unneeded_publication};
 use crate::state::audit::{self, AuditAction};
@@ -89,6 +90,9 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     }
     if slot.is_some() {
         if !given_up {
+            if !now.prefixes.is_empty() {
+                wait_for_emitters(&sql.client, Duration::from_secs(args.wait)).await?;
+            }
             // The lock prevents writes to the outbox between the last check and the drop.
             lock_out_writers(&sql.client, &config.tables, Duration::from_secs(args.wait)).await?;
             refuse_undelivered(name, &undelivered(config, &mut reader.client, &now).await)?;

@@ -43,6 +43,7 @@ use crate::setup::errors::slot_in_use;
 use crate::setup::first_position::create_position_row;
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::lock_out_writers;
+use crate::setup::open_transactions::wait_for_emitters;
 use crate::signals::interruptible;
 use crate::state::acknowledged::DeliveryProof;
 use crate::state::audit::{self, AuditAction};
@@ -103,6 +104,9 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
     }
     if row.seal.is_none() {
         SlotState::find(&sql.client, slot).await?; // fails if the worker cannot publish the rest
+        if !now.prefixes.is_empty() {
+            wait_for_emitters(&sql.client, wait).await?;
+        }
         let end = take_watermark(&sql.client, &reader.client, config, wait).await?;
         wait_until_published(&sql.client, slot, end, wait).await?;
         write_seal(&mut sql.client, config, None).await?;

@@ -165,7 +165,7 @@ impl Prefix {
         }
         let object = JsonObject::parse_with_duplicates(content)
             .map_err(|why| format!("the message content {why}"))?;
-        let mut with_nul = None;
+        let mut defect = None;
         for (name, value) in object.members() {
             let mut names = self.names.iter();
             let Some(at) = names.position(|known| known.as_bytes() == &*name) else {
@@ -177,18 +177,23 @@ impl Prefix {
                 b"-0" => Some(Cow::Borrowed(b"0")), // as in an integer column
                 _ => value.text(),
             };
+            let Some(Cow::Owned(decoded)) = &values[at] else {
+                continue;
+            };
             // Ids, keys and topics are stored in PostgreSQL's text and jsonb, which cannot hold NUL.
-            let is_payload = self.outbox.payload.0.contains(name);
-            if matches!(&values[at], Some(Cow::Owned(text)) if !is_payload && text.contains(&0)) {
-                values[at] = None;
-                with_nul = Some(name);
-            }
+            let invalid = if decoded.contains(&0) && !self.outbox.payload.0.contains(name) {
+                "a NUL character"
+            } else if value.has_lone_surrogate(decoded) {
+                "half a surrogate pair"
+            } else {
+                continue;
+            };
+            values[at] = None;
+            defect = Some(format!(
+                "member {name:?} of the message content contains {invalid}"
+            ));
         }
-        with_nul.map_or(Ok(()), |name| {
-            Err(format!(
-                "member {name:?} of the message content contains a NUL character"
-            ))
-        })
+        defect.map_or(Ok(()), Err)
     }
 
     /// Returns the type of the column that a member stands for.

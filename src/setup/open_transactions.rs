@@ -6,6 +6,7 @@ use tokio_postgres::{Client, Row};
 
 use crate::core::quote;
 use crate::error::Result;
+use crate::output::Waiter;
 use crate::postgres::sql_error;
 
 /// An open or prepared transaction that has a transaction id.
@@ -46,4 +47,36 @@ pub(crate) async fn open_transactions(
         hidden: row.get(3),
     };
     Ok(rows.iter().map(open).collect())
+}
+
+/// Waits until the transactions that have written to this database so far have ended.
+///
+/// Emitting a logical decoding message takes no table lock, but it does assign a transaction id
+/// (`LogLogicalMessage` in `message.c`). Call this before locking a table that they might write to.
+pub(crate) async fn wait_for_emitters(client: &Client, wait: Duration) -> Result<()> {
+    let sql = "SELECT xid::text, name FROM (
+                 SELECT backend_xid, 'PID ' || pid FROM pg_stat_activity
+                 WHERE datname = current_database() AND backend_xid IS NOT NULL AND pid <> pg_backend_pid()
+                 UNION ALL
+                 SELECT transaction, 'prepared transaction ' || quote_literal(gid) FROM pg_prepared_xacts
+                 WHERE database = current_database()) writing(xid, name)
+               WHERE $1::text[] IS NULL OR xid::text = ANY ($1)";
+    let mut waiting = Waiter::new(wait);
+    let mut xids: Option<Vec<String>> = None;
+    loop {
+        let open = client.query(sql, &[&xids]).await;
+        let open = open.map_err(|e| sql_error("could not read pg_stat_activity", e))?;
+        if open.is_empty() {
+            return Ok(());
+        }
+        xids = Some(open.iter().map(|row| row.get(0)).collect());
+        let names = Vec::from_iter(open.iter().map(|row| quote::text(row.get(1)))).join(", ");
+        let what = format!("open transactions that might have emitted a message: {names}");
+        if waiting.needs_note(Duration::from_secs(5)) {
+            waiting.note_once("", || format!("waiting for {what}"));
+        }
+        let given_up =
+            || format!("timed out waiting for {what}; run this command again when they have ended");
+        waiting.pause(Duration::from_millis(100), given_up).await?;
+    }
 }

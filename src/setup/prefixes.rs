@@ -3,6 +3,8 @@
 //! The position row records the prefixes with the publication definition, so a worker with other
 //! prefixes cannot move the position past their messages.
 
+use std::time::Duration;
+
 use serde_json::json;
 use tokio_postgres::error::SqlState;
 
@@ -14,6 +16,7 @@ use crate::output::outln;
 use crate::postgres::encoding::AS_STORED_SQL;
 use crate::postgres::sql_error;
 use crate::setup::init::{Init, SetupOutcome};
+use crate::setup::open_transactions::wait_for_emitters;
 use crate::setup::tables::store_descriptor;
 use crate::state::audit::AuditAction;
 use crate::state::position::{self, PositionRow};
@@ -99,6 +102,9 @@ impl Init<'_> {
                 let problem = cannot().with_detail("some of its events are parked");
                 return Err(Error::usage(problem.with_hint(hint)));
             }
+        }
+        if !self.args.abandon_messages {
+            wait_for_emitters(&self.sql.client, Duration::from_secs(self.args.wait)).await?;
         }
         // The count below would miss messages that the slot skips. It reports a slot in use itself.
         match consistent_point::find_gap(self.config, row.confirmed).await {

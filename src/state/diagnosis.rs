@@ -71,7 +71,7 @@ impl StateSnapshot<'_> {
                     self.slot_name,
                     &self.server,
                     self.slot.as_ref(),
-                    self.row.is_some(),
+                    self.row.as_ref(),
                 ),
             })
     }
@@ -122,9 +122,10 @@ pub(crate) fn classify(
     name: &str,
     server: &Server,
     slot: Option<&Slot>,
-    has_row: bool,
+    row: Option<&PositionRow>,
 ) -> StartProblem {
-    match (why.into(), slot) {
+    let has_row = row.is_some();
+    let problem = match (why.into(), slot) {
         (StartProblem::Gap(what), None) => StartProblem::SlotMissing(what),
         (StartProblem::Gap(what), Some(slot)) => unusable(name, slot, &server.database)
             .unwrap_or_else(|| {
@@ -138,6 +139,23 @@ pub(crate) fn classify(
                 }
             }),
         (problem, _) => problem,
+    };
+    let Some(row) = row.filter(|row| !row.descriptor.prefixes.is_empty()) else {
+        return problem;
+    };
+    let lost = format!(
+        "unpublished logical decoding messages after position {} cannot be recovered",
+        row.confirmed
+    );
+    match problem {
+        StartProblem::SlotMissing(_) if row.descriptor.tables.is_empty() => {
+            StartProblem::SlotMissing(format!("replication slot {name} does not exist: {lost}"))
+        }
+        StartProblem::SlotMissing(_) => StartProblem::SlotMissing(format!(
+            "replication slot {name} does not exist: {lost}, and rows only from the outbox table"
+        )),
+        StartProblem::SlotLost(what) => StartProblem::SlotLost(format!("{what}; {lost}")),
+        other => other,
     }
 }
 

@@ -55,6 +55,7 @@ pub(crate) async fn locate(config: &Config, query: &LocateQuery) -> Result<Story
             None => break story,
         }
     };
+    story.attribute_to(&config.prefixes);
     if let Some(group) = query.group.clone() {
         let kafka = config.kafka.clone();
         let partitions = story.partitions();

@@ -116,7 +116,7 @@ pub(crate) async fn start(
                     name,
                     server,
                     found.slot.as_ref(),
-                    found.row.is_some(),
+                    found.row.as_ref(),
                 )
                 .error());
             }

@@ -184,7 +184,29 @@ fn commands_say_what_they_cannot_do_for_a_prefix() {
         0,
         "locate does not cover prefix:orders",
     );
+    assert_fails(
+        &env,
+        &["locate", "--id", "m1"],
+        0,
+        "event m1 of public.event or prefix:orders",
+    );
     stop(&mut env, worker);
+
+    let mut open = env.connect();
+    open.batch_execute(&format!("BEGIN; {}", emit("open")))
+        .unwrap();
+    let waits = "open transactions that might have emitted a message: PID";
+    for (command, sections) in [("drop", &[TABLE, PREFIX][..]), ("init", &[TABLE])] {
+        configure(&mut env, sections);
+        let ended = env.run(&[command, "--wait", "1"]);
+        assert!(
+            ended.code == Some(4) && ended.stderr.contains(waits),
+            "{command}: {ended:#?}"
+        );
+    }
+    open.batch_execute("COMMIT").unwrap();
+    assert_fails(&env, &["init"], 2, "still holds");
+    configure(&mut env, &[TABLE, PREFIX]);
 
     let checked = env.run(&["check"]).stdout;
     assert!(
@@ -345,6 +367,10 @@ fn on_poison_applies_to_invalid_content() {
             r#"'{"id":"a","aggregateid":"k","body":1}'"#,
             "has no member \"payload\"",
         ),
+        (
+            r#"'{"id":"a","aggregateid":"?\ud800","payload":1}'"#,
+            "half a surrogate pair",
+        ),
         ("repeat(' ', 16777215) || '{}'", "the limit is 16777216"),
     ];
     for (content, _) in invalid {
@@ -361,7 +387,7 @@ fn on_poison_applies_to_invalid_content() {
     }
     assert_eq!(found[3].value.as_deref(), Some(&b"\xff{}"[..]));
     assert_eq!(found[6].value(), r#"{"id":"a","aggregateid":"k","body":1}"#);
-    assert!(found[7].header("dead_letter_kept_in").is_some());
+    assert!(found[8].header("dead_letter_kept_in").is_some());
 
     // Only the broker can find that a compressed record is too large.
     let noise = "(SELECT string_agg(md5(n::text), '') FROM generate_series(1, 300) n)";
@@ -554,6 +580,12 @@ fn no_recovery_claims_to_have_closed_a_gap_with_messages() {
     assert!(names(&findings(&env, &[])).contains("recovery_unavailable"));
     commit(&mut env, &[&insert("r1"), &emit("lost")]);
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    assert_fails(
+        &env,
+        &["check"],
+        3,
+        "logical decoding messages after position",
+    );
     let declined = "the logical decoding messages in the gap cannot be recovered";
     assert_fails(&env, &["run", "--exit-on-refusal"], 3, declined);
 

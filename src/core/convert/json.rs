@@ -150,6 +150,15 @@ impl<'a> JsonValue<'a> {
         }
     }
 
+    /// Returns whether [`Self::text`] has a question mark in place of half a surrogate pair.
+    pub(in crate::core) fn has_lone_surrogate(&self, decoded: &[u8]) -> bool {
+        self.kind == JsonType::String && decoded.contains(&b'?') && {
+            let mut other = Vec::with_capacity(decoded.len());
+            super::text::decode_json(&self.source[1..self.source.len() - 1], '!', &mut other);
+            other != decoded
+        }
+    }
+
     /// Returns the value's source text, which for a string includes the quotes.
     pub(in crate::core) fn json(&self) -> &'a [u8] {
         self.source

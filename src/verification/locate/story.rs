@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::{Value, json};
 
 use super::target::{FoundRecord, RecordIdentity, RecordPlace, Target};
+use crate::config::TableConfig;
 use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::Result;
@@ -28,6 +29,8 @@ struct LocatedEvent {
     /// `None` if there was no row to compare.
     verdict: Option<Verdict>,
     records: Vec<RecordPlace>,
+    /// The prefixes from which an event without a row might have come instead of the table.
+    prefixes: Vec<String>,
 }
 
 impl LocatedEvent {
@@ -39,6 +42,11 @@ impl LocatedEvent {
                 "not_compared",
                 None,
                 "the row is outside this slot's row filter, or was just deleted",
+            ),
+            None if !self.prefixes.is_empty() => (
+                "no_row",
+                None,
+                "the topic has the event's record: it is a logical decoding message, or its row was deleted",
             ),
             None => (
                 "row_gone",
@@ -96,6 +104,7 @@ impl Story {
                         .get_mut(&(table, row.id.clone(), row.key.clone()))
                         .and_then(Vec::pop),
                     records: Vec::new(),
+                    prefixes: Vec::new(),
                 });
             }
         }
@@ -141,6 +150,7 @@ impl Story {
                     has_row: false,
                     verdict: Some(*verdict),
                     records: Vec::new(),
+                    prefixes: Vec::new(),
                 });
             }
         }
@@ -161,6 +171,19 @@ impl Story {
             searched: summary.offsets.clone(),
             group: None,
         })
+    }
+
+    /// Notes which events without a row might be messages with one of these prefixes.
+    pub(super) fn attribute_to(&mut self, prefixes: &[TableConfig]) {
+        let unexplained = |event: &&mut LocatedEvent| !event.has_row && event.verdict.is_none();
+        for event in self.events.iter_mut().filter(unexplained) {
+            let is_routed = |entry: &&TableConfig| {
+                let mut records = event.records.iter();
+                records.any(|record| entry.topic.may_route_to(&record.topic))
+            };
+            let names = prefixes.iter().filter(is_routed).map(|entry| entry.name());
+            event.prefixes = names.collect();
+        }
     }
 
     pub(super) fn has_records(&self) -> bool {
@@ -281,6 +304,9 @@ impl Story {
             quote::value(&event.id),
             quote::text(&self.tables[event.table])
         );
+        for prefix in &event.prefixes {
+            let _ = write!(text, " or {prefix}");
+        }
         if event.has_row || !event.records.is_empty() {
             let _ = write!(text, ", key {}", quote::value(&event.key));
         }
@@ -340,7 +366,7 @@ impl Story {
         let event = |event: &LocatedEvent| {
             let (state, reason, _) = event.state();
             json!({
-                "table": self.tables[event.table], "id": event.id, "key": event.key, "revision": event.revision,
+                "table": self.tables[event.table], "prefixes": event.prefixes, "id": event.id, "key": event.key, "revision": event.revision,
                 "committed_ms": event.committed_ms, "has_row": event.has_row, "state": state, "reason": reason,
                 "records": Value::from_iter(event.records.iter().map(record)),
             })
@@ -376,6 +402,7 @@ fn without_row(target: &Target, record: &FoundRecord) -> LocatedEvent {
         has_row: false,
         verdict: None,
         records: Vec::new(),
+        prefixes: Vec::new(),
     }
 }
 
