@@ -284,18 +284,32 @@ fn absent_members_have_their_defaults() {
         { "name": "a", "type": inner, "default": {} },
         { "name": "b", "type": ["bytes", "string"], "default": "\u{ff}" },
         { "name": "c", "type": decimal(4, 2), "default": "\u{1}\u{0}" },
-        { "name": "d", "type": logical("string", "uuid"), "default": "" },
         { "name": "e", "type": ["null", "int"], "default": 5, "aliases": ["old-e", "a"] },
         { "name": "f", "type": array(json!("R")), "default": [] },
         { "name": "g", "type": "string", "default": null },
     ]});
     check(
         &definition,
-        r#"{"g": ""} => {"a":{"n":7},"b":"/w==","c":2.56,"d":"","e":5,"f":[],"g":""}
-        {"g": "", "old-e": null, "a": {"n": 1}} => {"a":{"n":1},"b":"/w==","c":2.56,"d":"","e":null,...
+        r#"{"g": ""} => {"a":{"n":7},"b":"/w==","c":2.56,"e":5,"f":[],"g":""}
+        {"g": "", "old-e": null, "a": {"n": 1}} => {"a":{"n":1},"b":"/w==","c":2.56,"e":null,...
         {"e": 1, "old-e": 2} => $["old-e"]: the member appears more than once
         {} => $.g: the member is missing, and the field of record R has an invalid default"#,
     );
+}
+
+#[test]
+fn a_default_that_its_logical_type_forbids_is_not_published() {
+    for of in [
+        logical("string", "uuid"),
+        logical("bytes", "uuid"),
+        decimal(4, 2),
+    ] {
+        let fields = json!([{ "name": "x", "type": of, "default": "" }]);
+        check(
+            &json!({ "type": "record", "name": "R", "fields": fields }),
+            "{} => $.x: the member is missing, and the field of record R has an invalid default",
+        );
+    }
 }
 
 #[test]

@@ -66,7 +66,14 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
         findings.extend(transactions::check(config).await);
     }
     findings.extend(kafka_findings);
-    findings.extend(schemas::check(config, &routed).await);
+    findings.extend(
+        schemas::check(
+            config,
+            &routed,
+            brokers.as_ref().map(|brokers| &brokers.current),
+        )
+        .await,
+    );
     if let Some(brokers) = &brokers {
         findings.extend(missing_topics::missing(config, &routed, brokers, row.is_some()).await);
         findings.extend(kafka::compare(config, &brokers.current, row.as_ref(), args.purpose).await);

@@ -458,8 +458,12 @@ impl Preview<'_> {
             .in_flight(seq)
             .expect("the event was just submitted");
         message.commit_lsn = event.place.commit_lsn.to_string();
+        let mut encodes_to_key = false;
         if let Some((key, value)) = encoded {
             message.decode_avro(&driver.router, event.table, &key, value.as_deref());
+            let wanted = self.args.key.as_ref();
+            encodes_to_key = message.key_schema_id.is_some()
+                && wanted.is_some_and(|text| is_avro_key(&driver.router, text, &key));
         }
         let unexpanded = driver.unexpanded.take_reports();
         // Acknowledge the record at once, or the in-flight window would grow with every event.
@@ -468,10 +472,11 @@ impl Preview<'_> {
             .expect("reporting an acknowledgement cannot fail");
         self.relay.persisted(self.relay.published());
         if self.args.key.as_ref().is_some_and(|key| {
-            !message
-                .key
-                .as_ref()
-                .is_some_and(|its| quote::denotes(key, its))
+            !encodes_to_key
+                && !message
+                    .key
+                    .as_ref()
+                    .is_some_and(|its| quote::denotes(key, its))
         }) {
             return Ok(true);
         }
@@ -491,6 +496,16 @@ impl Preview<'_> {
         self.shown += 1;
         Ok(self.shown < self.args.limit)
     }
+}
+
+/// Returns whether an Avro key is the encoding of a column's text. Decoding does not always restore
+/// that text: a record adds braces.
+fn is_avro_key(router: &Router, text: &str, key: &[u8]) -> bool {
+    router.schemas.schema_of(key).is_some_and(|schema| {
+        let mut encoded = Vec::new();
+        let result = (schema.avro).encode_key(schema.id, text.as_bytes(), &mut encoded);
+        result.is_ok() && encoded == key
+    })
 }
 
 fn quarantine_note(event: &QuarantinedEvent) -> String {

@@ -161,9 +161,14 @@ impl<'a> Event<'a> {
         members.one(index, |at| self.value(at))
     }
 
+    /// Returns the index of the event's table in the router.
+    pub fn table(&self) -> u16 {
+        self.format.table
+    }
+
     /// Returns the id that identifies the event in messages and to `outbox-tailer skip`. If the id
     /// is NULL, returns the event's WAL position instead.
-    pub(super) fn name(&self) -> String {
+    pub fn name(&self) -> String {
         self.id().map_or_else(
             || self.origin.place.to_string(),
             |id| texts::display(&id).into_owned(),

@@ -1,9 +1,11 @@
 //! Checks the schema registry and the subjects, and tries stored rows against their Avro schemas.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
 use postgres_protocol::escape::escape_identifier;
+use rdkafka::message::{BorrowedMessage, Message as _};
 use tokio::time::timeout;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
@@ -11,6 +13,7 @@ use tokio_postgres::error::SqlState;
 use crate::catalog::columns::read_columns;
 use crate::catalog::row_filters::RowFilters;
 use crate::config::{Config, TableConfig, qualified};
+use crate::core::avro::schema_id;
 use crate::core::plural::counted;
 use crate::core::row::EventOrigin;
 use crate::core::schemas::{SchemaName, SchemaVersion};
@@ -18,6 +21,7 @@ use crate::core::{Source, Sources, UnpublishableEvent, quote};
 use crate::error::{Error, Result};
 use crate::inspect::finding::{Finding, Severity, error_text};
 use crate::inspect::topics::RoutedTopics;
+use crate::kafka::ClusterMetadata;
 use crate::postgres;
 use crate::registry::{RegistryError, RegistryErrorKind};
 use crate::state::schema;
@@ -25,6 +29,7 @@ use crate::stored::reading::{self, text, unreadable};
 use crate::stored::records::{NoRecord, RecordBuilder, unlimited_topic};
 use crate::stored::rows::StoredTable;
 use crate::stored::schemas::{FetchError, SchemaFetcher, key_change};
+use crate::stored::topic::{ReadStart, TopicReader};
 
 pub(crate) const UNREACHABLE: &str = "registry_unreachable";
 
@@ -37,7 +42,12 @@ const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// The check gives up after this many subjects that cannot be used.
 const FAULTS_MAX: usize = 20;
 
-pub(crate) async fn check(config: &Config, routed: &RoutedTopics) -> Vec<Finding> {
+/// `cluster` is `None` if Kafka cannot be reached.
+pub(crate) async fn check(
+    config: &Config,
+    routed: &RoutedTopics,
+    cluster: Option<&ClusterMetadata>,
+) -> Vec<Finding> {
     if !config.uses_avro() {
         return Vec::new();
     }
@@ -67,6 +77,10 @@ pub(crate) async fn check(config: &Config, routed: &RoutedTopics) -> Vec<Finding
     }
     if check.fetched.is_empty() {
         check.probe().await;
+    }
+    if let Some(cluster) = cluster {
+        let finding = check.keys_in_topics(cluster).await;
+        check.findings.extend(finding);
     }
     check.findings
 }
@@ -111,6 +125,30 @@ fn key_subject(table: &TableConfig) -> Option<Finding> {
         "one key schema for all events of a key",
         "use only <topic> in key_subject, unless all events of a key have the same value in that column",
     ))
+}
+
+/// Returns the schema id of the last Avro key in each partition, or `None` if none can be read.
+async fn last_key_schemas(
+    config: &Config,
+    topics: impl Iterator<Item = &String>,
+) -> Option<BTreeMap<(String, i32), u32>> {
+    // Transaction markers and aborted records also have offsets.
+    let starts = BTreeMap::from_iter(topics.map(|topic| (topic.clone(), ReadStart::Last(20))));
+    if starts.is_empty() {
+        return None;
+    }
+    let kafka = config.kafka.clone();
+    let read = tokio::task::spawn_blocking(move || {
+        let mut ids = BTreeMap::new();
+        let take = |record: &BorrowedMessage<'_>| {
+            let partition = (record.topic().to_owned(), record.partition());
+            ids.extend(record.key().and_then(schema_id).map(|id| (partition, id)));
+        };
+        let reader = TopicReader::new(&kafka).ok()?;
+        reader.read(&starts, take, |_, _| Ok(())).ok()?;
+        Some(ids)
+    });
+    timeout(TIME_LIMIT, read).await.ok()?.ok()?
 }
 
 struct SchemaCheck<'a> {
@@ -228,6 +266,46 @@ impl SchemaCheck<'_> {
                 "to change it, stop the worker, let the consumers catch up, and set key_schema_version",
             )
         })
+    }
+
+    /// Reports a topic whose last keys have another schema than the one that the slot is about to use
+    /// for the first time. A topic that cannot be read is not reported: the worker need not read it.
+    async fn keys_in_topics(&self, cluster: &ClusterMetadata) -> Option<Finding> {
+        let keys = self.fetched.iter().filter(|(name, _)| name.is_key);
+        let keys = Vec::from_iter(keys.filter_map(|(name, schema)| Some((name, schema.as_ref()?))));
+        let mut topics = BTreeMap::new();
+        for &(name, schema) in &keys {
+            if !matches!(self.fetcher.recorded(&name.subject).await, Ok(None)) {
+                continue;
+            }
+            let has_subject = |table: &TableConfig, topic: &str| {
+                let subject = table
+                    .key_schema
+                    .as_ref()
+                    .and_then(|key| key.subject.of_topic(topic));
+                table.topic.may_route_to(topic) && subject.as_ref() == Some(&name.subject)
+            };
+            for topic in cluster.topics.keys() {
+                if self.config.entries().any(|table| has_subject(table, topic)) {
+                    topics.insert(topic.clone(), (name, schema));
+                }
+            }
+        }
+        let last = last_key_schemas(self.config, topics.keys()).await?;
+        let is_used = |id: u32| keys.iter().any(|(_, schema)| schema.id == id);
+        let ((topic, _), id) = last.into_iter().find(|(_, id)| !is_used(*id))?;
+        let (name, schema) = topics.get(&topic)?;
+        Some(Finding::warning(
+            "key_schema",
+            format!(
+                "the last keys in topic {topic} have schema id {id}, but new keys will have schema id {} (version {} of subject {}), so they move to other partitions",
+                schema.id,
+                schema.version,
+                quote::value(&name.subject)
+            ),
+            "the same key schema for all unconsumed events",
+            "set key_schema_version to the version that has the earlier id; or let the consumers catch up before you start the worker",
+        ))
     }
 
     async fn tables(&mut self) -> Result<()> {

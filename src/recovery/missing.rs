@@ -115,7 +115,8 @@ impl Recovery<'_> {
             found.since = None;
         }
         let skipped_ids = self.ids_to_skip(stored);
-        let labels = &mut self.labels[table];
+        let labels = &self.labels[table];
+        let has_ids = labels.has_ids();
         let is_sealed = sealed.as_deref().unwrap_or("false");
         let columns = Vec::from_iter(labels.columns().iter().map(|column| text(column))).join(", ");
         let xid = full_xid("r.xmin");
@@ -140,7 +141,8 @@ impl Recovery<'_> {
             let label = if is_given_up {
                 None
             } else {
-                labels.read(&row, 2, &schemas).await?
+                let label = self.labels[table].read(&row, 2, &schemas).await;
+                label.map_err(|error| self.with_skip_hint(error))?
             };
             if let Some((topic, _)) = &label
                 && !found.topics.contains(topic)
@@ -149,13 +151,12 @@ impl Recovery<'_> {
                 check_topic_count(self.config, &found.topics)?;
             }
             let label = label.map(|(_, label)| label);
-            nameless += u64::from(label.is_some() && !labels.has_ids());
+            nameless += u64::from(label.is_some() && !has_ids);
             let origin = RowOrigin {
                 xid: row.get(1),
                 has_random_id: is_random_id(event.id),
             };
-            self.events
-                .add(event, label.filter(|_| labels.has_ids()), origin);
+            self.events.add(event, label.filter(|_| has_ids), origin);
         }
         if nameless > 0 && is_checked {
             found.unidentifiable.push(format!(

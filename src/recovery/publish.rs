@@ -10,6 +10,7 @@ use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::output::{ProgressMeter, note};
 use crate::recovery::Recovery;
+use crate::stored::schemas::WITHOUT_SCHEMA;
 use crate::stored::topic_events::EventIdentity;
 use crate::stored::{reading, unconvertible};
 
@@ -140,7 +141,7 @@ impl Recovery<'_> {
             error.detail["table"].as_str(),
             error.detail["event_id"].as_str(),
         ) else {
-            return Err(error);
+            return Err(self.with_skip_hint(error));
         };
         self.unpublishable
             .entry(self.name_to_skip(table, id))
@@ -150,6 +151,17 @@ impl Recovery<'_> {
         } else {
             self.check_publishable()
         }
+    }
+
+    /// Says how to skip the event if the registry has no schema for it. The error stays transient.
+    pub(super) fn with_skip_hint(&self, error: Error) -> Error {
+        let event = &error.detail[WITHOUT_SCHEMA];
+        let (Some(table), Some(id)) = (event[0].as_str(), event[1].as_str()) else {
+            return error;
+        };
+        let skip = quote::option("--skip", self.name_to_skip(table, id));
+        let hint = format!("or, to skip this event permanently, add {skip}");
+        Error::new(error.kind, error.diagnostic().with_hint(hint))
     }
 
     /// Fails if events cannot be published, and says how to skip them.

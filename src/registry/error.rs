@@ -34,7 +34,7 @@ impl RegistryErrorKind {
 
 impl RegistryError {
     /// Makes `message` the primary message, and what the error has said so far its detail.
-    pub(super) fn within(self, message: String) -> Self {
+    pub(crate) fn within(self, message: String) -> Self {
         let diagnostic = Diagnostic::new(message).with_detail(self.diagnostic.cause());
         let diagnostic = match self.diagnostic.hint() {
             Some(hint) => diagnostic.with_hint(hint),

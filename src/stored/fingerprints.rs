@@ -10,13 +10,14 @@ use crate::error::Result;
 use crate::stored::record_schemas::KeySchemaIds;
 use crate::stored::records::{NoRecord, RecordBuilder, RecordIdentity, unlimited_topic};
 use crate::stored::rows::StoredTable;
-use crate::stored::schemas::{FetchError, SchemaFetcher};
+use crate::stored::schemas::SchemaFetcher;
 use crate::stored::topic_events::{Digest, fingerprint};
 
 /// Builds records that have only the parts of a [`RecordIdentity`]. An event is therefore found in its topic even if its payload
 /// has been updated or has become unpublishable.
 pub(crate) struct Fingerprinter {
     builder: RecordBuilder,
+    table: String,
     id_header: [String; 1],
     has_ids: bool,
     columns: Vec<String>,
@@ -58,6 +59,7 @@ impl Fingerprinter {
         let builder = RecordBuilder::new(Sources::new(vec![reduced], Vec::new()), relation);
         Fingerprinter {
             builder: builder.expect("a stored table has its configured columns"),
+            table: table.name.clone(),
             id_header: [full.id_header.clone()],
             has_ids: full.has_ids(&source.columns),
             columns,
@@ -91,7 +93,8 @@ impl Fingerprinter {
                 Err(NoRecord::NeedsTopic(name)) => self.builder.add_topic(unlimited_topic(name, 1)),
                 Err(NoRecord::NeedsSchema(name)) => {
                     let schema = schemas.fetch(&name).await;
-                    let schema = schema.map_err(FetchError::into_error)?;
+                    let id = String::from_utf8_lossy(values[1].unwrap_or_default());
+                    let schema = schema.map_err(|error| error.into_error_of(&self.table, &id))?;
                     self.builder.add_schema(name, schema);
                 }
                 Err(NoRecord::Unpublishable(_)) => return Ok(None),

@@ -14,6 +14,7 @@ use crate::core::driver::{DeliveryFault, Driver, Goal, NextStep, Outcome, Report
 use crate::core::logical::MessageSource;
 use crate::core::pgoutput::{Message, Relation, decode};
 use crate::core::quarantine::QuarantinedEvent;
+use crate::core::router::Unpublishable;
 use crate::core::routing::{Router, RouterOptions};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 use crate::core::window::WindowLimits;
@@ -30,7 +31,7 @@ use crate::state::facts::identify_by_sql;
 use crate::state::parked::ParkedCopy;
 use crate::state::position;
 use crate::stored::rows::StoredTable;
-use crate::stored::schemas::{FetchError, SchemaFetcher};
+use crate::stored::schemas::SchemaFetcher;
 
 mod commit_mark;
 mod resend;
@@ -324,7 +325,7 @@ impl Publisher {
                 Outcome::Publish { seq, record } => (seq, record, None),
                 Outcome::DeadLetter { seq, record, event } => (seq, record, Some(event)),
                 Outcome::Parked(event) => break Some(event),
-                Outcome::Unpublishable(poison) => return Err(unpublishable_error(&poison)),
+                Outcome::Unpublishable(poison) => return Err(self.not_routed(&poison)),
                 Outcome::Ignored(reason) => unreachable!("a stored row is ignored: {reason:?}"),
                 Outcome::Blocked { .. } => continue,
                 Outcome::NeedsTopic(topic) => {
@@ -333,7 +334,10 @@ impl Publisher {
                 }
                 Outcome::NeedsSchema(request) => {
                     let schema = self.schemas.fetch_to_publish(&request.name).await;
-                    let schema = schema.map_err(FetchError::into_error)?;
+                    let schema = schema.map_err(|error| {
+                        let table = self.driver.router.table_name(event.table());
+                        error.into_error_of(&table, &event.name())
+                    })?;
                     (self.driver.router.schemas).add(request.name, schema, request.commit_lsn);
                     continue;
                 }
@@ -353,6 +357,19 @@ impl Publisher {
             marker.quarantined.push(self.rows);
         }
         Ok(quarantined)
+    }
+
+    /// Returns the refusal for an event that has no record. A stored row can be older than its schema.
+    fn not_routed(&self, event: &UnpublishableEvent) -> Error {
+        let error = unpublishable_error(event);
+        let mut tables = self.config.tables.iter();
+        let is_avro =
+            tables.any(|table| table.name() == event.table && table.payload_schema.is_some());
+        if !(is_avro && matches!(event.why, Unpublishable::Refused(_))) {
+            return error;
+        }
+        let hint = "if the payload fits another version of its schema, set payload_schema_version to that version for this command";
+        Error::new(error.kind, error.diagnostic().with_hint(hint)).with_detail(error.detail)
     }
 
     /// Returns whether more events can be published, which is false after a failed delivery.

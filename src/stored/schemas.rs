@@ -1,5 +1,6 @@
 //! Fetches the schemas that the router requests, and keeps the keys of a slot with one schema.
 
+use serde_json::json;
 use tokio_postgres::error::SqlState;
 
 use crate::config::{Config, PostgresConfig};
@@ -9,6 +10,9 @@ use crate::error::{Error, Result};
 use crate::postgres;
 use crate::registry::{RegistryClient, RegistryError, RegistryErrorKind};
 use crate::state::key_schemas::{self, KeySchema};
+
+/// A key in an error's detail: the table and the id of an event for which the registry has no schema.
+pub(crate) const WITHOUT_SCHEMA: &str = "without_schema";
 
 /// The reason why a schema was not fetched.
 #[derive(Debug)]
@@ -26,6 +30,24 @@ impl FetchError {
         match self {
             FetchError::Registry(error) => Error::transient(*error.diagnostic),
             FetchError::Other(error) => error,
+        }
+    }
+
+    /// Converts the error. If the registry has no usable schema for this event, the error names the
+    /// event, also under [`WITHOUT_SCHEMA`] in its JSON detail.
+    pub(crate) fn into_error_of(self, table: &str, event_id: &str) -> Error {
+        let kinds = [RegistryErrorKind::NotFound, RegistryErrorKind::Unusable];
+        let id = quote::value(event_id);
+        match self {
+            FetchError::Registry(error) if kinds.contains(&error.kind) => {
+                let message = format!(
+                    "event {id} of table {} has no usable schema",
+                    quote::text(table)
+                );
+                Error::transient(*error.within(message).diagnostic)
+                    .with_detail(json!({ WITHOUT_SCHEMA: [table, event_id] }))
+            }
+            other => other.into_error(),
         }
     }
 }
@@ -98,6 +120,9 @@ impl SchemaFetcher {
             if let Some(change) = recorded.and_then(|old| key_change(subject, old, &schema)) {
                 tracing::warn!("{change}");
             }
+            if recorded.is_none() && name.version.is_none() && used.version > 1 {
+                tracing::warn!("{}", first_use(subject, used));
+            }
             return Ok(schema);
         }
     }
@@ -121,6 +146,19 @@ impl SchemaFetcher {
             avro: found.schema,
         })
     }
+}
+
+/// Describes the risk of starting with the latest of several versions. The slot has no record of
+/// keys that another producer, or a slot that was dropped, has published.
+fn first_use(subject: &str, used: KeySchema) -> Diagnostic {
+    Diagnostic::new(format!(
+        "the keys of subject {} use version {} (schema id {}) from now on",
+        quote::value(subject),
+        used.version,
+        used.id
+    ))
+    .with_detail("if the topic has keys of an earlier version, they move to other partitions")
+    .with_hint("in that case, set key_schema_version to that version")
 }
 
 /// Describes what it means to encode keys with `new` after `old`, unless their bytes stay the same.

@@ -62,7 +62,7 @@ fn encode(schema: &AvroSchema, input: &[u8]) -> Option<(Vec<u8>, String)> {
     assert_ne!(is_json, Some(false));
     match schema.decode(&record) {
         Ok(decoded) => Some((record, decoded)),
-        // Defaults add nesting and size. A fuzzed schema's default can be a decimal of no bytes.
+        // Defaults add nesting and size. A fuzzed schema's default can be an invalid `big-decimal`.
         Err(error) => {
             let is_limit = error.problem().contains("exceeds the limit");
             assert!(is_limit || *schema != *EVERY_TYPE, "{error}");

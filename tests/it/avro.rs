@@ -1,5 +1,6 @@
 //! Avro in the worker and in the commands, with real servers and a stand-in for the schema registry.
 
+mod changes;
 mod stored;
 
 use std::process::Command;

@@ -59,21 +59,24 @@ pub(super) fn write_default(
     token: JsonToken<'_>,
     out: &mut Vec<u8>,
 ) -> Result<(), Misfit> {
-    use AvroType::{BigDecimal, BinaryUuid, Bytes, Decimal, Uuid};
+    use AvroType::{BigDecimal, BinaryUuid, Bytes, Decimal};
     let JsonToken::String(string) = token else {
         return write(node, token, out);
     };
     let size = match node.definition {
         Bytes(size) | Decimal { size, .. } | BinaryUuid(size) => size,
         BigDecimal => None,
-        Uuid => {
-            write_bytes(string.text().as_bytes(), out);
-            return Ok(());
-        }
         _ => return write(node, token, out),
     };
+    let text = string.text();
+    // Consumers would fail to convert these bytes to the logical type.
+    match node.definition {
+        Decimal { .. } | BigDecimal if text.is_empty() => return Err(Misfit::Type),
+        BinaryUuid(_) if text.chars().count() != 16 => return Err(Misfit::Type),
+        _ => {}
+    }
     write_binary(size, out, |out| {
-        for character in string.text().chars() {
+        for character in text.chars() {
             out.push(character.try_into().ok()?);
         }
         Some(())
