@@ -6,6 +6,7 @@ pub(crate) mod deletes;
 pub(crate) mod existing_rows;
 pub(crate) mod fingerprints;
 pub(crate) mod gaps;
+pub(crate) mod key_versions;
 pub(crate) mod offsets;
 pub(crate) mod omitted;
 pub(crate) mod order;

@@ -7,7 +7,8 @@ use rdkafka::Message as _;
 use rdkafka::message::BorrowedMessage;
 
 use crate::config::KafkaConfig;
-use crate::core::Outbox;
+use crate::core::plural::counted;
+use crate::core::{Diagnostic, Outbox};
 use crate::error::{Error, Result};
 use crate::kafka::{self, TopicDescription};
 use crate::output::note;
@@ -85,13 +86,27 @@ impl Recovery<'_> {
         let mut keys = self.avro_keys(&gaps);
         let reading = move || {
             read(&kafka, &wanted, &mut keys, &mut events, &mut gaps)
-                .map(|is_whole| (is_whole, events, gaps))
+                .map(|is_whole| (is_whole, events, gaps, keys.schemas.unreadable_key))
         };
         let read = tokio::task::spawn_blocking(reading).await;
-        let (is_whole, events, gaps) = read.map_err(|e| {
+        let (is_whole, events, gaps, unreadable_key) = read.map_err(|e| {
             Error::bug("the task that reads the Kafka topics failed").with_source(e)
         })??;
         (self.events, rows.gaps) = (events, gaps);
+        if let Some(id) = unreadable_key.filter(|_| self.events.count(false) > 0) {
+            let problem = Diagnostic::new(format!(
+                "{} might already be in Kafka",
+                counted(self.events.count(false), "event")
+            ))
+            .with_detail(format!(
+                "a topic has keys with schema id {id}, which cannot be read with the registry's schemas"
+            ));
+            if !self.args.dry_run && !self.args.repeat_unproven {
+                let hint = "restore that schema; or, to publish the events at the risk of duplicates, add --repeat-unproven";
+                return Err(Error::transient(problem.with_hint(hint)));
+            }
+            note(&problem.to_string());
+        }
         Ok(is_whole)
     }
 

@@ -7,6 +7,7 @@ use crate::core::pgoutput::Relation;
 use crate::core::row::EventOrigin;
 use crate::core::{Outbox, Source, Sources};
 use crate::error::Result;
+use crate::stored::key_versions::KeyVersions;
 use crate::stored::record_schemas::KeySchemaIds;
 use crate::stored::records::{NoRecord, RecordBuilder, RecordIdentity, unlimited_topic};
 use crate::stored::rows::StoredTable;
@@ -17,6 +18,7 @@ use crate::stored::topic_events::{Digest, fingerprint};
 /// has been updated or has become unpublishable.
 pub(crate) struct Fingerprinter {
     builder: RecordBuilder,
+    keys: KeyVersions,
     table: String,
     id_header: [String; 1],
     has_ids: bool,
@@ -60,6 +62,7 @@ impl Fingerprinter {
         Fingerprinter {
             builder: builder.expect("a stored table has its configured columns"),
             table: table.name.clone(),
+            keys: KeyVersions::default(),
             id_header: [full.id_header.clone()],
             has_ids: full.has_ids(&source.columns),
             columns,
@@ -87,17 +90,23 @@ impl Fingerprinter {
         schemas: &SchemaFetcher,
     ) -> Result<Option<(String, Digest)>> {
         let values = Vec::from_iter((0..self.columns.len()).map(|at| row.get(first + at)));
+        self.keys.start_row(&mut self.builder);
         let record = loop {
             match self.builder.build(&values, EventOrigin::stored(1, 0)) {
                 Ok(record) => break record,
                 Err(NoRecord::NeedsTopic(name)) => self.builder.add_topic(unlimited_topic(name, 1)),
                 Err(NoRecord::NeedsSchema(name)) => {
-                    let schema = schemas.fetch(&name).await;
+                    let supplied = self.keys.supply(&mut self.builder, name, schemas).await;
                     let id = String::from_utf8_lossy(values[1].unwrap_or_default());
-                    let schema = schema.map_err(|error| error.into_error_of(&self.table, &id))?;
-                    self.builder.add_schema(name, schema);
+                    if !supplied.map_err(|error| error.into_error_of(&self.table, &id))? {
+                        return Ok(None);
+                    }
                 }
-                Err(NoRecord::Unpublishable(_)) => return Ok(None),
+                Err(NoRecord::Unpublishable(_)) => {
+                    if !self.keys.try_earlier(&mut self.builder) {
+                        return Ok(None);
+                    }
+                }
             }
         };
         let key = record.has_key.then_some(record.key);

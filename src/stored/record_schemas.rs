@@ -22,6 +22,8 @@ pub(crate) struct RecordSchemas {
     fetcher: SchemaFetcher,
     runtime: Handle,
     known: HashMap<u32, Option<Arc<AvroSchema>>>,
+    /// The schema id of a key that [`RecordSchemas::translate_key`] could not read.
+    pub unreadable_key: Option<u32>,
 }
 
 impl RecordSchemas {
@@ -30,6 +32,7 @@ impl RecordSchemas {
             fetcher: SchemaFetcher::new(config),
             runtime: Handle::current(),
             known: HashMap::new(),
+            unreadable_key: None,
         }
     }
 
@@ -71,6 +74,8 @@ impl RecordSchemas {
         let decode =
             |schema: Arc<AvroSchema>| schema.decode(key).ok().zip(decode_key(&schema, key));
         let Some((json, text)) = self.get(own)?.and_then(decode) else {
+            // No schema has id 0, with which a small integer key of another table begins.
+            self.unreadable_key = self.unreadable_key.or(Some(own).filter(|own| *own != 0));
             return Ok(keys);
         };
         for &id in ids.iter().filter(|id| **id != own) {

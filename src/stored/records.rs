@@ -10,7 +10,7 @@ use crate::core::pgoutput::Relation;
 use crate::core::router::{Limits, Record, TopicMetadata};
 use crate::core::routing::{Router, RouterOptions, RoutingDecision};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
-use crate::core::schemas::{InputKind, SchemaName, SchemaVersion};
+use crate::core::schemas::{InputKind, SchemaCache, SchemaName, SchemaVersion};
 use crate::core::{Sources, UnpublishableEvent};
 
 /// The header that `backfill` and `repair` add to the records they publish.
@@ -55,6 +55,10 @@ impl RecordBuilder {
     /// Adds a schema, which is not requested again: the rows were read before it was fetched.
     pub(crate) fn add_schema(&mut self, name: SchemaName, schema: SchemaVersion) {
         (self.driver.router.schemas).add(name, schema, u64::MAX.into());
+    }
+
+    pub(crate) fn clear_schemas(&mut self) {
+        self.driver.router.schemas = SchemaCache::default();
     }
 
     /// Returns what the value is before it is encoded as Avro.

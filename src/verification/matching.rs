@@ -86,11 +86,8 @@ fn is_copy(row: &RowEntry, record: &RecordEntry) -> bool {
 fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdict {
     let if_absent = Verdict::from_stored(row.if_absent);
     match (if_absent, other) {
-        (Verdict::Missing, None) => match log.explain_absence(row.partition, row.earliest_ms) {
-            Verdict::Missing if row.has(RowEntry::UNFIT) => Verdict::Unpublishable,
-            verdict => verdict,
-        },
-        (Verdict::NotSetUp, None) if row.has(RowEntry::UNFIT) => Verdict::Unpublishable,
+        (Verdict::Missing, None) if log.has_unreadable_keys => Verdict::UnknownSchema,
+        (Verdict::Missing, None) => log.explain_absence(row.partition, row.earliest_ms),
         (Verdict::Missing | Verdict::NotSetUp, Some(record)) => {
             let had_partition = |count| row.partitioner_hash % count == record.partition;
             if log.partition(row.partition).has_open_transaction {
@@ -103,6 +100,10 @@ fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdi
                 } else {
                     Verdict::DifferentPartition
                 }
+            } else if row.has(RowEntry::AVRO_VALUE)
+                && record.schema_id == RecordEntry::UNKNOWN_SCHEMA
+            {
+                Verdict::UnknownSchema
             } else if row.has(RowEntry::MAYBE_UPDATED) {
                 Verdict::RowUpdated
             } else if record.fingerprint.value != row.fingerprint.value {

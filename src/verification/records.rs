@@ -20,7 +20,7 @@ use crate::core::avro::schema_id;
 use crate::core::router;
 use crate::error::{Error, Result};
 use crate::kafka::retention;
-use crate::output::ProgressMeter;
+use crate::output::{ProgressMeter, note};
 use crate::stored::offsets::{high_watermarks, wait_until_stable};
 use crate::stored::record_schemas::{KeySchemaIds, RecordSchemas};
 use crate::stored::records::headers_of;
@@ -48,6 +48,9 @@ pub(super) struct RecordEntry {
 }
 
 impl RecordEntry {
+    /// Replaces a `schema_id` that the registry does not have.
+    pub(super) const UNKNOWN_SCHEMA: u32 = u32::MAX;
+
     /// Returns whether only the schema of its key explains why the record is not in the row's partition.
     pub(super) fn is_moved_from(&self, row: &RowEntry) -> bool {
         self.has_other_key_schema != 0 && self.partition != row.partition
@@ -167,6 +170,7 @@ impl RecordReader {
                     retention: settings.get(&name).copied(),
                     name,
                     read_at_ms: 0,
+                    has_unreadable_keys: false,
                 });
             }
             let mut collector = RecordCollector {
@@ -295,6 +299,13 @@ impl RecordCollector<'_> {
             }
             self.add(message, &mut log.partitions[message.partition() as usize])
         })?;
+        if let Some(id) = self.owner.schemas.unreadable_key.take() {
+            log.has_unreadable_keys = true;
+            note(&format!(
+                "topic {} has keys with schema id {id}, which cannot be read with the registry's schemas",
+                log.name
+            ));
+        }
         let bounds = reader.bounds(&log.name, ranges.len())?;
         for (partition, bounds) in log.partitions.iter_mut().zip(bounds) {
             partition.start = bounds.start;

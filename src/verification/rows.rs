@@ -28,14 +28,14 @@ use crate::error::{Error, Result};
 use crate::output::ProgressMeter;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::sql_error;
-use crate::registry::RegistryErrorKind;
 use crate::state::not_streamed;
+use crate::stored::key_versions::{KeyVersions, is_gone};
 use crate::stored::order::EventOrder;
 use crate::stored::reading::{self, typed_text, unreadable};
 use crate::stored::record_schemas::KeySchemaIds;
 use crate::stored::records::{NoRecord, RecordBuilder, unlimited_topic};
 use crate::stored::rows::StoredTable;
-use crate::stored::schemas::SchemaFetcher;
+use crate::stored::schemas::{FetchError, SchemaFetcher};
 use crate::stored::selection::{SelectedValue, Selection, selection_error};
 use crate::stored::topic::TopicReader;
 use crate::stored::topics::check_topic_count;
@@ -78,9 +78,7 @@ impl RowEntry {
     /// That payload is JSON.
     pub(super) const JSON_VALUE: u8 = 32;
     /// That payload comes from a `bytea`.
-    pub(super) const BYTES_VALUE: u8 = 128;
-    /// That payload does not fit the current schema, but might have fitted an earlier one.
-    pub(super) const UNFIT: u8 = 64;
+    pub(super) const BYTES_VALUE: u8 = 64;
 
     pub(super) fn has(&self, flag: u8) -> bool {
         self.flags & flag != 0
@@ -225,27 +223,24 @@ impl<'a> RowScan<'a> {
         }
 
         let columns = read_columns(client, table).await?;
-        let new_builder = |outbox: Outbox| {
-            let source = Source {
-                columns: columns.clone(),
-                ..Source::new(outbox, stored.oid)
-            };
-            let sources = Sources::new(vec![source], Vec::new());
-            RecordBuilder::new(sources, stored.relation()).map_err(|why| {
-                Error::usage(format!(
-                    "rows of {} cannot be published: {why}",
-                    stored.name
-                ))
-            })
-        };
-        // The record of a payload that no longer fits its subject must still be found.
-        let mut builder = new_builder(Outbox {
+        // An Avro value is encoded later, with the schema of the record that is found.
+        let outbox = Outbox {
             payload_schema: None,
             ..table.outbox.clone()
+        };
+        let source = Source {
+            columns,
+            ..Source::new(outbox, stored.oid)
+        };
+        let sources = Sources::new(vec![source], Vec::new());
+        let mut builder = RecordBuilder::new(sources, stored.relation()).map_err(|why| {
+            Error::usage(format!(
+                "rows of {} cannot be published: {why}",
+                stored.name
+            ))
         })?;
         let kind = builder.value_kind();
-        let encoder = table.payload_schema.as_ref().map(|_| table.outbox.clone());
-        let mut encoder = encoder.map(new_builder).transpose()?;
+        let mut keys = KeyVersions::default();
 
         let sql = self
             .query(
@@ -292,13 +287,21 @@ impl<'a> RowScan<'a> {
             let values = stored.values(&row);
             let origin = EventOrigin::stored(count, 0);
             let is_unexplained = matches!(if_absent, Verdict::Missing | Verdict::NotSetUp);
+            keys.start_row(&mut builder);
             let record = loop {
                 match builder.build(&values, origin) {
                     Ok(record) => break Some(record),
-                    Err(NoRecord::Unpublishable(_)) => break None,
+                    Err(NoRecord::Unpublishable(_)) => {
+                        if !keys.try_earlier(&mut builder) {
+                            break None;
+                        }
+                    }
                     Err(NoRecord::NeedsTopic(topic)) => builder.add_topic(self.add_topic(topic)?),
                     Err(NoRecord::NeedsSchema(name)) => {
-                        if !self.add_schema(&mut builder, name, is_unexplained).await? {
+                        if !self
+                            .add_schema(&mut builder, &mut keys, name, is_unexplained)
+                            .await?
+                        {
                             break None;
                         }
                     }
@@ -336,30 +339,15 @@ impl<'a> RowScan<'a> {
             if let Some(key) = key.filter(|_| table.key_schema.is_some()) {
                 self.scanned.key_schemas.add(record.topic, key);
             }
-            let avro = encoder.as_mut().zip(record.value);
-            let is_avro = avro.is_some();
-            let mut encoded = None;
-            if let Some((encoder, payload)) = avro {
+            let mut value = record.value;
+            let is_avro = table.payload_schema.is_some() && value.is_some();
+            let tagged;
+            if let Some(payload) = value.filter(|_| is_avro) {
                 self.scanned.names.add_payload(payload)?;
-                encoded = loop {
-                    match encoder.build(&values, origin) {
-                        Ok(record) => break record.value,
-                        Err(NoRecord::Unpublishable(_)) => break None,
-                        Err(NoRecord::NeedsTopic(name)) => encoder.add_topic(self.add_topic(name)?),
-                        Err(NoRecord::NeedsSchema(name)) => {
-                            if !self.add_schema(encoder, name, is_unexplained).await? {
-                                break None;
-                            }
-                        }
-                    }
-                };
+                // The tag keeps the payload from matching a record that has it as text.
+                tagged = self.hasher.hash(("avro", payload)).to_ne_bytes();
+                value = Some(&tagged[..]);
             }
-            // The tag keeps a payload that does not fit from matching a record that has it as text.
-            let unfit = (is_avro && encoded.is_none())
-                .then(|| self.hasher.hash(("unfit", record.value)).to_ne_bytes());
-            let value = encoded
-                .or(unfit.as_ref().map(|hash| &hash[..]))
-                .or(record.value);
             let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
             self.scanned.rows.push(RowEntry {
                 fingerprint: self.hasher.fingerprint(record.topic, key, value, headers).0,
@@ -381,7 +369,6 @@ impl<'a> RowScan<'a> {
                     | flag(is_avro, RowEntry::AVRO_VALUE)
                     | flag(kind == InputKind::Json, RowEntry::JSON_VALUE)
                     | flag(kind == InputKind::Bytes, RowEntry::BYTES_VALUE)
-                    | flag(unfit.is_some(), RowEntry::UNFIT)
                     | flag(order.is_exact, RowEntry::EXACT_ORDER),
                 _padding: [0; 2],
             })?;
@@ -464,29 +451,26 @@ impl<'a> RowScan<'a> {
         Ok(unlimited_topic(name, partitions))
     }
 
-    /// Adds a schema to `builder`. Returns `false` if it does not exist, unless it `is_required`: an
+    /// Adds a key schema to `builder`. Returns `false` if it does not exist, unless it `is_required`: an
     /// event that is pending or was skipped need not have one. Any other failure is an error.
     async fn add_schema(
         &mut self,
         builder: &mut RecordBuilder,
+        keys: &mut KeyVersions,
         name: SchemaName,
         is_required: bool,
     ) -> Result<bool> {
         if !is_required && self.missing_subjects.contains(&name.subject) {
             return Ok(false);
         }
-        match self.schemas.fetch(&name).await {
-            Ok(schema) => builder.add_schema(name, schema),
-            Err(e)
-                if !is_required
-                    && (e.is(RegistryErrorKind::NotFound) || e.is(RegistryErrorKind::Unusable)) =>
-            {
-                self.missing_subjects.insert(name.subject);
-                return Ok(false);
+        let subject = name.subject.clone();
+        match keys.supply(builder, name, &self.schemas).await {
+            Err(e) if !is_required && is_gone(&e) => {
+                self.missing_subjects.insert(subject);
+                Ok(false)
             }
-            Err(e) => return Err(e.into_error()),
+            supplied => supplied.map_err(FetchError::into_error),
         }
-        Ok(true)
     }
 }
 

@@ -22,6 +22,7 @@ pub(crate) enum Verdict {
     OpenTransaction,
     PartitionCountChanged,
     Unpublishable,
+    UnknownSchema,
     NotSetUp,
     Pending,
     Parked,
@@ -102,6 +103,10 @@ impl Verdict {
             Verdict::Unpublishable => cannot_tell(
                 "unpublishable",
                 "this configuration cannot build a record from the row",
+            ),
+            Verdict::UnknownSchema => cannot_tell(
+                "unknown_schema",
+                "the registry no longer has the schema of a record that might be the event's",
             ),
             Verdict::NotSetUp => cannot_tell(
                 "not_set_up",

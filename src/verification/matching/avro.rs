@@ -1,24 +1,30 @@
 //! Compares Avro values under the schema id of the record that was found.
 //!
-//! A row's fingerprint has its value as the current schema encodes it. The payload is also kept in
-//! the file of names, and is encoded again for a record that has the row's identity and another value.
+//! The current schema plays no part. A row's payload is kept in the file of names, and is encoded
+//! for each record that has the row's identity.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::config::Config;
 use crate::core::schemas::{AvroInput, InputKind};
 use crate::error::Result;
+use crate::output::note;
 use crate::stored::record_schemas::RecordSchemas;
 use crate::verification::fingerprint::RecordHasher;
 use crate::verification::names::Payloads;
 use crate::verification::records::RecordEntry;
 use crate::verification::rows::RowEntry;
 
+const NOTES_MAX: usize = 10;
+
 pub(in crate::verification) struct ValueMatcher {
     schemas: RecordSchemas,
     hasher: Arc<RecordHasher>,
     payloads: Payloads,
     encoded: Vec<u8>,
+    /// The unknown schema ids that have been reported.
+    noted: BTreeSet<u32>,
 }
 
 impl ValueMatcher {
@@ -32,6 +38,7 @@ impl ValueMatcher {
             hasher: Arc::clone(hasher),
             payloads,
             encoded: Vec::new(),
+            noted: BTreeSet::new(),
         }
     }
 
@@ -48,6 +55,13 @@ impl ValueMatcher {
             }
             for row in rows.iter().filter(|row| row.has(RowEntry::AVRO_VALUE)) {
                 let Some(schema) = self.schemas.get(record.schema_id)? else {
+                    if self.noted.len() < NOTES_MAX && self.noted.insert(record.schema_id) {
+                        note(&format!(
+                            "a record's value has schema id {}, which the registry does not have",
+                            record.schema_id
+                        ));
+                    }
+                    record.schema_id = RecordEntry::UNKNOWN_SCHEMA;
                     break;
                 };
                 let payload = self.payloads.get(row.name)?;

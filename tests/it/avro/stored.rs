@@ -308,6 +308,51 @@ fn a_bytea_is_text_or_json_unless_its_schema_takes_bytes() {
 
 #[apply(test)]
 #[before_release]
+fn comparisons_need_no_current_schema_and_do_not_guess_without_the_records_own() {
+    let (mut env, registry, _) = two_versions();
+    let mut worker = env.start_streaming();
+    // No key fits this version, and the values have no subject.
+    let two_fields = V1.replace("}]", r#"}, {"name": "tenant", "type": "string"}]"#);
+    register(&env, &registry, "key", &two_fields);
+    registry.delete(&format!("{}-value", env.topic.name));
+    configure(
+        &mut env,
+        &registry,
+        "",
+        &format!("{BOTH}\nkey_schema_version = 3"),
+    );
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 30);
+
+    let mut messages = env.topic.read();
+    messages.sort_by_key(|message| (message.header("revision"), message.key.clone()));
+    let lost = messages.remove(0).id();
+    messages[0].value.as_mut().unwrap()[4] = 99;
+    delete_records(&env, 0);
+    produce(&env.topic, &messages);
+    let unknown = |id: String| format!("cannot_tell unknown_schema {id}");
+    let expected = [unknown(messages[0].id()), format!("missing - {lost}")];
+    assert_eq!(named(&verify(&env, &[], 3)), expected);
+    worker.stop();
+
+    drop_slot(&mut env);
+    env.sql("DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'");
+    let plan = json(&env, &["recover", "--dry-run", "--json"]);
+    assert!(
+        plan["published"] == 1 && plan["delivered"] == 29,
+        "{plan:#}"
+    );
+
+    messages[1].key.as_mut().unwrap()[4] = 98;
+    produce(&env.topic, &messages[1..2]);
+    let refused = env.run_retrying_timeouts(&["recover"]);
+    assert!(
+        refused.code == Some(4) && refused.stderr.contains("schema id 98"),
+        "{refused:#?}"
+    );
+}
+
+#[apply(test)]
+#[before_release]
 fn cutover_tries_the_pollers_rows_before_it_publishes_them() {
     let table = format!("{OUTBOX}; ALTER TABLE outbox_event ADD published_at timestamptz");
     let postgres = servers::short_transaction_postgres();
