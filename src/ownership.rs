@@ -151,8 +151,10 @@ impl Ownership {
     /// Returns whether this role may read the ownership columns.
     pub(crate) async fn may_count(&self, client: &Client) -> Result<bool> {
         let sql = "SELECT coalesce(bool_and(has_schema_privilege(c.relnamespace, 'USAGE')
-                                            AND has_column_privilege(c.oid, o.column_name, 'SELECT')), false)
-                   FROM outbox_tailer.ownership o JOIN pg_class c ON c.oid = o.table_oid WHERE o.slot = $1";
+                                            AND coalesce(has_column_privilege(c.oid, a.attnum, 'SELECT'), false)), false)
+                   FROM outbox_tailer.ownership o JOIN pg_class c ON c.oid = o.table_oid
+                   LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname::text = o.column_name::text
+                   WHERE o.slot = $1";
         Ok(client
             .query_one(sql, &[&self.slot])
             .await
