@@ -267,9 +267,8 @@ async fn record_untraced(
                 continue;
             }
             let Heap { root, name, id, .. } = &heap;
-            let rows = format!(
-                "SELECT {root}::oid, r.{id}::text FROM ONLY {name} r WHERE r.{id} IS NOT NULL"
-            );
+            let rows =
+                format!("SELECT {root}::oid, {id}::text FROM ONLY {name} r WHERE {id} IS NOT NULL");
             let recorded = not_streamed::record(transaction, slot, &rows).await;
             recorded.map_err(|e| {
                 sql_error(
