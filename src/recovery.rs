@@ -55,6 +55,7 @@ use crate::stored::topic_events::DeliveryTracker;
 use crate::stored::unproven::PassedWatermark;
 
 mod automatic;
+mod avro_keys;
 mod checks;
 mod context;
 mod decline;

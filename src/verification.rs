@@ -13,6 +13,7 @@
 //! `comparison` runs these steps for a `scope`. [`verify`] compares a selection with its whole topics,
 //! [`pass`] the rows that are new since the last pass, and [`locate`] one event or one key.
 
+mod avro_keys;
 mod comparison;
 mod fingerprint;
 mod history;

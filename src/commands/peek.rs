@@ -26,6 +26,7 @@ use crate::core::quarantine::QuarantinedEvent;
 use crate::core::quote;
 use crate::core::router::{Limits, Record, TopicMetadata, Unpublishable};
 use crate::core::routing::{Router, RouterOptions};
+use crate::core::schemas::{InputKind, encode_column_key};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::{Lsn, Relay, RelayError, Sources, UnpublishableEvent};
 use crate::error::{Error, Refusal, Result, from_relay_error};
@@ -502,9 +503,10 @@ impl Preview<'_> {
 /// that text: a record adds braces.
 fn is_avro_key(router: &Router, text: &str, key: &[u8]) -> bool {
     router.schemas.schema_of(key).is_some_and(|schema| {
-        let mut encoded = Vec::new();
-        let result = (schema.avro).encode_key(schema.id, text.as_bytes(), &mut encoded);
-        result.is_ok() && encoded == key
+        [InputKind::Text, InputKind::Bytes].into_iter().any(|kind| {
+            encode_column_key(kind, text.as_bytes(), &schema.avro, schema.id).as_deref()
+                == Some(key)
+        })
     })
 }
 

@@ -337,7 +337,7 @@ impl TablePlan {
         })
     }
 
-    /// Returns what the value of a drafted record is.
+    /// Returns whether the value of a drafted record is JSON, bytes or text.
     pub(super) fn value_kind(&self, bound: &BoundColumns) -> InputKind {
         match bound.payload() {
             Some(column) if self.outbox.envelope.is_empty() => InputKind::of_type(column.type_oid),

@@ -159,7 +159,12 @@ impl Router {
         self.tables[usize::from(table)].outbox()
     }
 
-    /// Returns what the value of these rows is before it is encoded as Avro.
+    /// Returns the kind of input from which the Avro keys of these rows are encoded.
+    pub fn key_kind(&self, format: &RowFormat) -> InputKind {
+        format.bound.key_kind()
+    }
+
+    /// Returns the kind of input from which the Avro values of these rows are encoded.
     pub fn value_kind(&self, format: &RowFormat) -> InputKind {
         self.tables[usize::from(format.table)].value_kind(&format.bound)
     }

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::core::avro::{self, AvroError, AvroSchema};
-use crate::core::convert::{Format, Precision};
+use crate::core::convert::{self, Column, Format, Precision};
 use crate::core::event::plain;
 use crate::core::event_position::Lsn;
 use crate::core::outbox::BYTEA_OID;
@@ -117,8 +117,8 @@ impl SchemaCache {
     }
 }
 
-/// What a key or a value is before it is encoded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The format of a key or a value before it is encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum InputKind {
     Json,
     /// The raw bytes of a `bytea`. They are read as text unless the schema takes bytes.
@@ -150,31 +150,41 @@ impl AvroInput<'_> {
     /// document, as it does with Debezium.
     pub fn encode(self, schema: &AvroSchema, id: u32, out: &mut Vec<u8>) -> Result<(), AvroError> {
         out.clear();
-        let encode_text = if self.is_key {
-            AvroSchema::encode_key
-        } else {
-            AvroSchema::encode_text
-        };
         match self.kind {
             InputKind::Json => match schema.encode_json(id, self.bytes, out) {
                 Err(_) if schema.is_string() => schema.encode_text(id, self.bytes, out),
                 encoded => encoded,
             },
-            InputKind::Bytes if schema.takes_bytes(self.is_key) => {
-                encode_text(schema, id, &hex(self.bytes), out)
-            }
-            InputKind::Bytes | InputKind::Text => encode_text(schema, id, self.bytes, out),
+            InputKind::Bytes => schema.encode_bytes(id, self.bytes, self.is_key, out),
+            InputKind::Text if self.is_key => schema.encode_key(id, self.bytes, out),
+            InputKind::Text => schema.encode_text(id, self.bytes, out),
         }
     }
 }
 
-/// Returns bytes in PostgreSQL's hex format, in which the encoder reads them.
-fn hex(bytes: &[u8]) -> Vec<u8> {
-    let digit = |value: u8| b"0123456789abcdef"[usize::from(value)];
-    let digits = bytes
-        .iter()
-        .flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]);
-    b"\\x".iter().copied().chain(digits).collect()
+/// Encodes the text output of a key column as the worker does. Returns `None` if it does not fit.
+pub fn encode_column_key(
+    kind: InputKind,
+    text: &[u8],
+    schema: &AvroSchema,
+    id: u32,
+) -> Option<Vec<u8>> {
+    let (mut raw, mut encoded) = (Vec::new(), Vec::new());
+    let mut input = AvroInput {
+        bytes: text,
+        kind,
+        is_key: true,
+    };
+    if kind == InputKind::Bytes {
+        let column = Column {
+            type_oid: BYTEA_OID,
+            ..Column::default()
+        };
+        convert::write(Format::Text, &column, Some(text), &mut raw).ok()?;
+        input.bytes = &raw;
+    }
+    input.encode(schema, id, &mut encoded).ok()?;
+    Some(encoded)
 }
 
 /// Decodes an Avro key. A string loses its JSON quotes, so that it reads as it does in its column.

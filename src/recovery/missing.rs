@@ -11,12 +11,12 @@ use crate::core::fork::{RowOrigin, is_random_id};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
 use crate::output::{ProgressMeter, note};
+use crate::recovery::avro_keys::AvroKeySearch;
 use crate::recovery::{PollerBacklog, Recovery};
 use crate::state::forks::{CLOCK_SKEW, full_xid};
 use crate::stored::gaps::NumberGaps;
 use crate::stored::reading::{self, text};
 use crate::stored::rows::StoredTable;
-use crate::stored::schemas::SchemaFetcher;
 use crate::stored::topics::check_topic_count;
 use crate::stored::unproven::unproven;
 
@@ -27,6 +27,7 @@ pub(super) struct UnprovenRows {
     pub topics: BTreeSet<String>,
     /// For each table, the gaps in the sequence numbers of its keys.
     pub gaps: Vec<NumberGaps>,
+    pub avro_keys: AvroKeySearch,
     /// A time before which none of the events was published, if one is known.
     pub since: Option<SystemTime>,
     /// A message for each table whose events cannot be identified in a topic.
@@ -125,7 +126,6 @@ impl Recovery<'_> {
             stored.from
         );
         let mut rows = pin!(reading::rows(transaction, &sql).await?);
-        let schemas = SchemaFetcher::new(self.config);
         let mut nameless = 0;
         while let Some(row) = reading::next(&mut rows).await? {
             let event = stored
@@ -136,21 +136,23 @@ impl Recovery<'_> {
                 self.events.published(event);
                 continue;
             }
-            // The topic and the subject of a skipped event need not exist.
+            // The topic of a skipped event need not exist.
             let is_given_up = skipped_ids.iter().any(|id| id.as_bytes() == event.id);
             let label = if is_given_up {
                 None
             } else {
-                let label = self.labels[table].read(&row, 2, &schemas).await;
-                label.map_err(|error| self.with_skip_hint(error))?
+                self.labels[table].read(&row, 2)
             };
-            if let Some((topic, _)) = &label
-                && !found.topics.contains(topic)
-            {
-                found.topics.insert(topic.clone());
-                check_topic_count(self.config, &found.topics)?;
+            if let Some(label) = &label {
+                if !found.topics.contains(&label.topic) {
+                    found.topics.insert(label.topic.clone());
+                    check_topic_count(self.config, &found.topics)?;
+                }
+                if let Some((digest, kind)) = label.avro_key.filter(|_| has_ids) {
+                    (found.avro_keys).add_row(&label.topic, digest, kind, event.key);
+                }
             }
-            let label = label.map(|(_, label)| label);
+            let label = label.map(|label| label.digest);
             nameless += u64::from(label.is_some() && !has_ids);
             let origin = RowOrigin {
                 xid: row.get(1),
@@ -231,15 +233,14 @@ impl Recovery<'_> {
             .batch_execute("SET LOCAL jit = off; SET LOCAL enable_nestloop = off")
             .await;
         settings.map_err(reading::unreadable)?;
-        let schemas = SchemaFetcher::new(self.config);
         let mut rows = pin!(reading::rows(transaction, &sql).await?);
         while let Some(row) = reading::next(&mut rows).await? {
             let at = row.get::<_, i32>(0).unsigned_abs() as usize;
-            if let Some((event, (_, label))) = self.tables[at]
+            if let Some((event, label)) = self.tables[at]
                 .identity_of(&row, 1)
-                .zip(self.labels[at].read(&row, 1, &schemas).await?)
+                .zip(self.labels[at].read(&row, 1))
             {
-                self.events.add_untracked(event, label);
+                self.events.add_untracked(event, label.digest);
             }
         }
         transaction

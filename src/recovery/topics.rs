@@ -13,9 +13,10 @@ use crate::error::{Error, Result};
 use crate::kafka::{self, TopicDescription};
 use crate::output::note;
 use crate::recovery::Recovery;
+use crate::recovery::avro_keys::AvroKeySearch;
 use crate::recovery::missing::UnprovenRows;
 use crate::stored::gaps::NumberGaps;
-use crate::stored::record_schemas::{KeySchemaIds, KeyTexts, RecordSchemas};
+use crate::stored::record_schemas::{KeyTexts, RecordSchemas};
 use crate::stored::records::{RecordIdentity, headers_of};
 use crate::stored::reused_ids::has_column_timestamps;
 use crate::stored::topic::{ReadStart, TopicReader, header, origin};
@@ -35,10 +36,10 @@ struct TopicScan {
     sequence_headers: Vec<(usize, (String, Outbox))>,
 }
 
-/// What it takes to recognize keys that were written with any version of their Avro schema.
+/// The state for recognizing keys that were written with any version of their Avro schema.
 struct AvroKeys {
     schemas: RecordSchemas,
-    current: KeySchemaIds,
+    unproven: AvroKeySearch,
     /// For each table with Avro keys, the keys that have gaps.
     with_gaps: Vec<Option<KeyTexts>>,
 }
@@ -83,23 +84,23 @@ impl Recovery<'_> {
         let kafka = self.config.kafka.clone();
         let mut events = std::mem::take(&mut self.events);
         let mut gaps = std::mem::take(&mut rows.gaps);
-        let mut keys = self.avro_keys(&gaps);
+        let mut keys = self.avro_keys(std::mem::take(&mut rows.avro_keys), &gaps);
         let reading = move || {
             read(&kafka, &wanted, &mut keys, &mut events, &mut gaps)
-                .map(|is_whole| (is_whole, events, gaps, keys.schemas.unreadable_key))
+                .map(|is_whole| (is_whole, events, gaps, keys.unproven))
         };
         let read = tokio::task::spawn_blocking(reading).await;
-        let (is_whole, events, gaps, unreadable_key) = read.map_err(|e| {
+        let (is_whole, events, gaps, avro_keys) = read.map_err(|e| {
             Error::bug("the task that reads the Kafka topics failed").with_source(e)
         })??;
         (self.events, rows.gaps) = (events, gaps);
-        if let Some(id) = unreadable_key.filter(|_| self.events.count(false) > 0) {
+        if let Some((count, id)) = avro_keys.uncertain(&self.events) {
             let problem = Diagnostic::new(format!(
                 "{} might already be in Kafka",
-                counted(self.events.count(false), "event")
+                counted(count as u64, "event")
             ))
             .with_detail(format!(
-                "a topic has keys with schema id {id}, which cannot be read with the registry's schemas"
+                "a record has the same event id, but its key has schema id {id} and cannot be read with the registry's schemas"
             ));
             if !self.args.dry_run && !self.args.repeat_unproven {
                 let hint = "restore that schema; or, to publish the events at the risk of duplicates, add --repeat-unproven";
@@ -110,20 +111,14 @@ impl Recovery<'_> {
         Ok(is_whole)
     }
 
-    fn avro_keys(&self, gaps: &[NumberGaps]) -> AvroKeys {
-        let mut keys = AvroKeys {
+    fn avro_keys(&self, unproven: AvroKeySearch, gaps: &[NumberGaps]) -> AvroKeys {
+        let with_gaps = (self.labels.iter().zip(gaps))
+            .map(|(labels, gaps)| Some(KeyTexts::new(labels.avro_keys?, gaps.keys())));
+        AvroKeys {
             schemas: RecordSchemas::new(self.config),
-            current: KeySchemaIds::default(),
-            with_gaps: Vec::new(),
-        };
-        for ((labels, gaps), table) in self.labels.iter().zip(gaps).zip(&self.tables) {
-            let used = labels.key_schemas.as_ref();
-            used.iter().for_each(|used| keys.current.extend(used));
-            keys.with_gaps.push(
-                used.map(|_| KeyTexts::new(table.columns[table.key_at].type_oid, gaps.keys())),
-            );
+            unproven,
+            with_gaps: with_gaps.collect(),
         }
-        keys
     }
 
     /// Plans the scan of a topic. None of the unproven events was published before `known`.
@@ -178,10 +173,7 @@ fn read(
         if identity.id.is_some() {
             let record = origin(message, wanted.has_column_timestamps);
             events.record_found(fingerprint(identity), record);
-            for key in (keys.schemas).translate_key(&keys.current, identity.topic, identity.key)? {
-                let key = Some(&key[..]);
-                events.record_found(fingerprint(RecordIdentity { key, ..identity }), record);
-            }
+            (keys.unproven).add_record(identity, record, &mut keys.schemas, events)?;
         }
         for (table, numbered) in &wanted.sequence_headers {
             if let Some((mut key, number)) = key_and_sequence(message, numbered) {

@@ -1,4 +1,4 @@
-//! The errors of the registry client, classified by what the operator can do about them.
+//! The errors of the registry client, classified by their remedy.
 
 use std::fmt;
 
@@ -33,7 +33,7 @@ impl RegistryErrorKind {
 }
 
 impl RegistryError {
-    /// Makes `message` the primary message, and what the error has said so far its detail.
+    /// Makes `message` the primary message, and the previous message its detail.
     pub(crate) fn within(self, message: String) -> Self {
         let diagnostic = Diagnostic::new(message).with_detail(self.diagnostic.cause());
         let diagnostic = match self.diagnostic.hint() {

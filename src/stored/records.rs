@@ -24,7 +24,7 @@ pub(crate) type RecordHeader<'a> = (&'a str, Option<&'a [u8]>);
 /// Builds the records of one table's rows with the worker's own router, without sending them.
 ///
 /// Call [`RecordBuilder::build`] for each row. If it returns [`NoRecord::NeedsTopic`] or [`NoRecord::NeedsSchema`],
-/// add what it needs and call it again.
+/// add the topic or the schema and call it again.
 pub(crate) struct RecordBuilder {
     driver: Driver,
     format: RowFormat,
@@ -61,7 +61,12 @@ impl RecordBuilder {
         self.driver.router.schemas = SchemaCache::default();
     }
 
-    /// Returns what the value is before it is encoded as Avro.
+    /// Returns the kind of input from which an Avro key is encoded.
+    pub(crate) fn key_kind(&self) -> InputKind {
+        self.driver.router.key_kind(&self.format)
+    }
+
+    /// Returns the kind of input from which an Avro value is encoded.
     pub(crate) fn value_kind(&self) -> InputKind {
         self.driver.router.value_kind(&self.format)
     }

@@ -161,7 +161,7 @@ fn first_use(subject: &str, used: KeySchema) -> Diagnostic {
     .with_hint("in that case, set key_schema_version to that version")
 }
 
-/// Describes what it means to encode keys with `new` after `old`, unless their bytes stay the same.
+/// Describes the effect of encoding keys with `new` after `old`, unless their bytes stay the same.
 pub(crate) fn key_change(subject: &str, old: KeySchema, new: &SchemaVersion) -> Option<Diagnostic> {
     (old.id != new.id).then(|| {
         Diagnostic::new(format!(

@@ -143,6 +143,26 @@ impl DeliveryTracker {
         }
     }
 
+    /// Records that a topic holds a record with one of these fingerprints. If they are those of
+    /// several events, the record proves the delivery of none.
+    pub(crate) fn record_found_among(
+        &mut self,
+        candidates: impl Iterator<Item = Digest>,
+        record: RecordOrigin<'_>,
+    ) {
+        let known = candidates.filter_map(|one| Some((one, *self.fingerprints.get(&one)?)));
+        match &Vec::from_iter(known)[..] {
+            [(only, _)] => self.record_found(*only, record),
+            several => (several.iter()).for_each(|(_, event)| self.mark_ambiguous(*event)),
+        }
+    }
+
+    /// Returns whether a record has proven the delivery of the event with this fingerprint.
+    pub(crate) fn has_proof(&self, fingerprint: &Digest) -> bool {
+        let event = self.fingerprints.get(fingerprint);
+        event.and_then(|event| self.rows.get(event)) == Some(&DeliveryState::Delivered)
+    }
+
     /// Frees the fingerprints once all topics have been read.
     pub(crate) fn finish_search(&mut self) {
         (self.fingerprints, self.origins) = Default::default();

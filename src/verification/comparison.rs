@@ -88,7 +88,7 @@ pub(super) async fn compare(config: &Config, scope: Scope<'_>) -> Result<(Summar
     };
     let (mut scanned, records) = tokio::try_join!(scan, read_ahead)?;
     drop((sql, reader));
-    let (records, logs) = records.finish(&scanned).await?;
+    let (records, logs) = records.finish(&mut scanned).await?;
 
     let tables = config.tables.iter().map(|table| table.name()).collect();
     let (limit, keep) = (scope.limit, scope.keep);

@@ -86,12 +86,18 @@ fn is_copy(row: &RowEntry, record: &RecordEntry) -> bool {
 fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdict {
     let if_absent = Verdict::from_stored(row.if_absent);
     match (if_absent, other) {
-        (Verdict::Missing, None) if log.has_unreadable_keys => Verdict::UnknownSchema,
+        // An earlier key schema can have put the record in any partition.
+        (Verdict::Missing, None) if row.has(RowEntry::AVRO_KEY) => (0..log.partitions.len())
+            .map(|partition| log.explain_absence(partition as i32, row.earliest_ms))
+            .find(|verdict| *verdict != Verdict::Missing)
+            .unwrap_or(Verdict::Missing),
         (Verdict::Missing, None) => log.explain_absence(row.partition, row.earliest_ms),
         (Verdict::Missing | Verdict::NotSetUp, Some(record)) => {
             let had_partition = |count| row.partitioner_hash % count == record.partition;
             if log.partition(row.partition).has_open_transaction {
                 Verdict::OpenTransaction
+            } else if record.key_match == RecordEntry::UNCERTAIN_KEY {
+                Verdict::UnknownSchema
             } else if record.fingerprint == row.fingerprint {
                 let was_moved = row.partitioner_hash >= 0
                     && (1..log.partitions.len() as i32).any(had_partition);

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
 use super::sorter::temporary_file_error;
@@ -21,7 +22,7 @@ pub(super) struct EventNames {
     len: u64,
 }
 
-/// Reads what [`EventNames::add_payload`] has kept.
+/// Reads the keys and payloads of [`EventNames`], to encode them as Avro.
 pub(super) struct Payloads(File);
 
 impl Payloads {
@@ -29,13 +30,27 @@ impl Payloads {
         self.read(name).map_err(temporary_file_error)
     }
 
-    fn read(&self, name: NameRef) -> io::Result<Vec<u8>> {
+    /// Returns the text of the key column, which is empty for a NULL.
+    pub(super) fn key(&self, name: NameRef) -> Result<Vec<u8>> {
+        let read = self.key_range(name).and_then(|range| {
+            let mut key = vec![0; (range.end - range.start) as usize];
+            self.0.read_exact_at(&mut key, range.start).map(|()| key)
+        });
+        read.map_err(temporary_file_error)
+    }
+
+    fn key_range(&self, name: NameRef) -> io::Result<Range<u64>> {
         let mut header = NameHeader::default();
         self.0
             .read_exact_at(bytemuck::bytes_of_mut(&mut header), name)?;
         let [_, id_len, key_len] = header;
         let key_len = if key_len == NULL as u64 { 0 } else { key_len };
-        let at = name + size_of::<NameHeader>() as u64 + id_len + key_len;
+        let start = name + size_of::<NameHeader>() as u64 + id_len;
+        Ok(start..start + key_len)
+    }
+
+    fn read(&self, name: NameRef) -> io::Result<Vec<u8>> {
+        let at = self.key_range(name)?.end;
         let mut len = [0; 8];
         self.0.read_exact_at(&mut len, at)?;
         let mut payload = vec![0; u64::from_ne_bytes(len) as usize];

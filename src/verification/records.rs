@@ -1,6 +1,6 @@
 //! Reads the committed records of the topics that the selected rows are routed to.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -10,6 +10,7 @@ use bytemuck::{Pod, Zeroable};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use tokio::task::spawn_blocking;
 
+use super::avro_keys::AvroKeyMatcher;
 use super::fingerprint::{Fingerprint, RecordHasher};
 use super::rows::{RowEntry, ScannedRows};
 use super::scope::{RecordScope, RecordSpan};
@@ -17,12 +18,10 @@ use super::sorter::Sorter;
 use super::topic_log::{PartitionLog, TopicLog};
 use crate::config::{Config, KafkaConfig};
 use crate::core::avro::schema_id;
-use crate::core::router;
 use crate::error::{Error, Result};
 use crate::kafka::retention;
-use crate::output::{ProgressMeter, note};
+use crate::output::ProgressMeter;
 use crate::stored::offsets::{high_watermarks, wait_until_stable};
-use crate::stored::record_schemas::{KeySchemaIds, RecordSchemas};
 use crate::stored::records::headers_of;
 use crate::stored::topic::TopicReader;
 
@@ -43,17 +42,21 @@ pub(super) struct RecordEntry {
     pub is_republished: u32,
     /// The id in the value's Avro header, or 0.
     pub schema_id: u32,
-    /// Whether the key has another Avro schema than the rows, and is in the partition of its own bytes.
-    has_other_key_schema: u32,
+    /// [`RecordEntry::OTHER_KEY_SCHEMA`], [`RecordEntry::UNCERTAIN_KEY`], or 0.
+    pub key_match: u32,
 }
 
 impl RecordEntry {
     /// Replaces a `schema_id` that the registry does not have.
     pub(super) const UNKNOWN_SCHEMA: u32 = u32::MAX;
+    /// The key has another Avro schema than the row's, and is in the partition of its own bytes.
+    pub(super) const OTHER_KEY_SCHEMA: u32 = 1;
+    /// The record has the row's event id, and might have its key. Only the identity is hashed.
+    pub(super) const UNCERTAIN_KEY: u32 = 2;
 
     /// Returns whether only the schema of its key explains why the record is not in the row's partition.
     pub(super) fn is_moved_from(&self, row: &RowEntry) -> bool {
-        self.has_other_key_schema != 0 && self.partition != row.partition
+        self.key_match == Self::OTHER_KEY_SCHEMA && self.partition != row.partition
     }
 }
 
@@ -67,9 +70,7 @@ pub(super) struct RecordReader {
     is_scanning: Weak<AtomicBool>,
     records: Sorter<RecordEntry>,
     logs: Vec<TopicLog>,
-    schemas: RecordSchemas,
-    key_schemas: KeySchemaIds,
-    partition_counts: HashMap<String, i32>,
+    avro_keys: AvroKeyMatcher,
 }
 
 impl RecordReader {
@@ -82,9 +83,7 @@ impl RecordReader {
     ) -> Self {
         RecordReader {
             kafka: config.kafka.clone(),
-            schemas: RecordSchemas::new(config),
-            key_schemas: KeySchemaIds::default(),
-            partition_counts: HashMap::new(),
+            avro_keys: AvroKeyMatcher::new(config, hasher),
             scope,
             wait,
             hasher: Arc::clone(hasher),
@@ -108,10 +107,9 @@ impl RecordReader {
     /// `scanned.topics` and then for each further topic.
     pub(super) async fn finish(
         mut self,
-        scanned: &ScannedRows,
+        scanned: &mut ScannedRows,
     ) -> Result<(Sorter<RecordEntry>, Vec<TopicLog>)> {
-        self.key_schemas.extend(&scanned.key_schemas);
-        self.partition_counts.clone_from(&scanned.partition_counts);
+        (self.avro_keys).set_rows(std::mem::take(&mut scanned.avro_keys));
         let (mut topics, mut partitions) = places(scanned, &self.scope);
         topics.drain(..self.logs.len());
         partitions.drain(..self.logs.len());
@@ -120,8 +118,15 @@ impl RecordReader {
             .rows
             .in_memory()
             .map(|rows| rows.iter().map(|row| row.fingerprint.identity).collect());
-        let reader = self.read(topics, partitions, wanted).await?;
-        Ok((reader.records, reader.logs))
+        let mut reader = self.read(topics, partitions, wanted).await?;
+        let names = scanned.names.payloads()?;
+        let matched = spawn_blocking(move || {
+            reader.avro_keys.finish(&names, &mut reader.records)?;
+            Ok((reader.records, reader.logs))
+        });
+        matched
+            .await
+            .map_err(|e| Error::bug("the task that compares Avro keys failed").with_source(e))?
     }
 
     async fn read(
@@ -170,7 +175,6 @@ impl RecordReader {
                     retention: settings.get(&name).copied(),
                     name,
                     read_at_ms: 0,
-                    has_unreadable_keys: false,
                 });
             }
             let mut collector = RecordCollector {
@@ -299,13 +303,6 @@ impl RecordCollector<'_> {
             }
             self.add(message, &mut log.partitions[message.partition() as usize])
         })?;
-        if let Some(id) = self.owner.schemas.unreadable_key.take() {
-            log.has_unreadable_keys = true;
-            note(&format!(
-                "topic {} has keys with schema id {id}, which cannot be read with the registry's schemas",
-                log.name
-            ));
-        }
         let bounds = reader.bounds(&log.name, ranges.len())?;
         for (partition, bounds) in log.partitions.iter_mut().zip(bounds) {
             partition.start = bounds.start;
@@ -355,26 +352,9 @@ impl RecordCollector<'_> {
             partition: message.partition(),
             is_republished: is_republished.into(),
             schema_id: message.payload().and_then(schema_id).unwrap_or(0),
-            has_other_key_schema: 0,
+            key_match: 0,
         };
-        self.push(entry)?;
-        let (owner, topic) = (&mut *self.owner, message.topic());
-        for key in (owner.schemas).translate_key(&owner.key_schemas, topic, message.key())? {
-            let own_key = message.key().unwrap_or_default();
-            let own_partition = router::partition(own_key, self.owner.partition_counts[topic]);
-            let hasher = &self.owner.hasher;
-            let (fingerprint, _) =
-                hasher.fingerprint(topic, Some(&key), message.payload(), headers_of(message));
-            self.push(RecordEntry {
-                fingerprint,
-                has_other_key_schema: (own_partition == entry.partition).into(),
-                ..entry
-            })?;
-        }
-        Ok(())
-    }
-
-    fn push(&mut self, entry: RecordEntry) -> Result<()> {
+        self.owner.avro_keys.add(message, entry)?;
         let is_wanted = |wanted: &HashSet<u64>| wanted.contains(&entry.fingerprint.identity);
         if self.wanted.as_ref().is_none_or(is_wanted) {
             self.owner.records.push(entry)?;

@@ -11,6 +11,7 @@ use tokio::task::spawn_blocking;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Transaction};
 
+use super::avro_keys::AvroKeyRows;
 use super::fingerprint::{Fingerprint, RecordHasher};
 use super::history::StreamHistory;
 use super::names::{EventNames, NameRef};
@@ -32,7 +33,6 @@ use crate::state::not_streamed;
 use crate::stored::key_versions::{KeyVersions, is_gone};
 use crate::stored::order::EventOrder;
 use crate::stored::reading::{self, typed_text, unreadable};
-use crate::stored::record_schemas::KeySchemaIds;
 use crate::stored::records::{NoRecord, RecordBuilder, unlimited_topic};
 use crate::stored::rows::StoredTable;
 use crate::stored::schemas::{FetchError, SchemaFetcher};
@@ -79,6 +79,7 @@ impl RowEntry {
     pub(super) const JSON_VALUE: u8 = 32;
     /// That payload comes from a `bytea`.
     pub(super) const BYTES_VALUE: u8 = 64;
+    pub(super) const AVRO_KEY: u8 = 128;
 
     pub(super) fn has(&self, flag: u8) -> bool {
         self.flags & flag != 0
@@ -89,9 +90,7 @@ pub(super) struct ScannedRows {
     pub rows: Sorter<RowEntry>,
     pub names: EventNames,
     pub topics: Vec<String>,
-    /// The partition count that the partitioner uses for each of `topics`.
-    pub partition_counts: HashMap<String, i32>,
-    pub key_schemas: KeySchemaIds,
+    pub avro_keys: AvroKeyRows,
     /// The name and the verdict of each event that has no record to search for.
     pub decided: Sorter<[u64; 2]>,
     /// The selected ids and keys that a row has.
@@ -160,8 +159,7 @@ impl<'a> RowScan<'a> {
                 rows: Sorter::new(),
                 names: EventNames::new()?,
                 topics: Vec::new(),
-                partition_counts: HashMap::new(),
-                key_schemas: KeySchemaIds::default(),
+                avro_keys: AvroKeyRows::default(),
                 decided: Sorter::new(),
                 matched: HashSet::new(),
                 scan_time: Duration::ZERO,
@@ -239,7 +237,7 @@ impl<'a> RowScan<'a> {
                 stored.name
             ))
         })?;
-        let kind = builder.value_kind();
+        let (key_kind, kind) = (builder.key_kind(), builder.value_kind());
         let mut keys = KeyVersions::default();
 
         let sql = self
@@ -336,9 +334,6 @@ impl<'a> RowScan<'a> {
             }
             let key = record.has_key.then_some(record.key);
             let headers = record.headers.iter().copied();
-            if let Some(key) = key.filter(|_| table.key_schema.is_some()) {
-                self.scanned.key_schemas.add(record.topic, key);
-            }
             let mut value = record.value;
             let is_avro = table.payload_schema.is_some() && value.is_some();
             let tagged;
@@ -348,9 +343,15 @@ impl<'a> RowScan<'a> {
                 tagged = self.hasher.hash(("avro", payload)).to_ne_bytes();
                 value = Some(&tagged[..]);
             }
+            let (fingerprint, _) = self.hasher.fingerprint(record.topic, key, value, headers);
+            let has_avro_key = record.has_key && table.key_schema.is_some();
+            if has_avro_key {
+                let rows = &mut self.scanned.avro_keys;
+                rows.add(self.hasher, &record, key_kind, fingerprint.identity, name)?;
+            }
             let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
             self.scanned.rows.push(RowEntry {
-                fingerprint: self.hasher.fingerprint(record.topic, key, value, headers).0,
+                fingerprint,
                 key: self.hasher.hash((table_index, topic, key)),
                 order: order.rank(row.get(extra + 1)),
                 name,
@@ -366,6 +367,7 @@ impl<'a> RowScan<'a> {
                 flags: flag(record.has_key, RowEntry::HAS_KEY)
                     | flag(selection.is_some(), RowEntry::SELECTED)
                     | flag(storage.has_updates, RowEntry::MAYBE_UPDATED)
+                    | flag(has_avro_key, RowEntry::AVRO_KEY)
                     | flag(is_avro, RowEntry::AVRO_VALUE)
                     | flag(kind == InputKind::Json, RowEntry::JSON_VALUE)
                     | flag(kind == InputKind::Bytes, RowEntry::BYTES_VALUE)
@@ -447,7 +449,7 @@ impl<'a> RowScan<'a> {
             .get(&name)
             .or(self.cluster_topics.get(&name));
         let partitions = partitions.copied().unwrap_or(1).max(1);
-        (self.scanned.partition_counts).insert(name.clone(), partitions);
+        (self.scanned.avro_keys).add_topic(&name, partitions, self.history.were_keys_moved);
         Ok(unlimited_topic(name, partitions))
     }
 

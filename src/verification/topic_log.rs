@@ -15,8 +15,6 @@ pub(super) struct TopicLog {
     pub partitions: Vec<PartitionLog>,
     /// When the read ended, in milliseconds since 1970.
     pub read_at_ms: i64,
-    /// Whether some Avro keys could not be read, so that their records match no row.
-    pub has_unreadable_keys: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]

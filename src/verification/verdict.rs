@@ -106,7 +106,7 @@ impl Verdict {
             ),
             Verdict::UnknownSchema => cannot_tell(
                 "unknown_schema",
-                "the registry no longer has the schema of a record that might be the event's",
+                "a record might be the event's, but its Avro schema is unknown or does not distinguish the keys",
             ),
             Verdict::NotSetUp => cannot_tell(
                 "not_set_up",

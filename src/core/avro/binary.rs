@@ -39,7 +39,7 @@ pub(super) fn reserve_count(out: &mut Vec<u8>) -> usize {
     out.len() - 1
 }
 
-/// Replaces the placeholder at `at`. A count that needs more than one byte moves what follows.
+/// Replaces the placeholder at `at`. A count that needs more than one byte shifts the later bytes.
 #[inline]
 pub(super) fn set_count(at: usize, count: usize, out: &mut Vec<u8>) {
     if count < 64 {

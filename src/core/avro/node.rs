@@ -66,7 +66,7 @@ impl TypeNode {
 }
 
 /// Returns the preference for `branch` of a union for tokens like `token`; the lowest rank is tried
-/// first. Exact types precede those that round, and text precedes what has to be decoded from it.
+/// first. Exact types precede those that round, and strings precede the types that are decoded from text.
 pub(super) fn rank(branch: &AvroType, token: JsonToken<'_>) -> Option<usize> {
     use AvroType as T;
     use JsonToken::{Array, Boolean, Integer, Null, Object, Plain, Real, String};

@@ -183,7 +183,7 @@ fn write_parsed(node: &TypeNode, text: &str, out: &mut Vec<u8>) -> Result<(), Mi
     Ok(())
 }
 
-/// Encodes what `content` appends as `bytes`, or as a `fixed` of `size`.
+/// Encodes the output of `content` as `bytes`, or as a `fixed` of `size`.
 fn write_binary(
     size: Option<usize>,
     out: &mut Vec<u8>,

@@ -1,5 +1,6 @@
 //! A schema that is prepared for encoding and decoding.
 
+use super::binary::{write_bytes, write_long};
 use super::decode::decode;
 use super::encode::Encoder;
 use super::error::AvroError;
@@ -20,6 +21,21 @@ pub fn schema_id(record: &[u8]) -> Option<u32> {
 fn split_header(record: &[u8]) -> Option<(u32, &[u8])> {
     let (id, datum) = record.strip_prefix(&[MAGIC])?.split_first_chunk()?;
     Some((u32::from_be_bytes(*id), datum))
+}
+
+/// Appends the header of the record for `input`, unless that is too large.
+#[inline]
+fn write_header(id: u32, input: &[u8], out: &mut Vec<u8>) -> Result<(), AvroError> {
+    if input.len() > MAX_BYTES {
+        return Err(invalid(format!("the size exceeds {} MiB", MAX_BYTES >> 20)));
+    }
+    out.push(MAGIC);
+    out.extend_from_slice(&id.to_be_bytes());
+    Ok(())
+}
+
+fn invalid(problem: String) -> AvroError {
+    AvroError::at("$".to_owned(), problem)
 }
 
 /// An Avro schema that encodes plain JSON.
@@ -76,12 +92,64 @@ impl AvroSchema {
     /// one field, text that does not begin with a brace is the value of that field.
     pub fn encode_key(&self, id: u32, text: &[u8], out: &mut Vec<u8>) -> Result<(), AvroError> {
         let is_object = text.trim_ascii_start().starts_with(b"{");
-        // The encoding of a record is only that of its fields.
-        let of_type = match &self.nodes[0].definition {
-            AvroType::Record { fields, .. } if fields.len() == 1 && !is_object => fields[0].of_type,
-            _ => 0,
-        };
+        let of_type = if is_object { 0 } else { self.key_type() };
         self.encode(id, text, self.as_scalar(of_type), out)
+    }
+
+    /// Appends the record for raw bytes. They become a `bytes`, a `fixed` or a binary UUID if the
+    /// schema has one of their size, even in a union with a string. Otherwise they are read as text,
+    /// by [`encode_key`](Self::encode_key) or [`encode_text`](Self::encode_text).
+    pub fn encode_bytes(
+        &self,
+        id: u32,
+        bytes: &[u8],
+        is_key: bool,
+        out: &mut Vec<u8>,
+    ) -> Result<(), AvroError> {
+        let of_type = [if is_key { self.key_type() } else { 0 }];
+        let (branches, is_union) = match &self.nodes[of_type[0]].definition {
+            AvroType::Union(branches) => (&branches[..], true),
+            _ => (&of_type[..], false),
+        };
+        let (mut has_fixed, mut has_string) = (false, false);
+        for (position, branch) in branches.iter().enumerate() {
+            let definition = &self.nodes[*branch].definition;
+            has_fixed |= matches!(definition, AvroType::Bytes(Some(_)));
+            has_string |= *definition == AvroType::String;
+            let size = match *definition {
+                AvroType::Bytes(size) if size.is_none_or(|size| size == bytes.len()) => size,
+                AvroType::BinaryUuid(size) if bytes.len() == 16 => size,
+                _ => continue,
+            };
+            write_header(id, bytes, out)?;
+            if is_union {
+                write_long(position as i64, out);
+            }
+            match size {
+                Some(_) => out.extend_from_slice(bytes),
+                None => write_bytes(bytes, out),
+            }
+            return Ok(());
+        }
+        // As text, bytes that begin with `\x` would be taken for the hex format of a `fixed`.
+        if has_fixed && !has_string && bytes.starts_with(b"\\x") {
+            let problem = format!("no fixed has a size of {} bytes", bytes.len());
+            return Err(invalid(problem));
+        }
+        if is_key {
+            self.encode_key(id, bytes, out)
+        } else {
+            self.encode_text(id, bytes, out)
+        }
+    }
+
+    /// Returns the type of the root's only field, or else the root. The encoding of a record is only
+    /// that of its fields.
+    fn key_type(&self) -> usize {
+        match &self.nodes[0].definition {
+            AvroType::Record { fields, .. } if fields.len() == 1 => fields[0].of_type,
+            _ => 0,
+        }
     }
 
     /// Returns whether the schema is a string, or a union of a string and null.
@@ -93,23 +161,6 @@ impl AvroSchema {
                 (others.filter(|branch| **branch != AvroType::Null)).eq([&AvroType::String])
             }
             root => *root == AvroType::String,
-        }
-    }
-
-    /// Returns whether the schema, or one of its branches, takes raw bytes. For a key, the only field
-    /// of a record stands for the schema.
-    pub fn takes_bytes(&self, is_key: bool) -> bool {
-        let definition = |at: &usize| &self.nodes[*at].definition;
-        let is_binary = |of: &AvroType| matches!(of, AvroType::Bytes(_) | AvroType::BinaryUuid(_));
-        let value = match definition(&0) {
-            AvroType::Record { fields, .. } if is_key && fields.len() == 1 => {
-                definition(&fields[0].of_type)
-            }
-            root => root,
-        };
-        match value {
-            AvroType::Union(branches) => branches.iter().map(definition).any(is_binary),
-            value => is_binary(value),
         }
     }
 
@@ -131,15 +182,10 @@ impl AvroSchema {
         scalar: Option<usize>,
         out: &mut Vec<u8>,
     ) -> Result<(), AvroError> {
-        let invalid = |problem: String| AvroError::at("$".to_owned(), problem);
-        if text.len() > MAX_BYTES {
-            return Err(invalid(format!("the size exceeds {} MiB", MAX_BYTES >> 20)));
-        }
         let text = std::str::from_utf8(text)
             .map_err(|e| invalid(format!("invalid UTF-8 at byte {}", e.valid_up_to() + 1)))?;
         let start = out.len();
-        out.push(MAGIC);
-        out.extend_from_slice(&id.to_be_bytes());
+        write_header(id, text.as_bytes(), out)?;
         let mut steps = steps_for(text.len());
         let encoder = Encoder::new(&self.nodes, text, &mut steps, out);
         let result = match scalar {
@@ -160,7 +206,7 @@ impl AvroSchema {
     }
 }
 
-/// Checks what the encoder and the decoder rely on.
+/// Checks the invariants on which the encoder and the decoder rely.
 fn validate(definition: &AvroType, types: &[AvroType]) -> Result<(), AvroError> {
     let children = definition.children();
     let is_union = |at: &usize| matches!(types[*at], AvroType::Union(_));

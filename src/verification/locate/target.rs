@@ -11,6 +11,7 @@ use crate::catalog::columns::{check_columns, read_columns};
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::convert::{self, Column, Format, Written};
 use crate::core::router::partition;
+use crate::core::schemas::InputKind;
 use crate::core::topics::TopicPattern;
 use crate::error::{ErrorKind, Result};
 use crate::state::{audit, position, schema};
@@ -159,15 +160,18 @@ impl Target {
         let stored =
             StoredTable::describe(client, slot, table, oid.map_err(unreadable)?.get(0)).await?;
         let columns = read_columns(client, table).await?;
-        let encoder = |format: Format, at: usize| {
+        let column = |at: usize| {
             let column = columns
                 .iter()
                 .find(|column| column.name == stored.columns[at].name);
-            let column = column.cloned().unwrap_or_else(|| Column {
+            column.cloned().unwrap_or_else(|| Column {
                 type_oid: stored.columns[at].type_oid, // of a member
                 optional: true,
                 ..Column::default()
-            });
+            })
+        };
+        let encoder = |format: Format, at: usize| {
+            let column = column(at);
             move |value: Option<&[u8]>| encode(format, &column, value)
         };
         let encode_id = encoder(table.header_form, stored.id_at);
@@ -217,7 +221,7 @@ impl Target {
         let avro_keys = table
             .key_schema
             .is_some()
-            .then(|| KeyTexts::new(stored.columns[stored.key_at].type_oid, keys));
+            .then(|| KeyTexts::new(InputKind::of_type(column(stored.key_at).type_oid), keys));
 
         let mut accounted = None;
         if let (Some(id), Some(_)) = (&id, partition_counts) {

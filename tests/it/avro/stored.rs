@@ -1,5 +1,6 @@
 //! The commands that publish stored rows as Avro, or compare them with records of several schema versions.
 
+use outbox_tailer::core::router::partition;
 use serde_json::Value;
 
 use super::{BOTH, KEY_V1, KEY_V2, V1, V2, V3};
@@ -59,6 +60,12 @@ fn two_versions() -> (TestEnv, Registry, u32) {
 fn drop_slot(env: &mut TestEnv) {
     env.wait_slot_released();
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+}
+
+/// Drops the slot, and leaves only the topic to show which rows are published.
+fn lose_slot_and_watermarks(env: &mut TestEnv) {
+    drop_slot(env);
+    env.sql("DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'");
 }
 
 fn json(env: &TestEnv, arguments: &[&str]) -> Value {
@@ -143,13 +150,10 @@ fn verify_and_locate_see_real_changes_and_no_new_versions() {
 #[before_release]
 fn recover_finds_the_records_of_earlier_versions() {
     let (mut env, registry, v2) = two_versions();
-    drop_slot(&mut env);
+    lose_slot_and_watermarks(&mut env);
     env.insert(1, 1);
-    // Only the topic can show which rows are published, and that the deleted one is no gap.
-    env.sql(
-        "DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%';
-         DELETE FROM outbox_event WHERE order_id = 2 AND revision = 2",
-    );
+    // The topic must also show that the deleted row is no gap.
+    env.sql("DELETE FROM outbox_event WHERE order_id = 2 AND revision = 2");
     registry.down();
     assert_eq!(env.run(&["recover"]).code, Some(4));
     registry.up();
@@ -251,9 +255,8 @@ fn members_of_a_json_column_can_be_the_key_the_payload_and_the_subjects() {
     );
     worker.stop();
 
-    drop_slot(&mut env);
+    lose_slot_and_watermarks(&mut env);
     insert(&mut env, 1, "Paid", payload);
-    env.sql("DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'");
     let report = json(&env, &["recover", "--json"]);
     assert!(
         report["published"] == 1 && report["delivered"] == 1,
@@ -266,20 +269,27 @@ fn members_of_a_json_column_can_be_the_key_the_payload_and_the_subjects() {
 fn a_bytea_is_text_or_json_unless_its_schema_takes_bytes() {
     let subjects = "key_subject = '{event_type}-key'\npayload_subject = '{event_type}'";
     let (mut env, registry) = environment(&format!("{BOTH}\n{subjects}"));
-    env.sql("ALTER TABLE outbox_event ALTER order_id TYPE bytea USING '', ALTER payload TYPE bytea USING ''");
+    env.sql(
+        "CREATE DOMAIN raw AS bytea;
+         ALTER TABLE outbox_event ALTER order_id TYPE raw USING '', ALTER payload TYPE bytea USING ''",
+    );
     let string = registry.register("text-key", r#""string""#);
     let record = registry.register("text", V1);
     let record_key = registry.register("json-key", V1);
     let json_value = registry.register("json", V1);
     let binary_key = registry.register("binary-key", r#""bytes""#);
     let binary = registry.register("binary", r#""bytes""#);
+    let union = registry.register("union", r#"["string", "bytes"]"#);
+    let uuid = r#"{"type": "fixed", "name": "U", "size": 16, "logicalType": "uuid"}"#;
+    let uuid_key = registry.register("union-key", &V1.replace(r#""long""#, uuid));
     env.init();
     let mut worker = env.start_streaming();
     env.sql(
         r#"INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES
-           ('order', 1, 'text', '{"n": 1}'), ('{"n": 2}', 2, 'json', '{"n": 3}'), ('\xff00', 3, 'binary', '\x5c78fe')"#,
+           ('order', 1, 'text', '{"n": 1}'), ('{"n": 2}', 2, 'json', '{"n": 3}'), ('\xff00', 3, 'binary', '\x5c78fe'),
+           ('0123456789abcdef', 4, 'union', '\xfe')"#,
     );
-    let mut messages = env.topic.wait_for_count(3);
+    let mut messages = env.topic.wait_for_count(4);
     messages.sort_by_key(|message| message.header("revision"));
     let encoded = Vec::from_iter(
         messages
@@ -293,11 +303,15 @@ fn a_bytea_is_text_or_json_unless_its_schema_takes_bytes() {
             framed(binary_key, b"\x04\xff\x00"),
             framed(binary, b"\x06\\x\xfe"),
         ),
+        (
+            framed(uuid_key, b"0123456789abcdef"),
+            framed(union, b"\x02\x02\xfe"),
+        ),
     ];
     assert_eq!(encoded, expected);
     registry.register("text", V2);
     registry.register("binary", r#"["null", "bytes"]"#);
-    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 3);
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 4);
     for key in ["order", r"\xff00"] {
         let story = json(&env, &["locate", "--json", "--key", key]);
         let records = story["events"][0]["records"].as_array().unwrap();
@@ -325,30 +339,146 @@ fn comparisons_need_no_current_schema_and_do_not_guess_without_the_records_own()
 
     let mut messages = env.topic.read();
     messages.sort_by_key(|message| (message.header("revision"), message.key.clone()));
-    let lost = messages.remove(0).id();
+    let mut lost = messages.remove(0);
     messages[0].value.as_mut().unwrap()[4] = 99;
+    // An unreadable key casts no doubt on the events with other ids.
+    let mut unreadable = messages[1].clone();
+    unreadable.key.as_mut().unwrap()[4] = 97;
+    messages.push(unreadable);
     delete_records(&env, 0);
     produce(&env.topic, &messages);
     let unknown = |id: String| format!("cannot_tell unknown_schema {id}");
-    let expected = [unknown(messages[0].id()), format!("missing - {lost}")];
+    let expected = [
+        unknown(messages[0].id()),
+        format!("missing - {}", lost.id()),
+    ];
     assert_eq!(named(&verify(&env, &[], 3)), expected);
+    lost.key.as_mut().unwrap()[4] = 98;
+    produce(&env.topic, std::slice::from_ref(&lost));
+    let expected = sorted([unknown(messages[0].id()), unknown(lost.id())]);
+    assert_eq!(named(&verify(&env, &[], 6)), expected);
     worker.stop();
 
-    drop_slot(&mut env);
-    env.sql("DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'");
+    lose_slot_and_watermarks(&mut env);
+    env.insert(1, 1);
     let plan = json(&env, &["recover", "--dry-run", "--json"]);
     assert!(
-        plan["published"] == 1 && plan["delivered"] == 29,
+        plan["published"] == 2 && plan["delivered"] == 29,
         "{plan:#}"
     );
-
-    messages[1].key.as_mut().unwrap()[4] = 98;
-    produce(&env.topic, &messages[1..2]);
     let refused = env.run_retrying_timeouts(&["recover"]);
+    assert_eq!(refused.code, Some(4), "{refused:#?}");
+    for text in ["1 event might already be in Kafka", "schema id 98"] {
+        assert!(refused.stderr.contains(text), "{refused:#?}");
+    }
+
+    // With the event's own record, the unreadable keys leave no event in doubt.
+    lost.key.as_mut().unwrap()[4] = messages[0].key.as_ref().unwrap()[4];
+    produce(&env.topic, &[lost]);
+    let plan = env.run_ok(&["recover", "--dry-run", "--json"]);
+    assert!(!plan.stderr.contains("schema id"), "{plan:#?}");
+    let plan: Value = serde_json::from_str(&plan.stdout).unwrap();
+    assert_eq!(plan["published"], 1);
+}
+
+#[apply(test)]
+#[before_release]
+fn a_key_schema_of_another_shape_is_no_difference() {
+    let (mut env, registry) = environment(BOTH);
+    env.exempt(POSITIONS, "the slot is replaced");
+    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    // The keys share their event ids.
+    let pin = |env: &mut TestEnv, version: usize| {
+        let outbox = format!("{BOTH}\nid = 'revision'\nkey_schema_version = {version}");
+        configure(env, &registry, "", &outbox);
+    };
+    let renamed = V1.replace(r#""n""#, r#""order""#);
+    let shapes = [V1, &renamed, r#""string""#, r#""bytes""#, r#""double""#];
+    for shape in shapes {
+        register(&env, &registry, "key", shape);
+    }
+    register(&env, &registry, "value", V1);
+    pin(&mut env, 1);
+    env.init();
+    for version in 1..=5 {
+        pin(&mut env, version);
+        let mut worker = env.start_streaming();
+        (1..=2).for_each(|key| env.insert(key, 1));
+        env.topic.wait_for_count(2 * version);
+        env.wait_confirmed();
+        assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 2 * version);
+        worker.stop();
+    }
+    pin(&mut env, 1);
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 10);
+
+    lose_slot_and_watermarks(&mut env);
+    env.insert(3, 1);
+    let report = json(&env, &["recover", "--json"]);
     assert!(
-        refused.code == Some(4) && refused.stderr.contains("schema id 98"),
-        "{refused:#?}"
+        report["published"] == 1 && report["delivered"] == 10,
+        "{report:#}"
     );
+    assert_eq!(env.topic.read().len(), 11);
+}
+
+#[apply(test)]
+#[before_release]
+fn a_record_proves_nothing_if_its_schema_encodes_two_keys_alike() {
+    let outbox = format!("{BOTH}\nid = 'revision'\nkey = 'event_type'");
+    let (mut env, registry) = environment(&outbox);
+    env.exempt(POSITIONS, "the test edits the topic and replaces the slot");
+    register(&env, &registry, "key", KEY_V1);
+    register(&env, &registry, "value", V1);
+    env.init();
+    let mut worker = env.start_streaming();
+    insert(&mut env, 1, "7", r#"{"n": 1}"#);
+    insert(&mut env, 2, "7.0", r#"{"n": 1}"#);
+    let messages = env.topic.wait_for_count(2);
+    env.wait_confirmed();
+    worker.stop();
+    delete_records(&env, 0);
+    produce(&env.topic, &messages[..1]);
+
+    register(&env, &registry, "key", r#""string""#);
+    let pinned = format!("{outbox}\nkey_schema_version = 2");
+    configure(&mut env, &registry, "", &pinned);
+    let reasons = &verify(&env, &[], 6)["reasons"];
+    assert_eq!(reasons["cannot_tell"]["unknown_schema"], 2, "{reasons}");
+    lose_slot_and_watermarks(&mut env);
+    let plan = json(&env, &["recover", "--dry-run", "--json"]);
+    assert_eq!(plan["published"], 2, "{plan:#}");
+}
+
+#[apply(test)]
+#[before_release]
+fn retention_in_the_partition_of_an_earlier_key_schema_explains_an_absence() {
+    let (mut env, registry) = environment(BOTH);
+    env.exempt(POSITIONS, "the test empties the topic");
+    let ids = [KEY_V1, V1].map(|schema| register(&env, &registry, "key", schema));
+    register(&env, &registry, "value", V1);
+    let moves = |key: &u8| {
+        let [old, new] = ids.map(|id| partition(&framed(id, &[2 * key]).unwrap(), 6));
+        old != new
+    };
+    let pin = |env: &mut TestEnv, version: u32| {
+        let outbox = format!("{BOTH}\nkey_schema_version = {version}");
+        configure(env, &registry, "", &outbox);
+    };
+    pin(&mut env, 1);
+    env.init();
+    let mut worker = env.start_streaming();
+    publish(&mut env, (1..64).find(moves).unwrap().into(), r#"{"n": 1}"#);
+    env.wait_confirmed();
+    worker.stop();
+    pin(&mut env, 2);
+    delete_records(&env, 0);
+    assert_eq!(verify(&env, &[], 3)["verdicts"]["missing"], 1);
+    env.topic.set("retention.ms", "30000");
+    eventually("retention explains the absence", || {
+        let report: Value = serde_json::from_str(&env.run(&["verify", "--json"]).stdout).ok()?;
+        (report["reasons"]["cannot_tell"]["retention"] == 1).then_some(())
+    });
 }
 
 #[apply(test)]
