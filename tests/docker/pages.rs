@@ -133,10 +133,14 @@ fn pages() -> Vec<String> {
         .collect()
 }
 
+fn without_code_blocks(page: &str) -> String {
+    page.split("```").step_by(2).collect()
+}
+
 /// Returns the inline code spans of a page, ignoring fenced blocks.
 fn code(page: &str) -> Vec<String> {
-    let text: String = page.split("```").step_by(2).collect();
-    text.split('`')
+    without_code_blocks(page)
+        .split('`')
         .skip(1)
         .step_by(2)
         .map(str::to_owned)
@@ -148,7 +152,7 @@ fn links_and_file_paths_in_the_manual_resolve() {
     for page in pages() {
         let text = read(&page);
         let folder = root(&page).parent().unwrap().to_owned();
-        for link in text
+        for link in without_code_blocks(&text)
             .split("](")
             .skip(1)
             .map(|rest| rest.split(')').next().unwrap())
