@@ -152,7 +152,7 @@ pub(crate) async fn read(
             Err(_) if has_messages => ConnectorTables::default(),
             found => found.map_err(usage_error)?,
         },
-        // The takeover looks the tables up, and reports any that the configuration lacks.
+        // The takeover queries the connector's tables, and reports any that are not configured.
         (None, Err(_))
             if has_messages && !connector.settings.contains_key("table.include.list") =>
         {
@@ -285,7 +285,7 @@ fn plan(
     Ok(plan)
 }
 
-/// The facts that apply to all event routers of a connector.
+/// The settings that apply to all event routers of a connector.
 #[derive(Clone, Copy)]
 struct SharedSettings<'a> {
     worker: &'a ConnectSettings,

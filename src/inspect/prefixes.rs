@@ -1,4 +1,5 @@
-//! Reports what an outbox without a table does not guarantee.
+//! Reports the risks of an outbox without a table: unrecoverable events, emitters of any role, and
+//! content in another encoding.
 
 use crate::core::quote;
 use crate::error::Result;

@@ -3,14 +3,15 @@
 //! The position row records the prefixes with the publication definition, so a worker with other
 //! prefixes cannot move the position past their messages.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio_postgres::error::SqlState;
 
-use crate::core::Diagnostic;
 use crate::core::event::prefix_name;
 use crate::core::plural::counted;
+use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
 use crate::output::outln;
 use crate::postgres::encoding::AS_STORED_SQL;
@@ -28,6 +29,9 @@ const PENDING_SQL: &str = "
 SELECT count(*) FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL,
                        'proto_version', '1', 'publication_names', quote_ident($2), 'messages', 'true')
 WHERE substr(data, 1, 2) = decode('4d01', 'hex') AND substr(data, 11, length($3::bytea)) = $3";
+
+/// The id of each recorded prefix.
+type Prefixes = BTreeMap<String, u32>;
 
 fn failed(e: tokio_postgres::Error) -> Error {
     sql_error("could not record the prefixes in the position row", e)
@@ -62,28 +66,19 @@ impl Init<'_> {
     ) -> Result<bool> {
         let mut added = self.config.prefix_ids();
         added.retain(|prefix, _| !row.descriptor.prefixes.contains_key(prefix));
-        let slot = &self.config.postgres.slot;
         for (prefix, id) in &added {
             outcome.added.push(prefix_name(prefix));
             if self.args.dry_run {
                 outln!("-- record prefix {prefix:?} in the position row");
                 continue;
             }
-            let transaction = self.sql.client.transaction().await.map_err(failed)?;
-            let mut recorded = position::lock_descriptor(&transaction, slot).await?;
-            let locked = position::read(&transaction, slot).await?;
-            let from = locked.map_or(row.confirmed, |locked| locked.confirmed);
-            recorded.prefixes.insert(prefix.clone(), *id);
-            let detail = json!({ "prefix": prefix, "from": from.to_string() });
-            store_descriptor(
-                &transaction,
-                slot,
-                &recorded,
-                AuditAction::AddPrefix,
-                &detail,
-            )
-            .await?;
-            transaction.commit().await.map_err(failed)?;
+            let add = |prefixes: &mut Prefixes, from: Lsn| {
+                prefixes.insert(prefix.clone(), *id);
+                json!({ "prefix": prefix, "from": from.to_string() })
+            };
+            let from = self
+                .change_prefixes(row, AuditAction::AddPrefix, add)
+                .await?;
             outln!(
                 "added prefix {prefix:?}: its messages that commit after position {from} will be published"
             );
@@ -140,23 +135,35 @@ impl Init<'_> {
                     .with_hint("run the worker with the old configuration until it has caught up, or add --abandon-messages to lose those that are unpublished"),
             ));
         }
-        let transaction = self.sql.client.transaction().await.map_err(failed)?;
-        let mut recorded = position::lock_descriptor(&transaction, slot).await?;
-        recorded.prefixes.remove(prefix);
-        let detail = json!({ "prefix": prefix, "abandoned_messages": pending });
-        store_descriptor(
-            &transaction,
-            slot,
-            &recorded,
-            AuditAction::RemovePrefix,
-            &detail,
-        )
-        .await?;
-        transaction.commit().await.map_err(failed)?;
+        let remove = |prefixes: &mut Prefixes, _| {
+            prefixes.remove(prefix);
+            json!({ "prefix": prefix, "abandoned_messages": pending })
+        };
+        self.change_prefixes(row, AuditAction::RemovePrefix, remove)
+            .await?;
         outln!("removed prefix {prefix:?}: its messages are ignored from now on");
         if pending > 0 {
             outln!("abandoned {messages} that might not have been published");
         }
         Ok(())
+    }
+
+    /// Changes the recorded prefixes while the position row is locked, and returns its position.
+    /// `change` also receives that position, and returns the detail of the audit record.
+    async fn change_prefixes(
+        &mut self,
+        row: &PositionRow,
+        action: AuditAction,
+        change: impl FnOnce(&mut Prefixes, Lsn) -> Value,
+    ) -> Result<Lsn> {
+        let slot = &self.config.postgres.slot;
+        let transaction = self.sql.client.transaction().await.map_err(failed)?;
+        let mut recorded = position::lock_descriptor(&transaction, slot).await?;
+        let locked = position::read(&transaction, slot).await?;
+        let confirmed = locked.map_or(row.confirmed, |locked| locked.confirmed);
+        let detail = change(&mut recorded.prefixes, confirmed);
+        store_descriptor(&transaction, slot, &recorded, action, &detail).await?;
+        transaction.commit().await.map_err(failed)?;
+        Ok(confirmed)
     }
 }

@@ -202,13 +202,7 @@ pub fn connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connector> {
         .map(|at| {
             let name = format!("{run}x{at:02}");
             let (value, expanded) = values[at];
-            let mut new = ConnectorBuilder {
-                random,
-                name: &name,
-                settings: BTreeMap::new(),
-                columns: Vec::new(),
-            };
-            new.basics(port);
+            let mut new = ConnectorBuilder::new(random, &name, port);
             new.value(value, expanded, tombstones[at]);
             new.columns(renamed[at], value, keys[at], key_kinds[at]);
             new.converter("header.converter", headers[at]);
@@ -271,13 +265,7 @@ pub fn message_connectors(random: &mut Rng, run: &str, port: u16) -> Vec<Connect
     let connector = |(at, value): (usize, Value)| {
         let name = format!("{run}x{}", COUNT + at);
         let (expands, keeps_nulls) = options[at];
-        let mut new = ConnectorBuilder {
-            random,
-            name: &name,
-            settings: BTreeMap::new(),
-            columns: Vec::new(),
-        };
-        new.basics(port);
+        let mut new = ConnectorBuilder::new(random, &name, port);
         new.value(value, expands, false);
         new.columns(false, value, Some(keys[at]), "text");
         new.converter("header.converter", headers[at]);
@@ -393,7 +381,18 @@ struct ConnectorBuilder<'a> {
     columns: Vec<Column>,
 }
 
-impl ConnectorBuilder<'_> {
+impl<'a> ConnectorBuilder<'a> {
+    fn new(random: &'a mut Rng, name: &'a str, port: u16) -> Self {
+        let mut new = ConnectorBuilder {
+            random,
+            name,
+            settings: BTreeMap::new(),
+            columns: Vec::new(),
+        };
+        new.basics(port);
+        new
+    }
+
     fn set(&mut self, name: &str, value: &str) {
         self.settings.insert(name.to_owned(), value.to_owned());
     }
