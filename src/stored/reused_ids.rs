@@ -14,10 +14,12 @@ use rdkafka::message::{BorrowedMessage, Message as _};
 use serde::Serialize;
 use tokio_postgres::Client;
 
+use crate::catalog::members::MemberSql;
 use crate::config::{Config, TableConfig, WitnessConfig, qualified};
 use crate::core::convert::Format;
 use crate::core::event::Time;
 use crate::core::fork::{Fork, RowOrigin, proves};
+use crate::core::member::MemberType;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::{self, sql_error};
@@ -34,6 +36,7 @@ const RANGES_SHOWN: usize = 50;
 /// An outbox table whose ids come from a sequence, or are integers that the application counts.
 pub(crate) struct NumberedTable {
     table: TableConfig,
+    /// The name of the id's column or member.
     id_column: String,
     /// The names of the key and payload columns, if records contain their text unchanged.
     content_columns: Option<[String; 2]>,
@@ -98,6 +101,15 @@ pub(crate) async fn numbered_tables(
                ORDER BY array_position($3, a.attname::text) LIMIT 1";
     let mut numbered = Vec::new();
     for table in &config.tables {
+        if let Some(id) = table.member(&table.id) {
+            numbered.extend((id.kind == MemberType::Bigint).then(|| NumberedTable {
+                table: table.clone(),
+                id_column: id.name.clone(),
+                content_columns: None,
+                sequence: None,
+            }));
+            continue;
+        }
         let row = client
             .query_opt(sql, &[&table.schema, &table.table, &table.id.0])
             .await;
@@ -296,10 +308,11 @@ impl NumberedTable {
             .collect();
         let columns = columns.join(", ");
         let xid = full_xid("r.xmin");
-        let table = qualified(&self.table);
+        let members = MemberSql::read(&*client, &self.table).await?;
+        let from = members.relation(&qualified(&self.table), None);
         let limit = ROWS_MAX - new.len();
         let query =
-            format!("SELECT {xid}, {columns} FROM {table} r WHERE {xid} >= {first} LIMIT {limit}");
+            format!("SELECT {xid}, {columns} FROM {from} WHERE {xid} >= {first} LIMIT {limit}");
         let transaction = client.transaction().await.map_err(reading::unreadable)?;
         reading::disable_timeouts(&transaction).await?;
         let mut rows = pin!(reading::rows(&transaction, &query).await?);

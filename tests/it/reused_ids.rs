@@ -230,6 +230,29 @@ fn recover_publishes_reused_ids_after_a_restore_with_exactly_once() {
     check_recovery(Failure::Restore, "", "exactly_once", &["--accept-identity"]);
 }
 
+#[apply(test)]
+#[before_release]
+fn recover_lists_reused_ids_that_are_members_of_a_json_column() {
+    let mut env = environment(IDENTITY, "", "at_least_once");
+    env.sql(
+        "ALTER TABLE outbox_event ADD meta jsonb;
+         CREATE FUNCTION set_meta() RETURNS trigger LANGUAGE plpgsql AS
+           $$ BEGIN NEW.meta := jsonb_build_object('id', NEW.event_id); RETURN NEW; END $$;
+         CREATE TRIGGER set_meta BEFORE INSERT ON outbox_event FOR EACH ROW EXECUTE FUNCTION set_meta()",
+    );
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nid = 'number'
+         members.number = {{ column = 'meta', path = 'id', type = 'bigint' }}",
+        env.topic.name
+    );
+    env.write_config();
+    fail_over(&mut env, Failure::Promotion, LOST);
+    let first = reissue(&mut env, 20);
+    let (ended, _) = recover(&env, &[]);
+    let ids = format!("Possibly reused ids: {first} to {}.", first + 19);
+    assert!(ended.stderr.contains(&ids), "{ended:#?}");
+}
+
 /// The slot is lost later, when neither the position row nor the witness shows the promotion any more.
 #[apply(test)]
 fn a_worker_that_keeps_its_slot_warns_and_a_later_recover_still_distrusts_the_lost_records() {
