@@ -23,6 +23,13 @@ static DUE_TIME: LazyLock<Regex> = LazyLock::new(|| {
 /// be applied without regard to case.
 pub(crate) const DELAYED_STATUS: &str = "delay|defer|postpone";
 
+/// The usual names of a column that holds the status of a row's delivery. A label of any other enum
+/// column, such as the event type `FlightDelayed`, describes the event instead.
+static STATUS_COLUMN: LazyLock<Regex> = LazyLock::new(|| {
+    let names = "(?i-u)^((outbox|message|msg|event|publish|publication|send|dispatch|processing)_?)?(status|state)(_?name)?$";
+    Regex::new(names).expect("the expression is valid")
+});
+
 static STATUS: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&format!("(?i-u){DELAYED_STATUS}")).expect("the expression is valid")
 });
@@ -41,10 +48,12 @@ pub(crate) async fn warnings(
         .collect())
 }
 
-/// Returns the column's name and a label of its enum type that suggests a delay, if it has one.
+/// Returns the name of a status column and a label of its enum type that suggests a delay.
 fn status(column: &Column) -> Option<(&String, &String)> {
     let label = column.labels.iter().find(|label| STATUS.is_match(label))?;
-    Some((&column.name, label))
+    STATUS_COLUMN
+        .is_match(&column.name)
+        .then_some((&column.name, label))
 }
 
 fn warning(table: &TableConfig, columns: &[Column]) -> Option<Diagnostic> {
