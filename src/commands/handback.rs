@@ -30,9 +30,7 @@ use crate::ownership::{self, OwnerColumn, Ownership, OwnershipPhase};
 use crate::postgres::{self, sql_error};
 use crate::prune::limits::{PAGES, on_pages};
 use crate::setup::init::{Init, InitOptions};
-use crate::setup::locks::{
-    COMPATIBLE_WITH_ALTER, COMPATIBLE_WITH_UPDATE, execute_with_retry, lock_command,
-};
+use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, execute_with_retry, lock_command};
 use crate::setup::teardown::{teardown_sql, unneeded_publication};
 use crate::setup::trigger::{CutoverTable, TriggerMode, drop_trigger_sql};
 use crate::signals::interruptible;
@@ -484,14 +482,7 @@ impl Handback<'_> {
         let removal = self
             .each(|table| drop_trigger_sql(&table.table, &table.function))
             .join(";\n");
-        execute_with_retry(
-            client,
-            &config.tables,
-            self.wait(),
-            COMPATIBLE_WITH_ALTER,
-            &removal,
-        )
-        .await?;
+        self.init.alter_tables(&removal).await?;
         let now = self.init.describe().await?;
         let publication = unneeded_publication(client, config, &now).await?;
         AuditAction::Handback

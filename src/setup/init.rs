@@ -26,6 +26,7 @@ use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::{SqlSession, replication, sql_error};
+use crate::setup::locks::{COMPATIBLE_WITH_ALTER, execute_with_retry};
 use crate::setup::migrations;
 use crate::signals::interruptible;
 use crate::state::audit::{self, AuditAction};
@@ -203,6 +204,15 @@ impl Init<'_> {
             return Ok(None);
         }
         position::read_to_migrate(&self.sql.client, self.slot_name()).await
+    }
+
+    /// Runs statements that alter the outbox tables in one transaction. It waits for the table
+    /// locks as long as `--wait` allows.
+    pub(crate) async fn alter_tables(&self, statements: &str) -> Result<()> {
+        let (client, tables) = (&self.sql.client, &self.config.tables);
+        let wait = Duration::from_secs(self.args.wait);
+        execute_with_retry(client, tables, wait, COMPATIBLE_WITH_ALTER, statements).await?;
+        Ok(())
     }
 
     pub(crate) fn slot_name(&self) -> &str {

@@ -60,7 +60,7 @@ impl FlagColumn {
     }
 
     /// Returns the values of this column that the table's `delayed` setting names.
-    fn delayed_values(&self, table: &TableConfig) -> Vec<String> {
+    pub(crate) fn delayed_values(&self, table: &TableConfig) -> Vec<String> {
         let delayed = table.delayed.iter();
         let of_flag = delayed.filter(|delayed| delayed.column.0.contains(&self.column));
         of_flag.flat_map(|delayed| delayed.values.clone()).collect()
@@ -131,8 +131,11 @@ pub(crate) struct CutoverTable {
     /// The name of the trigger function, quoted for SQL.
     pub function: String,
     pub flag: Option<FlagColumn>,
-    /// The values of the flag with which a new row is left to the pollers.
+    /// The values of the flag with which a new row is left to the pollers. If the configuration
+    /// names none, the existing trigger keeps its values, as it keeps its flag.
     pub delayed: Vec<String>,
+    /// The values with which the existing trigger, if any, leaves a new row to the pollers.
+    pub installed_delayed: Vec<String>,
     /// Whether a CHECK constraint involves the ownership column. It might then reject a marker in
     /// a row that is not flagged as delivered, so no row is left to the pollers.
     pub is_constrained: bool,
@@ -162,11 +165,15 @@ impl CutoverTable {
                     )
                 })?;
             let function = function_name(client, oid).await?;
-            let flag = FlagColumn::of(client, oid)
-                .await?
-                .or_else(|| given.cloned());
-            let delayed = flag.as_ref().map(|flag| flag.delayed_values(table));
-            let delayed = delayed.unwrap_or_default();
+            let (flag, installed_delayed) = match read_comment(client, &qualified(table)).await? {
+                Some(comment) => (Some(comment.flag), comment.delayed),
+                None => (given.cloned(), Vec::new()),
+            };
+            let delayed = flag
+                .as_ref()
+                .map(|flag| flag.delayed_values(table))
+                .filter(|values| !values.is_empty())
+                .unwrap_or_else(|| installed_delayed.clone());
             let is_constrained = !delayed.is_empty() && is_constrained(client, oid, column).await?;
             let table = qualified(table);
             let column = OwnerColumn::new(column);
@@ -178,6 +185,7 @@ impl CutoverTable {
                 function,
                 flag,
                 delayed,
+                installed_delayed,
                 is_constrained,
             });
         }
@@ -246,7 +254,7 @@ impl CutoverTable {
 
     /// Returns the values of the flag with which the trigger that this creates leaves a new row to
     /// the pollers.
-    pub(crate) fn values_left_to_pollers(&self) -> &[String] {
+    fn values_left_to_pollers(&self) -> &[String] {
         if self.is_constrained {
             &[]
         } else {
@@ -415,15 +423,6 @@ async fn read_comment(client: &impl GenericClient, table: &str) -> Result<Option
     let found =
         found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
     Ok(found.and_then(|row| serde_json::from_str(row.get::<_, Option<&str>>(0)?).ok()))
-}
-
-/// Returns whether the existing cutover trigger leaves other rows to the pollers than `table` says.
-pub(crate) async fn has_outdated_values(
-    client: &impl GenericClient,
-    table: &CutoverTable,
-) -> Result<bool> {
-    let comment = read_comment(client, &table.table).await?;
-    Ok(comment.is_some_and(|comment| comment.delayed != table.values_left_to_pollers()))
 }
 
 /// Returns a warning for each table whose cutover trigger overwrites a value that `delayed` names,

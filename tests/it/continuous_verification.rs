@@ -28,7 +28,7 @@ fn verifying(mut env: TestEnv) -> TestEnv {
 }
 
 /// Waits for a pass that covers every transaction so far, and returns the result that `status` shows.
-fn next_pass(env: &mut TestEnv) -> Value {
+pub fn next_pass(env: &mut TestEnv) -> Value {
     let xid: i64 = env.value("SELECT pg_current_xact_id()::text::bigint");
     let passed = format!(
         "SELECT EXISTS (SELECT FROM outbox_tailer.verification WHERE verified_before > {xid})"

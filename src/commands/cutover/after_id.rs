@@ -7,12 +7,13 @@ use std::time::SystemTime;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 
-use super::preflight;
+use super::{delayed_rows, preflight};
 use crate::catalog::members::MemberSql;
 use crate::catalog::slot::read_slot;
 use crate::cli::CutoverArgs;
 use crate::config::qualified;
 use crate::core::Diagnostic;
+use crate::core::member::MemberType;
 use crate::core::plural::counted;
 use crate::error::{Error, Result};
 use crate::output::{note, outln};
@@ -56,6 +57,20 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
             )));
         }
     }
+    // Unlike a column, such a member has no type that would reject an id of another kind.
+    let text_member = table
+        .member(&table.id)
+        .filter(|id| id.kind != MemberType::Bigint);
+    if let Some(member) = text_member.filter(|_| args.id_column.is_none()) {
+        return Err(Error::usage(
+            Diagnostic::new(format!(
+                "cannot apply --after-id to member {:?}",
+                member.name
+            ))
+            .with_detail("its values would be compared as text")
+            .with_hint("use --id-column to name the column that the poller tracks"),
+        ));
+    }
     let column = args
         .id_column
         .as_deref()
@@ -93,6 +108,7 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
             });
         }
     };
+    delayed_rows::refuse_outside_backlog(init, table, &rows).await?;
     preflight::privileges(init, false).await?;
     // A run that resumes skips the events that it finds in the topic, so their order no longer matters.
     if begun.is_none() {

@@ -170,6 +170,77 @@ fn every_status_is_streamed_with_warnings_until_delayed_names_it() {
 
 #[apply(test)]
 #[before_release]
+fn a_repeated_cutover_removes_a_delayed_value_only_if_others_are_named() {
+    let mut env = cap_table();
+    let without = env.settings.outbox.clone();
+    let cutover = |env: &mut TestEnv, delayed: &str| {
+        env.settings.outbox = format!("{without}{delayed}");
+        env.write_config();
+        env.run_ok(&CUTOVER)
+    };
+    cutover(&mut env, DELAYED);
+    let kept = cutover(&mut env, "");
+    assert!(
+        kept.stderr.contains("still leaves rows") && !kept.stdout.contains("updated"),
+        "{kept:#?}"
+    );
+
+    env.sql(r#"ALTER TABLE cap.published DISABLE TRIGGER "~outbox_tailer""#);
+    let recreated = cutover(&mut env, "").stdout;
+    assert!(
+        recreated.contains("created the cutover trigger"),
+        "{recreated}"
+    );
+    insert(&mut env, 2, "Delayed");
+
+    let changed = cutover(&mut env, &DELAYED.replace("'Delayed'", "'Later'")).stderr;
+    assert!(
+        changed.contains(r#"no longer names the status "Delayed""#),
+        "{changed}"
+    );
+    insert(&mut env, 3, "Delayed");
+    insert(&mut env, 4, "Later");
+    assert_eq!(
+        rows(&mut env),
+        "1 Succeeded time, 2 Delayed marker, 3 Succeeded marker, 4 Later marker"
+    );
+}
+
+#[apply(test)]
+#[before_release]
+fn cutover_after_an_id_refuses_while_an_earlier_row_is_delayed() {
+    let mut env = cap_table();
+    env.settings.outbox += DELAYED;
+    env.write_config();
+    insert(&mut env, 2, "Delayed");
+    insert(&mut env, 3, "Scheduled");
+    let cutover = ["cutover", "--after-id", "2", "--wait", "100"];
+    env.assert_usage_error(&cutover, &["1 delayed row up to that id", "StatusName"]);
+    env.sql(r#"UPDATE cap.published SET "StatusName" = 'Succeeded' WHERE "Id" = 2"#);
+    env.run_ok(&cutover);
+    assert_eq!(ids(&env, 1), ["3"]);
+}
+
+#[apply(test)]
+#[before_release]
+fn only_the_label_of_a_status_column_suggests_a_delay() {
+    let mut env = with_tables(
+        "CREATE TYPE kind AS ENUM ('FlightBooked', 'FlightDelayed'); CREATE TYPE progress AS ENUM ('New', 'Delayed');
+         CREATE TABLE events (id text NOT NULL, payload text, event_type kind, flight_status progress)",
+    );
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'id'\nkey = 'id'\nheaders = []\n",
+        env.topic.name
+    );
+    env.write_config();
+    let warns = |env: &TestEnv| findings(env).iter().any(|found| found == "delayed_rows");
+    assert!(!warns(&env));
+    env.sql("ALTER TABLE events ADD status progress");
+    assert!(warns(&env));
+}
+
+#[apply(test)]
+#[before_release]
 fn delayed_values_match_booleans_and_padded_text_or_are_rejected() {
     let mut env = with_tables(
         "CREATE TABLE flags (id text, payload text, later boolean); CREATE TABLE padded (id text, payload text, later char(10))",
