@@ -394,6 +394,19 @@ fn the_text_of_a_column_needs_no_quotes() {
 }
 
 #[test]
+fn raw_bytes_take_a_binary_type_of_their_size_or_else_are_text() {
+    let raw: Encode = |schema, id, bytes, out| schema.encode_bytes(id, bytes, false, out);
+    let fixed = json!({ "type": "fixed", "name": "F", "size": 1 });
+    let cases = "a => \"YQ==\"\n\\x61 => $: no fixed has a size of 4 bytes";
+    check_with(&schema(&fixed), raw, cases);
+    let cases = "a => \"YQ==\"\nab => \"ab\"";
+    check_with(&schema(&json!(["string", fixed])), raw, cases);
+    let uuid = "30313233-3435-3637-3839-616263646566";
+    let cases = format!("0123456789abcdef => \"{uuid}\"\n{uuid} => \"{uuid}\"");
+    check_with(&schema(&logical("bytes", "uuid")), raw, &cases);
+}
+
+#[test]
 fn a_schema_may_use_any_type_of_its_references() {
     let currency = json!({ "type": "enum", "name": "Currency", "symbols": ["EUR"] });
     let references = [

@@ -40,6 +40,7 @@ pub fn check(input: &[u8]) {
     {
         encode(&schema, value);
         let _ = schema.encode_key(1, value, &mut Vec::new());
+        let _ = schema.encode_bytes(1, value, true, &mut Vec::new());
     }
 }
 
