@@ -15,12 +15,14 @@ use crate::ownership::Ownership;
 use crate::recovery::Recovery;
 use crate::recovery::context::{AutomaticRun, RecoveryContext};
 use crate::recovery::decline::declined;
+use crate::registry::RegistryErrorKind;
 use crate::state::audit::AuditAction;
 use crate::state::recovery::rewritten_since_position;
 use crate::stored::deletes::{numbers_consecutively, unexplained_deletes};
 use crate::stored::order::EventOrder;
 use crate::stored::reading;
 use crate::stored::reused_ids::{NumberedTable, ReusedIds, numbered_tables};
+use crate::stored::schemas::SchemaFetcher;
 
 impl Recovery<'_> {
     /// Makes the order check stricter than for an operator, who vouches for the `order` column.
@@ -92,6 +94,7 @@ impl Recovery<'_> {
             return Err(Error::transient(failed.with_detail(why)));
         }
         self.check_bypassed_rows(transaction).await?;
+        self.check_registry().await?;
         if [run.loss, loss].contains(&HistoryLoss::Certain) {
             tracing::error!(
                 "the database has lost events that are in Kafka, because the promoted server had not received all WAL; their ids are not issued again, so the recovery continues"
@@ -105,6 +108,28 @@ impl Recovery<'_> {
         AuditAction::RecoverStart
             .record(client, &self.config.postgres.slot, &detail)
             .await
+    }
+
+    /// Fails if events need Avro schemas and the registry is down. Retries during an outage would
+    /// otherwise use up `recover.max_per_day`.
+    async fn check_registry(&self) -> Result<()> {
+        let name = self.config.tables.iter().find_map(|table| {
+            let choice = (table.payload_schema.as_ref()).or(table.key_schema.as_ref())?;
+            let topic = (self.topics.iter()).find(|topic| table.topic.may_route_to(topic))?;
+            // The answer that a subject does not exist also shows that the registry is up.
+            let subject = choice.subject.of_topic(topic);
+            Some((subject.unwrap_or_else(|| topic.clone()), choice.version))
+        });
+        let Some((subject, version)) = name.filter(|_| self.events.count(false) > 0) else {
+            return Ok(());
+        };
+        let fetcher = SchemaFetcher::new(self.config);
+        match fetcher.registry()?.by_subject(&subject, version).await {
+            Err(e) if e.kind == RegistryErrorKind::Unavailable => {
+                Err(Error::transient(*e.diagnostic))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Decides whether the rows that were committed since [`Recovery::approve_start`] may be

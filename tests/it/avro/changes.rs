@@ -83,3 +83,26 @@ fn recover_and_backfill_name_the_event_and_the_remedy() {
     );
     worker.stop();
 }
+
+#[apply(test)]
+#[before_release]
+fn automatic_recovery_waits_for_the_registry_without_using_up_its_attempts() {
+    let (mut env, registry) = environment("");
+    env.exempt(POSITIONS, "the test replaces the slot");
+    let sections = "[recover]\nautomatic = true\nmax_per_day = 1";
+    configure(&mut env, &registry, sections, "payload_format = 'avro'");
+    register(&env, &registry, "value", V1);
+    env.init();
+    env.insert(1, 1);
+    env.wait_slot_released();
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    registry.down();
+    let mut worker = env.start();
+    worker.wait_for_log("automatic recovery has failed and will be retried");
+    let started = "SELECT count(*) FROM outbox_tailer.audit WHERE action = 'recover-start'";
+    assert_eq!(env.value::<i64>(started), 0);
+    registry.up();
+    worker.wait_for_log("recovered automatically");
+    env.topic.wait_for_count(1);
+    worker.stop();
+}
