@@ -38,6 +38,7 @@ pub mod fallback;
 pub mod flush;
 #[doc(hidden)]
 pub mod fork;
+mod json_string;
 #[doc(hidden)]
 pub mod logical;
 #[doc(hidden)]

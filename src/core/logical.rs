@@ -6,7 +6,7 @@
 //! `on_poison` applies to it.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use postgres_types::Type;
@@ -56,7 +56,7 @@ struct Prefix {
     /// The names of the members that the configuration reads.
     names: Vec<String>,
     /// The row format for each combination of those members' types.
-    formats: HashMap<Vec<u32>, Arc<RowFormat>>,
+    formats: BTreeMap<Vec<u32>, Arc<RowFormat>>,
 }
 
 impl MessageSource {
@@ -71,7 +71,7 @@ impl MessageSource {
                 table,
                 outbox: outbox.clone(),
                 names: Vec::from_iter(names),
-                formats: HashMap::new(),
+                formats: BTreeMap::new(),
             })
         });
         MessageSource {

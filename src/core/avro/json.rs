@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use crate::core::json_string::plain_length;
+
 /// A scalar value, or the opening bracket of an array or object.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum JsonToken<'a> {
@@ -80,25 +82,6 @@ impl<'a> JsonString<'a> {
             rest = &rest[plain + length..];
         }
     }
-}
-
-/// Returns the number of bytes before the first quote, backslash or control character.
-#[inline]
-fn plain_length(bytes: &[u8]) -> usize {
-    const ONES: u64 = u64::from_le_bytes([1; 8]);
-    // Sets the high bit of each byte below `limit`. A borrow can only set bits after the first.
-    let below = |word: u64, limit: u8| word.wrapping_sub(ONES * u64::from(limit)) & !word;
-    let equal = |word: u64, byte: u8| below(word ^ (ONES * u64::from(byte)), 1);
-    let (words, rest) = bytes.as_chunks::<8>();
-    for (at, word) in words.iter().enumerate() {
-        let word = u64::from_le_bytes(*word);
-        let found = (below(word, b' ') | equal(word, b'"') | equal(word, b'\\')) & (ONES << 7);
-        if found != 0 {
-            return at * 8 + found.trailing_zeros() as usize / 8;
-        }
-    }
-    let is_plain = |byte: &&u8| !matches!(byte, b'"' | b'\\' | ..b' ');
-    words.len() * 8 + rest.iter().take_while(is_plain).count()
 }
 
 /// Returns the character and the length of the escape that `bytes` begins with. Half a surrogate

@@ -3,6 +3,7 @@
 
 use super::text;
 use crate::core::convert::unexpanded::UnexpandedReason;
+use crate::core::json_string::plain_length;
 use std::borrow::Cow;
 use std::collections::HashMap;
 
@@ -353,9 +354,8 @@ impl JsonParser<'_> {
     fn string(&mut self) -> Option<JsonSpan> {
         let start = self.at;
         loop {
-            let special = |&byte: &u8| byte == b'"' || byte == b'\\' || byte < 0x20;
-            self.at += self.source[self.at..].iter().position(special)?;
-            match self.source[self.at] {
+            self.at += plain_length(&self.source[self.at..]);
+            match self.source.get(self.at)? {
                 b'"' => break,
                 b'\\' => {
                     let escape = *self.source.get(self.at + 1)?;
@@ -404,16 +404,19 @@ impl JsonParser<'_> {
             digits += Some(self.digits()).filter(|count| *count > 0)?;
             kind = Some(JsonKind::Double);
         }
-        let text = std::str::from_utf8(&self.source[start..self.at]).ok()?;
-        let whole = || match text.parse::<i64>() {
-            Ok(number) if i32::try_from(number).is_ok() => JsonKind::Int,
-            Ok(_) => JsonKind::Long,
-            Err(_) => JsonKind::BigInteger,
-        };
         if digits > MAX_NUMBER_DIGITS {
             return self.fail(UnexpandedReason::TooLong);
         }
-        Some(kind.unwrap_or_else(whole))
+        // Nine digits always fit in 32 bits.
+        if kind.is_some() || digits <= 9 {
+            return kind.or(Some(JsonKind::Int));
+        }
+        let text = std::str::from_utf8(&self.source[start..self.at]).ok()?;
+        Some(match text.parse::<i64>() {
+            Ok(number) if i32::try_from(number).is_ok() => JsonKind::Int,
+            Ok(_) => JsonKind::Long,
+            Err(_) => JsonKind::BigInteger,
+        })
     }
 
     fn digits(&mut self) -> usize {
