@@ -35,14 +35,18 @@ impl PartitionReader {
         &self,
         timeout: Duration,
     ) -> Option<Result<BorrowedMessage<'_>, KafkaError>> {
-        let until = Instant::now() + timeout;
+        // A message is usually waiting, and reading the clock for each would slow a long read.
+        let mut next = self.0.poll(Duration::ZERO);
+        let mut until = None;
         loop {
-            let next = self.0.poll(until.saturating_duration_since(Instant::now()));
             let denied = Some(RDKafkaErrorCode::GroupAuthorizationFailed);
             match &next {
                 Some(Err(e)) if e.rdkafka_error_code() == denied => {}
+                None if until.is_none() => {}
                 _ => return next,
             }
+            let until = until.get_or_insert_with(|| Instant::now() + timeout);
+            next = self.0.poll(until.saturating_duration_since(Instant::now()));
         }
     }
 

@@ -49,29 +49,6 @@ pub(crate) fn text(value: &str) -> String {
     format!("CASE WHEN {value} IS DISTINCT FROM NULL THEN textsend(format('%s', {value})) END")
 }
 
-/// Works like [`text`] for a value of a known type, but returns `text` instead of `bytea` where
-/// that is cheaper: `format` looks up the output function for every value. Read it with [`bytes`].
-pub(crate) fn typed_text(value: &str, type_oid: u32) -> String {
-    // These casts change nothing or call the output function (pg_cast.dat has no function for them).
-    const CAST_IS_OUTPUT: [Type; 10] = [
-        Type::TEXT,
-        Type::VARCHAR,
-        Type::JSON,
-        Type::JSONB,
-        Type::UUID,
-        Type::INT2,
-        Type::INT4,
-        Type::INT8,
-        Type::TIMESTAMP,
-        Type::TIMESTAMPTZ,
-    ];
-    if CAST_IS_OUTPUT.iter().any(|known| known.oid() == type_oid) {
-        format!("{value}::text")
-    } else {
-        text(value)
-    }
-}
-
 /// Returns a column's value as the server sent it in binary format, whatever its type.
 pub(crate) fn bytes(row: &Row, at: usize) -> Option<&[u8]> {
     row.get::<_, Option<RawValue<'_>>>(at).map(|value| value.0)

@@ -13,8 +13,8 @@ use rdkafka::message::{BorrowedMessage, Message as _};
 
 use super::fingerprint::{Fingerprint, RecordHasher};
 use super::names::{NameRef, Payloads};
-use super::records::RecordEntry;
-use super::sorter::Sorter;
+use super::record_entry::RecordEntry;
+use super::sorter::{Entry, Sorter};
 use crate::config::Config;
 use crate::core::router::{Record, partition};
 use crate::core::schemas::{InputKind, encode_column_key};
@@ -36,6 +36,12 @@ struct KeyedRow {
     kind: u64,
 }
 
+impl Entry for KeyedRow {
+    fn first_field(&self) -> u64 {
+        self.event
+    }
+}
+
 /// A record whose key might have another schema than that of its row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 #[repr(C)]
@@ -48,6 +54,12 @@ struct KeyedRecord {
     /// The hash of the key.
     key: u64,
     entry: RecordEntry,
+}
+
+impl Entry for KeyedRecord {
+    fn first_field(&self) -> u64 {
+        self.event
+    }
 }
 
 struct TopicKeys {

@@ -1,8 +1,9 @@
 //! Reduces a record to hashes, in the same way whether it was built from a row or read from Kafka.
 
-use std::hash::{BuildHasher as _, DefaultHasher, Hash, Hasher, RandomState};
+use std::hash::{BuildHasher as _, Hash, Hasher, RandomState};
 
 use bytemuck::{Pod, Zeroable};
+use polymur_hash::PolymurHash;
 use tokio_postgres::Client;
 
 use crate::catalog::columns::read_columns;
@@ -11,7 +12,8 @@ use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::stored::records::{REPUBLISHED_HEADER, RecordHeader, RecordIdentity, is_event_header};
 
-/// The hashes of a record. Records that differ have equal hashes with a probability of 2^-64.
+/// The hashes of a record. Two different inputs of `n` bytes have equal hashes with a
+/// probability of at most `n` × 2^-60, whatever they contain (PolymurHash's universality proof).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 #[repr(C)]
 pub(super) struct Fingerprint {
@@ -23,7 +25,7 @@ pub(super) struct Fingerprint {
 
 /// Hashes with a key that is random for each run, so that no event can be crafted to collide.
 pub(super) struct RecordHasher {
-    state: RandomState,
+    function: PolymurHash,
     id_headers: Vec<String>,
     /// Whether the value is part of the identity, because some table's id header is not unique.
     is_identified_by_value: bool,
@@ -49,16 +51,21 @@ impl RecordHasher {
         id_headers.sort_unstable();
         id_headers.dedup();
         Ok(RecordHasher {
-            state: RandomState::new(),
+            function: random_function(),
             id_headers,
             is_identified_by_value,
         })
     }
 
     pub(super) fn hash(&self, value: impl Hash) -> u64 {
-        let mut hasher = BufferedHasher::new(&self.state);
+        let mut hasher = BufferedHasher::new(&self.function);
         value.hash(&mut hasher);
         hasher.finish()
+    }
+
+    /// Hashes a record's value without copying it.
+    pub(super) fn hash_value(&self, value: Option<&[u8]>) -> u64 {
+        value.map_or(0, |bytes| self.function.hash(bytes))
     }
 
     /// Returns the record's fingerprint, and whether `backfill` or `repair` published the record.
@@ -70,14 +77,14 @@ impl RecordHasher {
         headers: impl Iterator<Item = RecordHeader<'a>>,
     ) -> (Fingerprint, bool) {
         let mut is_republished = false;
-        let mut headers_hash = BufferedHasher::new(&self.state);
+        let mut headers_hash = BufferedHasher::new(&self.function);
         let mut headers = headers
             .inspect(|(name, _)| is_republished |= *name == REPUBLISHED_HEADER)
             .filter(|(name, _)| is_event_header(name))
             .inspect(|header| header.hash(&mut headers_hash));
         let identity = RecordIdentity::new(topic, key, &mut headers, &self.id_headers);
         headers.for_each(drop);
-        let value = self.hash(value);
+        let value = self.hash_value(value);
         let tie_breaker = (self.is_identified_by_value || identity.id.is_none()).then_some(value);
         let identity = self.hash((identity, tie_breaker));
         (
@@ -91,40 +98,64 @@ impl RecordHasher {
     }
 }
 
-/// Joins the many short writes of [`Hash`] implementations, each of which costs SipHash a call and a partial word.
-struct BufferedHasher {
-    hasher: DefaultHasher,
-    buffer: [u8; 192],
-    len: usize,
+fn random_function() -> PolymurHash {
+    let random = RandomState::new();
+    PolymurHash::from_u64x2_seed(random.hash_one(0), random.hash_one(1))
 }
 
-impl BufferedHasher {
-    fn new(state: &RandomState) -> Self {
+/// Joins the writes of a [`Hash`] implementation into one input, without allocating if it is short.
+struct BufferedHasher<'a> {
+    function: &'a PolymurHash,
+    short: [u8; 160],
+    len: usize,
+    /// The whole input, once it no longer fits in `short`.
+    long: Vec<u8>,
+}
+
+impl<'a> BufferedHasher<'a> {
+    fn new(function: &'a PolymurHash) -> Self {
         BufferedHasher {
-            hasher: state.build_hasher(),
-            buffer: [0; _],
+            function,
+            short: [0; _],
             len: 0,
+            long: Vec::new(),
         }
+    }
+
+    #[inline(never)]
+    fn write_long(&mut self, bytes: &[u8]) {
+        if self.long.is_empty() {
+            self.long.extend_from_slice(&self.short[..self.len]);
+        }
+        self.long.extend_from_slice(bytes);
     }
 }
 
-impl Hasher for BufferedHasher {
+impl Hasher for BufferedHasher<'_> {
     #[inline]
     fn write(&mut self, bytes: &[u8]) {
-        if let Some(free) = self.buffer.get_mut(self.len..self.len + bytes.len()) {
-            free.copy_from_slice(bytes);
-            self.len += bytes.len();
-        } else {
-            self.hasher.write(&self.buffer[..self.len]);
-            self.hasher.write(bytes);
-            self.len = 0;
+        match self.short.get_mut(self.len..self.len + bytes.len()) {
+            Some(free) => free.copy_from_slice(bytes),
+            None => self.write_long(bytes),
+        }
+        self.len += bytes.len();
+    }
+
+    /// Writes a length, usually as one byte.
+    #[inline]
+    fn write_usize(&mut self, number: usize) {
+        match u8::try_from(number) {
+            Ok(small) if small < u8::MAX => self.write(&[small]),
+            _ => {
+                self.write(&[u8::MAX]);
+                self.write(&number.to_ne_bytes());
+            }
         }
     }
 
     fn finish(&self) -> u64 {
-        let mut hasher = self.hasher.clone();
-        hasher.write(&self.buffer[..self.len]);
-        hasher.finish()
+        let input = self.short.get(..self.len).unwrap_or(&self.long);
+        self.function.hash(input)
     }
 }
 
@@ -137,17 +168,19 @@ mod tests {
     #[test]
     fn every_byte_of_a_short_or_long_value_changes_the_hash() {
         let hasher = RecordHasher {
-            state: RandomState::new(),
+            function: random_function(),
             id_headers: Vec::new(),
             is_identified_by_value: false,
         };
         let mut hashes = HashSet::new();
-        for len in [1, 100, 176, 177, 500] {
+        for len in [1, 79, 80, 159, 160, 254, 255, 500] {
             for changed in 0..2 * len {
                 let mut bytes = vec![0_u8; 2 * len];
                 bytes[changed] = 1;
                 assert!(hashes.insert(hasher.hash(bytes.split_at(len))));
+                assert!(hashes.insert(hasher.hash_value(Some(&bytes))));
             }
         }
+        assert_ne!(hasher.hash_value(None), hasher.hash_value(Some(b"")));
     }
 }

@@ -5,7 +5,7 @@ mod avro;
 pub(super) use avro::ValueMatcher;
 
 use super::order::OrderEntry;
-use super::records::RecordEntry;
+use super::record_entry::RecordEntry;
 use super::rows::RowEntry;
 use super::sorter::Sorter;
 use super::summary::Tally;
@@ -79,7 +79,7 @@ fn is_copy(row: &RowEntry, record: &RecordEntry) -> bool {
     record.fingerprint == row.fingerprint
         && (record.partition == row.partition
             || !row.has(RowEntry::HAS_KEY)
-            || record.is_moved_from(row))
+            || record.is_moved_from(row.partition))
 }
 
 /// Returns the verdict for a row without an exact copy. `other` has the same topic, key and id.

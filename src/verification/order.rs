@@ -3,9 +3,9 @@
 use bytemuck::{Pod, Zeroable};
 
 use super::names::NameRef;
-use super::records::RecordEntry;
+use super::record_entry::RecordEntry;
 use super::rows::RowEntry;
-use super::sorter::Sorter;
+use super::sorter::{Entry, Sorter};
 use super::summary::Tally;
 use super::verdict::Verdict;
 use crate::error::Result;
@@ -28,6 +28,12 @@ pub(super) struct OrderEntry {
     first_offset: i64,
     last_offset: i64,
     name: NameRef,
+}
+
+impl Entry for OrderEntry {
+    fn first_field(&self) -> u64 {
+        self.key
+    }
 }
 
 impl OrderEntry {
@@ -55,7 +61,7 @@ impl OrderEntry {
         let is_checked =
             row.has(RowEntry::HAS_KEY) && !is_accounted_for && copies[0].is_republished == 0;
         // Offsets are comparable only within a partition, and an earlier key schema had another.
-        let moved = copies.iter().find(|copy| copy.is_moved_from(row));
+        let moved = copies.iter().find(|copy| copy.is_moved_from(row.partition));
         let first = moved.unwrap_or(&copies[0]);
         let is_beside_first =
             |copy: &&RecordEntry| moved.is_none() || copy.partition == first.partition;

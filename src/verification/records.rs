@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use bytemuck::{Pod, Zeroable};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use tokio::task::spawn_blocking;
 
 use super::avro_keys::AvroKeyMatcher;
-use super::fingerprint::{Fingerprint, RecordHasher};
+use super::fingerprint::RecordHasher;
+use super::record_entry::RecordEntry;
 use super::rows::{RowEntry, ScannedRows};
 use super::scope::{RecordScope, RecordSpan};
 use super::sorter::Sorter;
@@ -31,34 +31,6 @@ const RECORD_OVERHEAD: usize = 100;
 const HEADER_OVERHEAD: usize = 10;
 /// The number of records between two checks of the rate.
 const PAUSE_EVERY: u64 = 256;
-
-/// One record in a topic. Entries sort by their fingerprint, and then by their offset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
-#[repr(C)]
-pub(super) struct RecordEntry {
-    pub fingerprint: Fingerprint,
-    pub offset: i64,
-    pub partition: i32,
-    pub is_republished: u32,
-    /// The id in the value's Avro header, or 0.
-    pub schema_id: u32,
-    /// [`RecordEntry::OTHER_KEY_SCHEMA`], [`RecordEntry::UNCERTAIN_KEY`], or 0.
-    pub key_match: u32,
-}
-
-impl RecordEntry {
-    /// Replaces a `schema_id` that the registry does not have.
-    pub(super) const UNKNOWN_SCHEMA: u32 = u32::MAX;
-    /// The key has another Avro schema than the row's, and is in the partition of its own bytes.
-    pub(super) const OTHER_KEY_SCHEMA: u32 = 1;
-    /// The record has the row's event id, and might have its key. Only the identity is hashed.
-    pub(super) const UNCERTAIN_KEY: u32 = 2;
-
-    /// Returns whether only the schema of its key explains why the record is not in the row's partition.
-    pub(super) fn is_moved_from(&self, row: &RowEntry) -> bool {
-        self.key_match == Self::OTHER_KEY_SCHEMA && self.partition != row.partition
-    }
-}
 
 /// Reads the topics of one comparison, each of them once.
 pub(super) struct RecordReader {
@@ -301,7 +273,8 @@ impl RecordCollector<'_> {
             if let Some(observe) = &mut self.owner.scope.observer {
                 observe(message)?;
             }
-            self.add(message, &mut log.partitions[message.partition() as usize])
+            let partition = &mut log.partitions[message.partition() as usize];
+            self.add(&log.name, message, partition)
         })?;
         let bounds = reader.bounds(&log.name, ranges.len())?;
         for (partition, bounds) in log.partitions.iter_mut().zip(bounds) {
@@ -332,17 +305,20 @@ impl RecordCollector<'_> {
         Ok(())
     }
 
-    fn add(&mut self, message: &BorrowedMessage<'_>, partition: &mut PartitionLog) -> Result<()> {
+    fn add(
+        &mut self,
+        topic: &str,
+        message: &BorrowedMessage<'_>,
+        partition: &mut PartitionLog,
+    ) -> Result<()> {
         let mut bytes = RECORD_OVERHEAD + message.key_len() + message.payload_len();
         let headers = headers_of(message).inspect(|(name, value)| {
             bytes += HEADER_OVERHEAD + name.len() + value.map_or(0, <[u8]>::len);
         });
-        let (fingerprint, is_republished) = self.owner.hasher.fingerprint(
-            message.topic(),
-            message.key(),
-            message.payload(),
-            headers,
-        );
+        let (fingerprint, is_republished) =
+            self.owner
+                .hasher
+                .fingerprint(topic, message.key(), message.payload(), headers);
         partition.bytes += bytes as i64;
         partition.largest_record_bytes = partition.largest_record_bytes.max(bytes as i64);
         partition.records += 1;

@@ -5,17 +5,16 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bytemuck::{Pod, Zeroable};
-use postgres_protocol::escape::escape_identifier;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
-use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Transaction};
 
 use super::avro_keys::AvroKeyRows;
 use super::fingerprint::{Fingerprint, RecordHasher};
 use super::history::StreamHistory;
 use super::names::{EventNames, NameRef};
-use super::sorter::Sorter;
+use super::row_query::RowQuery;
+use super::sorter::{Entry, Sorter};
 use super::verdict::Verdict;
 use crate::catalog::columns::read_columns;
 use crate::catalog::row_filters::RowFilters;
@@ -31,8 +30,7 @@ use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::sql_error;
 use crate::state::not_streamed;
 use crate::stored::key_versions::{KeyVersions, is_gone};
-use crate::stored::order::EventOrder;
-use crate::stored::reading::{self, typed_text, unreadable};
+use crate::stored::reading::{self, unreadable};
 use crate::stored::records::{NoRecord, RecordBuilder, unlimited_topic};
 use crate::stored::rows::StoredTable;
 use crate::stored::schemas::{FetchError, SchemaFetcher};
@@ -64,6 +62,12 @@ pub(super) struct RowEntry {
     pub if_absent: u8,
     pub flags: u8,
     pub _padding: [u8; 2],
+}
+
+impl Entry for RowEntry {
+    fn first_field(&self) -> u64 {
+        self.fingerprint.identity
+    }
 }
 
 impl RowEntry {
@@ -197,7 +201,8 @@ impl<'a> RowScan<'a> {
             stored.from
         );
         let probe = client.prepare(&probe).await.map_err(selection_error)?;
-        let order = OrderColumn::new(&stored, probe.columns().iter().map(|column| column.type_()));
+        let order_types =
+            Vec::from_iter(probe.columns().iter().map(|column| column.type_().clone()));
 
         if let Some(encoding) = &self.encoding {
             for event in stored
@@ -240,15 +245,10 @@ impl<'a> RowScan<'a> {
         let (key_kind, kind) = (builder.key_kind(), builder.value_kind());
         let mut keys = KeyVersions::default();
 
-        let sql = self
-            .query(
-                snapshot,
-                &stored,
-                &order,
-                &stored.without_unconvertible(&condition),
-            )
-            .await?;
-        let extra = stored.columns.len();
+        let has_not_streamed = self.has_not_streamed(snapshot, &stored).await?;
+        let query = RowQuery::new(&stored, &order_types, has_not_streamed);
+        let sql = query.sql(&stored, &stored.without_unconvertible(&condition));
+        let mut buffers = vec![[0; _]; stored.columns.len()];
         let estimate = reading::estimate(snapshot, &sql).await?;
         let mut progress =
             ProgressMeter::estimated(format!("rows of {} read", stored.name), estimate);
@@ -265,24 +265,22 @@ impl<'a> RowScan<'a> {
                     let _ = on_spill.send(self.scanned.topics.clone());
                 }
             }
-            let id = stored.id_of(&row).unwrap_or_default();
-            let name = self
-                .scanned
-                .names
-                .add(table_index, id, stored.key_of(&row))?;
-            let xmin = reading::bytes(&row, extra).and_then(<[u8]>::first_chunk);
-            let xmin = xmin.ok_or_else(|| Error::bug("a row has no xmin"))?;
-            let xid = self.history.widen(u32::from_be_bytes(*xmin).into());
-            let if_absent = match stored.skipped.reason(id, stored.key_of(&row)) {
+            let values = query.values(&row, &mut buffers);
+            let (id, stored_key) = (
+                values[stored.id_at].unwrap_or_default(),
+                values[stored.key_at],
+            );
+            let name = self.scanned.names.add(table_index, id, stored_key)?;
+            let xid = self.history.widen(query.xmin(&row)?.into());
+            let if_absent = match stored.skipped.reason(id, stored_key) {
                 Some(reason) => reason.into(),
                 None if self.history.position.is_none() => Verdict::NotSetUp,
-                None if row.get(extra + 2) => Verdict::Pollers,
-                None if row.get(extra + 3) => Verdict::NotStreamed,
+                None if query.is_pollers(&row) => Verdict::Pollers,
+                None if query.is_not_streamed(&row) => Verdict::NotStreamed,
                 None if !self.history.is_confirmed(xid) => Verdict::Pending,
                 None => Verdict::Missing,
             };
 
-            let values = stored.values(&row);
             let origin = EventOrigin::stored(count, 0);
             let is_unexplained = matches!(if_absent, Verdict::Missing | Verdict::NotSetUp);
             keys.start_row(&mut builder);
@@ -353,7 +351,7 @@ impl<'a> RowScan<'a> {
             self.scanned.rows.push(RowEntry {
                 fingerprint,
                 key: self.hasher.hash((table_index, topic, key)),
-                order: order.rank(row.get(extra + 1)),
+                order: query.rank(&row),
                 name,
                 earliest_ms,
                 topic,
@@ -371,7 +369,7 @@ impl<'a> RowScan<'a> {
                     | flag(is_avro, RowEntry::AVRO_VALUE)
                     | flag(kind == InputKind::Json, RowEntry::JSON_VALUE)
                     | flag(kind == InputKind::Bytes, RowEntry::BYTES_VALUE)
-                    | flag(order.is_exact, RowEntry::EXACT_ORDER),
+                    | flag(query.is_order_exact, RowEntry::EXACT_ORDER),
                 _padding: [0; 2],
             })?;
         }
@@ -399,39 +397,16 @@ impl<'a> RowScan<'a> {
         Ok(stored.with_row_filters(&self.filters))
     }
 
-    /// Returns the query for the rows. After the event's columns come its `xmin`, its rank, whether
-    /// the pollers own it, and whether it is recorded as not streamed.
-    async fn query(
+    async fn has_not_streamed(
         &self,
         snapshot: &Transaction<'_>,
         table: &StoredTable,
-        order: &OrderColumn,
-        condition: &str,
-    ) -> Result<String> {
-        let mut is_not_streamed = "false";
-        if self.history.position.is_some() {
-            // This saves an index lookup for each row in the usual case.
-            let any = not_streamed::has_any(snapshot, &self.config.postgres.slot, table.oid).await;
-            if any.map_err(|e| sql_error("could not read outbox_tailer.not_streamed", e))? {
-                is_not_streamed = &table.not_streamed;
-            }
+    ) -> Result<bool> {
+        if self.history.position.is_none() {
+            return Ok(false);
         }
-        let is_pollers = table
-            .owner_column
-            .as_ref()
-            .map_or("false".to_owned(), |column| {
-                format!("({}) IS NOT TRUE", column.is_stream_owned())
-            });
-        let columns = table.columns.iter().map(|column| {
-            let value = format!("r.{}", escape_identifier(&column.name));
-            typed_text(&value, column.type_oid)
-        });
-        Ok(format!(
-            "SELECT {}, r.xmin, {}, {is_pollers}, {is_not_streamed} FROM {} WHERE {condition}",
-            Vec::from_iter(columns).join(", "),
-            order.sql,
-            table.from
-        ))
+        let any = not_streamed::has_any(snapshot, &self.config.postgres.slot, table.oid).await;
+        any.map_err(|e| sql_error("could not read outbox_tailer.not_streamed", e))
     }
 
     fn add_topic(&mut self, name: String) -> Result<TopicMetadata> {
@@ -500,57 +475,6 @@ impl TableStorage {
             oid: row.get(0),
             altered_by: row.get(1),
             has_updates: row.get(2),
-        })
-    }
-}
-
-/// Turns a table's order columns into a number, which spares the server from sorting the payloads.
-struct OrderColumn {
-    /// An expression for 8 or 16 big-endian bytes, or for NULL.
-    sql: String,
-    is_signed: bool,
-    is_exact: bool,
-}
-
-impl OrderColumn {
-    fn new<'t>(table: &StoredTable, types: impl Iterator<Item = &'t Type>) -> Self {
-        let is_exact = matches!(
-            table.order_source,
-            EventOrder::Configured(_) | EventOrder::PrimaryKey(_)
-        );
-        let types = Vec::from_iter(types);
-        let is_integer = |column: &&Type| [Type::INT2, Type::INT4, Type::INT8].contains(column);
-        let columns = table.order.join(", ");
-        let sql = match types[..] {
-            _ if !is_exact && !matches!(table.order_source, EventOrder::Column(_)) => {
-                "NULL::bytea".to_owned()
-            }
-            [&Type::UUID] => format!("uuid_send({columns})"),
-            [&Type::TIMESTAMP] => format!("timestamp_send({columns})"),
-            [&Type::TIMESTAMPTZ] => format!("timestamptz_send({columns})"),
-            [_] | [_, _] if types.iter().all(is_integer) => Vec::from_iter(
-                table
-                    .order
-                    .iter()
-                    .map(|column| format!("int8send({column}::int8)")),
-            )
-            .join(" || "),
-            _ => format!("int8send(dense_rank() OVER (ORDER BY {columns}))"),
-        };
-        OrderColumn {
-            sql,
-            is_signed: types != [&Type::UUID],
-            is_exact,
-        }
-    }
-
-    fn rank(&self, bytes: Option<&[u8]>) -> [u64; 2] {
-        let sign = u64::from(self.is_signed) << 63;
-        let (words, _) = bytes.unwrap_or_default().as_chunks();
-        [0, 1].map(|at| {
-            words
-                .get(at)
-                .map_or(0, |word| u64::from_be_bytes(*word) ^ sign)
         })
     }
 }

@@ -1,9 +1,11 @@
 //! Sorts more fixed-size entries than fit in memory.
 
-use std::cmp::Reverse;
-use std::collections::binary_heap::{BinaryHeap, PeekMut};
+mod merge;
+mod radix;
+
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, Write as _};
+use std::io::{self, Seek as _, Write as _};
+use std::sync::mpsc::Receiver;
 
 use bytemuck::Pod;
 
@@ -12,7 +14,6 @@ use crate::error::{Error, Result};
 
 /// The memory that one sorter fills before it writes a sorted run to a temporary file.
 const RUN_BYTES: usize = 32 << 20;
-const BUFFER_BYTES: usize = 64 << 10;
 
 pub(super) fn temporary_file_error(e: io::Error) -> Error {
     let message = format!(
@@ -23,6 +24,18 @@ pub(super) fn temporary_file_error(e: io::Error) -> Error {
     Error::transient(Diagnostic::new(message).with_detail(e).with_hint(hint))
 }
 
+/// A value that a [`Sorter`] can sort.
+pub(super) trait Entry: Pod + Ord + Send {
+    /// Returns the field that [`Ord`] compares first. Sorting is fastest if that is a hash.
+    fn first_field(&self) -> u64;
+}
+
+impl Entry for [u64; 2] {
+    fn first_field(&self) -> u64 {
+        self[0]
+    }
+}
+
 /// An external merge sort. Its files have no name, so they disappear even if the process is killed.
 pub(super) struct Sorter<T> {
     entries: Vec<T>,
@@ -30,7 +43,7 @@ pub(super) struct Sorter<T> {
     runs: Vec<File>,
 }
 
-impl<T: Pod + Ord> Sorter<T> {
+impl<T: Entry> Sorter<T> {
     pub(super) fn new() -> Self {
         Sorter {
             entries: Vec::new(),
@@ -53,10 +66,9 @@ impl<T: Pod + Ord> Sorter<T> {
     }
 
     fn write_run(&mut self) -> io::Result<()> {
-        self.entries.sort_unstable();
-        let mut file = BufWriter::new(tempfile::tempfile()?);
+        radix::sort(&mut self.entries, T::first_field);
+        let mut file = tempfile::tempfile()?;
         file.write_all(bytemuck::cast_slice(&self.entries))?;
-        let mut file = file.into_inner()?;
         file.rewind()?;
         self.runs.push(file);
         self.entries.clear();
@@ -64,67 +76,59 @@ impl<T: Pod + Ord> Sorter<T> {
     }
 
     pub(super) fn into_sorted(mut self) -> Result<Sorted<T>> {
-        self.entries.sort_unstable();
-        let runs = self
-            .runs
-            .into_iter()
-            .map(|file| BufReader::with_capacity(BUFFER_BYTES, file));
-        let mut sorted = Sorted {
-            runs: runs.collect(),
-            last_run: self.entries.into_iter(),
-            heads: BinaryHeap::new(),
-        };
-        for run in 0..=sorted.runs.len() {
-            let first = sorted.read(run)?;
-            sorted
-                .heads
-                .extend(first.map(|entry| Reverse((entry, run))));
+        radix::sort(&mut self.entries, T::first_field);
+        if self.runs.is_empty() {
+            return Ok(Sorted {
+                batch: self.entries.into_iter(),
+                later: None,
+            });
         }
+        let later = merge::spawn(self.runs, self.run_len, self.entries)
+            .map_err(|e| Error::transient("could not start a thread").with_source(e))?;
+        let mut sorted = Sorted {
+            batch: Vec::new().into_iter(),
+            later: Some(later),
+        };
+        sorted.receive()?;
         Ok(sorted)
     }
 }
 
 /// The entries of a [`Sorter`] in ascending order.
 pub(super) struct Sorted<T> {
-    runs: Vec<BufReader<File>>,
-    /// The run that was still in memory. Its number is `runs.len()`.
-    last_run: std::vec::IntoIter<T>,
-    /// The smallest unread entry of each run, with the number of that run.
-    heads: BinaryHeap<Reverse<(T, usize)>>,
+    /// The next entries. It is empty only at the end.
+    batch: std::vec::IntoIter<T>,
+    /// The batches that follow, if there were temporary files to merge.
+    later: Option<Receiver<io::Result<Vec<T>>>>,
 }
 
-impl<T: Pod + Ord> Sorted<T> {
+impl<T> Sorted<T> {
     pub(super) fn peek(&self) -> Option<&T> {
-        self.heads.peek().map(|Reverse((entry, _))| entry)
+        self.batch.as_slice().first()
     }
 
     /// Removes and returns the smallest entry if it satisfies `condition`.
+    #[inline]
     pub(super) fn pop_if(&mut self, condition: impl FnOnce(&T) -> bool) -> Result<Option<T>> {
-        let Some(&Reverse((entry, run))) = self.heads.peek().filter(|head| condition(&head.0.0))
-        else {
+        if !self.peek().is_some_and(condition) {
             return Ok(None);
-        };
-        let next = self.read(run)?;
-        let mut head = self.heads.peek_mut().expect("there is a smallest entry");
-        match next {
-            // Replacing the head reorders the heap once, where a pop and a push would do it twice.
-            Some(next) => head.0.0 = next,
-            None => drop(PeekMut::pop(head)),
         }
-        Ok(Some(entry))
+        if self.batch.len() > 1 {
+            return Ok(self.batch.next());
+        }
+        let entry = self.batch.next();
+        self.receive()?;
+        Ok(entry)
     }
 
-    /// Reads the next entry of a run.
-    fn read(&mut self, run: usize) -> Result<Option<T>> {
-        let Some(file) = self.runs.get_mut(run) else {
-            return Ok(self.last_run.next());
-        };
-        let mut entry = T::zeroed();
-        match file.read_exact(bytemuck::bytes_of_mut(&mut entry)) {
-            Ok(()) => Ok(Some(entry)),
-            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
-            Err(e) => Err(temporary_file_error(e)),
+    fn receive(&mut self) -> Result<()> {
+        if let Some(later) = &self.later {
+            let batch = later
+                .recv()
+                .map_err(|_| Error::bug("the thread that merges sorted runs failed"))?;
+            self.batch = batch.map_err(temporary_file_error)?.into_iter();
         }
+        Ok(())
     }
 }
 
@@ -135,16 +139,21 @@ mod tests {
     #[test]
     fn entries_come_back_sorted_from_any_number_of_runs() {
         let mut random = fastrand::Rng::with_seed(1);
-        for count in [0, 1, 7, 8, 100] {
-            let mut entries: Vec<u64> = (0..count).map(|_| random.u64(..30)).collect();
+        let sizes = [(0, 7), (1, 7), (7, 7), (8, 7), (100, 7), (70_000, 30_000)];
+        for ((count, run_len), distinct) in sizes
+            .into_iter()
+            .flat_map(|size| [(size, 3), (size, u64::MAX)])
+        {
+            let entry = |_| [random.u64(..distinct).reverse_bits(), random.u64(..30)];
+            let mut entries = Vec::from_iter((0..count).map(entry));
             let mut sorter = Sorter {
-                run_len: 7,
+                run_len,
                 ..Sorter::new()
             };
             entries
                 .iter()
                 .for_each(|entry| sorter.push(*entry).unwrap());
-            assert_eq!(sorter.in_memory().is_some(), count <= 7);
+            assert_eq!(sorter.in_memory().is_some(), count <= run_len);
             let mut sorted = sorter.into_sorted().unwrap();
             entries.sort_unstable();
             assert_eq!(
@@ -152,5 +161,16 @@ mod tests {
                 entries
             );
         }
+    }
+
+    #[test]
+    fn a_truncated_run_is_an_error() {
+        let mut sorter = Sorter {
+            run_len: 7,
+            ..Sorter::new()
+        };
+        (0..10).for_each(|number| sorter.push([number, 0]).unwrap());
+        sorter.runs[0].set_len(32).unwrap();
+        assert!(sorter.into_sorted().is_err());
     }
 }

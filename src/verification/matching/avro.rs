@@ -13,7 +13,7 @@ use crate::output::note;
 use crate::stored::record_schemas::RecordSchemas;
 use crate::verification::fingerprint::RecordHasher;
 use crate::verification::names::Payloads;
-use crate::verification::records::RecordEntry;
+use crate::verification::record_entry::RecordEntry;
 use crate::verification::rows::RowEntry;
 
 const NOTES_MAX: usize = 10;
@@ -80,7 +80,7 @@ impl ValueMatcher {
                 if input
                     .encode(&schema, record.schema_id, &mut self.encoded)
                     .is_ok()
-                    && self.hasher.hash(Some(&self.encoded[..])) == value
+                    && self.hasher.hash_value(Some(&self.encoded[..])) == value
                 {
                     record.fingerprint.value = row.fingerprint.value;
                     break;
