@@ -44,5 +44,5 @@ pub use crate::compat::names::Form;
 pub(super) use format::excerpt;
 pub(super) use headers::{base64_header, spread_base64};
 pub(super) use json::{JsonObject, JsonType, JsonValue};
-pub(super) use text::decode_base64;
+pub(super) use text::{base64, decode_base64};
 pub(super) use write::{write_payload, write_payload_envelope};

@@ -118,17 +118,6 @@ pub(super) fn from_base64(text: &str, out: &mut Vec<u8>) -> Option<()> {
     (count < 6 && bits == 0 && (padding == 0 || padding == count / 2)).then_some(())
 }
 
-pub(super) fn to_base64(bytes: &[u8], out: &mut String) {
-    for group in bytes.chunks(3) {
-        let byte = |at: usize| usize::from(group.get(at).copied().unwrap_or(0));
-        let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
-        for at in 0..4 {
-            let digit = char::from(BASE64[bits >> (18 - 6 * at) & 63]);
-            out.push(if at <= group.len() { digit } else { '=' });
-        }
-    }
-}
-
 /// Parses a UUID in the format of RFC 9562, in either case.
 #[inline]
 pub(super) fn parse_uuid(text: &str) -> Option<[u8; 16]> {

@@ -2,13 +2,14 @@
 
 use std::fmt::{Debug, Write as _};
 
-use super::binary::{format_uuid, read_long, to_base64};
+use super::binary::{format_uuid, read_long};
 use super::error::AvroError;
 use super::limits::{MAX_DEPTH, decoded_bytes_for};
 use super::node::TypeNode;
 use super::number::format_decimal;
 use super::time;
 use super::types::AvroType;
+use crate::core::convert::base64;
 
 pub(super) fn decode(nodes: &[TypeNode], datum: &[u8]) -> Result<String, AvroError> {
     let mut decoder = DatumDecoder {
@@ -179,10 +180,9 @@ impl<'a> DatumDecoder<'a> {
             }
             AvroType::String | AvroType::Uuid => self.text().map(|text| self.push_string(text))?,
             AvroType::Bytes(size) => {
-                let bytes = self.bytes(*size)?;
-                self.json.push('"');
-                to_base64(bytes, &mut self.json);
-                self.json.push('"');
+                let mut text = Vec::new();
+                base64(self.bytes(*size)?, &mut text);
+                self.push_string(std::str::from_utf8(&text).ok()?);
             }
             AvroType::Enum { symbols, .. } => {
                 let symbol = symbols.get(self.size()?)?;
