@@ -11,6 +11,8 @@
 //! A read reopens the window by up to 64 KiB. If the server has queued less than that, it fills the
 //! rest message by message, which slows it down further. TLS alone slows it enough for that. So if
 //! the window was slow to close, the reader waits longer, and the server can get ahead again.
+//! If instead the queue keeps refilling as soon as it is read, the server is far ahead, and the
+//! reader stops sleeping until that ends.
 //!
 //! A Unix socket has no window. It holds about 160 messages, a millisecond's worth, and wakes the
 //! reader for each one on the CPU that the server needs. There a lagging reader sleeps for less
@@ -49,6 +51,8 @@ const HEAD_START: Duration = Duration::from_millis(8);
 /// Events that trickle in, because the server is decoding other tables, never close the window.
 /// They are read after this time.
 const COALESCE_DELAY_MAX: Duration = Duration::from_millis(20);
+/// This many prompt refills in a row are more than a head start can explain.
+const REFILLS_WITHOUT_DELAY: u32 = 8;
 const UNIX_COALESCE_DELAY: Duration = Duration::from_micros(400);
 const RECEIVE_BUFFER_BYTES: usize = 128 << 10;
 /// From this round-trip time on, a small receive buffer would limit throughput, so the system
@@ -66,6 +70,7 @@ pub(crate) struct Socket {
     /// The receive queue size at which the TCP window is assumed to be closed.
     window_closed_bytes: usize,
     delay: Option<CoalesceDelay>,
+    refills: Refills,
     pub reads: ReadCounts,
 }
 
@@ -114,6 +119,28 @@ impl CoalesceDelay {
     }
 }
 
+/// Counts how often in a row the receive queue was refilled by a read, and not during a delay. Linux
+/// can keep the window closed until the queue is empty, so a delay before that only loses time.
+#[derive(Debug, Default)]
+struct Refills {
+    count: u32,
+    was_low: bool,
+}
+
+impl Refills {
+    /// Takes the result of a check of the queue, and returns whether to delay the next read.
+    fn should_delay(&mut self, is_low: bool) -> bool {
+        if std::mem::replace(&mut self.was_low, is_low) {
+            self.count = if is_low {
+                0
+            } else {
+                self.count.saturating_add(1)
+            };
+        }
+        is_low && self.count < REFILLS_WITHOUT_DELAY
+    }
+}
+
 /// Counts all socket reads, and those that followed a coalescing delay.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct ReadCounts {
@@ -156,6 +183,7 @@ impl Socket {
             bytes_since_queue_check: READ_BYTES,
             window_closed_bytes: WINDOW_CLOSED_MAX_BYTES,
             delay: None,
+            refills: Refills::default(),
             reads: ReadCounts::default(),
         })
     }
@@ -218,7 +246,7 @@ impl Socket {
         if self.delay.is_none() && self.bytes_since_queue_check >= READ_BYTES {
             self.bytes_since_queue_check = 0;
             let queued = self.transport.queued_bytes()?;
-            self.delay = (queued < self.window_closed_bytes)
+            self.delay = (self.refills.should_delay(queued < self.window_closed_bytes))
                 .then(|| CoalesceDelay::new(queued, Instant::now()));
             self.reads.coalesced += u64::from(self.delay.is_some());
         }
@@ -226,6 +254,9 @@ impl Socket {
             tokio::time::sleep_until(delay.until).await;
             let queued = self.transport.queued_bytes()?;
             let is_growing = queued > delay.queued_bytes && queued < WINDOW_CLOSED_MAX_BYTES;
+            if queued > delay.queued_bytes {
+                self.refills = Refills::default();
+            }
             if !is_growing && queued >= WINDOW_CLOSED_MIN_BYTES {
                 self.window_closed_bytes = queued - queued / 8;
             }
@@ -473,5 +504,17 @@ mod tests {
     #[test]
     fn events_that_trickle_in_do_not_wait_for_the_window_to_close() {
         assert_eq!(delay_ms(|ms| ms * 400), 20);
+    }
+
+    #[test]
+    fn delays_stop_while_every_read_refills_the_queue() {
+        let mut refills = Refills::default();
+        for cycle in 0..20 {
+            assert!(!refills.should_delay(false));
+            assert_eq!(refills.should_delay(true), cycle < REFILLS_WITHOUT_DELAY);
+        }
+        assert!(refills.should_delay(true), "the server has nothing queued");
+        assert!(!refills.should_delay(false));
+        assert!(refills.should_delay(true));
     }
 }
