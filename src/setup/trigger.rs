@@ -425,6 +425,19 @@ async fn read_comment(client: &impl GenericClient, table: &str) -> Result<Option
     Ok(found.and_then(|row| serde_json::from_str(row.get::<_, Option<&str>>(0)?).ok()))
 }
 
+/// Returns a value with which the table's trigger leaves rows to the pollers, although `delayed` does
+/// not name it.
+pub(crate) async fn unnamed_delayed_value(
+    client: &impl GenericClient,
+    table: &TableConfig,
+) -> Result<Option<String>> {
+    let comment = read_comment(client, &qualified(table)).await?;
+    Ok(comment.and_then(|TriggerComment { flag, delayed }| {
+        let named = flag.delayed_values(table);
+        delayed.into_iter().find(|value| !named.contains(value))
+    }))
+}
+
 /// Returns a warning for each table whose cutover trigger overwrites a value that `delayed` names,
 /// so that the worker never sees it.
 pub(crate) async fn overwritten_delayed_values(

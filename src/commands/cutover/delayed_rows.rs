@@ -8,7 +8,7 @@ use crate::core::plural::counted;
 use crate::error::{Error, Result};
 use crate::output::{note, out_sql, outln, visible};
 use crate::setup::init::Init;
-use crate::setup::trigger::{CutoverTable, FlagColumn, TriggerMode};
+use crate::setup::trigger::{CutoverTable, FlagColumn, TriggerMode, unnamed_delayed_value};
 use crate::stored::reading::unreadable;
 use crate::stored::rows::StoredTable;
 
@@ -91,6 +91,23 @@ pub(super) async fn update_triggers(init: &Init<'_>, tables: &[CutoverTable]) ->
             "updated the cutover trigger of {} with the values of delayed; keep a poller running for such rows",
             table.table
         );
+    }
+    Ok(())
+}
+
+/// Fails if only a cutover trigger keeps some delayed rows from being published.
+pub(super) async fn refuse_unnamed_values(init: &Init<'_>) -> Result<()> {
+    for table in &init.config.tables {
+        if let Some(value) = unnamed_delayed_value(&init.sql.client, table).await? {
+            return Err(Error::usage(
+                Diagnostic::new("cannot apply --for-good yet")
+                    .with_detail(format!(
+                        "without the cutover trigger, rows of table {} with the status {value:?} would be published immediately",
+                        table.name()
+                    ))
+                    .with_hint("name that status in delayed in [[outbox]]"),
+            ));
+        }
     }
     Ok(())
 }

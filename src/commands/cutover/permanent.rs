@@ -1,6 +1,6 @@
 //! `cutover --for-good`: removes the cutover trigger, after which a handback is impossible.
 
-use super::preflight;
+use super::{delayed_rows, preflight};
 use crate::catalog::slot::read_slot;
 use crate::config::qualified;
 use crate::core::Diagnostic;
@@ -51,6 +51,7 @@ pub(super) async fn make_permanent(init: &Init<'_>) -> Result<()> {
     }
     preflight::privileges(init, true).await?;
     refuse_rows_left_to_pollers(init, &ownership).await?;
+    delayed_rows::refuse_unnamed_values(init).await?;
     let now = init.describe().await?;
     let mut statements = Vec::new();
     for table in &init.config.tables {

@@ -208,6 +208,35 @@ fn a_repeated_cutover_removes_a_delayed_value_only_if_others_are_named() {
 
 #[apply(test)]
 #[before_release]
+fn the_trigger_is_not_removed_while_only_it_knows_a_delayed_status() {
+    let mut env = cap_table();
+    let without = env.settings.outbox.clone();
+    let configure = |env: &mut TestEnv, delayed: &str| {
+        env.settings.outbox = format!("{without}{delayed}");
+        env.write_config();
+    };
+    configure(&mut env, DELAYED);
+    env.run_ok(&CUTOVER);
+    let mut worker = env.start_streaming();
+    insert(&mut env, 2, "Scheduled");
+    assert_eq!(ids(&env, 1), ["2"]);
+    watermark_passed(&mut env);
+    worker.stop();
+    env.wait_slot_released();
+
+    configure(&mut env, "");
+    let for_good = ["cutover", "--for-good"];
+    let refused = env.run_retrying_timeouts(&for_good);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("name that status in delayed"),
+        "{refused:#?}"
+    );
+    configure(&mut env, DELAYED);
+    env.run_ok(&for_good);
+}
+
+#[apply(test)]
+#[before_release]
 fn cutover_after_an_id_refuses_while_an_earlier_row_is_delayed() {
     let mut env = cap_table();
     env.settings.outbox += DELAYED;
