@@ -374,9 +374,10 @@ impl SchemaCheck<'_> {
         let columns = table.columns.iter();
         let columns = columns.map(|column| text(&format!("r.{}", escape_identifier(&column.name))));
         let sql = format!(
-            "SELECT {} FROM {} {order} LIMIT {ROWS}",
+            "SELECT {} FROM {} WHERE NOT {} {order} LIMIT {ROWS}",
             Vec::from_iter(columns).join(", "),
-            table.from
+            table.from,
+            table.is_delayed
         );
         let mut rows = pin!(reading::rows(&transaction, &sql).await?);
         let mut tried = TriedRows::default();

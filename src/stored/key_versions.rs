@@ -23,9 +23,15 @@ pub(crate) struct KeyVersions {
     steps: u32,
     /// Whether the builder has been given no schema since the last step.
     is_unsupplied: bool,
+    has_several: bool,
 }
 
 impl KeyVersions {
+    /// Returns whether one of the subjects that were supplied might have had several versions.
+    pub(crate) fn has_several(&self) -> bool {
+        self.has_several
+    }
+
     pub(crate) fn start_row(&mut self, builder: &mut RecordBuilder) {
         self.is_unsupplied = false;
         if std::mem::take(&mut self.steps) > 0 {
@@ -52,6 +58,9 @@ impl KeyVersions {
     ) -> Result<bool, FetchError> {
         if !self.current.contains_key(&name.subject) {
             let schema = fetch_current(&name, fetcher).await?;
+            self.has_several = self.has_several
+                || schema.version > 1
+                || has_later_version(&name, &schema, fetcher).await?;
             self.current.insert(name.subject.clone(), schema);
         }
         let current = &self.current[&name.subject];
@@ -85,6 +94,18 @@ impl KeyVersions {
 /// Returns whether the registry has answered that it has no such Avro schema.
 pub(crate) fn is_gone(error: &FetchError) -> bool {
     error.is(RegistryErrorKind::NotFound) || error.is(RegistryErrorKind::Unusable)
+}
+
+/// Returns whether the subject has, or might have had, a version after `schema`.
+async fn has_later_version(
+    name: &SchemaName,
+    schema: &SchemaVersion,
+    fetcher: &SchemaFetcher,
+) -> Result<bool, FetchError> {
+    match fetcher.fetch_version(&name.subject, None).await {
+        Err(e) if is_gone(&e) => Ok(true),
+        latest => Ok(latest?.id != schema.id),
+    }
 }
 
 /// Fetches the current schema. If its subject was deleted, the id that the slot has recorded can still be there.

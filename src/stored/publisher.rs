@@ -31,7 +31,7 @@ use crate::state::facts::identify_by_sql;
 use crate::state::parked::ParkedCopy;
 use crate::state::position;
 use crate::stored::rows::StoredTable;
-use crate::stored::schemas::SchemaFetcher;
+use crate::stored::schemas::{Purpose, SchemaFetcher};
 
 mod commit_mark;
 mod resend;
@@ -333,7 +333,9 @@ impl Publisher {
                     continue;
                 }
                 Outcome::NeedsSchema(request) => {
-                    let schema = self.schemas.fetch_to_publish(&request.name).await;
+                    let schema =
+                        (self.schemas).fetch_to_publish(&request.name, Purpose::StoredRows);
+                    let schema = schema.await;
                     let schema = schema.map_err(|error| {
                         let table = self.driver.router.table_name(event.table());
                         error.into_error_of(&table, &event.name())

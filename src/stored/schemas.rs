@@ -58,6 +58,14 @@ impl From<Error> for FetchError {
     }
 }
 
+/// What a schema is fetched for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Stream,
+    /// A command's `key_schema_version` must not change the version that the stream continues with.
+    StoredRows,
+}
+
 /// Fetches schemas by their subject. It has no cache, and does not retry.
 #[derive(Clone)]
 pub(crate) struct SchemaFetcher {
@@ -91,6 +99,7 @@ impl SchemaFetcher {
     pub(crate) async fn fetch_to_publish(
         &self,
         name: &SchemaName,
+        purpose: Purpose,
     ) -> Result<SchemaVersion, FetchError> {
         if !name.is_key {
             return self.fetch(name).await;
@@ -106,6 +115,12 @@ impl SchemaFetcher {
                 id: schema.id,
             };
             if recorded == Some(used) {
+                return Ok(schema);
+            }
+            if let Some(old) = recorded.filter(|_| purpose == Purpose::StoredRows) {
+                if let Some(change) = key_change(subject, old, &schema) {
+                    tracing::warn!("{change}");
+                }
                 return Ok(schema);
             }
             match key_schemas::replace(&mut sql.client, slot, subject, recorded, used).await {
@@ -133,7 +148,8 @@ impl SchemaFetcher {
         key_schemas::read(&sql.client, &self.postgres.slot, subject).await
     }
 
-    async fn fetch_version(
+    /// Fetches a version of a subject, or the latest one.
+    pub(super) async fn fetch_version(
         &self,
         subject: &str,
         version: Option<u32>,

@@ -79,7 +79,7 @@ pub(super) struct AvroKeyRows {
 impl Default for AvroKeyRows {
     fn default() -> Self {
         AvroKeyRows {
-            rows: Sorter::new(),
+            rows: Sorter::small(),
             kinds: Vec::new(),
             topics: HashMap::new(),
         }
@@ -146,7 +146,7 @@ impl AvroKeyMatcher {
             hasher: Arc::clone(hasher),
             rows: AvroKeyRows::default(),
             wanted: None,
-            records: Sorter::new(),
+            records: Sorter::small(),
         }
     }
 

@@ -67,7 +67,7 @@ pub(super) fn match_records(
                 // Nothing shows which of the identical records belongs to which row.
                 OrderEntry::unordered(row, Verdict::UnknownOrder, copies.first())
             } else {
-                OrderEntry::present(row, &copies, log.might_have_holes(row.partition))
+                OrderEntry::present(row, &copies, log)
             })?;
         }
     }
@@ -87,10 +87,12 @@ fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdi
     let if_absent = Verdict::from_stored(row.if_absent);
     match (if_absent, other) {
         // An earlier key schema can have put the record in any partition.
-        (Verdict::Missing, None) if row.has(RowEntry::AVRO_KEY) => (0..log.partitions.len())
-            .map(|partition| log.explain_absence(partition as i32, row.earliest_ms))
-            .find(|verdict| *verdict != Verdict::Missing)
-            .unwrap_or(Verdict::Missing),
+        (Verdict::Missing, None) if row.has(RowEntry::SEVERAL_KEY_SCHEMAS) => {
+            (0..log.partitions.len())
+                .map(|partition| log.explain_absence(partition as i32, row.earliest_ms))
+                .find(|verdict| *verdict != Verdict::Missing)
+                .unwrap_or(Verdict::Missing)
+        }
         (Verdict::Missing, None) => log.explain_absence(row.partition, row.earliest_ms),
         (Verdict::Missing | Verdict::NotSetUp, Some(record)) => {
             let had_partition = |count| row.partitioner_hash % count == record.partition;

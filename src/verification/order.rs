@@ -7,6 +7,7 @@ use super::record_entry::RecordEntry;
 use super::rows::RowEntry;
 use super::sorter::{Entry, Sorter};
 use super::summary::Tally;
+use super::topic_log::TopicLog;
 use super::verdict::Verdict;
 use crate::error::Result;
 
@@ -56,62 +57,101 @@ impl OrderEntry {
     }
 
     /// Describes a row with these exact copies, which are sorted by offset.
-    pub(super) fn present(row: &RowEntry, copies: &[RecordEntry], might_have_holes: bool) -> Self {
+    pub(super) fn present(row: &RowEntry, copies: &[RecordEntry], log: &TopicLog) -> Self {
+        // Offsets are comparable only within a partition, and each key schema has its own. The
+        // stream's record counts, and of those the one with an earlier schema.
+        let preference =
+            |copy: &&RecordEntry| (copy.is_republished, !copy.is_moved_from(row.partition));
+        let partition = copies
+            .iter()
+            .min_by_key(preference)
+            .unwrap_or(&copies[0])
+            .partition;
+        let has_key = row.has(RowEntry::HAS_KEY);
+        let mut comparable = (copies.iter()).filter(|copy| !has_key || copy.partition == partition);
+        let first = comparable.next().unwrap_or(&copies[0]);
         let is_accounted_for = Verdict::from_stored(row.if_absent).class() == "accounted_for";
-        let is_checked =
-            row.has(RowEntry::HAS_KEY) && !is_accounted_for && copies[0].is_republished == 0;
-        // Offsets are comparable only within a partition, and an earlier key schema had another.
-        let moved = copies.iter().find(|copy| copy.is_moved_from(row.partition));
-        let first = moved.unwrap_or(&copies[0]);
-        let is_beside_first =
-            |copy: &&RecordEntry| moved.is_none() || copy.partition == first.partition;
-        let last = copies.iter().rfind(is_beside_first).unwrap_or(first);
-        let entry = OrderEntry::unordered(row, Verdict::Present, Some(first));
         OrderEntry {
-            key: entry.key ^ moved.map_or(0, |moved| moved.partition as u64 + 1),
-            is_checked: is_checked.into(),
-            might_have_holes: might_have_holes.into(),
-            last_offset: last.offset,
-            ..entry
+            is_checked: (has_key && !is_accounted_for && first.is_republished == 0).into(),
+            might_have_holes: log.might_have_holes(partition).into(),
+            last_offset: comparable.next_back().unwrap_or(first).offset,
+            ..OrderEntry::unordered(row, Verdict::Present, Some(first))
         }
     }
 
     fn is_tied_with(&self, other: &OrderEntry) -> bool {
-        (self.key, self.reversed_order, self.is_checked)
-            == (other.key, other.reversed_order, other.is_checked)
+        (
+            self.key,
+            self.reversed_order,
+            self.is_checked,
+            self.partition,
+        ) == (
+            other.key,
+            other.reversed_order,
+            other.is_checked,
+            other.partition,
+        )
     }
 }
 
-/// The smallest first offset and the smallest last offset among some events of one key.
+/// The smallest first offset and the smallest last offset among some records of one partition.
 #[derive(Clone, Copy)]
 struct LowestOffsets {
+    partition: i32,
     first: i64,
     last: i64,
+}
+
+/// Some events of one key.
+#[derive(Default)]
+struct KeyEvents {
+    /// There are several partitions only if the key's Avro schema has changed.
+    offsets: Vec<LowestOffsets>,
     is_any_present: bool,
 }
 
-const NO_EVENTS: LowestOffsets = LowestOffsets {
-    first: i64::MAX,
-    last: i64::MAX,
-    is_any_present: false,
-};
+impl KeyEvents {
+    fn clear(&mut self) {
+        self.offsets.clear();
+        self.is_any_present = false;
+    }
+
+    fn copy_from(&mut self, other: &KeyEvents) {
+        self.offsets.clone_from(&other.offsets);
+        self.is_any_present = other.is_any_present;
+    }
+
+    fn lowest(&mut self, partition: i32) -> &mut LowestOffsets {
+        let known = (self.offsets.iter()).position(|lowest| lowest.partition == partition);
+        let at = known.unwrap_or_else(|| {
+            self.offsets.push(LowestOffsets {
+                partition,
+                first: i64::MAX,
+                last: i64::MAX,
+            });
+            self.offsets.len() - 1
+        });
+        &mut self.offsets[at]
+    }
+}
 
 /// Gives every event its final verdict.
 pub(super) fn check(entries: Sorter<OrderEntry>, tally: &mut Tally) -> Result<()> {
     let mut entries = entries.into_sorted()?;
     let mut previous: Option<OrderEntry> = None;
-    let mut newer = NO_EVENTS;
-    let mut seen = NO_EVENTS;
+    let mut newer = KeyEvents::default();
+    let mut seen = KeyEvents::default();
     while let Some(entry) = entries.pop_if(|_| true)? {
         if previous.is_none_or(|previous| previous.key != entry.key) {
-            seen = NO_EVENTS;
-            newer = NO_EVENTS;
+            seen.clear();
+            newer.clear();
         } else if previous.is_some_and(|previous| previous.reversed_order != entry.reversed_order) {
-            newer = seen;
+            newer.copy_from(&seen);
         }
         let mut verdict = Verdict::from_stored(entry.verdict);
         seen.is_any_present |= verdict == Verdict::Present;
         if entry.is_checked != 0 {
+            let (newer, seen) = (newer.lowest(entry.partition), seen.lowest(entry.partition));
             // If the original record might be gone, the first one left can be a duplicate from a
             // replay. That is in order if the newer events were replayed after it.
             let limit = if entry.might_have_holes != 0 {

@@ -83,7 +83,8 @@ impl RowEntry {
     pub(super) const JSON_VALUE: u8 = 32;
     /// That payload comes from a `bytea`.
     pub(super) const BYTES_VALUE: u8 = 64;
-    pub(super) const AVRO_KEY: u8 = 128;
+    /// The key is encoded as Avro, and the record can have another version of its schema.
+    pub(super) const SEVERAL_KEY_SCHEMAS: u8 = 128;
 
     pub(super) fn has(&self, flag: u8) -> bool {
         self.flags & flag != 0
@@ -164,7 +165,7 @@ impl<'a> RowScan<'a> {
                 names: EventNames::new()?,
                 topics: Vec::new(),
                 avro_keys: AvroKeyRows::default(),
-                decided: Sorter::new(),
+                decided: Sorter::small(),
                 matched: HashSet::new(),
                 scan_time: Duration::ZERO,
             },
@@ -365,7 +366,10 @@ impl<'a> RowScan<'a> {
                 flags: flag(record.has_key, RowEntry::HAS_KEY)
                     | flag(selection.is_some(), RowEntry::SELECTED)
                     | flag(storage.has_updates, RowEntry::MAYBE_UPDATED)
-                    | flag(has_avro_key, RowEntry::AVRO_KEY)
+                    | flag(
+                        has_avro_key && keys.has_several(),
+                        RowEntry::SEVERAL_KEY_SCHEMAS,
+                    )
                     | flag(is_avro, RowEntry::AVRO_VALUE)
                     | flag(kind == InputKind::Json, RowEntry::JSON_VALUE)
                     | flag(kind == InputKind::Bytes, RowEntry::BYTES_VALUE)

@@ -20,7 +20,7 @@ pub(super) fn temporary_file_error(e: io::Error) -> Error {
         "could not use a temporary file in {}",
         std::env::temp_dir().display()
     );
-    let hint = "set TMPDIR to a writable directory with 300 bytes free for each event, plus the payloads that are encoded as Avro";
+    let hint = "set TMPDIR to a writable directory with 400 bytes free for each event, plus the payloads that are encoded as Avro";
     Error::transient(Diagnostic::new(message).with_detail(e).with_hint(hint))
 }
 
@@ -49,6 +49,14 @@ impl<T: Entry> Sorter<T> {
             entries: Vec::new(),
             run_len: RUN_BYTES / size_of::<T>(),
             runs: Vec::new(),
+        }
+    }
+
+    /// Creates a sorter that takes a quarter of the memory, for use beside the main ones.
+    pub(super) fn small() -> Self {
+        Sorter {
+            run_len: RUN_BYTES / 4 / size_of::<T>(),
+            ..Sorter::new()
         }
     }
 

@@ -102,7 +102,7 @@ impl Tally {
             tables,
             limit,
             keep,
-            kept: Sorter::new(),
+            kept: Sorter::small(),
             verdicts: BTreeMap::new(),
             duplicates: 0,
         }

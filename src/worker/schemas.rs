@@ -15,7 +15,7 @@ use crate::core::schemas::{SchemaCache, SchemaName, SchemaRequest, SchemaVersion
 use crate::error::{Error, Result};
 use crate::output::{Throttle, seconds};
 use crate::registry::RegistryErrorKind;
-use crate::stored::schemas::{FetchError, SchemaFetcher};
+use crate::stored::schemas::{FetchError, Purpose, SchemaFetcher};
 use crate::worker::observe::SharedStatus;
 use crate::worker::task::AbortOnDrop;
 
@@ -163,7 +163,7 @@ impl SchemaTask {
     async fn wait_for(&self, name: &SchemaName) -> SchemaVersion {
         let mut log = Throttle::default();
         loop {
-            match self.fetcher.fetch_to_publish(name).await {
+            match self.fetcher.fetch_to_publish(name, Purpose::Stream).await {
                 Ok(schema) => {
                     self.failure.send_replace(None);
                     if log.reset() {

@@ -106,3 +106,16 @@ fn automatic_recovery_waits_for_the_registry_without_using_up_its_attempts() {
     env.topic.wait_for_count(1);
     worker.stop();
 }
+
+#[apply(test)]
+#[before_release]
+fn check_does_not_call_a_delayed_row_unfit() {
+    let delayed = "delayed = { column = 'event_type', values = ['Later'] }";
+    let (mut env, registry) = environment(&format!("payload_format = 'avro'\n{delayed}"));
+    register(&env, &registry, "value", V1);
+    insert(&mut env, 1, "Later", r#"{"n": 1}"#);
+    assert_eq!(finding(&env, "rows_unfit"), None);
+    insert(&mut env, 2, "Paid", "{}");
+    let warning = finding(&env, "rows_unfit").unwrap();
+    assert!(warning.contains("1 of 1 row tried"), "{warning}");
+}

@@ -457,21 +457,13 @@ fn retention_in_the_partition_of_an_earlier_key_schema_explains_an_absence() {
     env.exempt(POSITIONS, "the test empties the topic");
     let ids = [KEY_V1, V1].map(|schema| register(&env, &registry, "key", schema));
     register(&env, &registry, "value", V1);
-    let moves = |key: &u8| {
-        let [old, new] = ids.map(|id| partition(&framed(id, &[2 * key]).unwrap(), 6));
-        old != new
-    };
-    let pin = |env: &mut TestEnv, version: u32| {
-        let outbox = format!("{BOTH}\nkey_schema_version = {version}");
-        configure(env, &registry, "", &outbox);
-    };
-    pin(&mut env, 1);
+    pin_key_version(&mut env, &registry, 1);
     env.init();
     let mut worker = env.start_streaming();
-    publish(&mut env, (1..64).find(moves).unwrap().into(), r#"{"n": 1}"#);
+    publish(&mut env, moving_key(ids), r#"{"n": 1}"#);
     env.wait_confirmed();
     worker.stop();
-    pin(&mut env, 2);
+    pin_key_version(&mut env, &registry, 2);
     delete_records(&env, 0);
     assert_eq!(verify(&env, &[], 3)["verdicts"]["missing"], 1);
     env.topic.set("retention.ms", "30000");
@@ -479,6 +471,87 @@ fn retention_in_the_partition_of_an_earlier_key_schema_explains_an_absence() {
         let report: Value = serde_json::from_str(&env.run(&["verify", "--json"]).stdout).ok()?;
         (report["reasons"]["cannot_tell"]["retention"] == 1).then_some(())
     });
+}
+
+/// Returns a key that is in different partitions with these two schemas of a `long`.
+fn moving_key(ids: [u32; 2]) -> i64 {
+    let moves = |key: &u8| {
+        let [old, new] = ids.map(|id| partition(&framed(id, &[2 * key]).unwrap(), 6));
+        old != new
+    };
+    (1..64).find(moves).unwrap().into()
+}
+
+fn pin_key_version(env: &mut TestEnv, registry: &Registry, version: u32) {
+    let outbox = format!("{BOTH}\nkey_schema_version = {version}");
+    configure(env, registry, "", &outbox);
+}
+
+#[apply(test)]
+#[before_release]
+fn with_one_key_schema_retention_in_another_partition_explains_nothing() {
+    let (mut env, registry) = environment(BOTH);
+    env.exempt(POSITIONS, "the test edits the topic");
+    let id = register(&env, &registry, "key", KEY_V1);
+    register(&env, &registry, "value", V1);
+    let partition_of = |key: u8| partition(&framed(id, &[2 * key]).unwrap(), 6);
+    let other = (2..64).find(|key| partition_of(*key) != partition_of(1));
+    env.init();
+    let mut worker = env.start_streaming();
+    publish(&mut env, 1, r#"{"n": 1}"#);
+    let second = publish(&mut env, 1, r#"{"n": 2}"#).id();
+    // The second row now belongs to a partition that has never had a record.
+    env.sql(&format!(
+        "UPDATE outbox_event SET order_id = {} WHERE event_id = '{second}'",
+        other.unwrap()
+    ));
+    delete_records(&env, 0);
+    env.topic.set("retention.ms", "30000");
+    let report = eventually("retention explains an absence", || {
+        let report: Value = serde_json::from_str(&env.run(&["verify", "--json"]).stdout).ok()?;
+        (report["reasons"]["cannot_tell"]["retention"].is_number()).then_some(report)
+    });
+    assert_eq!(report["verdicts"]["missing"], 1, "{report:#}");
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn a_backfill_with_another_key_schema_changes_neither_the_stream_nor_the_order() {
+    let (mut env, registry) = environment(BOTH);
+    env.exempt(POSITIONS, "the backfill adds records");
+    let ids = [KEY_V1, V1].map(|schema| register(&env, &registry, "key", schema));
+    register(&env, &registry, "value", V1);
+    let key = moving_key(ids);
+    pin_key_version(&mut env, &registry, 1);
+    env.init();
+    let mut worker = env.start_streaming();
+    let oldest = publish(&mut env, key, r#"{"n": 1}"#);
+    env.wait_confirmed();
+    worker.stop();
+    pin_key_version(&mut env, &registry, 2);
+    let mut worker = env.start_streaming();
+    let newer = publish(&mut env, key, r#"{"n": 2}"#);
+    env.wait_confirmed();
+    env.run_ok(&["backfill", "--id", &oldest.id()]);
+    pin_key_version(&mut env, &registry, 1);
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 2);
+
+    env.run_ok(&["backfill", "--id", &oldest.id()]);
+    worker.stop();
+    configure(&mut env, &registry, "", BOTH);
+    let mut worker = env.start_streaming();
+    let newest = publish(&mut env, key, r#"{"n": 3}"#);
+    assert_eq!(newest.partition, newer.partition);
+    env.wait_confirmed();
+    worker.stop();
+
+    // The newer events count although they have another schema than the repair would use.
+    delete_records(&env, 0);
+    produce(&env.topic, &[newer, newest]);
+    pin_key_version(&mut env, &registry, 1);
+    let plan = env.run_ok(&["repair", "--dry-run"]).stdout;
+    assert!(plan.contains("after newer events"), "{plan}");
 }
 
 #[apply(test)]
