@@ -342,8 +342,9 @@ async fn try_drop(
     bounds: &PruneLimits,
 ) -> Result<DropOutcome, tokio_postgres::Error> {
     let scan = format!(
-        "SELECT count(*), coalesce(bool_and({} AND ({}) IS NULL), true) FROM ONLY {} r",
+        "SELECT count(*), coalesce(bool_and({} AND NOT {} AND ({}) IS NULL), true) FROM ONLY {} r",
         proof.proven(heap),
+        heap.is_delayed(),
         references.referencing_key_sql(),
         heap.name
     );

@@ -120,6 +120,10 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     let triggered_before = begun.filter(|ownership| ownership.cutover_lsn.is_some());
     if triggered_before.is_none() {
         flag_values::check(&init, args, &tables).await?;
+    } else if args.no_flag && tables.iter().any(|table| table.flag.is_some()) {
+        note(
+            "warning: --no-flag has no effect, because the cutover trigger keeps the flag that it was created with",
+        );
     }
     let keys_move = keys::compare(config, &init.sql.client).await?;
     let mut needs_trigger = true;

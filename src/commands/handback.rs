@@ -25,7 +25,7 @@ use crate::core::Lsn;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::Command;
 use crate::error::{Error, Result};
-use crate::output::{ProgressMeter, Waiter, note, out_sql, outln};
+use crate::output::{ProgressMeter, Waiter, note, out_sql, outln, visible};
 use crate::ownership::{self, OwnerColumn, Ownership, OwnershipPhase};
 use crate::postgres::{self, sql_error};
 use crate::prune::limits::{PAGES, on_pages};
@@ -41,6 +41,7 @@ use crate::state::position;
 use crate::state::quarantine;
 use crate::state::refusal::LastRefusal;
 use crate::stored::catch_up::nudge;
+use crate::stored::reading::unreadable;
 
 /// How often to write WAL that prompts the worker to advance. An idle worker stores its position
 /// only periodically, and only after enough WAL was written.
@@ -127,6 +128,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
             "warning: keys will move back to other partitions, because at the cutover the pollers used a different partitioner than the worker; start the pollers only after this command has finished and consumers have caught up, or switch them to the worker's partitioner (librdkafka: partitioner=murmur2_random)",
         );
     }
+    warn_of_delayed_rows(&init, &tables).await?;
     if args.dry_run {
         return print_plan(&init, &ownership, &tables).await;
     }
@@ -150,6 +152,34 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         ),
         false => e,
     })
+}
+
+/// Warns of delayed rows that were skipped or given up. The handback marks them as delivered.
+async fn warn_of_delayed_rows(init: &Init<'_>, targets: &[CutoverTable]) -> Result<()> {
+    let client = &init.sql.client;
+    let now = init.describe().await?;
+    let tables = init.config.tables.iter().zip(targets);
+    for (table, target) in tables.filter(|(table, _)| table.delayed.is_some()) {
+        let mut rows = 0;
+        for heap in Heap::of(client, table, &now).await? {
+            let which = format!(
+                "{} AND {}",
+                target.column.is_stream_owned(),
+                heap.is_delayed()
+            );
+            let count = format!("SELECT count(*) FROM ONLY {} r WHERE {which}", heap.name);
+            let found = client.query_one(&count, &[]).await;
+            rows += found.map_err(unreadable)?.get::<_, i64>(0);
+        }
+        if rows > 0 {
+            note(&visible(&format!(
+                "warning: table {} has {} that the worker has not published and the pollers will treat as delivered; to have such an event sent, insert it again after the handback",
+                table.name(),
+                counted(rows, "delayed event")
+            )));
+        }
+    }
+    Ok(())
 }
 
 struct Handback<'a> {

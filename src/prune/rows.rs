@@ -100,6 +100,8 @@ struct RowPruner<'a> {
     size: usize,
     /// The number of rows kept, by reason.
     kept: BTreeMap<String, u64>,
+    /// The number of rows kept because they are meant for later.
+    delayed: u64,
     /// The reasons why some rows were not attempted.
     left: Vec<&'static str>,
     is_over: bool,
@@ -122,13 +124,15 @@ impl<'a> RowPruner<'a> {
             limits,
             size,
             kept,
+            delayed: 0,
             left,
             is_over: false,
         }
     }
 
     /// Returns the ctids of the rows in `pages` that are proven to be published and that no
-    /// readable foreign key references.
+    /// readable foreign key references. A row that is meant for later is kept whatever the proof
+    /// says, because a poller's markers do not tell whether it was sent.
     async fn scan(&mut self, client: &Client, pages: &Range<u32>) -> Result<Vec<String>> {
         let order = if self.references.has_self_reference() {
             "DESC"
@@ -136,9 +140,11 @@ impl<'a> RowPruner<'a> {
             "ASC"
         };
         let query = format!(
-            "SELECT keeping, count(*), array_agg(place::text ORDER BY place {order}) FILTER (WHERE keeping IS NULL)
-             FROM (SELECT r.ctid AS place, {} AS keeping FROM ONLY {} r WHERE {} AND {}) rows GROUP BY keeping",
+            "SELECT keeping, count(*), array_agg(place::text ORDER BY place {order}) FILTER (WHERE keeping IS NULL), is_delayed
+             FROM (SELECT r.ctid AS place, {} AS keeping, {} AS is_delayed FROM ONLY {} r WHERE {} AND {}) rows
+             GROUP BY keeping, is_delayed",
             self.references.referencing_key_sql(),
+            self.heap.is_delayed(),
             self.heap.name,
             on_pages(pages),
             self.proof.proven(self.heap)
@@ -151,6 +157,7 @@ impl<'a> RowPruner<'a> {
         let mut rows = Vec::new();
         for group in found {
             match group.get::<_, Option<i32>>(0) {
+                _ if group.get(3) => self.delayed += group.get::<_, i64>(1).unsigned_abs(),
                 None => rows = group.get(2),
                 Some(number) => {
                     let text = self.references.text(number.unsigned_abs() as usize);
@@ -259,7 +266,10 @@ impl<'a> RowPruner<'a> {
     fn batch_condition(&self) -> String {
         let proven = self.proof.proven(self.heap);
         let keeping = self.references.referencing_key_sql();
-        format!("r.ctid = ANY ($4::text[]::tid[]) AND {proven} AND {keeping} IS NULL")
+        let is_delayed = self.heap.is_delayed();
+        format!(
+            "r.ctid = ANY ($4::text[]::tid[]) AND {proven} AND NOT {is_delayed} AND {keeping} IS NULL"
+        )
     }
 
     fn parameters<'b>(&'b self, rows: &'b &[String]) -> [&'b (dyn ToSql + Sync); 4] {
@@ -303,6 +313,12 @@ impl<'a> RowPruner<'a> {
 
     fn add_to(self, report: &mut PruneReport) {
         let name = &self.heap.name;
+        if self.delayed > 0 {
+            let why = "marked as delayed, and possibly not sent";
+            let rows = counted(self.delayed, "event");
+            report.left.push(format!("{name}: {rows}: {why}"));
+            report.kept.insert(format!("{name}: {why}"));
+        }
         for (why, rows) in self.kept {
             report.left.push(format!(
                 "{name}: {}: {why}",

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use tokio_postgres::GenericClient;
 
+use crate::catalog::delayed;
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::members::MemberSql;
 use crate::config::TableConfig;
@@ -32,6 +33,7 @@ pub(crate) struct Heap {
     leaf: Option<String>,
     /// The ownership column, or `None` if the table is not shared with pollers.
     pub owner_column: Option<OwnerColumn>,
+    is_delayed: Option<String>,
 }
 
 impl Heap {
@@ -75,6 +77,7 @@ impl Heap {
             rows.map_err(|e| sql_error("could not read the partitions of the outbox table", e))?;
         let shared = OwnerColumn::of(client, described.oid).await?;
         let members = MemberSql::read(client, table).await?;
+        let is_delayed = delayed::condition(client, table, &members).await?;
         let heap = |row: &tokio_postgres::Row| {
             let oid = row.get(0);
             let (id_name, id_type) = match table.member(&table.id) {
@@ -92,6 +95,7 @@ impl Heap {
                 pages: u32::try_from(row.get::<_, Option<i64>>(4)?).unwrap_or(u32::MAX),
                 leaf: leaves.get(&oid).cloned().flatten(),
                 owner_column: shared.clone(),
+                is_delayed: is_delayed.clone(),
             })
         };
         rows.iter()
@@ -114,6 +118,11 @@ impl Heap {
                 .is_some_and(|now| accepted.traces(leaf, now))
         };
         is_carried && self.leaf.as_ref().is_none_or(is_traced)
+    }
+
+    /// Returns the SQL condition, never NULL, for a row that is meant for later.
+    pub(crate) fn is_delayed(&self) -> &str {
+        self.is_delayed.as_deref().unwrap_or("false")
     }
 
     pub(crate) fn is_partition(&self) -> bool {

@@ -365,12 +365,17 @@ impl Publisher {
     fn not_routed(&self, event: &UnpublishableEvent) -> Error {
         let error = unpublishable_error(event);
         let mut tables = self.config.tables.iter();
-        let is_avro =
-            tables.any(|table| table.name() == event.table && table.payload_schema.is_some());
-        if !(is_avro && matches!(event.why, Unpublishable::Refused(_))) {
-            return error;
-        }
-        let hint = "if the payload fits another version of its schema, set payload_schema_version to that version for this command";
+        let table = tables.find(|table| table.name() == event.table);
+        let table = table.filter(|_| matches!(event.why, Unpublishable::Refused(_)));
+        let setting = match table.map(|table| (&table.payload_schema, &table.key_schema)) {
+            Some((Some(_), Some(_))) => "payload_schema_version or key_schema_version",
+            Some((Some(_), None)) => "payload_schema_version",
+            Some((None, Some(_))) => "key_schema_version",
+            _ => return error,
+        };
+        let hint = format!(
+            "if the event fits another version of that schema, set {setting} to that version for this command"
+        );
         Error::new(error.kind, error.diagnostic().with_hint(hint)).with_detail(error.detail)
     }
 

@@ -6,8 +6,10 @@
 //! in-flight window bounds memory, and nothing more is sent after a failed delivery.
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
+use tokio_postgres::types::Type;
 use tokio_postgres::{GenericClient, Row, Transaction};
 
+use crate::catalog::delayed::delayed_sql;
 use crate::catalog::members::MemberSql;
 use crate::catalog::row_filters::RowFilters;
 use crate::config::{TableConfig, qualified};
@@ -136,6 +138,16 @@ impl StoredTable {
             })
         };
         let quoted = |at: usize| format!("r.{}", escape_identifier(&found[at].column.name));
+        // The type json has no operators, so its text is compared.
+        let comparable = |name: &str| {
+            let column = format!("r.{}", escape_identifier(name));
+            let mut found = found.iter().map(|found| &found.column);
+            if found.any(|found| found.name == name && found.type_oid == Type::JSON.oid()) {
+                format!("({column}::text)")
+            } else {
+                column
+            }
+        };
         let id = find(&table.id)?;
         let key = find(&table.key)?;
         // The router derives the members itself. Those that identify an event are also selected.
@@ -166,7 +178,7 @@ impl StoredTable {
             known_by => known_by
                 .columns()
                 .iter()
-                .map(|c| format!("r.{}", escape_identifier(c)))
+                .map(|name| comparable(name))
                 .collect(),
         };
         // A column that is unique across the table is not a per-key counter: every key would have
@@ -213,8 +225,8 @@ impl StoredTable {
             oid,
             from: members.relation(&qualified(table), None),
             members,
-            id: quoted(id),
-            key: quoted(key),
+            id: comparable(&found[id].column.name),
+            key: comparable(&found[key].column.name),
             order,
             order_source: known_by,
             number_header,
@@ -415,21 +427,6 @@ impl StoredTable {
             .chain(self.extra_value.iter().map(|mark| Some(mark.as_bytes())))
             .collect()
     }
-}
-
-/// Returns the condition that `column` has one of `values`, or any value if there are none. Both
-/// are compared as in `core::member`.
-fn delayed_sql(column: &str, values: &[String]) -> String {
-    if values.is_empty() {
-        return format!("({column} IS DISTINCT FROM NULL)");
-    }
-    let spellings = values.iter().flat_map(|value| match value.trim_end() {
-        "t" | "true" => vec!["t", "true"],
-        "f" | "false" => vec!["f", "false"],
-        other => vec![other],
-    });
-    let list = Vec::from_iter(spellings.map(escape_literal)).join(", ");
-    format!("((rtrim({column}::text) IN ({list})) IS TRUE)")
 }
 
 #[cfg(test)]

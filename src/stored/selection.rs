@@ -200,7 +200,8 @@ async fn commit_time(client: &Client) -> Result<String> {
 /// class 22, data exception) is a usage error.
 pub(crate) fn selection_error(e: tokio_postgres::Error) -> Error {
     if e.code().is_some_and(|code| code.code().starts_with("22")) {
-        Error::usage(sql_error("invalid row selection", e).line())
+        let hint = "if the value is meant for one of several tables, name that table with --table";
+        Error::usage(Diagnostic::new(sql_error("invalid row selection", e).line()).with_hint(hint))
     } else {
         unreadable(e)
     }

@@ -242,6 +242,51 @@ fn kills_under_load_raise_no_false_alarm() {
 }
 
 #[apply(test)]
+#[before_release]
+fn json_columns_can_be_the_id_the_key_and_the_order() {
+    let mut env = edited_env();
+    env.sql(
+        "CREATE TABLE a (id json NOT NULL, aggregateid json NOT NULL, payload text, type text)",
+    );
+    env.sql("CREATE TABLE b (id smallint NOT NULL, aggregateid uuid NOT NULL, payload jsonb, type text)");
+    let outbox = |table: &str| {
+        format!(
+            "[[outbox]]\ntable = '{table}'\npreset = 'debezium'\ntopic = '{}'\norder = 'id'\n",
+            env.topic.name
+        )
+    };
+    env.settings.outbox = outbox("a") + &outbox("b");
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql("INSERT INTO a VALUES ('[1]', '[ 7]', 'streamed')");
+    env.sql("INSERT INTO b SELECT n, md5('k')::uuid, '{\"a\":1}' FROM generate_series(-2, 1) n");
+    env.topic.wait_for_count(5);
+    env.wait_confirmed();
+    worker.stop();
+    env.wait_slot_released();
+    env.sql("INSERT INTO a VALUES ('[2]', '[ 7]', 'in a gap')");
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    env.run_ok(&["recover", "--wait", "100"]);
+
+    let mut worker = env.start_streaming();
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 6);
+    let located = env.run_ok(&["locate", "--key", "[ 7]"]).stdout;
+    assert!(
+        located.contains("[1]") && located.contains("[2]"),
+        "{located}"
+    );
+    let unfit = env.run(&["verify", "--id", "[1]"]);
+    assert!(
+        unfit.code == Some(2) && unfit.stderr.contains("--table"),
+        "{unfit:#?}"
+    );
+    env.run_ok(&["backfill", "--table", "a", "--id", "[1]"]);
+    assert_eq!(env.topic.count(), 7);
+    worker.stop();
+}
+
+#[apply(test)]
 fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
     let mut env = edited_env();
     env.sql("CREATE TABLE a (id int NOT NULL, aggregateid text NOT NULL, payload text, type text); CREATE TABLE b (LIKE a)");

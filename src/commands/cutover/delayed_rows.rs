@@ -113,8 +113,7 @@ pub(super) async fn refuse_unnamed_values(init: &Init<'_>) -> Result<()> {
 }
 
 /// Fails if a delayed row is outside the backlog of a stopped poller, which the SQL condition
-/// `backlog` selects. The poller might have skipped that row because it was not due, and `prune`
-/// would treat it as delivered.
+/// `backlog` selects. The poller might have skipped that row because it was not due.
 pub(super) async fn refuse_outside_backlog(
     init: &Init<'_>,
     table: &TableConfig,
@@ -140,7 +139,7 @@ pub(super) async fn refuse_outside_backlog(
         rows => Err(Error::usage(
             Diagnostic::new(format!("cannot apply --after-id to table {name} yet"))
                 .with_detail(format!(
-                    "it has {} up to that id, which prune would delete even if unsent",
+                    "it has {} up to that id, which neither the poller nor the worker would send",
                     counted(rows, "delayed row")
                 ))
                 .with_hint(format!(

@@ -32,6 +32,7 @@ pub(crate) async fn check(
     }
     for values in FlagValues::of(&init.sql.client, tables) {
         values.check(Duration::from_secs(args.wait)).await?;
+        values.refuse_delayed_with_timestamp().await?;
     }
     Ok(())
 }
@@ -154,6 +155,22 @@ impl<'a> FlagValues<'a> {
                         "check whether --pending and --delivered are swapped; if not, drop any default of column {time} and run UPDATE {} r SET {time} = NULL WHERE {which}",
                         self.target.table
                     )),
+            )),
+        }
+    }
+
+    /// Fails if a delayed row has a delivery timestamp. It could not be left to the pollers.
+    async fn refuse_delayed_with_timestamp(&self) -> Result<()> {
+        let Some(is_delayed) = self.target.is_delayed("r") else {
+            return Ok(());
+        };
+        let FlagValues { flag, time, .. } = self;
+        let which = format!("{} AND {is_delayed}", self.target.column.is_settled());
+        match self.target.count(self.client, &which).await? {
+            0 => Ok(()),
+            rows => Err(Error::usage(
+                Diagnostic::new(format!("{} delayed according to column {flag}, but delivered according to column {time}", counted_as(rows, "event is", "events are")))
+                    .with_hint("add a timestamp column that nothing else uses, and name it in --column"),
             )),
         }
     }

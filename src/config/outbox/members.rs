@@ -53,7 +53,25 @@ enum RawMemberType {
 )]
 pub(super) struct RawDelayed {
     column: RawNames,
-    values: Option<Vec<String>>,
+    values: Option<Vec<RawValue>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(untagged, expecting = "a string, an integer or a boolean")]
+enum RawValue {
+    Text(String),
+    Integer(i64),
+    Boolean(bool),
+}
+
+impl RawValue {
+    fn into_text(self) -> String {
+        match self {
+            RawValue::Text(text) => text,
+            RawValue::Integer(number) => number.to_string(),
+            RawValue::Boolean(value) => value.to_string(),
+        }
+    }
 }
 
 impl RawNames {
@@ -124,7 +142,7 @@ impl RawDelayed {
         }
         Ok(Delayed {
             column: self.column.column(&context)?,
-            values: self.values.unwrap_or_default(),
+            values: Vec::from_iter(self.values.into_iter().flatten().map(RawValue::into_text)),
         })
     }
 }

@@ -30,6 +30,13 @@ fn cap_table() -> TestEnv {
     env
 }
 
+/// Returns a similar table that is not recognized as CAP's, so that commands print no warning.
+fn plain_table() -> TestEnv {
+    let mut env = cap_table();
+    env.sql(r#"ALTER TABLE cap.published RENAME "ExpiresAt" TO expires"#);
+    env
+}
+
 fn insert(env: &mut TestEnv, id: i64, status: &str) {
     env.sql(&format!(
         "INSERT INTO cap.published VALUES ({id}, 'v1', '{}', '{{}}', 0, now(), now(), '{status}')",
@@ -66,7 +73,6 @@ fn a_row_with_a_delayed_status_is_left_to_the_pollers_and_reported() {
         cutover.ends_with("keep a poller running for those\n"),
         "{cutover}"
     );
-    assert!(!has(&env, "delayed_rows"));
     let mut worker = env.start_streaming();
     insert(&mut env, 2, "Delayed");
     insert(&mut env, 3, "Delayed");
@@ -115,7 +121,7 @@ fn a_row_with_a_delayed_status_is_left_to_the_pollers_and_reported() {
 #[apply(test)]
 #[before_release]
 fn a_constraint_on_the_ownership_column_never_makes_a_delayed_insert_fail() {
-    let mut env = cap_table();
+    let mut env = plain_table();
     env.sql(
         r#"UPDATE cap.published SET published_at = now();
            ALTER TABLE cap.published ADD CHECK (("StatusName" = 'Succeeded') = (published_at IS NOT NULL))"#,
@@ -127,7 +133,7 @@ fn a_constraint_on_the_ownership_column_never_makes_a_delayed_insert_fail() {
     env.settings.outbox = env
         .settings
         .outbox
-        .replace(DELAYED, "delayed = { column = 'ExpiresAt' }\n");
+        .replace(DELAYED, "delayed = { column = 'expires' }\n");
     env.write_config();
     let plan = env.run_ok(&[&CUTOVER[..], &["--dry-run"]].concat());
     assert!(
@@ -157,11 +163,13 @@ fn every_status_is_streamed_with_warnings_until_delayed_names_it() {
 
     env.settings.outbox += DELAYED;
     env.write_config();
-    assert!(warns(&env), "the trigger still overwrites the status");
+    let is_overwritten =
+        |env: &TestEnv| (env.run(&["check"]).stdout).contains("are published immediately");
+    assert!(is_overwritten(&env));
     let mut worker = env.start_streaming();
     worker.wait_for_log("are published immediately");
     assert!(env.run_ok(&CUTOVER).stdout.contains("updated the cutover"));
-    assert!(!warns(&env));
+    assert!(!is_overwritten(&env));
     insert(&mut env, 4, "Delayed");
     insert(&mut env, 5, "Scheduled");
     assert_eq!(ids(&env, 3), ["2", "3", "5"]);
@@ -238,7 +246,7 @@ fn the_trigger_is_not_removed_while_only_it_knows_a_delayed_status() {
 #[apply(test)]
 #[before_release]
 fn cutover_after_an_id_refuses_while_an_earlier_row_is_delayed() {
-    let mut env = cap_table();
+    let mut env = plain_table();
     env.settings.outbox += DELAYED;
     env.write_config();
     insert(&mut env, 2, "Delayed");
@@ -248,6 +256,89 @@ fn cutover_after_an_id_refuses_while_an_earlier_row_is_delayed() {
     env.sql(r#"UPDATE cap.published SET "StatusName" = 'Succeeded' WHERE "Id" = 2"#);
     env.run_ok(&cutover);
     assert_eq!(ids(&env, 1), ["3"]);
+}
+
+#[apply(test)]
+#[before_release]
+fn prune_keeps_a_delayed_row_that_an_earlier_configuration_called_delivered() {
+    let mut env = cap_table();
+    insert(&mut env, 2, "Delayed");
+    env.run_ok(&["cutover", "--after-id", "2", "--wait", "100"]);
+    env.settings.outbox += DELAYED;
+    env.write_config();
+    let mut worker = env.start_streaming();
+    insert(&mut env, 3, "Scheduled");
+    watermark_passed(&mut env);
+    let pruned = prune(&env, &[]).stdout;
+    assert!(pruned.contains("1 event: marked as delayed"), "{pruned}");
+    assert_eq!(rows(&mut env), "2 Delayed");
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn a_partition_with_a_delayed_row_is_not_dropped() {
+    let mut env = with_tables(
+        "CREATE TABLE events (id text NOT NULL, payload jsonb, day date) PARTITION BY RANGE (day);
+         CREATE TABLE old PARTITION OF events FOR VALUES FROM ('2001-01-01') TO ('2001-02-01')",
+    );
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'id'\nkey = 'id'\nheaders = []
+         delayed = {{ column = 'step', values = [2] }}\nmembers.step = {{ column = 'payload', path = 'step' }}\n",
+        env.topic.name
+    );
+    env.write_config();
+    env.run_ok(&["init", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    env.sql("INSERT INTO events VALUES ('1', '{}', '2001-01-01'), ('2', '{}', '2001-01-01')");
+    env.sql(r#"UPDATE events SET payload = '{"step": 2}' WHERE id = '2'"#);
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    assert_eq!(
+        env.value::<String>("SELECT string_agg(id, ',') FROM old"),
+        "2"
+    );
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn cutover_refuses_a_delayed_row_with_a_timestamp() {
+    let mut env = cap_table();
+    env.settings.outbox += DELAYED;
+    env.write_config();
+    insert(&mut env, 2, "Delayed");
+    let refused = env.run_retrying_timeouts(&[&CUTOVER[..], &["--column", "ExpiresAt"]].concat());
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("1 event is delayed according to"),
+        "{refused:#?}"
+    );
+    env.run_ok(&CUTOVER);
+    let repeated = env
+        .run_ok(&["cutover", "--no-flag", "--wait", "100"])
+        .stderr;
+    assert!(repeated.contains("--no-flag has no effect"), "{repeated}");
+}
+
+#[apply(test)]
+#[before_release]
+fn handback_warns_of_a_skipped_delayed_row() {
+    let mut env = cap_table();
+    env.settings.outbox += "delayed = { column = 'Version', values = ['later'] }\n";
+    env.write_config();
+    env.run_ok(&CUTOVER);
+    env.sql(&format!(
+        "INSERT INTO cap.published VALUES (2, 'later', '{}', '{{}}', 0, now(), now(), 'Scheduled')",
+        env.topic.name
+    ));
+    let mut worker = env.start();
+    worker.wait_for_log("outbox-tailer skip");
+    env.run_ok(&["skip", "2", "--reason", "a test"]);
+    drop(worker);
+    let mut worker = env.start_streaming();
+    let warning = env.run_ok(&["handback", "--wait", "100"]).stderr;
+    assert!(warning.contains("has 1 delayed event that"), "{warning}");
+    worker.stop();
 }
 
 #[apply(test)]
@@ -266,6 +357,9 @@ fn only_the_label_of_a_status_column_suggests_a_delay() {
     assert!(!warns(&env));
     env.sql("ALTER TABLE events ADD status progress");
     assert!(warns(&env));
+    env.settings.outbox += "delayed = { column = 'status', values = ['Delayed'] }\n";
+    env.write_config();
+    assert!(!warns(&env));
 }
 
 #[apply(test)]
@@ -278,15 +372,15 @@ fn delayed_values_match_booleans_and_padded_text_or_are_rejected() {
         let table = |(name, value)| {
             format!(
                 "[[outbox]]\ntable = '{name}'\ntopic = '{}'\nid = 'id'\nkey = 'id'\nheaders = []\non_poison = 'park_key'
-                 delayed = {{ column = 'later', values = ['{value}'] }}\n",
+                 delayed = {{ column = 'later', values = [{value}] }}\n",
                 env.topic.name
             )
         };
-        let tables = [("flags", flag), ("padded", "Delayed")].map(table);
+        let tables = [("flags", flag), ("padded", "'Delayed'")].map(table);
         env.settings.outbox = tables.concat();
         env.write_config();
     };
-    configure(&mut env, "yes");
+    configure(&mut env, "'yes'");
     env.assert_usage_error(&["init"], &["\"yes\" in delayed cannot be compared"]);
     configure(&mut env, "true");
     env.run_ok(&["init", "--wait", "100"]);
@@ -304,14 +398,14 @@ fn delayed_values_match_booleans_and_padded_text_or_are_rejected() {
 
 #[apply(test)]
 #[before_release]
-fn init_warns_of_delayed_rows_until_they_are_configured() {
+fn a_delayed_status_parks_rows_but_does_not_end_the_warning_about_cap() {
     let mut env = cap_table();
     let init = ["init", "--from-now", "--wait", "100"];
     assert!(env.run_ok(&init).stderr.contains("meant for later"));
     env.settings.outbox +=
         "on_poison = 'park_key'\ndelayed = { column = 'StatusName', values = ['Delayed'] }\n";
     env.write_config();
-    assert!(!env.run_ok(&init).stderr.contains("meant for later"));
+    assert!(env.run_ok(&init).stderr.contains("the recipe for CAP"));
     let mut worker = env.start_streaming();
     insert(&mut env, 2, "Delayed");
     insert(&mut env, 3, "Scheduled");
