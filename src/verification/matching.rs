@@ -26,6 +26,7 @@ pub(super) fn match_records(
     let mut results = Sorter::new();
     let mut same_rows = Vec::new();
     let mut same_records = Vec::new();
+    let mut copies = Vec::new();
     while let Some(identity) = rows.peek().map(|row| row.fingerprint.identity) {
         same_rows.clear();
         same_records.clear();
@@ -52,8 +53,9 @@ pub(super) fn match_records(
             };
             let is_last_twin = !same_rows.get(index + 1).is_some_and(is_twin);
             let has_twin = !is_last_twin || same_rows[..index].last().is_some_and(is_twin);
-            let copies = same_records.extract_if(.., |record| is_copy(row, record));
-            let copies = Vec::from_iter(copies.take(if is_last_twin { usize::MAX } else { 1 }));
+            let found = same_records.extract_if(.., |record| is_copy(row, record));
+            copies.clear();
+            copies.extend(found.take(if is_last_twin { usize::MAX } else { 1 }));
             if !row.has(RowEntry::SELECTED) {
                 continue;
             }
