@@ -241,14 +241,8 @@ fn kills_under_load_raise_no_false_alarm() {
     }
 }
 
-#[apply(test)]
-#[before_release]
-fn json_columns_can_be_the_id_the_key_and_the_order() {
-    let mut env = edited_env();
-    env.sql(
-        "CREATE TABLE a (id json NOT NULL, aggregateid json NOT NULL, payload text, type text)",
-    );
-    env.sql("CREATE TABLE b (id smallint NOT NULL, aggregateid uuid NOT NULL, payload jsonb, type text)");
+/// Routes the tables `a` and `b` to one topic.
+fn set_up_a_and_b(env: &mut TestEnv) {
     let outbox = |table: &str| {
         format!(
             "[[outbox]]\ntable = '{table}'\npreset = 'debezium'\ntopic = '{}'\norder = 'id'\n",
@@ -258,6 +252,17 @@ fn json_columns_can_be_the_id_the_key_and_the_order() {
     env.settings.outbox = outbox("a") + &outbox("b");
     env.write_config();
     env.init();
+}
+
+#[apply(test)]
+#[before_release]
+fn json_columns_can_be_the_id_the_key_and_the_order() {
+    let mut env = edited_env();
+    env.sql(
+        "CREATE TABLE a (id json NOT NULL, aggregateid json NOT NULL, payload text, type text)",
+    );
+    env.sql("CREATE TABLE b (id smallint NOT NULL, aggregateid uuid NOT NULL, payload jsonb, type text)");
+    set_up_a_and_b(&mut env);
     let mut worker = env.start_streaming();
     env.sql("INSERT INTO a VALUES ('[1]', '[ 7]', 'streamed')");
     env.sql("INSERT INTO b SELECT n, md5('k')::uuid, '{\"a\":1}' FROM generate_series(-2, 1) n");
@@ -290,15 +295,7 @@ fn json_columns_can_be_the_id_the_key_and_the_order() {
 fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
     let mut env = edited_env();
     env.sql("CREATE TABLE a (id int NOT NULL, aggregateid text NOT NULL, payload text, type text); CREATE TABLE b (LIKE a)");
-    let outbox = |table: &str| {
-        format!(
-            "[[outbox]]\ntable = '{table}'\npreset = 'debezium'\ntopic = '{}'\norder = 'id'\n",
-            env.topic.name
-        )
-    };
-    env.settings.outbox = outbox("a") + &outbox("b");
-    env.write_config();
-    env.init();
+    set_up_a_and_b(&mut env);
     let mut worker = env.start_streaming();
     env.sql("INSERT INTO a VALUES (1, 'x', repeat('x', 2000000))");
     worker.wait_for_refusal("poison");
