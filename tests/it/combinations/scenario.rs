@@ -351,8 +351,12 @@ impl Scenario {
                 && let Some(id) = self.suggested_skip(&self.env.run(&["status"]))
                 && !accounted.contains(&id)
             {
-                self.env.run_ok(&["skip", &id]);
-                self.skipped.insert(id);
+                // A restarted worker clears the refusal until it reaches the event again.
+                let skip = self.env.run_retrying_timeouts(&["skip", &id]);
+                if !skip.stderr.contains("the worker has not halted") {
+                    assert_eq!(skip.code, Some(0), "{skip:#?}");
+                    self.skipped.insert(id);
+                }
             }
             poll(began);
         }
