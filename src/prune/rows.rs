@@ -131,8 +131,8 @@ impl<'a> RowPruner<'a> {
     }
 
     /// Returns the ctids of the rows in `pages` that are proven to be published and that no
-    /// readable foreign key references. A row that is meant for later is kept whatever the proof
-    /// says, because a poller's markers do not tell whether it was sent.
+    /// readable foreign key references. A delayed row is always kept, because the ownership column
+    /// does not prove that a poller has sent it.
     async fn scan(&mut self, client: &Client, pages: &Range<u32>) -> Result<Vec<String>> {
         let order = if self.references.has_self_reference() {
             "DESC"

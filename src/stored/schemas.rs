@@ -58,7 +58,7 @@ impl From<Error> for FetchError {
     }
 }
 
-/// What a schema is fetched for.
+/// The purpose for which a schema is fetched.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Stream,

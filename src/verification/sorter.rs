@@ -52,7 +52,7 @@ impl<T: Entry> Sorter<T> {
         }
     }
 
-    /// Creates a sorter that takes a quarter of the memory, for use beside the main ones.
+    /// Creates an auxiliary sorter, which uses a quarter of the memory.
     pub(super) fn small() -> Self {
         Sorter {
             run_len: RUN_BYTES / 4 / size_of::<T>(),
