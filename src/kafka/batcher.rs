@@ -10,7 +10,7 @@ use rdkafka::message::{Header, Headers as _, OwnedHeaders};
 use rdkafka::producer::BaseRecord;
 
 use super::pause::PausedPartitions;
-use super::polled_producer::PolledProducer;
+use super::polled_producer::{PolledProducer, ReportQueue};
 use super::rejections::TimestampAge;
 use crate::config::KafkaConfig;
 use crate::core::batches::{BatchLimits, Batches, PartitionBatch, Queued};
@@ -176,9 +176,9 @@ impl Batcher {
         &mut self,
         producer: &PolledProducer,
         more_follow: bool,
-    ) -> Option<Report> {
+    ) {
         if self.is_opening && more_follow {
-            return None;
+            return;
         }
         let next = if self.is_opening {
             Batches::next_batch_of_burst
@@ -189,12 +189,16 @@ impl Batcher {
         self.dispatched = now;
         let batches: Vec<_> = std::iter::from_fn(|| next(&mut self.batches, now)).collect();
         self.is_opening &= batches.is_empty();
-        let (seq, why) = self.send(producer, batches).err()?;
+        let Err((seq, why)) = self.send(producer, batches) else {
+            return;
+        };
         self.close();
-        Some(Report::Failed {
-            seq,
-            why: Box::new(why),
-        })
+        let push = match why {
+            DeliveryError::TooLarge { .. } => ReportQueue::push,
+            _ => ReportQueue::push_consequence,
+        };
+        let why = Box::new(why);
+        push(producer.queue(), Report::Failed { seq, why });
     }
 
     fn send(

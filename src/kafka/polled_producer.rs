@@ -1,7 +1,7 @@
 //! librdkafka's producer, the thread that polls it, and its callbacks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
@@ -37,6 +37,8 @@ pub(crate) struct ReportQueue {
     pub(super) end_txn: EndTxnCounter,
     /// The first delivery that librdkafka reported as successful without an offset. No later report is trusted.
     pub(super) without_offset: OnceLock<String>,
+    /// The first failure that is only a consequence of another one, and when it was reported.
+    consequence: Mutex<Option<(Instant, Report)>>,
 }
 
 impl ReportQueue {
@@ -57,6 +59,27 @@ impl ReportQueue {
             self.ready.notify_one();
         }
     }
+
+    /// Holds back a failure, so that the failure which caused it is reported first. When a batch
+    /// fails a transaction, librdkafka purges its queue and rejects new records before it reports
+    /// that batch (`rd_kafka_txn_set_abortable_error`).
+    pub(super) fn push_consequence(&self, report: Report) {
+        self.consequence().get_or_insert((Instant::now(), report));
+    }
+
+    /// Reports the held failure once its cause is overdue. Not every cause has a delivery report.
+    fn release_consequence(&self) {
+        let is_overdue = |(since, _): &mut (Instant, Report)| since.elapsed() >= CAUSE_TIMEOUT;
+        if let Some((_, report)) = self.consequence().take_if(is_overdue) {
+            self.push(report);
+        }
+    }
+
+    fn consequence(&self) -> MutexGuard<'_, Option<(Instant, Report)>> {
+        self.consequence
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
 }
 
 /// The opaque value of a record that is not an event, such as the witness record. It produces no
@@ -65,6 +88,7 @@ pub(super) const NO_EVENT: usize = usize::MAX;
 
 /// The timeout of each poll of librdkafka by the background thread.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+const CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 const QUEUE_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 
 type ProducerRecord<'a> = BaseRecord<'a, [u8], [u8], usize>;
@@ -110,6 +134,7 @@ impl PolledProducer {
                 } else {
                     served.inner.poll(POLL_TIMEOUT);
                 }
+                served.queue().release_consequence();
             }
         };
         let server = std::thread::Builder::new()
@@ -261,6 +286,9 @@ impl ProducerContext for DeliveryContext {
                     self.0
                         .too_large_for
                         .get_or_init(|| message.topic().to_owned());
+                }
+                if error.rdkafka_error_code() == Some(RDKafkaErrorCode::PurgeQueue) {
+                    return self.0.push_consequence(Report::Failed { seq, why });
                 }
                 Report::Failed { seq, why }
             }

@@ -293,9 +293,7 @@ impl Producer {
     /// Passes queued records to librdkafka. Call it after [`Producer::send`] and [`Producer::take_reports`], before
     /// waiting for anything. `more_follow`: the caller is about to send more records and to call this again.
     pub(crate) fn dispatch(&self, more_follow: bool) {
-        if let Some(failure) = self.batcher().dispatch(self.polled(), more_follow) {
-            self.reports.push(failure);
-        }
+        self.batcher().dispatch(self.polled(), more_follow);
     }
 
     /// Returns librdkafka's latest statistics, which are a few seconds old.
