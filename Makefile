@@ -1,11 +1,12 @@
 # The scripts in scripts/ download and start all servers under .dev/; see docs/development.md.
 
-.PHONY: help demo test differential sim fuzz torture bench bench-instructions dist image check-install clean
+.PHONY: help demo test coverage differential sim fuzz torture bench bench-instructions dist image check-install clean
 
 help:
 	@echo 'make demo [EVENTS=n] [RATE=n]        start PostgreSQL and Kafka and run the demo, for n events or until Ctrl-C'
 	@echo 'make test                            run the checks for every commit: formatting, lints, docs, tests'
-	@echo 'make test ALL=1                      also run the slow pre-release tests'
+	@echo 'make test ALL=1 [SHARD=k/n]          also run the long pre-release tests, or only one share of them'
+	@echo 'make coverage [ALL=1]                report the line coverage of the tests by module'
 	@echo 'make differential [ROWS=n] [SEED=n]  compare the worker with Debezium on generated rows and connectors'
 	@echo 'make sim [SEEDS=n] [SEED=first]      simulate n histories; TRACE=1 prints each step'
 	@echo 'make fuzz [TARGET=t] [SECONDS=n]     fuzz the parsers with libFuzzer, one minute per target by default'
@@ -25,10 +26,13 @@ demo:
 	@EVENTS='$(EVENTS)' RATE='$(RATE)' scripts/demo.sh
 
 test:
-	@ALL='$(ALL)' scripts/test.sh
+	@ALL='$(ALL)' SHARD='$(SHARD)' scripts/test.sh
+
+coverage:
+	@ALL='$(ALL)' scripts/coverage.sh
 
 differential:
-	@ROWS='$(or $(ROWS),1000)' SEED='$(SEED)' OUTBOX_TESTS_MUST_RUN=1 cargo test --quiet --test it \
+	@ROWS='$(or $(ROWS),1000)' SEED='$(SEED)' CI=true cargo test --quiet --test it \
 		--features "$$(scripts/cargo-features.sh),real-servers" -- --nocapture differential::
 
 sim:

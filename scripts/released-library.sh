@@ -10,8 +10,8 @@ exceptions=(
 )
 
 if ! git cat-file -e "$release^{commit}" 2>/dev/null; then
-    echo "skipped: this checkout lacks commit $release (git fetch --unshallow)"
-    [ -z "${ALL:-}" ]
+    echo "the released library: this checkout lacks commit $release (git fetch --unshallow)" >>"${OUTBOX_SKIPPED:-/dev/stderr}"
+    [ "${CI:-}" != true ]
     exit
 fi
 

@@ -5,12 +5,17 @@ shopt -s inherit_errexit
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 release=${1:-74be0b0}
-source=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")/released-$release
-program=$source/target/debug/outbox-tailer
+dir=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")/released
+program=$dir/$release/outbox-tailer
 if ! [ -x "$program" ]; then
-    rm -rf "$source"
-    mkdir -p "$source"
-    git archive "$release" | tar x -C "$source"
-    (cd "$source" && cargo build --quiet --bins --features "$(scripts/cargo-features.sh)" --target-dir target) >&2
+    git cat-file -e "$release^{commit}" 2>/dev/null || { echo "this checkout lacks commit $release (git fetch --unshallow)" >&2; exit 1; }
+    features=$(scripts/cargo-features.sh)
+    rm -rf "$dir/source"
+    mkdir -p "$dir/source" "$dir/$release"
+    # The releases share their dependencies' builds. Cargo rebuilds the program because its files are new.
+    git archive "$release" | tar x --touch -C "$dir/source"
+    # No test needs OIDC in a release, and its libcurl would double the time.
+    (cd "$dir/source" && cargo build --quiet --bins --features "${features/,oidc/}" --target-dir "$dir/target") >&2
+    mv "$dir/target/debug/outbox-tailer" "$program"
 fi
 echo "$program"

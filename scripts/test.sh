@@ -1,29 +1,55 @@
 #!/usr/bin/env bash
 # make test: checks formatting, lints and docs, then tests the core alone and the program against real servers.
-# make test ALL=1: also runs the pre-release tests, the mutation tests and the benchmark.
+# make test ALL=1: also runs everything that is long: pre-release tests, mutants, more histories and more tortures.
+# make test ALL=1 SHARD=k/n: runs only the k-th of n shares of what is long.
 # Each suite has a time budget in minutes. Exceeding it only prints a warning, because the machine might be busy.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
+shard=${SHARD:-1/1}
+if ! [[ $shard =~ ^([1-9][0-9]*)/([1-9][0-9]*)$ ]] || ((BASH_REMATCH[1] > BASH_REMATCH[2])) || [[ -n ${SHARD:-} && -z ${ALL:-} ]]; then
+    echo "usage: make test [ALL=1 [SHARD=k/n]], where k is from 1 to n" >&2
+    exit 2
+fi
+k=${shard%/*} n=${shard#*/}
+
+# Tests append to this file if they cannot run on this machine. With CI=true, they also fail.
+OUTBOX_SKIPPED=$(mktemp)
+export OUTBOX_SKIPPED
+failed=()
+folder=
+finish() {
+    local status=$?
+    if [ -s "$OUTBOX_SKIPPED" ]; then
+        echo "== skipped:"
+        sort "$OUTBOX_SKIPPED"
+        if [ "${CI:-}" = true ]; then status=1; fi
+    fi
+    if [ ${#failed[@]} -gt 0 ]; then
+        printf '== failed: %s\n' "${failed[@]}"
+        status=1
+    fi
+    echo "== $SECONDS s in all, $(wc -l <"$OUTBOX_SKIPPED") skipped"
+    rm -rf "$OUTBOX_SKIPPED" "$folder"
+    exit "$status"
+}
+trap finish EXIT
+
+# A suite that fails does not keep the others from running.
 suite() { # name, budget in minutes, command...
     local name=$1 budget=$2 began=$SECONDS
     shift 2
     echo "== $name"
-    "$@"
+    "$@" || failed+=("$name")
     local took=$((SECONDS - began))
     echo "== $name: $took s"
     if [ "$took" -gt $((budget * 60)) ]; then echo "== $name is over its budget of $budget min"; fi
 }
 
 fetch() {
-    for version in 14 15 16 17 18 18.4; do scripts/postgres.sh fetch "$version" >/dev/null; done
-    local status=0
-    scripts/kafka.sh fetch >/dev/null || status=$?
-    case $status in
-        0) export OUTBOX_TESTS_MUST_RUN=1 ;; # Kafka is available, so no test may be skipped
-        3) echo "Kafka is not available: the tests that need it will be listed as ignored" ;;
-        *) exit "$status" ;;
-    esac
+    for version in 14 15 16 17 18 18.4; do scripts/postgres.sh fetch "$version" >/dev/null || return; done
+    # If Kafka is unavailable, the tests that need it are skipped.
+    scripts/kafka.sh fetch >/dev/null || [ $? = 3 ]
 }
 
 # If there is enough memory, put the servers' data in /dev/shm, because a slow disk would stall all of them at once.
@@ -32,58 +58,72 @@ write_in_memory() {
     shm_free=$(df --output=avail -m /dev/shm 2>/dev/null | tail -n 1 || true)
     available=$(awk '/^MemAvailable/ { print int($2 / 1024) }' /proc/meminfo)
     if [ "${shm_free:-0}" -lt 12000 ] || [ "$available" -lt 18000 ]; then return; fi
-    OUTBOX_TESTS_FOLDER=$(mktemp -d /dev/shm/outbox-tailer.XXXXXX)
-    export OUTBOX_TESTS_FOLDER
-    chmod 755 "$OUTBOX_TESTS_FOLDER"
-    trap 'rm -rf "$OUTBOX_TESTS_FOLDER"' EXIT
+    folder=$(mktemp -d /dev/shm/outbox-tailer.XXXXXX)
+    export OUTBOX_TESTS_FOLDER=$folder
+    chmod 755 "$folder"
 }
 
 core_stands_alone() {
     local heavy
     heavy=$(cargo tree --no-default-features --edges normal,dev,build --prefix none | grep -E '^(tokio|rdkafka)' || true)
-    if [ -n "$heavy" ]; then echo "the core depends on: $heavy"; exit 1; fi
-    SEEDS=${ALL:+10000} cargo test --quiet --no-default-features
+    if [ -n "$heavy" ]; then echo "the core depends on: $heavy"; return 1; fi
+    cargo test --quiet --no-default-features
 }
 
 # Checks compatibility with the last release. Its `histories` tests already ran with the core.
 release_compatibility() {
-    (cd tests/compat && sha256sum --check --quiet released.sha256)
-    cargo test --quiet --test compat --features "$features" -- --skip histories::
+    (cd tests/compat && sha256sum --check --quiet released.sha256) &&
+        cargo test --quiet --test compat --features "$features" -- --skip histories::
+}
+
+torture() { env "$@" cargo test --quiet --test torture --features "$features"; }
+
+every_commit() {
+    fetch >/dev/null 2>&1 & # runs during the builds; a failure is repeated and reported below
+    local fetching=$!
+    suite "format" 1 cargo fmt --check
+    suite "dependencies" 1 scripts/dependencies.sh
+    suite "lints" 5 cargo clippy --quiet --all-targets --features "$features" -- -D warnings
+    suite "docs" 2 env RUSTDOCFLAGS="-D warnings" cargo doc --quiet --no-deps --features "$features"
+    wait "$fetching" || true
+    suite "fetch servers" 3 fetch
+    if [ ${#failed[@]} -gt 0 ]; then exit; fi
+    suite "core alone" 3 core_stands_alone
+    suite "mutation patches apply" 1 git apply --check tests/sim/mutants/*.patch
+    suite "unit tests" 3 cargo test --quiet --lib --bins --features "$features" -- --skip core:: # the core's tests ran above
+    suite "fuzz corpus" 1 cargo test --quiet --test fuzz --features "$features"
+    suite "release compatibility" 1 release_compatibility
+    suite "the released library" 1 scripts/released-library.sh
+    suite "deployment files and manual" 1 cargo test --quiet --test docker --features "$features"
+    suite "real servers" 12 cargo test --test it --features "$features"
+    suite "torture" 4 torture KILLS=18 PG=4 BROKER=4 REQUESTS=1 PROMOTIONS=1 REGISTRY=1 COPIED_SLOTS=1
+}
+
+# Succeeds if this shard has item number $1, counted from 0.
+is_mine() { (($1 % n + 1 == k)); }
+
+long_share() {
+    local patch name mutants=() histories=$((10000 / n))
+    for patch in tests/sim/mutants/*.patch; do
+        name=$(basename "$patch" .patch)
+        if is_mine "$(cksum <<<"$name" | cut -d ' ' -f 1)"; then mutants+=("$name"); fi
+    done
+    suite "fetch servers" 3 fetch
+    suite "simulated histories" 5 env SEED=$((10001 + (k - 1) * histories)) SEEDS=$histories \
+        cargo test --quiet --no-default-features --test sim
+    if [ ${#mutants[@]} -gt 0 ]; then suite "mutation tests" $((20 / n + 1)) scripts/mutants.sh "${mutants[@]}"; fi
+    suite "real servers, shard $shard" $((40 / n + 10)) env OUTBOX_SHARD="$shard" cargo test --test it --features "$features"
+    if is_mine 0; then
+        suite "torture with streamed transactions" 3 torture STREAMING=1 EXACTLY_ONCE=1 KILLS=20 PG=4 PROMOTIONS=1
+    fi
+    if is_mine 1; then
+        suite "torture with logical messages and Avro" 4 \
+            torture MESSAGES=1 AVRO=1 STREAMING=1 EXACTLY_ONCE=1 KILLS=20 PG=4 PROMOTIONS=2 REGISTRY=4 COPIED_SLOTS=2
+    fi
+    if is_mine 2; then suite "the benchmark still works" 2 cargo test --quiet --bench bench --features "$features"; fi
 }
 
 features=$(scripts/cargo-features.sh),real-servers
-fetch >/dev/null 2>&1 & # runs during the builds; a failure is repeated and reported below
-fetching=$!
-suite "format" 1 cargo fmt --check
-suite "dependencies" 1 scripts/dependencies.sh
-suite "lints" 5 cargo clippy --quiet --all-targets --features "$features" -- -D warnings
-suite "docs" 2 env RUSTDOCFLAGS="-D warnings" cargo doc --quiet --no-deps --features "$features"
-wait "$fetching" || true
-suite "fetch servers" 3 fetch
-suite "core alone" 3 core_stands_alone
-if [ -n "${ALL:-}" ]; then
-    export OUTBOX_TESTS=all
-    suite "mutation tests" 4 scripts/mutants.sh
-else
-    suite "mutation patches apply" 1 git apply --check tests/sim/mutants/*.patch
-fi
-suite "unit tests" 3 cargo test --quiet --lib --bins --features "$features" -- --skip core:: # the core's tests ran above
-suite "fuzz corpus" 1 cargo test --quiet --test fuzz --features "$features"
-suite "release compatibility" 1 release_compatibility
-suite "the released library" 1 scripts/released-library.sh
-suite "deployment files and manual" 1 cargo test --quiet --test docker --features "$features"
-if [ -n "${ALL:-}" ]; then
-    suite "the released program" 10 scripts/released.sh
-    OUTBOX_RELEASED=$(scripts/released.sh) # for the downgrade tests
-    suite "the release that loses events" 10 scripts/released.sh f51eefd
-    OUTBOX_F51EEFD=$(scripts/released.sh f51eefd) # plants the losses that `verify` must find
-    export OUTBOX_RELEASED OUTBOX_F51EEFD
-fi
 write_in_memory
-suite "real servers" 12 cargo test --test it --features "$features"
-suite "torture" 4 env KILLS=18 PG=4 BROKER=4 REQUESTS=1 PROMOTIONS=1 REGISTRY=1 COPIED_SLOTS=1 cargo test --quiet --test torture --features "$features"
-if [ -n "${ALL:-}" ]; then
-    suite "torture with streamed transactions" 3 env STREAMING=1 EXACTLY_ONCE=1 KILLS=20 PG=4 PROMOTIONS=1 cargo test --quiet --test torture --features "$features"
-    suite "torture with logical messages and Avro" 4 env MESSAGES=1 AVRO=1 STREAMING=1 EXACTLY_ONCE=1 KILLS=20 PG=4 PROMOTIONS=2 REGISTRY=4 COPIED_SLOTS=2 cargo test --quiet --test torture --features "$features"
-    suite "the benchmark still works" 2 cargo test --quiet --bench bench --features "$features"
-fi
+if [ -z "${SHARD:-}" ]; then every_commit; fi
+if [ -n "${ALL:-}" ]; then long_share; fi

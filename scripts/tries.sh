@@ -15,6 +15,6 @@ chmod 755 "$program"
 printf '#!/bin/sh\nexec %q %q %q %q "$@"\n' "$PWD/scripts/inside.sh" "$1" "$2" "$3" >"$program"
 shift 3
 for tests; do
-    env OUTBOX_TAILER_PROGRAM="$program" OUTBOX_TESTS_MUST_RUN=1 \
+    env OUTBOX_TAILER_PROGRAM="$program" CI=true \
         cargo test --quiet --test it --features "$(scripts/cargo-features.sh),real-servers" -- "$tests"
 done

@@ -172,11 +172,7 @@ impl Batcher {
     /// While `more_follow` is set, the first batches of a transaction are held back and then sent
     /// together: each new partition costs an AddPartitionsToTxn request, unless librdkafka can
     /// combine them.
-    pub(crate) fn dispatch(
-        &mut self,
-        producer: &PolledProducer,
-        more_follow: bool,
-    ) {
+    pub(crate) fn dispatch(&mut self, producer: &PolledProducer, more_follow: bool) {
         if self.is_opening && more_follow {
             return;
         }

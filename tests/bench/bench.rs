@@ -343,11 +343,15 @@ impl Run<'_> {
     }
 }
 
+/// Returns a line for each run that failed.
+fn failures(figures: &[Figure]) -> Vec<String> {
+    let failed = figures.iter().filter(|figure| figure.failed.is_some());
+    failed.map(Figure::line).collect()
+}
+
 fn exit_code(figures: &[Figure]) -> ExitCode {
-    let failed: Vec<&Figure> = figures.iter().filter(|f| f.failed.is_some()).collect();
-    for figure in &failed {
-        eprintln!("failed: {}", figure.line());
-    }
+    let failed = failures(figures);
+    failed.iter().for_each(|line| eprintln!("failed: {line}"));
     if failed.is_empty() && !figures.is_empty() {
         ExitCode::SUCCESS
     } else {
@@ -372,11 +376,8 @@ fn check() -> ExitCode {
         output: Path::new(servers::ROOT).join("target/bench/check"),
         command: "cargo test --bench bench".to_owned(),
     };
-    if let (Some(reason), None) = (
-        servers::missing(),
-        std::env::var_os("OUTBOX_TESTS_MUST_RUN"),
-    ) {
-        println!("not checked: {reason}");
+    if let Some(reason) = servers::missing() {
+        support::skips::skip("the benchmark's check", &reason);
         return ExitCode::SUCCESS;
     }
     if bench(&plan) != ExitCode::SUCCESS {
@@ -397,6 +398,6 @@ fn check() -> ExitCode {
         lost: 1,
         ..Counts::default()
     });
-    assert_eq!(exit_code(&[lossy]), ExitCode::FAILURE);
+    assert_eq!(failures(&[lossy]).len(), 1);
     ExitCode::SUCCESS
 }

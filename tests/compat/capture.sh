@@ -13,7 +13,7 @@ rm -rf "$released"
 mkdir -p "$released/recorded"
 git archive "$release" README.md docs/operations.md docs/migration.md docker/outbox-tailer.toml docker/kubernetes.yaml \
     benches tests/core tests/golden/pgoutput-{14,15,16,17,18}.txt | tar x -C "$released"
-OUTBOX_COMPAT_RECORD=1 OUTBOX_TAILER_PROGRAM=$(realpath "$program") OUTBOX_TESTS_MUST_RUN=1 \
+OUTBOX_COMPAT_RECORD=1 OUTBOX_TAILER_PROGRAM=$(realpath "$program") CI=true \
     cargo test --test it --features "$(scripts/cargo-features.sh),real-servers" compat::
 cd tests/compat
 find released -type f | LC_ALL=C sort | xargs sha256sum >released.sha256

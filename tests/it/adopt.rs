@@ -16,16 +16,16 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::json;
 
 use crate::prune::calm;
-use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::registry::Registry;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
 use crate::support::test_env::{EVENTS, Load, TestEnv};
 use crate::support::worker::{self, CommandOutput};
+use crate::support::{debezium, eventually};
 
 /// Returns the reason why Debezium cannot run on this machine, if any.
 fn missing() -> Option<String> {
-    connect().err()
+    debezium::fetch().err()
 }
 
 /// Returns the directories of Debian 12's decoderbufs plugin for PostgreSQL 15 and of the library
@@ -42,22 +42,6 @@ fn decoderbufs() -> Result<[PathBuf; 2], String> {
 
 fn no_decoderbufs() -> Option<String> {
     missing().or_else(|| decoderbufs().err())
-}
-
-/// Returns the directory that contains Kafka Connect and the connector.
-fn connect() -> Result<PathBuf, String> {
-    let script = format!("{ROOT}/scripts/connect.sh");
-    let output = Command::new(script)
-        .arg("fetch")
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() {
-        Ok(text(&output.stdout).into())
-    } else {
-        Err(text(&output.stderr))
-    }
 }
 
 /// Creates Debezium's publication and slot, and writes its connector file. Returns the file's path.
@@ -1145,7 +1129,7 @@ struct Debezium(Child);
 
 impl Debezium {
     fn start(env: &TestEnv, connector: &str) -> Self {
-        let connect = connect().unwrap();
+        let connect = debezium::fetch().unwrap();
         let folder = env.config.parent().unwrap();
         let mut settings = String::new();
         for (name, value) in [

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
-use crate::support::servers::{self, Kafka, Postgres, ROOT};
+use crate::support::servers::{self, Kafka, Postgres, ROOT, debian_package};
 use crate::support::test_env::{EVENTS, Invariant, TestEnv};
 
 #[allow(dead_code)] // `tests/docker` uses the rest
@@ -28,36 +28,13 @@ const EXPORTER: &str = "prometheus-postgres-exporter";
 
 /// Returns why these tests cannot run on this machine, if they cannot.
 fn missing() -> Option<String> {
-    let reason = [PROMETHEUS, EXPORTER]
+    [PROMETHEUS, EXPORTER]
         .into_iter()
-        .find_map(|package| unpacked(package).err());
-    let must_run = std::env::var_os("OUTBOX_TESTS_MUST_RUN").is_some();
-    assert!(
-        reason.is_none() || !must_run,
-        "they must run here: {}",
-        reason.unwrap()
-    );
-    reason
-}
-
-/// Unpacks a Debian package and returns its directory.
-pub fn unpacked(package: &str) -> Result<PathBuf, String> {
-    let script = format!("{ROOT}/scripts/debian.sh");
-    let output = Command::new(script)
-        .args(["unpack", package])
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() {
-        Ok(text(&output.stdout).into())
-    } else {
-        Err(text(&output.stderr))
-    }
+        .find_map(|package| debian_package(package).err())
 }
 
 fn program(package: &str, name: &str) -> PathBuf {
-    unpacked(package).unwrap().join("usr/bin").join(name)
+    debian_package(package).unwrap().join("usr/bin").join(name)
 }
 
 /// A server process that never runs as root. It is killed when dropped.

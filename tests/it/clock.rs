@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::alerts::unpacked;
 use crate::servers_fail::{wait_for_more_events, wait_until_confirmed};
+use crate::support::servers::debian_package;
 use crate::support::test_env::{Load, TestEnv};
 use crate::support::worker::Worker;
 
@@ -15,8 +15,8 @@ fn missing() -> Option<String> {
 
 /// Finds libfaketime, which Debian installs in an architecture-specific directory.
 fn library() -> Result<PathBuf, String> {
-    let folders =
-        std::fs::read_dir(unpacked("libfaketime")?.join("usr/lib")).map_err(|e| e.to_string())?;
+    let folders = std::fs::read_dir(debian_package("libfaketime")?.join("usr/lib"))
+        .map_err(|e| e.to_string())?;
     let mut places = folders
         .flatten()
         .map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"));

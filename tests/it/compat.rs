@@ -13,15 +13,10 @@ use std::process::{Command, Stdio};
 
 use crate::prune::watermark_passed;
 use crate::support::eventually;
+use crate::support::released::{self, missing as no_release};
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::{servers, worker};
 use surface::{expect, expect_at_least};
-
-/// Returns a reason to skip the test unless `OUTBOX_RELEASED` is the path of the released program.
-fn missing() -> Option<String> {
-    let named = std::env::var_os("OUTBOX_RELEASED").is_some();
-    (!named).then(|| "OUTBOX_RELEASED does not name the released program".to_owned())
-}
 
 /// Two outbox tables of one slot, previously delivered by pollers. One of them is partitioned.
 const TABLES: &str = "
@@ -270,9 +265,10 @@ fn each_command_keeps_its_released_flags() {
 }
 
 #[apply(test)]
-#[unless(missing)]
+#[before_release]
+#[unless(no_release)]
 fn the_current_and_the_released_worker_can_alternate() {
-    let released = std::env::var_os("OUTBOX_RELEASED").expect("the released program");
+    let released = released::program("74be0b0").unwrap();
     let mut env = TestEnv::new();
     env.init();
     for program in [None, Some(&released), None, Some(&released)] {
@@ -308,7 +304,8 @@ fn the_current_and_the_released_worker_can_alternate() {
 
 /// The current build runs the first day, and the release runs the next one.
 #[apply(test)]
-#[unless(missing)]
+#[before_release]
+#[unless(no_release)]
 fn the_release_resumes_from_the_state_that_the_current_build_stored() {
     let folder = servers::folder("compat");
     let runs = |variable: &str, value: &OsStr| {
@@ -336,7 +333,7 @@ fn the_release_resumes_from_the_state_that_the_current_build_stored() {
     }
     runs(
         "OUTBOX_TAILER_PROGRAM",
-        &std::env::var_os("OUTBOX_RELEASED").expect("the released program"),
+        &released::program("74be0b0").unwrap(),
     );
     std::fs::remove_dir_all(folder).unwrap();
 }

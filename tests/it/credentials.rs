@@ -119,13 +119,11 @@ fn assert_worker_follows_leases(keys: &str) {
 }
 
 #[apply(test)]
-#[before_release]
 fn the_worker_follows_a_user_and_a_password_in_files() {
     assert_worker_follows_leases("user_file = 'DIR/user'\npassword_file = 'DIR/password'");
 }
 
 #[apply(test)]
-#[before_release]
 fn the_worker_follows_a_url_in_a_file() {
     assert_worker_follows_leases("url_file = 'DIR/url'");
 }
@@ -153,7 +151,6 @@ fn a_url_file_can_change_the_host_but_not_the_database() {
 
 /// A script stands in for the AWS CLI, and a password for the token.
 #[apply(test)]
-#[before_release]
 fn the_rds_recipe_gets_a_token_for_each_connection() {
     let mut leases = Leases::new();
     leases.issue("app");

@@ -46,29 +46,15 @@ const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
 /// The number of differences to print for each connector.
 const SHOWN: usize = 3;
 
-fn no_java() -> Option<String> {
-    let missing = |program: &&str| {
-        let asked = Command::new(program)
-            .arg("-version")
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .status();
-        !asked.is_ok_and(|status| status.success())
-    };
-    let missing: Vec<&str> = ["java", "mvn"].into_iter().filter(missing).collect();
-    (!missing.is_empty()).then(|| {
-        format!(
-            "cannot run Debezium: {} is not installed",
-            missing.join(" and ")
-        )
-    })
+fn no_debezium() -> Option<String> {
+    debezium::fetch().err()
 }
 
 /// The default seed, which makes runs reproducible. `make differential` can set another.
 const SEED: usize = 37_393;
 
 #[apply(test)]
-#[unless(no_java)]
+#[unless(no_debezium)]
 fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
     let number = |name| {
         let given = std::env::var(name).ok().filter(|text| !text.is_empty());
@@ -81,15 +67,7 @@ fn every_record_is_what_debezium_publishes_for_the_same_row_and_connector() {
     let rows = number("ROWS").unwrap_or(240);
     println!("ROWS={rows} SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed as u64);
-    let fetched = match debezium::fetch() {
-        Ok(fetched) => fetched,
-        // A failed download is not the worker's fault, so fail only if the comparison was requested
-        // explicitly.
-        Err(why) if std::env::var_os("ROWS").is_none() => {
-            return println!("NOT COMPARED with Debezium: {why}");
-        }
-        Err(why) => panic!("{why}"),
-    };
+    let fetched = debezium::fetch().unwrap();
     let postgres = servers::shared_postgres();
     let kafka = servers::shared_kafka();
     let run = unique();

@@ -101,7 +101,6 @@ fn throttling_quarantines_no_event_and_an_event_that_stays_rejected_can_be_skipp
 }
 
 #[apply(test)]
-#[before_release]
 fn throttling_parks_no_event_in_kafka_transactions() {
     throttling_is_waited_out("park_key", "exactly_once");
 }

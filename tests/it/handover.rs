@@ -223,7 +223,6 @@ fn a_restored_dump_of_15_resumes_with_a_new_slot() {
 }
 
 #[apply(test)]
-#[before_release]
 fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     let (mut env, mut worker) = streaming("18", OUTBOX);
     hands_over(&env, &["--seal"]);

@@ -175,7 +175,6 @@ fn assert_all_clients_authenticate(env: &mut TestEnv) {
 }
 
 #[apply(test)]
-#[before_release]
 fn scram_authentication_works() {
     let broker = authenticating_broker();
     let mut env = broker.env(
@@ -188,7 +187,6 @@ fn scram_authentication_works() {
 }
 
 #[apply(test)]
-#[before_release]
 fn client_certificate_authentication_works() {
     let broker = authenticating_broker();
     let file = |name: &str| broker.folder.join(name).display().to_string();
@@ -239,7 +237,6 @@ fn token_endpoint(token: String) -> u16 {
 }
 
 #[apply(test)]
-#[before_release]
 fn every_client_fetches_tokens_from_an_oidc_server() {
     let broker = authenticating_broker();
     let endpoint = token_endpoint(broker.token());
@@ -265,7 +262,6 @@ fn create_witness_topic(env: &TestEnv) -> Topic {
 }
 
 #[apply(test)]
-#[before_release]
 fn tokens_from_a_command_are_refreshed_before_they_expire() {
     let broker = authenticating_broker();
     let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");
@@ -299,7 +295,6 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
 }
 
 #[apply(test)]
-#[before_release]
 fn a_token_from_a_file_is_reread() {
     let broker = authenticating_broker();
     let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");

@@ -1,10 +1,10 @@
 //! End-to-end tests on real servers: PostgreSQL from `scripts/postgres.sh`, Kafka from
-//! `scripts/kafka.sh`. A test that cannot run here is listed as ignored with the reason;
-//! `OUTBOX_TESTS_MUST_RUN=1` turns that into a failure. `#[apply(test)]` above a function makes it a
-//! test; `#[unless(missing)]` below that names the function that says why it cannot run here.
+//! `scripts/kafka.sh`. `#[apply(test)]` above a function makes it a test; `#[unless(missing)]` below
+//! that names a function that installs what the test needs, or returns why it cannot run here: see
+//! [`support::skips`].
 //!
 //! `make test` checks each guarantee once. Variants, large volumes and other server versions are
-//! marked `#[before_release]`; they run with `make test ALL=1`, or when a filter names them.
+//! marked `#[before_release]`. They run with `OUTBOX_SHARD=k/n`, or when a filter names them.
 
 #![allow(unexpected_cfgs)] // `inventory` asks for systems that this compiler does not know
 
@@ -144,6 +144,27 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use libtest_mimic::{Arguments, Completion, Trial};
+use sha2::{Digest as _, Sha256};
+
+impl Test {
+    fn full_name(&self) -> String {
+        format!("{}::{}", self.module.split_once("::").unwrap().1, self.name)
+    }
+
+    /// Returns whether the test is in shard `k/n` of the pre-release tests. That depends only on its
+    /// name. The tests that build earlier releases share a shard, because that takes minutes.
+    fn is_in_shard(&self, shard: &str) -> bool {
+        let (k, n) = shard.split_once('/').expect("OUTBOX_SHARD is k/n");
+        let [k, n] = [k, n].map(|number| number.parse::<u32>().expect("OUTBOX_SHARD is k/n"));
+        let name = self.full_name();
+        let needs_release = self
+            .unless
+            .is_some_and(|(name, _)| name.ends_with("::no_release"));
+        let hash = Sha256::digest(if needs_release { "releases" } else { &name });
+        let hash = u32::from_be_bytes(*hash.first_chunk().unwrap());
+        self.before_release && (hash % n + 1 == k || name.contains("in_every_shard"))
+    }
+}
 
 fn main() {
     effects::consume_if_asked();
@@ -151,43 +172,30 @@ fn main() {
     let mut arguments = Arguments::from_args();
     // More threads than cores, because a test spends much of its time waiting.
     arguments.test_threads.get_or_insert(9);
+    let shard = std::env::var("OUTBOX_SHARD").ok();
+    let is_default_run = shard.is_none() && arguments.filter.is_none();
+    let is_selected = |test: &&'static Test| match (&arguments.filter, &shard) {
+        (Some(_), _) => !arguments.is_filtered_out(&trial(test, true)),
+        (None, Some(shard)) => test.is_in_shard(shard),
+        (None, None) => !test.before_release,
+    };
     let missing = support::servers::missing();
-    if let Some(reason) = &missing {
-        eprintln!("the tests on real servers are not run: {reason}");
-        assert!(
-            std::env::var_os("OUTBOX_TESTS_MUST_RUN").is_none(),
-            "they must run here"
-        );
-    }
     // Tests that share a precondition function evaluate it once.
     let mut asked = HashMap::new();
-    let mut cannot_run = |test: &Test| {
-        let Some((name, missing)) = test.unless else {
-            return false;
-        };
-        *asked.entry(name).or_insert_with(|| {
-            let reason = missing();
-            reason
-                .iter()
-                .for_each(|reason| eprintln!("some tests are not run: {reason}"));
-            reason.is_some()
+    let mut obstacle = |test: &Test| {
+        missing.clone().or_else(|| {
+            let (name, missing) = test.unless.filter(|_| !arguments.list)?;
+            asked.entry(name).or_insert_with(missing).clone()
         })
     };
-    let is_named = arguments.filter.is_some();
-    let has_all = is_named || std::env::var_os("OUTBOX_TESTS").is_some_and(|which| which == "all");
-    let (tests, left_out): (Vec<&Test>, Vec<&Test>) = inventory::iter::<Test>
-        .into_iter()
-        .partition(|test| has_all || !test.before_release);
-    if !left_out.is_empty() {
-        eprintln!(
-            "{} tests are left for `make test ALL=1`, before a release",
-            left_out.len()
-        );
-    }
-    let mut trials: Vec<Trial> = tests
-        .into_iter()
-        .map(|test| trial(test, true).with_ignored_flag(missing.is_some() || cannot_run(test)))
-        .collect();
+    let tests = inventory::iter::<Test>.into_iter().filter(is_selected);
+    let mut trials = Vec::from_iter(tests.map(|test| match obstacle(test) {
+        None => trial(test, true),
+        Some(reason) => Trial::ignorable_test(test.full_name(), move || {
+            support::skips::skip(&test.full_name(), &reason);
+            Ok(Completion::ignored_with(reason))
+        }),
+    }));
     // A fixed shuffle spreads out the CPU-heavy groups. The longest test starts first.
     trials.sort_by_cached_key(|trial| {
         let mut hasher = DefaultHasher::new();
@@ -217,6 +225,9 @@ fn main() {
         support::panics::print_summary();
     }
     beside_others.exit_if_failed();
+    if is_default_run && missing.is_none() && !arguments.list && arguments.skip.is_empty() {
+        support::worker::assert_every_command_ran();
+    }
     alone.unwrap_or(beside_others).exit();
 }
 
@@ -235,14 +246,14 @@ fn try_again(test: &'static Test) -> bool {
 }
 
 fn trial(test: &'static Test, is_parallel: bool) -> Trial {
-    let group = test.module.split_once("::").unwrap().1;
-    let name = format!("{group}::{}", test.name);
-    let of = name.clone();
-    Trial::ignorable_test(name, move || {
+    Trial::ignorable_test(test.full_name(), move || {
         let began = Instant::now();
         support::timeouts::take_timed_out(); // clears the flag of the previous test
         let output = catch_unwind(test.run);
-        DURATIONS.lock().unwrap().push((began.elapsed(), of));
+        DURATIONS
+            .lock()
+            .unwrap()
+            .push((began.elapsed(), test.full_name()));
         if let Err(why) = output {
             if !(is_parallel && support::timeouts::take_timed_out() && try_again(test)) {
                 resume_unwind(why);

@@ -1,7 +1,7 @@
 //! Tests of the test support: the oracles must detect every kind of violation, and the reference
 //! poller must meet the delivery guarantees.
 
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::support::oracle::{self, Committed, Event, Message};
 use crate::support::poller::{self, Poller};
@@ -58,8 +58,8 @@ fn a_timed_out_test_is_retried_unless_an_event_was_lost() {
             let _bed = env;
             timeouts::fail_timed_out("the machine is busy")
         });
-        assert!(panics::expect_panic(ends));
-        assert_eq!(timeouts::take_timed_out(), !loses);
+        let ended = panics::quietly(|| (catch_unwind(ends).is_err(), timeouts::take_timed_out()));
+        assert_eq!(ended, (true, !loses));
     }
 }
 

@@ -20,8 +20,7 @@ use crate::support::test_env::TestEnv;
 const BROWSER: &str = "OUTBOX_CHROMIUM";
 const PAGE: &str = include_str!("../../src/worker/observe/page.html");
 
-/// Returns why these tests cannot run on this machine. If they are required to run, first tries to
-/// install the browser.
+/// Returns why these tests cannot run on this machine. First tries to install the browser.
 fn missing() -> Option<String> {
     if Command::new(browser())
         .arg("--version")
@@ -29,11 +28,6 @@ fn missing() -> Option<String> {
         .is_ok_and(|output| output.status.success())
     {
         return None;
-    }
-    if std::env::var_os("OUTBOX_TESTS_MUST_RUN").is_none() {
-        return Some(format!(
-            "Chromium is not installed, and {BROWSER} does not say where it is"
-        ));
     }
     let script = format!("{ROOT}/scripts/debian.sh");
     let output = Command::new(script)
@@ -45,7 +39,7 @@ fn missing() -> Option<String> {
     match output.status.code() {
         Some(0) => None,
         Some(3) => Some(reason),
-        _ => panic!("they must run here: {reason}"),
+        _ => panic!("{reason}"),
     }
 }
 

@@ -101,7 +101,6 @@ fn env(authority: &Certified) -> TestEnv {
 }
 
 #[apply(test)]
-#[before_release]
 fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     let folder = servers::folder("certificates");
     let authority = certify("root.example", None);
@@ -202,6 +201,31 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     .unwrap_err();
     assert!(weak.contains("verify-full"), "{weak}");
     let _ = std::fs::remove_dir_all(folder);
+}
+
+#[apply(test)]
+fn the_worker_streams_with_each_password_method() {
+    let mut env = env(&certify("root.example", None));
+    env.settings.postgres = "tls_mode = 'require'".to_owned();
+    env.settings.url = env.settings.url.replace("postgres@", "app:right@");
+    env.write_config();
+    env.init();
+    let methods = [
+        ("scram-sha-256", "scram-sha-256"),
+        ("md5", "md5"),
+        ("password", "md5"),
+    ];
+    for (method, encryption) in methods {
+        env.sql(&format!(
+            "SET password_encryption = '{encryption}'; ALTER ROLE app PASSWORD 'right'"
+        ));
+        let rules = format!(
+            "local all all trust\nhost all postgres all trust\nhostssl all app all {method}\n"
+        );
+        std::fs::write(env.postgres.data.join("pg_hba.conf"), rules).unwrap();
+        reload(&mut env);
+        env.start_and_deliver(3).stop();
+    }
 }
 
 #[apply(test)]

@@ -125,11 +125,8 @@ struct Round {
 fn main() -> ExitCode {
     let plan = Plan::from_environment();
     if let Some(reason) = servers::missing() {
-        eprintln!("not run: {reason}");
-        return match std::env::var_os("OUTBOX_TESTS_MUST_RUN") {
-            Some(_) => ExitCode::FAILURE,
-            None => ExitCode::SUCCESS,
-        };
+        support::skips::skip("torture", &reason);
+        return ExitCode::SUCCESS;
     }
     let mut figures = Results::default();
     let kept = catch_unwind(AssertUnwindSafe(|| {

@@ -804,9 +804,7 @@ impl Drop for TestEnv {
                 && EVENTS.iter().all(|rule| !self.exempt.contains(rule))
             {
                 // Use another thread, because a second panic on this one would abort the process.
-                let judged = std::thread::scope(|scope| {
-                    scope.spawn(|| self.check_invariants(&samples)).join()
-                });
+                let judged = super::panics::catch_in_thread(|| self.check_invariants(&samples));
                 judged.map(|()| timeouts::mark_timed_out())
             } else {
                 Ok(())

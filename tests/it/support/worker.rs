@@ -59,7 +59,34 @@ pub fn may_have_replaced_slot(config: &Path) -> bool {
     SLOT_REPLACED.lock().unwrap().contains(config)
 }
 
+/// The arguments with which the program has been started, other than to print its help.
+static ARGUMENTS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+fn remember(arguments: &[&str]) {
+    if !arguments
+        .iter()
+        .any(|word| ["--help", "-h", "help"].contains(word))
+    {
+        let words = arguments.iter().map(|word| (*word).to_owned());
+        ARGUMENTS.lock().unwrap().extend(words);
+    }
+}
+
+/// Fails if `--help` lists a command that needs servers, and that no test has run.
+pub fn assert_every_command_ran() {
+    let help = run_in(&[], &["--help"]).stdout;
+    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let names = listed.take_while(|line| !line.is_empty());
+    let mut names =
+        Vec::from_iter(names.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()));
+    assert!(names.contains(&"recover"), "{help}");
+    let ran = ARGUMENTS.lock().unwrap();
+    names.retain(|name| !ran.contains(*name) && !["", "help", "manual"].contains(name));
+    assert!(names.is_empty(), "no test has run the commands {names:?}");
+}
+
 pub fn program(config: &Path, arguments: &[&str]) -> Command {
+    remember(arguments);
     let has = |argument| arguments.contains(&argument);
     if (has("recover") || has("accept-gap")) && !has("--dry-run") {
         SLOT_REPLACED.lock().unwrap().insert(config.to_owned());
@@ -101,6 +128,7 @@ fn assert_no_advice_to_run_itself(arguments: &[&str], output: &CommandOutput) {
 
 /// Runs a command that finds its settings in the environment, with no configuration file.
 pub fn run_in(environment: &[(&str, &str)], arguments: &[&str]) -> CommandOutput {
+    remember(arguments);
     let mut command = command();
     run_to_completion(
         command

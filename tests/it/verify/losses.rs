@@ -16,20 +16,15 @@ use crate::recover::delete_records;
 use crate::reused_ids::{self, Failure, IDENTITY, KEPT};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, END_TXN, NOT_LEADER_OR_FOLLOWER};
+use crate::support::released::{self, missing as no_release};
 use crate::support::test_env::TestEnv;
 use crate::support::verification::{named, sorted, verify};
 use crate::support::worker::with_program;
 
-const LOSSY_RELEASE: &str = "OUTBOX_F51EEFD";
 const WAIT: &[&str] = &["--wait", "120", "--limit", "100"];
 
-fn missing() -> Option<String> {
-    let is_named = std::env::var_os(LOSSY_RELEASE).is_some();
-    (!is_named).then(|| format!("{LOSSY_RELEASE} does not name the program of release f51eefd"))
-}
-
 fn with_lossy_release(scenario: impl FnOnce() -> TestEnv) -> TestEnv {
-    with_program(std::env::var_os(LOSSY_RELEASE).unwrap(), scenario)
+    with_program(released::program("f51eefd").unwrap(), scenario)
 }
 
 fn ids(env: &mut TestEnv, condition: &str) -> Vec<String> {
@@ -93,7 +88,7 @@ fn the_events_of_a_recreated_topic_are_missing() {
 /// The broker of a recreated topic does not know the producer, so it accepts a batch that has overtaken a rejected one.
 #[apply(test)]
 #[before_release]
-#[unless(missing)]
+#[unless(no_release)]
 fn an_event_that_was_acknowledged_implicitly_is_missing() {
     let env = with_lossy_release(|| {
         let (mut env, proxy) = behind_proxy(edited_env(), false);
@@ -125,7 +120,7 @@ fn an_event_that_was_acknowledged_implicitly_is_missing() {
 /// The late request commits the next transaction, which has its witness record but not yet its event.
 #[apply(test)]
 #[before_release]
-#[unless(missing)]
+#[unless(no_release)]
 fn an_event_that_a_late_end_txn_cut_off_is_missing() {
     let env = with_lossy_release(|| {
         let (mut env, proxy) = behind_proxy(edited_env(), true);
@@ -177,7 +172,7 @@ fn an_event_that_a_late_end_txn_cut_off_is_missing() {
 
 #[apply(test)]
 #[before_release]
-#[unless(missing)]
+#[unless(no_release)]
 fn the_commits_that_a_copied_slot_skipped_are_missing() {
     let env = with_lossy_release(|| {
         let mut env = after_a_lossy_failover("16", "", false);
@@ -208,7 +203,7 @@ fn reuse_ids(env: &mut TestEnv) {
 
 #[apply(test)]
 #[before_release]
-#[unless(missing)]
+#[unless(no_release)]
 fn the_events_with_reused_ids_that_recover_skipped_are_different() {
     let env = with_lossy_release(|| {
         let mut env = reused_ids::environment(IDENTITY, "", "at_least_once");
