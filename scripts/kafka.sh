@@ -8,13 +8,16 @@
 #
 # Exit codes: 1 failed, 2 usage error, 3 Kafka is unavailable on this machine (no Java 17+, Maven or registry).
 # Environment: OUTBOX_DEV_DIR; KAFKA_HEAP_OPTS (JVM options); KAFKA_CLUSTER_ID and KAFKA_FORMAT_ARGS
-# (the cluster id and further `storage format` arguments, for the first start on a DIR).
+# (the cluster id and further `storage format` arguments, for the first start on a DIR); KAFKA_OLD_VERSION (a version
+# before 3.0 to fetch or start instead, as a single broker with its own ZooKeeper).
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 dev=$(realpath -m "${OUTBOX_DEV_DIR:-$here/../.dev}")
-pom=$here/kafka-pom.xml
-libs=$dev/kafka/libs
+old=${KAFKA_OLD_VERSION:-}
+libs=$dev/kafka/libs${old:+-$old}
+artifacts=("$here/kafka-pom.xml")
+if [[ -n $old ]]; then artifacts=("org.apache.kafka:kafka_2.12:$old" org.slf4j:slf4j-log4j12:1.7.28); fi
 
 die() { local code=$1; shift; echo "kafka.sh: $*" >&2; exit "$code"; }
 usage() { sed -n '4,7s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
@@ -30,29 +33,14 @@ need_java() {
   ((version >= 17)) || die 3 "Kafka is unavailable: Java $version found, 17 or newer is needed"
 }
 
-# The copy of the pom marks a completed download. If the pom has changed, download again.
-fetched() { cmp -s "$pom" "$libs/pom.xml"; }
-
-tmp=
-trap 'if [[ -n $tmp ]]; then rm -rf "$tmp"; fi' EXIT
+need_jars() {
+  need_java
+  "$here/maven.sh" jars "$libs" "${artifacts[@]}"
+}
 
 fetch() {
-  need_java
-  if ! fetched; then
-    command -v mvn >/dev/null || die 3 "Kafka is unavailable: mvn is not installed"
-    mkdir -p "$dev/kafka"
-    tmp=$(mktemp -d "$dev/kafka/fetch.XXXXXX")
-    mvn -q -B -Dstyle.color=never -f "$pom" dependency:copy-dependencies -DincludeScope=runtime \
-      -DoutputDirectory="$tmp/libs" </dev/null >"$tmp/log" 2>&1 ||
-      die 3 "Kafka is unavailable: Maven could not fetch it: $(sed -n '/ERROR/{s/^.*\[ERROR\] *//p;q}' "$tmp/log" | cut -c 1-300)"
-    cp "$pom" "$tmp/libs/pom.xml"
-    # Rename atomically, so that no reader sees a partial directory. If a concurrent fetch finished first, use its result.
-    if ! fetched; then
-      if [[ -e $libs ]]; then mv -T "$libs" "$tmp/old" || true; fi
-      mv -T "$tmp/libs" "$libs" 2>/dev/null || fetched || die 1 "cannot write $libs"
-    fi
-  fi
-  [[ -e $(classes) ]] || (keep_classes) >&2 || true
+  need_jars
+  [[ -n $old || -e $(classes) ]] || (keep_classes) >&2 || true
   echo "$libs"
 }
 
@@ -98,6 +86,21 @@ random_id() {
 
 port_free() { ! (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
+# launch DIR COMMAND...: runs a server in the background, with DIR/server.properties as its last argument.
+launch() {
+  (
+    # The server outlives this script, so it must not inherit the caller's pipes or locks.
+    for fd in /proc/self/fd/*; do
+      fd=${fd##*/}
+      if ((fd > 2 && fd < 255)); then eval "exec $fd>&-"; fi
+    done
+    cd "$1"
+    exec setsid "${@:2}" "$1/server.properties" </dev/null >>kafka.log 2>&1
+  ) </dev/null >/dev/null 2>&1 &
+  echo "$!" >"$1/kafka.pid"
+  disown
+}
+
 start() {
   if (($# < 2)) || [[ ! $2 =~ ^[0-9]+$ ]]; then usage; fi
   dir=$(realpath -m "$1")
@@ -109,8 +112,7 @@ start() {
     given[${arg%%=*}]=${arg#*=}
   done
 
-  need_java
-  fetched || fetch >/dev/null
+  need_jars
   mkdir -p "$dir"
   if [[ -s $dir/kafka.pid ]]; then
     pid=$(<"$dir/kafka.pid")
@@ -122,6 +124,7 @@ start() {
   # Take the controller's port from controller.quorum.voters or from the previous start. Otherwise pick a free
   # port below the ephemeral range.
   local id=${given[node.id]:-1} roles=${given[process.roles]:-broker,controller} cport=
+  if [[ -n $old ]]; then roles=broker; fi # ZooKeeper takes the controller's port
   if [[ ,${given[controller.quorum.voters]:-} =~ ,${id}@[^,]*:([0-9]+) ]]; then
     cport=${BASH_REMATCH[1]}
     until_true 30 port_free "$cport" || die 1 "controller port $cport is in use"
@@ -168,6 +171,7 @@ broker.heartbeat.interval.ms=400
 broker.session.timeout.ms=2000
 log.cleaner.dedupe.buffer.size=16777216
 END
+    if [[ -n $old ]]; then printf '%s\n' "zookeeper.connect=127.0.0.1:$cport" zookeeper.{connection,session}.timeout.ms=60000; fi
     for arg in "${!given[@]}"; do printf '%s=%s\n' "$arg" "${given[$arg]}"; done
   } >"$dir/server.properties"
 
@@ -187,7 +191,7 @@ END
   local -a run=("$java")
   # shellcheck disable=SC2206 # these are lists of words
   run+=(${KAFKA_HEAP_OPTS:--Xms128m -Xmx512m -XX:+UseSerialGC})
-  if [[ -e $(classes) ]]; then run+=("-XX:SharedArchiveFile=$(classes)"); fi
+  if [[ -z $old && -e $(classes) ]]; then run+=("-XX:SharedArchiveFile=$(classes)"); fi
   run+=("-Dlog4j2.configurationFile=$dir/log4j2.properties" -Djava.awt.headless=true -cp "$libs/*")
 
   # The log is appended to across starts, so read only the lines from this one.
@@ -197,7 +201,15 @@ END
   # The second matching line gives the cause.
   complaint() { echo "$(added | grep -m 2 -E 'Exception|Error|ERROR|FATAL' | paste -sd ' ' | cut -c 1-400) (see $log)"; }
 
-  if [[ ! -e ${data%%,*}/meta.properties ]]; then
+  if [[ -n $old ]]; then
+    run+=("-Dlog4j.configuration=file:$dir/log4j.properties")
+    printf 'log4j.%s\n' rootLogger=WARN,out logger.kafka.server.KafkaServer=INFO appender.out=org.apache.log4j.ConsoleAppender \
+      appender.out.layout=org.apache.log4j.SimpleLayout >"$dir/log4j.properties"
+    mkdir -p "$dir/zookeeper"
+    printf '%s\n' "dataDir=$dir/zookeeper" clientPortAddress=127.0.0.1 "clientPort=$cport" admin.enableServer=false \
+      >"$dir/zookeeper/server.properties"
+    launch "$dir/zookeeper" "${run[@]}" org.apache.zookeeper.server.ZooKeeperServerMain
+  elif [[ ! -e ${data%%,*}/meta.properties ]]; then
     local cluster=${KAFKA_CLUSTER_ID:-$(random_id)} first=__cluster_metadata-0/00000000000000000000-0000000000.checkpoint
     local usual=; if [[ -z ${KAFKA_FORMAT_ARGS:-}${given[log.dirs]:-}${given[metadata.log.dir]:-} && $roles == broker,controller ]]; then usual=yes; fi
     if [[ -n $usual && -e $libs/formatted ]]; then
@@ -214,26 +226,17 @@ END
     fi
   fi
 
-  (
-    # The broker outlives this script, so it must not inherit the caller's pipes or locks.
-    for fd in /proc/self/fd/*; do
-      fd=${fd##*/}
-      if ((fd > 2 && fd < 255)); then eval "exec $fd>&-"; fi
-    done
-    cd "$dir"
-    exec setsid "${run[@]}" kafka.Kafka "$dir/server.properties" </dev/null >>"$log" 2>&1
-  ) </dev/null >/dev/null 2>&1 &
-  pid=$!
-  echo "$pid" >"$dir/kafka.pid"
+  launch "$dir" "${run[@]}" kafka.Kafka
+  pid=$(<"$dir/kafka.pid")
 
-  ready() { grep -q 'Kafka Server started' <(added); }
+  ready() { grep -qE 'Kafka Server started|KafkaServer id=[0-9]+\] started' <(added); }
   # shellcheck disable=SC2317 # until_true calls it
   # Check twice, because a process briefly has no command line during exec.
   settled() { ready || { is_gone "$pid" && sleep 0.2 && is_gone "$pid"; }; }
   # Startup takes seconds on an idle machine, but much longer on a busy one.
   until_true 240 settled || { stop "$dir" KILL; die 1 "not ready after 240 s, see $log"; }
   if ! ready; then
-    rm -f "$dir/kafka.pid"
+    stop "$dir" KILL
     die 1 "the broker exited: $(complaint)"
   fi
   echo "127.0.0.1:$port"
@@ -253,6 +256,7 @@ stop() {
       die 1 "pid $pid did not exit"
   fi
   rm -f "$dir/kafka.pid"
+  (stop "$dir/zookeeper" KILL)
 }
 
 tool() {
@@ -265,7 +269,7 @@ tool() {
     *) usage ;;
   esac
   shift
-  fetched || fetch >/dev/null
+  need_jars
   exec "$java" -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -cp "$libs/*" "org.apache.kafka.tools.$class" "$@"
 }
 

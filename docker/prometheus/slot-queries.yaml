@@ -1,5 +1,5 @@
 # Replication slot metrics that are available while no worker is running, as a custom query for postgres_exporter
-# (--extend.query-path). Any other SQL exporter can run it too. It works on PostgreSQL 14 to 18 and needs no privileges.
+# (--extend.query-path). Any other SQL exporter can run it too. It works on PostgreSQL 14 to 19 and needs no privileges.
 
 outbox_slot:
   # Run once per server, not once per database.

@@ -46,6 +46,9 @@ pub struct Descriptor {
     /// The schema of each key of `tables`, in which either part may contain a dot. It is not stored.
     #[serde(skip)]
     pub schemas: BTreeMap<String, String>,
+    /// Whether the server supports `FOR ALL TABLES EXCEPT` (PostgreSQL 19). It is not stored.
+    #[serde(skip)]
+    pub supports_except: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -312,7 +315,9 @@ pub(crate) fn descriptor_with_prefixes_sql(config: &Config) -> String {
 /// Reads the current definition of the publication and the configured tables.
 pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Result<Descriptor> {
     let (schemas, tables) = table_parameters(&config.tables);
-    let sql = format!("SELECT {DESCRIPTOR_SQL}");
+    let sql = format!(
+        "SELECT {DESCRIPTOR_SQL}, current_setting('server_version_num')::integer >= 190000"
+    );
     let row = client
         .query_one(&sql, &[&config.postgres.publication, &schemas, &tables])
         .await
@@ -323,6 +328,7 @@ pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Re
     Ok(Descriptor {
         filtered: config.postgres.row_filter,
         prefixes: config.prefix_ids(),
+        supports_except: row.get(1),
         ..now.with_schemas(&schemas, &tables)
     })
 }
@@ -370,6 +376,7 @@ mod tests {
             prefixes: BTreeMap::new(),
             filtered: false,
             schemas: BTreeMap::new(),
+            supports_except: false,
         }
     }
 

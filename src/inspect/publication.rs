@@ -76,6 +76,14 @@ pub(crate) fn publication(
             fix,
         ));
     }
+    findings.extend(now.exclusion_risk().map(|risk| {
+        Finding::warning(
+            "publication_all_tables",
+            risk,
+            "a publication that lists the outbox tables",
+            "use the publication that `outbox-tailer init` creates, or run `outbox-tailer verify` after each change to the EXCEPT list",
+        )
+    }));
     findings
 }
 

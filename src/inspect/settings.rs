@@ -15,7 +15,7 @@ use crate::postgres::sql_error;
 const IDLE_TIMEOUT_MIN_SECONDS: i64 = 3 * 24 * 3600;
 
 /// The newest major version of PostgreSQL that the tests run on.
-const NEWEST_TESTED_VERSION: i64 = 18;
+const NEWEST_TESTED_VERSION: i64 = 19;
 
 impl InspectedServer<'_> {
     pub(crate) async fn settings(&self) -> Result<Vec<Finding>> {

@@ -91,6 +91,9 @@ impl Init<'_> {
                     "note: {excess}; the worker ignores and counts the changes that it does not need"
                 );
             }
+            if let Some(risk) = now.exclusion_risk() {
+                outln!("warning: {risk}");
+            }
             return Ok(false);
         }
         let tables: Vec<String> = self.config.tables.iter().map(qualified).collect();

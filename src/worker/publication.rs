@@ -67,5 +67,8 @@ pub(crate) async fn check(
             "{excess}; the worker ignores and counts the changes that it does not need"
         );
     }
+    if let Some(risk) = now.exclusion_risk() {
+        tracing::warn!(publication, "{risk}");
+    }
     Ok(accepted)
 }

@@ -1,15 +1,16 @@
-//! Tests the decoder on the messages that PostgreSQL 14 to 18 sent for `tests/golden/scenario.sql`.
+//! Tests the decoder on the messages that PostgreSQL 14 to 19 sent for `tests/golden/scenario.sql`.
 
 use std::collections::BTreeMap;
 
 use outbox_tailer::core::pgoutput::{Message, Value, decode};
 
-const FILES: [(&str, &str); 5] = [
+const FILES: [(&str, &str); 6] = [
     ("14", include_str!("../golden/pgoutput-14.txt")),
     ("15", include_str!("../golden/pgoutput-15.txt")),
     ("16", include_str!("../golden/pgoutput-16.txt")),
     ("17", include_str!("../golden/pgoutput-17.txt")),
     ("18", include_str!("../golden/pgoutput-18.txt")),
+    ("19", include_str!("../golden/pgoutput-19.txt")),
 ];
 
 fn messages(file: &str) -> Vec<Vec<u8>> {

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Writes pgoutput-NN.txt for each PostgreSQL major given (default: 14 to 18) by
+# Writes pgoutput-NN.txt for each PostgreSQL major given (default: 14 to 19) by
 # running scenario.sql on a server of its own. The end of scenario.sql says what
 # the files hold.
 set -euo pipefail
@@ -22,7 +22,7 @@ trap finish EXIT
 # psql reads neither the caller's locale nor its settings.
 export PGCLIENTENCODING=UTF8 PGOPTIONS="" PGTZ=UTC PGDATESTYLE=ISO
 
-[ $# -gt 0 ] || set -- 14 15 16 17 18
+[ $# -gt 0 ] || set -- 14 15 16 17 18 19
 for major in "$@"; do
     port=$(python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])')
     # Autovacuum's own transactions would show up as empty ones in version 14.

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
-use crate::support::servers::{self, Kafka, Postgres, ROOT, debian_package};
+use crate::support::servers::{self, Kafka, Postgres, ROOT, debian_package, no_postgres_19};
 use crate::support::test_env::{EVENTS, Invariant, TestEnv};
 
 #[allow(dead_code)] // `tests/docker` uses the rest
@@ -400,17 +400,21 @@ fn slot_metrics(client: &mut Client) -> Option<BTreeMap<String, f64>> {
     )
 }
 
+fn no_exporter_or_19() -> Option<String> {
+    missing().or_else(no_postgres_19)
+}
+
 #[apply(test)]
 #[before_release]
-#[unless(missing)]
+#[unless(no_exporter_or_19)]
 fn the_slot_query_is_correct_on_every_version() {
-    for version in ["14", "15", "16", "17", "18"] {
+    for version in ["14", "15", "16", "17", "18", "19"] {
         let mut settings = vec![
             "max_slot_wal_keep_size=64MB",
             "max_wal_size=32MB",
             "min_wal_size=32MB",
         ];
-        if version == "18" {
+        if version >= "18" {
             settings.push("idle_replication_slot_timeout=1h");
         }
         let server = Postgres::start_version(version, &settings);
@@ -441,7 +445,7 @@ fn the_slot_query_is_correct_on_every_version() {
             "{version}: {before:?}"
         );
         let idle = before["seconds_until_idle_timeout"];
-        let expected = if version == "18" {
+        let expected = if version >= "18" {
             3540.0..=3600.0
         } else {
             f64::INFINITY..=f64::INFINITY

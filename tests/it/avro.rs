@@ -1,4 +1,5 @@
-//! Avro in the worker and in the commands, with real servers and a stand-in for the schema registry.
+//! Avro in the worker and in the commands, with real servers. The schema registry is Apicurio, except
+//! in tests that stop it, delete from it or need to choose its schema ids.
 
 mod changes;
 mod stored;
@@ -15,7 +16,7 @@ use crate::monitoring::scrape;
 use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
 use crate::support::registry::Registry;
-use crate::support::servers::ROOT;
+use crate::support::servers::{self, ROOT, no_apicurio};
 use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::verification::verify;
 use crate::support::worker::Worker;
@@ -32,7 +33,11 @@ const KEY_V2: &str = r#"["null", "long"]"#;
 const BOTH: &str = "payload_format = 'avro'\nkey_format = 'avro'";
 
 fn environment(outbox: &str) -> (TestEnv, Registry) {
-    let (mut env, registry) = (TestEnv::new(), Registry::start());
+    environment_with(Registry::apicurio(), outbox)
+}
+
+fn environment_with(registry: Registry, outbox: &str) -> (TestEnv, Registry) {
+    let mut env = TestEnv::new();
     env.exempt(EVENTS, "the oracle reads keys as text");
     env.settings.worker = "idle_interval_ms = 100".to_owned();
     configure(&mut env, &registry, "", outbox);
@@ -98,7 +103,10 @@ fn finding(env: &TestEnv, name: &str) -> Option<String> {
 
 #[apply(test)]
 fn the_stream_follows_the_registry_through_new_versions_and_outages() {
-    let (mut env, registry) = environment(&format!("{BOTH}\non_poison = 'park_key'"));
+    let (mut env, registry) = environment_with(
+        Registry::start(),
+        &format!("{BOTH}\non_poison = 'park_key'"),
+    );
     let key_id = register(&env, &registry, "key", KEY_V1);
     env.init();
     let mut worker = env.start_streaming();
@@ -155,6 +163,7 @@ fn the_stream_follows_the_registry_through_new_versions_and_outages() {
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn an_unfit_payload_halts_the_worker_or_becomes_a_dead_letter() {
     let pinned = "payload_format = 'avro'\npayload_schema_version = 1";
     let (mut env, registry) = environment(pinned);
@@ -202,6 +211,7 @@ fn an_unfit_payload_halts_the_worker_or_becomes_a_dead_letter() {
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn subjects_come_from_columns_and_new_versions_are_found_by_polling() {
     let (mut env, registry) = environment("");
     let outbox = "payload_format = 'avro'\npayload_subject = 'shop/{event_type}'";
@@ -249,7 +259,7 @@ fn subjects_come_from_columns_and_new_versions_are_found_by_polling() {
 #[apply(test)]
 #[before_release]
 fn check_and_peek_use_the_registry() {
-    let (mut env, registry) = environment(BOTH);
+    let (mut env, registry) = environment_with(Registry::start(), BOTH);
     assert!(finding(&env, "subject_missing").unwrap().contains("-key"));
     let key = register(&env, &registry, "key", KEY_V1);
     let value = register(&env, &registry, "value", V2);
@@ -305,6 +315,7 @@ fn check_and_peek_use_the_registry() {
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn envelopes_strings_record_keys_and_nulls_are_encoded() {
     let (mut env, registry) = environment("");
     let wrapped = json!({ "type": "record", "name": "Envelope", "fields": [
@@ -364,9 +375,24 @@ fn the_cache_forgets_its_oldest_subject() {
     assert_eq!((ids.len(), ids.iter().min()), (4096, Some(&904)));
 }
 
+fn no_readers() -> Option<String> {
+    no_apicurio().or_else(|| servers::unavailable("avro-readers.sh", &["fetch"]))
+}
+
+/// Runs `scripts/avro-readers.sh`, and returns the JSON value on each line of its output.
+fn read_with(reader: &str, arguments: impl IntoIterator<Item = String>) -> Vec<Value> {
+    let mut script = Command::new(format!("{ROOT}/scripts/avro-readers.sh"));
+    let output = servers::run(script.arg(reader).args(arguments));
+    Vec::from_iter(
+        output
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap()),
+    )
+}
+
 #[apply(test)]
-#[before_release]
-fn confluents_deserializer_reads_rows_and_logical_messages() {
+#[unless(no_readers)]
+fn java_and_python_read_rows_and_logical_messages() {
     let (mut env, registry) = environment("");
     let topic = env.topic.name.clone();
     let messages =
@@ -399,23 +425,31 @@ fn confluents_deserializer_reads_rows_and_logical_messages() {
     let content = json!({ "id": "m1", "order": 2, "payload": payload }).to_string();
     let emit = "SELECT pg_logical_emit_message(true, 'orders', $1::text)";
     env.client.execute(emit, &[&content]).unwrap();
-    env.topic.wait_for_count(2);
+    let mut records = env.topic.wait_for_count(2);
     worker.stop();
 
-    let output = Command::new(format!("{ROOT}/scripts/avro-consumer.sh"))
-        .args([&env.brokers, &registry.url(), &topic, "2"])
-        .output()
-        .unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
+    records.sort_by_key(|record| record.key.clone());
+    let parts = records
+        .into_iter()
+        .flat_map(|record| [record.key, record.value]);
+    let hex =
+        parts.map(|part| String::from_iter(part.unwrap().iter().map(|byte| format!("{byte:02x}"))));
+    let read = read_with("java", std::iter::once(registry.url()).chain(hex));
+    let expected = |tags: &Value, note: &Value| {
+        json!({
+            "id": uuid, "at": "2026-03-01T11:30:00.000250Z", "day": "2026-03-01",
+            "prices": [{ "amount": -19.9, "currency": "EUR" }, { "amount": 1.25, "currency": "USD" }],
+            "tags": tags, "note": note,
+        })
+    };
+    let (row, message) = (
+        expected(&json!({}), &Value::Null),
+        expected(&payload["tags"], &payload["note"]),
     );
-    let lines = String::from_utf8(output.stdout).unwrap();
-    let mut read: Vec<Value> = lines
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
+    assert_eq!(read, [json!(1), row, json!(2), message]);
+
+    let arguments = [env.brokers.clone(), registry.url(), topic, "2".to_owned()];
+    let mut read = read_with("python", arguments);
     read.sort_by_key(|record| record["key"].as_i64());
     let expected = |key: i64, tags: Value, note: Value| {
         json!({ "key": key, "value": {

@@ -11,7 +11,7 @@ use crate::prune::{self, eager, stored, watermark_passed};
 use crate::refusals::has_streamed;
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, no_postgres_19};
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
 
@@ -35,6 +35,7 @@ fn cluster(version: &str, kafka: &str) -> (TestEnv, Postgres) {
     env.sql("CREATE TABLE other (n integer)");
     env.init();
     let standby = Postgres::standby_of(&env.postgres, SETTINGS);
+    env.client = env.connect();
     (env, standby)
 }
 
@@ -218,6 +219,13 @@ fn skipped_commits_are_a_gap_on_every_version() {
         halts_and_recovers(version, "");
     }
     halts_and_recovers("18", "delivery = 'exactly_once'");
+}
+
+#[apply(test)]
+#[before_release]
+#[unless(no_postgres_19)]
+fn skipped_commits_are_a_gap_on_19() {
+    halts_and_recovers("19", "");
 }
 
 #[apply(test)]

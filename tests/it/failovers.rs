@@ -7,17 +7,22 @@ use crate::kills::postgres_through_a_proxy;
 use crate::servers_fail::wait_for_more_events;
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, no_postgres_19};
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
 
 /// Starts a primary and a streaming standby.
 pub fn primary_and_standby(settings: &[&str]) -> (TestEnv, Postgres) {
-    let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    with_standby(Postgres::start(&[]), settings)
+}
+
+fn with_standby(primary: Postgres, settings: &[&str]) -> (TestEnv, Postgres) {
+    let mut env = TestEnv::on(Arc::new(primary), servers::shared_kafka());
     env.exempt(EVENTS, "the test's own slot is not on the standby");
     env.exempt(POSITIONS, "there are two slots and two rows");
     env.init();
     env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
     let standby = Postgres::standby_of(&env.postgres, settings);
+    env.client = env.connect();
     (env, standby)
 }
 
@@ -56,12 +61,22 @@ fn in_the_table(env: &mut TestEnv) -> Committed {
 /// itself.
 #[apply(test)]
 fn a_promoted_standby_that_has_the_slot_loses_nothing_behind_the_same_address() {
+    fail_over_with_the_slot("18");
+}
+
+#[apply(test)]
+#[unless(no_postgres_19)]
+fn a_failover_loses_nothing_on_19() {
+    fail_over_with_the_slot("19");
+}
+
+fn fail_over_with_the_slot(version: &str) {
     let settings = [
         "hot_standby_feedback=on",
         "primary_slot_name=standby",
         "sync_replication_slots=on",
     ];
-    let (mut env, standby) = primary_and_standby(&settings);
+    let (mut env, standby) = with_standby(Postgres::start_version(version, &[]), &settings);
     env.reload("SET synchronized_standby_slots = 'standby'");
     let proxy = postgres_through_a_proxy(&mut env);
     let mut worker = env.start_streaming();

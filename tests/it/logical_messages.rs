@@ -8,7 +8,7 @@ use crate::check::{apply_fixes, findings, names};
 use crate::monitoring::scrape;
 use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
-use crate::support::servers::{self, Postgres, free_port};
+use crate::support::servers::{self, Postgres, free_port, no_postgres_19};
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::{CommandOutput, Worker};
 
@@ -567,6 +567,13 @@ fn a_streamed_message_of_a_rolled_back_savepoint_is_not_published() {
     ["14", "15", "16", "17", "18"]
         .into_iter()
         .for_each(stream_savepoints);
+}
+
+#[apply(test)]
+#[before_release]
+#[unless(no_postgres_19)]
+fn a_streamed_message_of_a_rolled_back_savepoint_is_not_published_on_19() {
+    stream_savepoints("19");
 }
 
 #[apply(test)]

@@ -9,9 +9,12 @@ use std::time::{Duration, Instant};
 use crate::check;
 use crate::prune::{EAGER, prune, watermark_passed};
 use crate::support::oracle::Message;
-use crate::support::servers::{Postgres, ROOT, shared_kafka, shared_postgres};
+use crate::support::servers::{
+    Kafka, Postgres, ROOT, no_oldest_kafka, no_postgres_19, shared_kafka, shared_postgres,
+};
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::timeouts::assert_within;
+use crate::support::verification::verify;
 use crate::support::worker::{self, Worker};
 use crate::usage_errors::server_with_passwords;
 
@@ -1026,9 +1029,12 @@ fn a_newer_schema_version_is_refused() {
 
 fn works_on(version: &str) {
     let server = Postgres::start_version(version, &[]);
-    let mut env = TestEnv::on(Arc::new(server), shared_kafka());
+    works(&mut TestEnv::on(Arc::new(server), shared_kafka()));
+}
+
+fn works(env: &mut TestEnv) {
     env.init();
-    check::assert_findings(&env, &[], &["replication_factor", "wal_unlimited"]);
+    check::assert_findings(env, &[], &["replication_factor", "wal_unlimited"]);
     for _ in 0..2 {
         let mut worker = env.start_streaming();
         env.insert(1, 10);
@@ -1041,6 +1047,24 @@ fn works_on(version: &str) {
     }
     let _worker: Worker = env.start_streaming();
     assert_eq!(env.wait_delivered().1.duplicates, 0);
+    assert_eq!(verify(env, &[], 0)["verdicts"]["present"], 60);
+}
+
+#[apply(test)]
+#[unless(no_oldest_kafka)]
+fn the_oldest_kafka_works_in_both_delivery_modes() {
+    let (server, kafka) = (
+        Arc::new(Postgres::start(&[])),
+        Arc::new(Kafka::start_oldest()),
+    );
+    for delivery in ["at_least_once", "exactly_once"] {
+        // `check` warns about this broker's smaller default.
+        let limit = [("max.message.bytes", "1048588")];
+        let mut env = TestEnv::with(Arc::clone(&server), Arc::clone(&kafka), OUTBOX, &limit);
+        env.settings.kafka = format!("delivery = '{delivery}'");
+        env.write_config();
+        works(&mut env);
+    }
 }
 
 #[apply(test)]
@@ -1064,6 +1088,12 @@ fn postgresql_16_works() {
 #[before_release]
 fn postgresql_17_works() {
     works_on("17");
+}
+
+#[apply(test)]
+#[unless(no_postgres_19)]
+fn postgresql_19_works() {
+    works_on("19");
 }
 
 /// Pays an order and inserts its event in one statement, as the outbox pattern requires.

@@ -11,7 +11,7 @@ use postgres::types::PgLsn;
 
 use crate::exactly_once::VISIBLE_LATER;
 use crate::support::eventually;
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, no_postgres_19};
 use crate::support::test_env::{Invariant, Load, OUTBOX, TestEnv};
 use crate::support::worker::Worker;
 
@@ -457,4 +457,11 @@ fn every_scenario_passes_on_14_and_15() {
 #[before_release]
 fn every_scenario_passes_on_16_and_17() {
     ["16", "17"].into_iter().for_each(run_all);
+}
+
+#[apply(test)]
+#[before_release]
+#[unless(no_postgres_19)]
+fn every_scenario_passes_on_19() {
+    run_all("19");
 }

@@ -135,6 +135,15 @@ impl Descriptor {
         members.any(|member| member.filter.is_some())
     }
 
+    /// Returns a warning if an outbox table can be excluded from the publication unnoticed.
+    /// `ALTER PUBLICATION ... SET ALL TABLES EXCEPT` leaves the row in `pg_publication` unchanged,
+    /// so reverting it restores the catalogs exactly.
+    pub(crate) fn exclusion_risk(&self) -> Option<&'static str> {
+        (self.supports_except && self.publication.as_ref()?.all_tables).then_some(
+            "the publication is FOR ALL TABLES, so the worker cannot detect that an outbox table was temporarily in its EXCEPT list; rows inserted meanwhile would not be published",
+        )
+    }
+
     /// Describes the unneeded tables or operations that a user-created publication publishes, if
     /// any.
     pub fn excess(&self) -> Option<String> {

@@ -35,6 +35,7 @@ const WARNINGS: &[&str] = &[
     "prepared_transaction",
     "privileges_after_init",
     "publication_changed",
+    "publication_all_tables",
     "publication_excess",
     "publication_younger_than_slot",
     "recovery_deletes",

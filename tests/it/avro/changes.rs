@@ -1,10 +1,15 @@
 //! What the commands say when the registry has changed since the events were written.
 
-use super::{BOTH, V1, V2, V3, configure, environment, finding, insert, publish, register};
+use super::{
+    BOTH, V1, V2, V3, configure, environment, environment_with, finding, insert, publish, register,
+};
+use crate::support::registry::Registry;
+use crate::support::servers::no_apicurio;
 use crate::support::test_env::POSITIONS;
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn a_new_setup_warns_that_the_topic_has_keys_of_another_schema() {
     let (mut env, registry) = environment(BOTH);
     env.exempt(POSITIONS, "the test replaces the slot");
@@ -44,6 +49,7 @@ fn a_new_setup_warns_that_the_topic_has_keys_of_another_schema() {
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn recover_and_backfill_name_the_event_and_the_remedy() {
     let payloads = "payload_format = 'avro'\npayload_subject = 's.{event_type}'";
     let (mut env, registry) = environment(payloads);
@@ -87,7 +93,7 @@ fn recover_and_backfill_name_the_event_and_the_remedy() {
 #[apply(test)]
 #[before_release]
 fn automatic_recovery_waits_for_the_registry_without_using_up_its_attempts() {
-    let (mut env, registry) = environment("");
+    let (mut env, registry) = environment_with(Registry::start(), "");
     env.exempt(POSITIONS, "the test replaces the slot");
     let sections = "[recover]\nautomatic = true\nmax_per_day = 1";
     configure(&mut env, &registry, sections, "payload_format = 'avro'");
@@ -109,6 +115,7 @@ fn automatic_recovery_waits_for_the_registry_without_using_up_its_attempts() {
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn check_does_not_call_a_delayed_row_unfit() {
     let delayed = "delayed = { column = 'event_type', values = ['Later'] }";
     let (mut env, registry) = environment(&format!("payload_format = 'avro'\n{delayed}"));

@@ -4,12 +4,12 @@ use outbox_tailer::core::router::partition;
 use serde_json::Value;
 
 use super::{BOTH, KEY_V1, KEY_V2, V1, V2, V3};
-use super::{configure, environment, finding, framed, insert, publish, register};
+use super::{configure, environment, environment_with, finding, framed, insert, publish, register};
 use crate::recover::delete_records;
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::registry::Registry;
-use crate::support::servers;
+use crate::support::servers::{self, no_apicurio};
 use crate::support::test_env::{OUTBOX, POSITIONS, TestEnv};
 use crate::support::verification::{named, sorted, verify};
 use crate::verify::produce;
@@ -19,7 +19,7 @@ const KEYS: i64 = 6;
 /// Publishes events 1 to 3 of each key with the first schemas, and 4 and 5 with the second ones.
 /// Returns the id of the second value schema.
 fn two_versions() -> (TestEnv, Registry, u32) {
-    let (mut env, registry) = environment(BOTH);
+    let (mut env, registry) = environment_with(Registry::start(), BOTH);
     env.exempt(POSITIONS, "the test edits the topic or replaces the slot");
     register(&env, &registry, "key", KEY_V1);
     register(&env, &registry, "value", V1);
@@ -175,7 +175,7 @@ fn recover_finds_the_records_of_earlier_versions() {
 #[apply(test)]
 #[before_release]
 fn init_backfill_and_automatic_recovery_publish_what_continuous_verification_accepts() {
-    let (mut env, registry) = environment("");
+    let (mut env, registry) = environment_with(Registry::start(), "");
     env.exempt(POSITIONS, "the slot is replaced");
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     let sections = "[recover]\nautomatic = true\n[verify]\ninterval = '1s'";
@@ -227,6 +227,7 @@ fn init_backfill_and_automatic_recovery_publish_what_continuous_verification_acc
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn members_of_a_json_column_can_be_the_key_the_payload_and_the_subjects() {
     let outbox = format!(
         "{BOTH}\nkey = 'order'\npayload = 'body'\nkey_subject = '{{kind}}-key'\npayload_subject = '{{kind}}'
@@ -266,6 +267,7 @@ fn members_of_a_json_column_can_be_the_key_the_payload_and_the_subjects() {
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn a_bytea_is_text_or_json_unless_its_schema_takes_bytes() {
     let subjects = "key_subject = '{event_type}-key'\npayload_subject = '{event_type}'";
     let (mut env, registry) = environment(&format!("{BOTH}\n{subjects}"));
@@ -383,6 +385,7 @@ fn comparisons_need_no_current_schema_and_do_not_guess_without_the_records_own()
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn a_key_schema_of_another_shape_is_no_difference() {
     let (mut env, registry) = environment(BOTH);
     env.exempt(POSITIONS, "the slot is replaced");
@@ -424,6 +427,7 @@ fn a_key_schema_of_another_shape_is_no_difference() {
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn a_record_proves_nothing_if_its_schema_encodes_two_keys_alike() {
     let outbox = format!("{BOTH}\nid = 'revision'\nkey = 'event_type'");
     let (mut env, registry) = environment(&outbox);
@@ -452,6 +456,7 @@ fn a_record_proves_nothing_if_its_schema_encodes_two_keys_alike() {
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn retention_in_the_partition_of_an_earlier_key_schema_explains_an_absence() {
     let (mut env, registry) = environment(BOTH);
     env.exempt(POSITIONS, "the test empties the topic");
@@ -489,6 +494,7 @@ fn pin_key_version(env: &mut TestEnv, registry: &Registry, version: u32) {
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn with_one_key_schema_retention_in_another_partition_explains_nothing() {
     let (mut env, registry) = environment(BOTH);
     env.exempt(POSITIONS, "the test edits the topic");
@@ -517,6 +523,7 @@ fn with_one_key_schema_retention_in_another_partition_explains_nothing() {
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn a_backfill_with_another_key_schema_changes_neither_the_stream_nor_the_order() {
     let (mut env, registry) = environment(BOTH);
     env.exempt(POSITIONS, "the backfill adds records");
@@ -556,11 +563,12 @@ fn a_backfill_with_another_key_schema_changes_neither_the_stream_nor_the_order()
 
 #[apply(test)]
 #[before_release]
+#[unless(no_apicurio)]
 fn cutover_tries_the_pollers_rows_before_it_publishes_them() {
     let table = format!("{OUTBOX}; ALTER TABLE outbox_event ADD published_at timestamptz");
     let postgres = servers::short_transaction_postgres();
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), &table, &[]);
-    let registry = Registry::start();
+    let registry = Registry::apicurio();
     configure(&mut env, &registry, "", "payload_format = 'avro'");
     register(&env, &registry, "value", V1);
     let id = insert(&mut env, 1, "Paid", r#"{"n": 1, "note": "a"}"#);

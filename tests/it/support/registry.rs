@@ -1,16 +1,18 @@
-//! A stand-in for a schema registry, written from Confluent's Schema Registry API reference. It
-//! keeps its schemas in memory, and checks neither their syntax nor their compatibility.
+//! Schema registries: the shared Apicurio, and a stand-in for outages, authentication and whatever
+//! else Apicurio cannot show. The stand-in is written from Confluent's Schema Registry API reference.
+//! It keeps its schemas in memory, and checks neither their syntax nor their compatibility.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
+use std::time::Duration;
 
 use openssl::pkey::PKey;
 use openssl::ssl::{SslAcceptor, SslMethod, SslVerifyMode};
 use openssl::x509::X509;
-use percent_encoding::percent_decode_str;
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde_json::{Value, json};
 
 /// A way in which the registry answers every request wrongly.
@@ -39,19 +41,36 @@ struct RegistryState {
     is_dropped: bool,
 }
 
-/// A running registry on a free port of 127.0.0.1. It stops when it is dropped.
+/// A running registry on 127.0.0.1. A stand-in stops when it is dropped.
 pub struct Registry {
     address: SocketAddr,
     scheme: &'static str,
-    state: Arc<Mutex<RegistryState>>,
+    /// The stand-in's state, or `None` for Apicurio.
+    state: Option<Arc<Mutex<RegistryState>>>,
 }
 
+/// The path of Apicurio's implementation of Confluent's API.
+const APICURIO_PATH: &str = "/apis/ccompat/v6";
+
+/// Serializes registrations, because concurrent ones fail in Apicurio's in-memory database.
+static REGISTERING: Mutex<()> = Mutex::new(());
+
 impl Registry {
+    /// Returns the shared Apicurio, in which each test needs subjects of its own.
+    pub fn apicurio() -> Self {
+        Registry {
+            address: super::servers::shared_apicurio(),
+            scheme: "http",
+            state: None,
+        }
+    }
+
+    /// Starts a stand-in.
     pub fn start() -> Self {
         Self::listen(None)
     }
 
-    /// Starts a registry that serves HTTPS. With `client_ca`, it requires a client certificate.
+    /// Starts a stand-in that serves HTTPS. With `client_ca`, it requires a client certificate.
     /// All arguments are PEM text.
     pub fn start_tls(certificate: &str, key: &str, client_ca: Option<&str>) -> Self {
         let parse = |pem: &str| X509::from_pem(pem.as_bytes()).unwrap();
@@ -68,12 +87,12 @@ impl Registry {
 
     fn listen(tls: Option<SslAcceptor>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let state = Arc::<Mutex<RegistryState>>::default();
         let registry = Registry {
             address: listener.local_addr().unwrap(),
             scheme: if tls.is_some() { "https" } else { "http" },
-            state: Arc::default(),
+            state: Some(Arc::clone(&state)),
         };
-        let state = Arc::clone(&registry.state);
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 if state.lock().unwrap().is_dropped {
@@ -90,11 +109,15 @@ impl Registry {
     }
 
     fn state(&self) -> MutexGuard<'_, RegistryState> {
-        self.state.lock().unwrap()
+        let state = self.state.as_ref().expect("this needs the stand-in");
+        state.lock().unwrap()
     }
 
     pub fn url(&self) -> String {
-        let base_path = &self.state().base_path;
+        let base_path = match self.state {
+            Some(_) => &self.state().base_path.clone(),
+            None => APICURIO_PATH,
+        };
         format!("{}://{}{base_path}", self.scheme, self.address)
     }
 
@@ -121,7 +144,29 @@ impl Registry {
         );
         let references = Vec::from_iter(references);
         let body = json!({ "schema": schema, "schemaType": schema_type, "references": references });
-        self.state().register(subject, &body)
+        if self.state.is_some() {
+            return self.state().register(subject, &body);
+        }
+        let (subject, body) = (
+            utf8_percent_encode(subject, NON_ALPHANUMERIC),
+            body.to_string(),
+        );
+        let request = format!(
+            "POST {APICURIO_PATH}/subjects/{subject}/versions HTTP/1.0\r\nHost: {}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+            self.address,
+            body.len()
+        );
+        let _turn = REGISTERING.lock();
+        let mut socket = TcpStream::connect(self.address).unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_secs(180)))
+            .unwrap();
+        socket.write_all(request.as_bytes()).unwrap();
+        let response = io::read_to_string(socket).unwrap();
+        let id = response
+            .split_once("\r\n\r\n")
+            .and_then(|(_, body)| serde_json::from_str::<Value>(body).ok()?["id"].as_u64());
+        id.expect(&response) as u32
     }
 
     /// Deletes a subject. The ids of its schemas stay readable, as after a soft delete.
@@ -165,7 +210,8 @@ impl Registry {
 
 impl Drop for Registry {
     fn drop(&mut self) {
-        if let Ok(mut state) = self.state.lock() {
+        let Some(state) = &self.state else { return };
+        if let Ok(mut state) = state.lock() {
             (state.is_dropped, state.is_down) = (true, true);
         }
         // A connection wakes the thread that accepts them.

@@ -1,8 +1,8 @@
 //! Real servers, started by the project's own scripts.
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 
@@ -48,18 +48,38 @@ fn run_script_with_env(environment: &[(&str, &str)], name: &str, arguments: &[&s
         .to_owned()
 }
 
+/// Runs a command that must succeed, and returns its standard output.
+pub fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert_eq!(failure(&output), None, "{command:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
 /// Returns why the servers cannot run on this machine, or `None` if they can.
 pub fn missing() -> Option<String> {
-    for (name, arguments) in [
-        ("postgres.sh", &["fetch", "18"][..]),
-        ("kafka.sh", &["fetch"]),
-    ] {
-        let output = script(name, arguments);
-        if !output.status.success() {
-            return Some(String::from_utf8_lossy(&output.stderr).trim().to_owned());
-        }
-    }
-    None
+    unavailable("postgres.sh", &["fetch", "18"]).or_else(|| unavailable("kafka.sh", &["fetch"]))
+}
+
+/// Runs a script that installs something, and returns the reason if it fails.
+pub fn unavailable(name: &str, arguments: &[&str]) -> Option<String> {
+    failure(&script(name, arguments))
+}
+
+fn failure(output: &Output) -> Option<String> {
+    let reason = String::from_utf8_lossy(&output.stderr);
+    (!output.status.success()).then(|| reason.trim().to_owned())
+}
+
+pub fn no_postgres_19() -> Option<String> {
+    unavailable("postgres.sh", &["fetch", "19"])
+}
+
+pub fn no_oldest_kafka() -> Option<String> {
+    failure(&script_in(&[OLDEST], "kafka.sh", &["fetch"]))
+}
+
+pub fn no_apicurio() -> Option<String> {
+    unavailable("apicurio.sh", &["fetch"])
 }
 
 /// Unpacks a Debian package and returns its directory, or the reason why it is unavailable.
@@ -208,7 +228,8 @@ impl Postgres {
         new
     }
 
-    /// Creates and starts a physical standby from a base backup.
+    /// Creates and starts a physical standby from a base backup. A primary whose installation has no
+    /// `pg_basebackup` is stopped, copied and restarted instead, which ends its sessions.
     pub fn standby_of(primary: &Postgres, settings: &[&str]) -> Self {
         let standby = Self::stopped_standby_of(primary, settings);
         standby.start_again();
@@ -216,24 +237,31 @@ impl Postgres {
     }
 
     pub fn stopped_standby_of(primary: &Postgres, settings: &[&str]) -> Self {
-        let data = folder("standby").join("data");
-        let program =
-            run_script("postgres.sh", &["fetch", &primary.version]) + "/bin/pg_basebackup";
+        let program = programs_of(&primary.version).join("pg_basebackup");
         // Slot synchronization requires a database name.
         let primary_conninfo = format!(
             "host=127.0.0.1 port={} user=postgres dbname=postgres",
             primary.port
         );
-        let backup = Command::new(program)
-            .args(["-d", &primary_conninfo, "-R", "-c", "fast", "-D"])
-            .arg(&data)
-            .output()
-            .unwrap();
-        assert!(
-            backup.status.success(),
-            "{}",
-            String::from_utf8_lossy(&backup.stderr)
-        );
+        let data = folder("standby").join("data");
+        if program.exists() {
+            run(Command::new(program)
+                .args(["-d", &primary_conninfo, "-R", "-c", "fast", "-D"])
+                .arg(&data));
+        } else {
+            primary.stop("fast");
+            run(Command::new("cp").arg("-a").args([&primary.data, &data]));
+            primary.start_again();
+            // A base backup has no slots.
+            let slots = data.join("pg_replslot");
+            std::fs::remove_dir_all(&slots).unwrap();
+            std::fs::create_dir(slots).unwrap();
+            std::fs::write(data.join("standby.signal"), "").unwrap();
+            let conf = data.join("postgresql.auto.conf");
+            let copied = std::fs::read_to_string(&conf).unwrap();
+            let added = format!("{copied}primary_conninfo = '{primary_conninfo}'\n");
+            std::fs::write(conf, added).unwrap();
+        }
         let settings = settings.iter().map(|s| (*s).to_owned()).collect();
         Postgres {
             version: primary.version.clone(),
@@ -358,11 +386,20 @@ const SHARED: (&str, &str) = (
     "-Xms512m -Xmx1500m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -XX:+ExitOnOutOfMemoryError",
 );
 
+/// Selects the oldest supported broker. Earlier ones cannot create a topic with the default
+/// replication factor (KIP-464), which `init` requests.
+const OLDEST: (&str, &str) = ("KAFKA_OLD_VERSION", "2.4.0");
+
 const CLUSTER_ID: (&str, &str) = ("KAFKA_CLUSTER_ID", "AAAAAAAAAAAAAAAAAAAAAA");
 
 impl Kafka {
     pub fn start(properties: &[&str]) -> Self {
         Self::start_in(vec![SHORT_LIVED], properties)
+    }
+
+    /// Starts the oldest supported broker, with its own ZooKeeper.
+    pub fn start_oldest() -> Self {
+        Self::start_in(vec![SHORT_LIVED, OLDEST], &[])
     }
 
     /// Starts a node with a fixed cluster id, so that it can form a cluster with others started
@@ -596,7 +633,58 @@ fn kafka_with_proxies() -> Kafka {
     Kafka::start_in(vec![SHARED], &all)
 }
 
+/// A running Apicurio Registry.
+struct Apicurio {
+    process: Child,
+    address: SocketAddr,
+    folder: PathBuf,
+}
+
+impl Apicurio {
+    fn start() -> Self {
+        let (folder, port) = (folder("apicurio"), free_port());
+        let log = folder.join("log");
+        let output = std::fs::File::create(&log).unwrap();
+        let process = Command::new(format!("{ROOT}/scripts/apicurio.sh"))
+            .args(["run", &port.to_string()])
+            .stdin(Stdio::null())
+            .stderr(output.try_clone().unwrap())
+            .stdout(output)
+            .spawn();
+        let mut apicurio = Apicurio {
+            process: process.unwrap(),
+            address: SocketAddr::from(([127, 0, 0, 1], port)),
+            folder,
+        };
+        super::eventually("Apicurio accepts a connection", || {
+            let status = apicurio.process.try_wait().unwrap();
+            assert_eq!(status, None, "{}", std::fs::read_to_string(&log).unwrap());
+            TcpStream::connect(apicurio.address).ok()
+        });
+        apicurio
+    }
+}
+
+impl Drop for Apicurio {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        let _ = std::fs::remove_dir_all(&self.folder);
+    }
+}
+
+static APICURIO: Mutex<Option<Apicurio>> = Mutex::new(None);
+
+/// Returns the address of the schema registry that all tests share.
+pub fn shared_apicurio() -> SocketAddr {
+    let mut shared = APICURIO
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner);
+    shared.get_or_insert_with(Apicurio::start).address
+}
+
 pub fn stop_shared() {
+    drop(APICURIO.lock().map(|mut shared| shared.take()));
     drop(POSTGRES.lock().map(|mut shared| shared.take()));
     drop(SHORT_TRANSACTIONS.lock().map(|mut shared| shared.take()));
     drop(KAFKA.lock().map(|mut shared| shared.take()));
