@@ -88,7 +88,7 @@ pub(crate) async fn connect(
 fn login_failure(settings: &PostgresConfig, endpoint: &Endpoint, e: &Error) -> Finding {
     let found = e.line();
     if is_pooler(e) {
-        return pooler(found);
+        return pooler(e.cause());
     }
     if credentials::are_unavailable(e) && e.kind == ErrorKind::Transient {
         return Finding::fault(
@@ -98,35 +98,21 @@ fn login_failure(settings: &PostgresConfig, endpoint: &Endpoint, e: &Error) -> F
             "correct postgres.password_command, or the files that [postgres] refers to",
         );
     }
-    if e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) {
-        let current = settings.reread();
-        let settings = current.as_ref().unwrap_or(settings);
-        let user = settings.url.get_user().unwrap_or_default();
-        let database = settings.url.get_dbname().unwrap_or(user);
-        let [database, user] = [database, user].map(quote::quoted_identifier);
-        let fix = format!("GRANT CONNECT ON DATABASE {database} TO {user};");
-        return Finding::fault(
-            "postgres_refused",
-            found,
-            format!("a successful login at {endpoint}"),
-            fix,
-        );
-    }
-    match e.kind {
-        ErrorKind::Usage => {
-            let fix = match e.sqlstate() {
-                Some(_) => "correct postgres.url and the password, or the server's pg_hba.conf",
-                None => "correct that setting in [postgres], or the file that it refers to",
-            };
-            Finding::fault(
-                "postgres_refused",
-                found,
-                format!("a successful login at {endpoint}"),
-                fix,
-            )
+    let fix = match e.sqlstate() {
+        Some(code) if code == SqlState::INSUFFICIENT_PRIVILEGE.code() => {
+            let current = settings.reread();
+            let settings = current.as_ref().unwrap_or(settings);
+            let user = settings.url.get_user().unwrap_or_default();
+            let database = settings.url.get_dbname().unwrap_or(user);
+            let [database, user] = [database, user].map(quote::quoted_identifier);
+            &format!("GRANT CONNECT ON DATABASE {database} TO {user};")
         }
-        _ => unreachable_finding(found),
-    }
+        _ if e.kind != ErrorKind::Usage => return unreachable_finding(found),
+        Some(_) => "correct postgres.url and the password, or the server's pg_hba.conf",
+        None => "correct that setting in [postgres], or the file that it refers to",
+    };
+    let needed = format!("a successful login at {endpoint}");
+    Finding::fault("postgres_refused", found, needed, fix)
 }
 
 pub(crate) fn unreachable_finding(found: impl Into<String>) -> Finding {
@@ -135,7 +121,7 @@ pub(crate) fn unreachable_finding(found: impl Into<String>) -> Finding {
     Finding::fault(UNREACHABLE, found, "a reachable PostgreSQL server", fix)
 }
 
-/// Returns whether the error is the one with which a connection pooler rejects an unknown startup
+/// Returns whether the error says that a connection pooler has rejected or dropped a startup
 /// parameter.
 pub(crate) fn is_pooler(e: &Error) -> bool {
     e.sqlstate() == Some(SqlState::PROTOCOL_VIOLATION.code())
@@ -146,6 +132,6 @@ pub(crate) fn pooler(found: impl Into<String>) -> Finding {
         "pooler",
         found,
         "a direct connection: a connection pooler does not preserve startup parameters, session state or replication connections",
-        "set postgres.url to the host and port of the server itself",
+        postgres::CONNECT_DIRECTLY,
     )
 }

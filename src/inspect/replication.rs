@@ -31,8 +31,6 @@ impl InspectedServer<'_> {
                 findings.extend(timeline_history(&mut session).await);
                 return Ok(Some(session));
             }
-            // A connection pooler may already have been detected on the SQL connection.
-            Err(finding) if findings.iter().any(|other| other.name == finding.name) => {}
             Err(finding) if finding.name == ROLE_REPLICATION && !grants::replicates(purpose) => {}
             Err(finding) => findings.push(finding),
         }
@@ -51,7 +49,6 @@ impl InspectedServer<'_> {
                 fix,
             )
         };
-        self.sql.require_options().map_err(|e| pooler(e.cause()))?;
         let connected =
             replication::ReplicationSession::connect(&self.config.postgres, &self.sql.endpoint)
                 .await;

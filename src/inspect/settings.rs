@@ -5,7 +5,6 @@ use crate::catalog::synchronous_standby::matches_worker;
 use crate::core::plural::counted_as;
 use crate::core::start_check::Slot;
 use crate::error::Result;
-use crate::inspect::login::pooler;
 use crate::inspect::platform::{Activation, Platform};
 use crate::inspect::server::InspectedServer;
 use crate::inspect::{Finding, Severity};
@@ -21,7 +20,6 @@ impl InspectedServer<'_> {
     pub(crate) async fn settings(&self) -> Result<Vec<Finding>> {
         let all = [
             self.untested_version(),
-            self.lost_options(),
             self.wal_level(),
             self.idle_timeout(),
             self.synchronous_standby(),
@@ -44,15 +42,6 @@ impl InspectedServer<'_> {
                 format!("PostgreSQL 14 to {NEWEST_TESTED_VERSION}"),
                 "upgrade outbox-tailer to a version that supports this server",
             )
-        })
-    }
-
-    /// Detects a connection pooler that drops startup parameters: every connection of this program
-    /// sets `search_path` with one.
-    fn lost_options(&self) -> Option<Finding> {
-        let path = self.text("search_path");
-        (path != "pg_catalog").then(|| {
-            pooler(format!("the connection's startup parameters did not reach the server (search_path is {path})"))
         })
     }
 

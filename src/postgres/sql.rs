@@ -14,12 +14,15 @@ use crate::postgres::credentials::Credentials;
 use crate::postgres::endpoint::{
     AFTER_LOGIN, Endpoint, endpoints, options, should_retry_without_tls,
 };
-use crate::postgres::errors::login_kind;
+use crate::postgres::errors::{login_kind, server_text};
 use crate::postgres::login::{self, SessionKind};
 use crate::postgres::{socket, sql_error, tls};
 
 /// The `statement_timeout` of SQL sessions. It must match the value in `endpoint::SQL_OPTIONS`.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) const CONNECT_DIRECTLY: &str =
+    "set postgres.url to the host and port of the server itself";
 
 pub(crate) use crate::core::start_check::WORKER_NAME as APPLICATION_NAME;
 
@@ -30,26 +33,10 @@ pub(crate) struct SqlSession {
     pub endpoint: Endpoint,
     /// The server's `server_version_num`.
     pub version: i32,
-    /// Whether the startup options reached the server.
-    has_options: bool,
     driver: tokio::task::JoinHandle<Result<(), tokio_postgres::Error>>,
 }
 
 impl SqlSession {
-    /// Fails if a connection pooler has dropped the startup options, on which the format of values and the order of durability depend.
-    pub(crate) fn require_options(&self) -> Result<()> {
-        if self.has_options {
-            return Ok(());
-        }
-        let message = format!(
-            "PostgreSQL at {} did not receive the connection's startup options, which indicates a connection pooler",
-            self.endpoint
-        );
-        Err(Error::usage(Diagnostic::new(message).with_hint(
-            "set postgres.url to the host and port of the server itself",
-        )))
-    }
-
     /// Waits until the session has ended and returns the reason. It is cancel-safe.
     pub(crate) async fn closed(&mut self) -> Error {
         match (&mut self.driver).await {
@@ -99,7 +86,8 @@ fn append(earlier: Diagnostic, next: Diagnostic) -> Diagnostic {
     next.hint().into_iter().fold(both, Diagnostic::with_hint)
 }
 
-/// Connects to one host, and also returns whether it is in recovery.
+/// Connects to one host, and also returns whether it is in recovery. Every SQL session starts here,
+/// and none is returned unless its startup options are in effect.
 pub(crate) async fn connect_to(
     settings: &PostgresConfig,
     endpoint: &Endpoint,
@@ -186,12 +174,12 @@ async fn connect_with(
         client,
         endpoint: endpoint.clone(),
         version: 0,
-        has_options: false,
         driver,
     };
     let asking = async {
         sql.client.batch_execute(AFTER_LOGIN).await?;
-        let facts = "SELECT current_setting('server_version_num')::int, pg_is_in_recovery(), current_setting('row_security') = 'off'";
+        let facts = "SELECT current_setting('server_version_num')::int, pg_is_in_recovery(),
+                            current_setting('row_security') = 'off' AND current_setting('search_path') = 'pg_catalog'";
         sql.client.query_one(facts, &[]).await
     };
     let row = tokio::time::timeout(settings.connect_timeout, asking)
@@ -199,7 +187,12 @@ async fn connect_with(
         .map_err(timed_out)?
         .map_err(failed)?;
     sql.version = row.get(0);
-    sql.has_options = row.get(2);
+    if !row.get::<_, bool>(2) {
+        return Err(pooler_error(
+            endpoint,
+            "the startup options did not reach the server",
+        ));
+    }
     if sql.version < 140_000 {
         return Err(Error::usage(format!(
             "PostgreSQL at {endpoint} has server_version_num {}, but version 14 or newer is required",
@@ -207,6 +200,20 @@ async fn connect_with(
         )));
     }
     Ok((sql, row.get(1)))
+}
+
+/// Returns the error for a session without its startup options. Row-level security could hide rows
+/// from such a session, and its values would not be formatted like streamed ones.
+///
+/// The SQLSTATE is that of a pooler which rejects the options, whether this one rejects or drops them.
+fn pooler_error(endpoint: &Endpoint, detail: &str) -> Error {
+    let problem = Diagnostic::new(format!("cannot use the connection pooler at {endpoint}"));
+    Error::usage(
+        problem
+            .with_detail(server_text(detail))
+            .with_hint(CONNECT_DIRECTLY),
+    )
+    .with_sqlstate(SqlState::PROTOCOL_VIOLATION.code())
 }
 
 /// Converts a failed connection attempt to an [`Error`], classified by whether a retry might
@@ -218,6 +225,9 @@ fn connect_error(
 ) -> Error {
     let mut what = format!("could not connect to PostgreSQL at {endpoint}");
     if let Some(db) = e.as_db_error() {
+        if db.message().contains("startup parameter") {
+            return pooler_error(endpoint, db.message());
+        }
         let kind = login_kind(db.code().code(), db.message());
         if let Some(file) = settings
             .password_file()

@@ -14,7 +14,6 @@ pub(crate) async fn connect(
     sql: &SqlSession,
     database: String,
 ) -> Result<(ReplicationSession, Server)> {
-    sql.require_options()?;
     let mut replication = ReplicationSession::connect(settings, &sql.endpoint).await?;
     let server = identify(&mut replication, database).await?;
     Ok((replication, server))

@@ -98,14 +98,33 @@ fn the_worker_streams_through_a_proxy_that_invents_process_ids() {
 }
 
 #[apply(test)]
-#[before_release]
-fn a_pooler_that_drops_startup_options_is_rejected() {
+fn every_command_rejects_a_pooler_that_drops_startup_options() {
     let mut env = TestEnv::new();
     env.init();
+    env.insert(1, 1);
     use_postgres_proxy(&mut env, |startup| {
         overwrite(startup, "-c row_security=off", &" ".repeat(19));
     });
-    env.assert_usage_error(&["run"], &["connection pooler"]);
+    for command in [
+        "verify",
+        "repair",
+        "locate --key 1",
+        "backfill --dry-run",
+        "recover",
+        "prune --retention 1h",
+        "init",
+        "peek",
+        "parked",
+        "run",
+    ] {
+        let arguments = Vec::from_iter(command.split(' '));
+        env.assert_usage_error(&arguments, &["connection pooler", "set postgres.url"]);
+    }
+    let status = env.run_retrying_timeouts(&["status"]).stdout;
+    assert!(
+        status.starts_with("MISTAKE: cannot use the connection pooler"),
+        "{status}"
+    );
     findings_with(&env, "pooler");
 }
 
