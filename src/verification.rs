@@ -54,6 +54,6 @@ pub(crate) async fn verify(
         ..Scope::new(selection, wait)
     };
     let (mut summary, _) = comparison::compare(config, scope).await?;
-    summary.prefixes = selection.prefixes(config);
+    summary.uncovered = selection.uncovered(config);
     Ok(summary)
 }

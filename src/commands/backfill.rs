@@ -292,7 +292,7 @@ async fn lock_out_prune(client: &Client, wait: u64) -> Result<()> {
 /// Returns a copy of the configuration with `--table` and `--topic` applied.
 fn apply_table_and_topic(config: &Config, args: &BackfillArgs) -> Result<Config> {
     let selection = Selection::from(args.selection.clone());
-    selection.note_prefixes(config, "backfill")?;
+    selection.note_uncovered(config, "backfill")?;
     let mut config = selection.restrict(config)?;
     if let Some(topic) = &args.topic {
         for table in &mut config.tables {

@@ -23,7 +23,7 @@ pub(crate) async fn locate(config: &Config, args: &LocateArgs) -> Result<u8> {
         whole_topic: args.whole_topic,
         wait: Duration::from_secs(args.wait),
     };
-    query.selection.note_prefixes(config, "locate")?;
+    query.selection.note_uncovered(config, "locate")?;
     let story = locate::locate(config, &query).await?;
     let limit = args.limit as usize;
     print(&if args.json {

@@ -4,7 +4,7 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::{Client, GenericClient};
 
 use crate::config::{Config, TableConfig, split_name};
-use crate::core::Diagnostic;
+use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::output::note;
 use crate::postgres::sql_error;
@@ -76,19 +76,33 @@ impl Selection {
         Ok(matched)
     }
 
-    /// Returns the names of the selected outboxes that have a prefix, and so no rows.
-    pub(crate) fn prefixes(&self, config: &Config) -> Vec<String> {
-        let selected = config.prefixes.iter().filter(|_| self.table.is_none());
-        selected.map(|entry| entry.name()).collect()
+    /// Returns the name of each selected outbox whose events are not read, with the reason.
+    pub(crate) fn uncovered(&self, config: &Config) -> Vec<(String, &'static str)> {
+        let prefixes = config.prefixes.iter();
+        let prefixes =
+            prefixes.map(|entry| (entry.name(), "logical decoding messages are not stored"));
+        let tables = config.matches.unstreamed.iter();
+        let tables = tables.map(|table| {
+            (
+                table.name(),
+                "it is not streamed until `outbox-tailer init` adds it",
+            )
+        });
+        let is_selected =
+            |(name, _): &(String, _)| self.table.as_ref().is_none_or(|table| table == name);
+        prefixes.chain(tables).filter(is_selected).collect()
     }
 
     /// Prints which selected outboxes `command` does not cover. Fails if it covers none.
-    pub(crate) fn note_prefixes(&self, config: &Config, command: &str) -> Result<()> {
+    pub(crate) fn note_uncovered(&self, config: &Config, command: &str) -> Result<()> {
         config.require_table(command)?;
-        for name in self.prefixes(config) {
-            note(&format!(
-                "note: {command} does not cover {name}, because logical decoding messages are not stored"
-            ));
+        for (name, why) in self.uncovered(config) {
+            if self.table.is_none() {
+                note(&format!(
+                    "note: {command} does not cover {}, because {why}",
+                    quote::text(&name)
+                ));
+            }
         }
         Ok(())
     }
@@ -97,9 +111,10 @@ impl Selection {
     pub(crate) fn restrict(&self, config: &Config) -> Result<Config> {
         let mut config = config.clone();
         if let Some(wanted) = &self.table {
-            if config.prefixes.iter().any(|entry| entry.name() == *wanted) {
+            if let Some((name, why)) = self.uncovered(&config).first() {
                 return Err(Error::usage(format!(
-                    "--table {wanted} has no rows, because logical decoding messages are not stored"
+                    "--table {} has no rows to read, because {why}",
+                    quote::text(name)
                 )));
             }
             let known: Vec<String> = config.tables.iter().map(|table| table.name()).collect();

@@ -149,7 +149,7 @@ impl Tally {
         let summary = Summary {
             verdicts: self.verdicts,
             unmatched,
-            prefixes: Vec::new(),
+            uncovered: Vec::new(),
             scan_time,
             duplicates: self.duplicates,
             tables: self.tables,
@@ -192,8 +192,8 @@ pub(crate) struct Summary {
     pub verdicts: BTreeMap<Verdict, VerdictGroup>,
     /// The selected ids and keys that no row has.
     pub unmatched: Vec<SelectedValue>,
-    /// The names of the selected outboxes that have a prefix, and so no rows to compare.
-    pub prefixes: Vec<String>,
+    /// The selected outboxes that were not compared, each with the reason.
+    pub uncovered: Vec<(String, &'static str)>,
     duplicates: u64,
     tables: Vec<String>,
     wal_end: Lsn,
@@ -219,7 +219,7 @@ impl Summary {
         } else if self.count(Verdict::is_inconclusive) > 0
             || self.verdicts.is_empty()
             || !self.unmatched.is_empty()
-            || !self.prefixes.is_empty()
+            || !self.uncovered.is_empty()
         {
             Conclusion::Incomplete
         } else {
@@ -240,7 +240,7 @@ impl Summary {
         if self.verdicts.is_empty() {
             return format!(
                 "{conclusion}: there is nothing to compare, because the outbox holds no selected events\n{}",
-                self.prefix_lines()
+                self.uncovered_lines()
             );
         }
         let mut text = format!(
@@ -275,14 +275,14 @@ impl Summary {
                 quote::value(value)
             )
         };
-        String::from_iter(self.unmatched.iter().map(line)) + &self.prefix_lines()
+        String::from_iter(self.unmatched.iter().map(line)) + &self.uncovered_lines()
     }
 
-    fn prefix_lines(&self) -> String {
-        let line = |name: &String| {
-            format!("not compared: {name}, because logical decoding messages are not stored\n")
+    fn uncovered_lines(&self) -> String {
+        let line = |(name, why): &(String, _)| {
+            format!("not compared: {}, because {why}\n", quote::text(name))
         };
-        self.prefixes.iter().map(line).collect()
+        self.uncovered.iter().map(line).collect()
     }
 
     pub(crate) fn json(&self) -> Value {
@@ -320,7 +320,7 @@ impl Summary {
         };
         json!({
             "unmatched": { "ids": unmatched("id"), "keys": unmatched("key") },
-            "not_compared": self.prefixes,
+            "not_compared": Vec::from_iter(self.uncovered.iter().map(|(name, _)| name)),
             "result": self.conclusion_name(), "compared": self.count(|_| true), "verdicts": counts, "reasons": reasons,
             "duplicates": self.duplicates, "events": events, "tables": self.tables, "topics": topics,
             "lsn": self.wal_end.to_string(), "position": self.position.map(|lsn| lsn.to_string()),

@@ -211,6 +211,43 @@ fn tenants_come_and_go_while_the_worker_runs() {
 }
 
 #[apply(test)]
+fn verify_is_incomplete_while_a_matching_table_is_not_streamed() {
+    let mut tenants = Tenants::calm();
+    tenants.create(1);
+    tenants.init();
+    let worker = tenants.env.start_streaming();
+    tenants.insert(1, 1);
+    tenants.wait_delivered();
+    tenants.create(2);
+    let waiting = tenants.insert(2, 1);
+
+    let env = &mut tenants.env;
+    assert_eq!(
+        verify(env, &[], 6)["not_compared"],
+        json!(["tenant_2.outbox"])
+    );
+    verify(env, &["--table", "tenant_1.outbox"], 0);
+    env.assert_usage_error(&["verify", "--table", "tenant_2.outbox"], &["not streamed"]);
+    for command in [
+        &["repair"][..],
+        &["backfill", "--dry-run"],
+        &["locate", "--id", &waiting[0]],
+    ] {
+        let output = env.run_retrying_timeouts(command);
+        let text = output.stdout + &output.stderr;
+        assert!(
+            text.contains("tenant_2.outbox, because it is not streamed"),
+            "{text}"
+        );
+    }
+
+    tenants.init();
+    tenants.wait_delivered();
+    assert_eq!(verify(&tenants.env, &[], 0)["compared"], 2);
+    stop(worker);
+}
+
+#[apply(test)]
 fn a_kafka_transaction_does_not_cover_the_ignored_events_of_an_added_table() {
     let mut tenants = Tenants::new();
     tenants.env.settings.kafka = "delivery = 'exactly_once'".to_owned();
