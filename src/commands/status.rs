@@ -78,7 +78,11 @@ pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
 /// The overall state, which is the first word of the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StatusLevel {
+    /// Events are being published, and none is known to be missing from Kafka.
     Fine,
+    /// Events are being published, but some are parked, lost or unverified. JSON and the exit code
+    /// do not distinguish this from `Fine`.
+    Incomplete,
     /// Publishing has stalled or cannot be verified, but not for long yet; or the worker has yet to
     /// check an altered publication, or `init` to add a table.
     Waiting,
@@ -93,7 +97,7 @@ enum StatusLevel {
 impl StatusLevel {
     fn name(self) -> &'static str {
         match self {
-            StatusLevel::Fine => "fine",
+            StatusLevel::Fine | StatusLevel::Incomplete => "fine",
             StatusLevel::Waiting => "waiting",
             StatusLevel::Lagging => "lagging",
             StatusLevel::Unreachable => "unreachable",
@@ -104,7 +108,7 @@ impl StatusLevel {
 
     fn exit_code(self) -> u8 {
         match self {
-            StatusLevel::Fine | StatusLevel::Waiting => 0,
+            StatusLevel::Fine | StatusLevel::Incomplete | StatusLevel::Waiting => 0,
             StatusLevel::ConfigError => 2,
             StatusLevel::Refused => 3,
             StatusLevel::Unreachable => 4,
@@ -251,9 +255,7 @@ impl<'a> StatusReport<'a> {
         // Discard the sample if the slot was dropped or recreated after it was taken.
         let is_gone = |wal_status: &str| ["lost", "missing"].contains(&wal_status);
         let now = self
-            .server
-            .as_ref()
-            .ok()
+            .server()
             .map(|server| server.sample.wal_status().is_none_or(is_gone));
         let then = sample.wal_status.as_deref().map(is_gone);
         now.zip(then)
@@ -263,7 +265,7 @@ impl<'a> StatusReport<'a> {
 
     /// Returns `None` if the lag is unknown, or the slot is gone.
     fn lag_seconds(&self) -> Option<f64> {
-        let server = self.server.as_ref().ok();
+        let server = self.server();
         if server.is_some_and(|server| server.sample.is_gone()) {
             return None;
         }
@@ -281,7 +283,7 @@ impl<'a> StatusReport<'a> {
     /// risk or no reliable estimate.
     fn seconds_until_lost(&self) -> Option<f64> {
         let from_checkpoint = || {
-            let server = self.server.as_ref().ok()?;
+            let server = self.server()?;
             // This estimate assumes that the slot stands still.
             let advances = server.sample.is_active()
                 && matches!(self.progress, Ok(SlotProgress::Advancing))
@@ -296,9 +298,7 @@ impl<'a> StatusReport<'a> {
         // Ignore the worker's report of exhausted headroom if the slot has headroom again.
         let budget = self.config.observe.wal_budget_bytes;
         let headroom = self
-            .server
-            .as_ref()
-            .ok()
+            .server()
             .and_then(|server| server.sample.headroom_bytes(budget));
         let is_current = |seconds: &f64| *seconds > 0.0 || headroom.is_none_or(|bytes| bytes == 0);
         self.worker_slot_metrics()
@@ -343,7 +343,7 @@ impl<'a> StatusReport<'a> {
 
     /// Returns whether PostgreSQL limits the slot's WAL, which is assumed if the slot is unknown.
     fn has_server_limit(&self) -> bool {
-        let server = self.server.as_ref().ok();
+        let server = self.server();
         let slot = server.and_then(|server| server.sample.slot.as_ref());
         slot.is_none_or(|slot| slot.safe_wal_bytes.is_some())
     }
@@ -360,31 +360,57 @@ impl<'a> StatusReport<'a> {
     /// Returns the level and the summary for the first line of the output.
     fn summary(&self) -> (StatusLevel, String) {
         let (mut level, mut line) = self.publishing_summary();
-        if let Ok(server) = &self.server
-            && let Some(unstreamed) = tables::describe_unstreamed(&server.unstreamed_tables)
-        {
-            line.push_str(&format!("; {unstreamed}"));
+        let mut append = |instead_of_fine, remark: String| {
+            line = format!("{line}; {remark}");
             if level == StatusLevel::Fine {
-                level = StatusLevel::Waiting;
+                level = instead_of_fine;
+            }
+        };
+        if let Ok(server) = &self.server {
+            if let Some(unstreamed) = tables::describe_unstreamed(&server.unstreamed_tables) {
+                append(StatusLevel::Waiting, unstreamed.to_string());
+            }
+            if server.parked > 0 {
+                let parked = counted_as(server.parked, "event is", "events are");
+                append(
+                    StatusLevel::Incomplete,
+                    format!("{parked} parked, run `outbox-tailer parked` for details"),
+                );
             }
         }
         if let Some(topic) = self.lost_topics.first() {
-            let more = self.lost_topics.len() - 1;
-            let which = if more == 0 {
-                "has".to_owned()
-            } else {
-                format!("and {more} more have")
+            let which = match self.lost_topics.len() - 1 {
+                0 => "has",
+                more => &format!("and {more} more have"),
             };
-            line.push_str(&format!("; topic {topic} {which} lost acknowledged events, so their outbox rows are not pruned"));
+            append(
+                StatusLevel::Incomplete,
+                format!(
+                    "topic {topic} {which} lost acknowledged events, so their outbox rows are not pruned"
+                ),
+            );
         }
         if let Some(problem) = self.verification().and_then(VerificationStatus::problem) {
-            line.push_str(&format!("; {}", problem.message()));
+            append(StatusLevel::Incomplete, problem.message().to_owned());
+        }
+        if let Some(FailoverRisk { host, .. }) = self.failover_risks.first() {
+            append(
+                StatusLevel::Fine,
+                format!(
+                    "a failover to {host} may lose the slot, run `outbox-tailer check` for details"
+                ),
+            );
         }
         (level, line)
     }
 
+    /// Returns the response of PostgreSQL, if there was one.
+    fn server(&self) -> Option<&PostgresStatus> {
+        self.server.as_ref().ok()
+    }
+
     fn verification(&self) -> Option<&VerificationStatus> {
-        self.server.as_ref().ok()?.verification.as_ref()
+        self.server()?.verification.as_ref()
     }
 
     /// Returns the level and a summary of whether events are being published, and if not, why.
@@ -442,7 +468,7 @@ impl<'a> StatusReport<'a> {
 
     /// Returns the summary while the slot is being recovered, or a worker waits to try again.
     fn recovery_summary(&self) -> Option<(StatusLevel, String)> {
-        let server = self.server.as_ref().ok()?;
+        let server = self.server()?;
         if server.is_recovering {
             let cause = server.refusal.as_ref().map(Error::cause);
             let cause = cause.map_or(String::new(), |cause| format!(": {cause}"));
@@ -555,18 +581,12 @@ impl<'a> StatusReport<'a> {
             return (StatusLevel::Waiting, altered.line());
         }
         match (&stalled, &self.progress) {
-            (None, _) => (
-                StatusLevel::Fine,
-                format!("{holder}, {behind}{}", self.remarks(server)),
-            ),
+            (None, _) => (StatusLevel::Fine, format!("{holder}, {behind}")),
             (Some(_), Ok(SlotProgress::Pending(_))) => (
                 StatusLevel::Waiting,
                 format!("events are pending, {holder}"),
             ),
-            (Some(_), _) => (
-                StatusLevel::Waiting,
-                format!("{holder}{}", self.remarks(server)),
-            ),
+            (Some(_), _) => (StatusLevel::Waiting, holder.to_owned()),
         }
     }
 
@@ -626,24 +646,6 @@ impl<'a> StatusReport<'a> {
             )),
             _ => None,
         }
-    }
-
-    /// Returns notes on parked events and failover risks, to append to the summary.
-    fn remarks(&self, server: &PostgresStatus) -> String {
-        let mut line = String::new();
-        if server.parked > 0 {
-            let parked = counted_as(server.parked, "event is", "events are");
-            line.push_str(&format!(
-                "; {parked} parked, run `outbox-tailer parked` for details"
-            ));
-        }
-        if let Some(danger) = self.failover_risks.first() {
-            let host = &danger.host;
-            line.push_str(&format!(
-                "; a failover to {host} may lose the slot, run `outbox-tailer check` for details"
-            ));
-        }
-        line
     }
 }
 

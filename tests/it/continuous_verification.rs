@@ -9,6 +9,7 @@ use crate::failovers::{primary_and_standby, promote};
 use crate::monitoring::wait_for_metric;
 use crate::prune::{EAGER, calm, prune, stored, watermark_passed};
 use crate::recover::delete_records;
+use crate::status::assert_incomplete;
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::servers::{self, Postgres};
@@ -120,13 +121,7 @@ fn prune_keeps_a_missing_event_until_it_is_repaired_or_released() {
         "unverified_events{verdict=\"missing\"}",
         |count| count == 2.0,
     );
-    eventually("status reports the events", || {
-        status(&env)["summary"]
-            .as_str()
-            .unwrap()
-            .contains("2 events could not be verified")
-            .then_some(())
-    });
+    assert_incomplete(&env, "2 events could not be verified");
     assert!(finding(&env, "run", "unverified_events").is_some());
     assert_eq!(unverified_ids(&env), lost);
 

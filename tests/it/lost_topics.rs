@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use crate::check::{findings, names};
 use crate::prune::{calm, prune, stored, watermark_passed};
 use crate::quarantine::configure_on_poison;
+use crate::status::assert_incomplete;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
@@ -177,6 +178,14 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
 
     let advice = "their outbox rows are the last copy";
     worker.wait_for_log(advice);
+    assert_incomplete(&env, "has lost acknowledged events");
+    eventually("the status page has the loss", || {
+        worker
+            .get("/status.json")
+            .1
+            .contains(r#""lost_topics":1"#)
+            .then_some(())
+    });
     for message in [
         prune(&env, &[]).stdout,
         eventually("status reports the loss", || {

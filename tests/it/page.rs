@@ -196,6 +196,25 @@ fn the_time_to_catch_up_is_shown_only_with_a_measured_rate() {
     assert!(!meaning(Value::Null).contains("cleared"));
     assert!(meaning(json!(-100)).contains("cleared in 30 s"));
 }
+
+#[apply(test)]
+#[unless(missing)]
+fn the_page_is_incomplete_while_an_event_is_parked() {
+    let mut env = text_outbox("on_poison = 'park_key'");
+    let mut worker = env.start_streaming();
+    insert_too_large(&mut env, "1", "a");
+    eventually("the worker streams with a parked event", || {
+        let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
+        (status["state"] == "streaming" && status["parked_events"] == 1).then_some(())
+    });
+    let url = format!("http://{}/", worker.address());
+    let page = eventually("the page has left the state of catching up", || {
+        Some(dom(&url)).filter(|page| page.contains(">live<") && !page.contains(">Catching up<"))
+    });
+    assert!(page.contains(">Incomplete<"), "{page}");
+    worker.stop();
+}
+
 #[apply(test)]
 #[unless(missing)]
 fn the_page_shows_that_the_worker_has_stopped_responding() {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::quoting::{insert_too_large, text_outbox};
 use crate::support::eventually;
 use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Postgres, free_port};
@@ -530,4 +531,32 @@ fn watch_repeats_until_its_output_is_closed() {
     );
     // The pipe has been closed by now.
     assert_eq!(watching.wait().unwrap().code(), Some(0));
+}
+
+/// Waits until the first line says that the worker streams and mentions `remark`, and checks that only its first word is not fine.
+#[track_caller]
+pub fn assert_incomplete(env: &TestEnv, remark: &str) {
+    let is_streaming = |line: &str| line.contains("streaming, ") && line.contains(remark);
+    let output = eventually(remark, || {
+        let output = env.run(&["status"]);
+        is_streaming(output.stdout.lines().next()?).then_some(output)
+    });
+    assert!(
+        output.code == Some(0) && output.stdout.starts_with("INCOMPLETE: streaming, "),
+        "{output:#?}"
+    );
+    let document = eventually(remark, || {
+        let document: Value = serde_json::from_str(&env.run(&["status", "--json"]).stdout).ok()?;
+        is_streaming(document["summary"].as_str()?).then_some(document)
+    });
+    assert_eq!(document["status"], "fine");
+}
+
+#[apply(test)]
+fn the_status_is_incomplete_while_an_event_is_parked() {
+    let mut env = text_outbox("on_poison = 'park_key'");
+    let mut worker = env.start_streaming();
+    insert_too_large(&mut env, "1", "a");
+    assert_incomplete(&env, "1 event is parked");
+    worker.stop();
 }

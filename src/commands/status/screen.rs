@@ -23,7 +23,8 @@ const ROUTED_TOPICS_SHOWN: usize = 5;
 impl StatusReport<'_> {
     pub(super) fn document(&self) -> Value {
         let (level, summary) = self.summary();
-        let sample = self.server.as_ref().ok().map(|server| &server.sample);
+        let server = self.server();
+        let sample = server.map(|server| &server.sample);
         let budget = self.config.observe.wal_budget_bytes;
         let slot = sample.map(|sample| {
             json!({
@@ -75,11 +76,7 @@ impl StatusReport<'_> {
         }
         let danger = |danger: &FailoverRisk| json!({ "host": danger.host, "found": danger.problem, "fix": danger.fix });
         let dangers: Vec<Value> = self.failover_risks.iter().map(danger).collect();
-        let not_streamed = self
-            .server
-            .as_ref()
-            .ok()
-            .and_then(|server| server.not_streamed);
+        let not_streamed = server.and_then(|server| server.not_streamed);
         let error = |error: Option<&Error>| error.map(Error::line);
         json!({
             "status": level.name(),
@@ -87,13 +84,13 @@ impl StatusReport<'_> {
             "slot": slot,
             "position": position,
             "refusal": refusal,
-            "recovering": self.server.as_ref().ok().map(|server| server.is_recovering),
-            "last_automatic_recovery": self.server.as_ref().ok().and_then(|server| server.last_recovery.as_ref()),
-            "parked_events": self.server.as_ref().ok().map(|server| server.parked),
+            "recovering": server.map(|server| server.is_recovering),
+            "last_automatic_recovery": server.and_then(|server| server.last_recovery.as_ref()),
+            "parked_events": server.map(|server| server.parked),
             "not_streamed_events": not_streamed.map(|count| count.events),
             "not_streamed_is_exact": not_streamed.map(|count| count.is_exact),
-            "unstreamed_tables": self.server.as_ref().ok().map(|server| &server.unstreamed_tables),
-            "dropped_tables": self.server.as_ref().ok().map(|server| &server.dropped_tables),
+            "unstreamed_tables": server.map(|server| &server.unstreamed_tables),
+            "dropped_tables": server.map(|server| &server.dropped_tables),
             "topics": topics,
             "lost_topics": self.lost_topics,
             "verification": self.verification(),
@@ -113,11 +110,7 @@ impl StatusReport<'_> {
         &'a self,
         kafka: &'a ClusterMetadata,
     ) -> impl Iterator<Item = (&'a str, i32, i32)> {
-        let placed = self
-            .server
-            .as_ref()
-            .ok()
-            .map(|server| &server.partition_counts);
+        let placed = self.server().map(|server| &server.partition_counts);
         kafka.topics.iter().map(move |(name, facts)| {
             let placed = placed.and_then(|placed| placed.get(name)).copied();
             (
@@ -397,30 +390,23 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
         "",
         format!("{rate}{} in flight{from_commit}", worker.in_flight_events),
     );
-    if let Some(count) = worker.left_to_pollers.filter(|count| *count > 0) {
-        let events = counted_as(count, "event was", "events were");
-        screen.line(
-            "",
-            format!("{events} left to the pollers; see the worker's log"),
-        );
-    }
-    if let Some(count) = worker.unexpanded_payloads.filter(|count| *count > 0) {
-        let payloads = counted_as(count, "payload was", "payloads were");
-        screen.line(
-            "",
-            format!("{payloads} published as a string instead of expanded; see the worker's log"),
-        );
-    }
-    if let Some(count) = worker.non_transactional_messages.filter(|count| *count > 0) {
-        let messages = counted_as(
-            count,
-            "non-transactional message was",
-            "non-transactional messages were",
-        );
-        screen.line(
-            "",
-            format!("{messages} not published; see the worker's log"),
-        );
+    for (count, noun, outcome) in [
+        (worker.left_to_pollers, "event", "left to the pollers"),
+        (
+            worker.unexpanded_payloads,
+            "payload",
+            "published as a string instead of expanded",
+        ),
+        (
+            worker.non_transactional_messages,
+            "non-transactional message",
+            "not published",
+        ),
+    ] {
+        if let Some(count @ 1..) = count {
+            let subject = counted_as(count, &format!("{noun} was"), &format!("{noun}s were"));
+            screen.line("", format!("{subject} {outcome}; see the worker's log"));
+        }
     }
     let findings = worker.findings.len();
     if findings > 0 {
@@ -446,10 +432,14 @@ impl Screen {
 }
 
 fn colored(level: StatusLevel) -> String {
-    let word = level.name().to_uppercase();
+    let word = match level {
+        StatusLevel::Incomplete => "incomplete",
+        _ => level.name(),
+    };
+    let word = word.to_uppercase();
     let colour = match level {
         StatusLevel::Fine => 32,
-        StatusLevel::Waiting | StatusLevel::Lagging => 33,
+        StatusLevel::Incomplete | StatusLevel::Waiting | StatusLevel::Lagging => 33,
         StatusLevel::Unreachable | StatusLevel::Refused | StatusLevel::ConfigError => 31,
     };
     let paints = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();

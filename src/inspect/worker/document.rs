@@ -85,6 +85,8 @@ pub(crate) struct WorkerStatus {
     pub oldest_unacknowledged_seconds: f64,
     pub parked_events: Option<u64>,
     pub dead_letters: Option<u64>,
+    /// The number of topics that have lost acknowledged events.
+    pub lost_topics: Option<usize>,
     pub not_streamed_events: Option<u64>,
     pub left_to_pollers: Option<u64>,
     pub unexpanded_payloads: Option<u64>,

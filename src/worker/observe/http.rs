@@ -234,6 +234,7 @@ impl Observer {
             oldest_unacknowledged_seconds: snapshot.oldest_seconds(),
             parked_events: Some(flow.parked_events),
             dead_letters: Some(counts.quarantined.dead_letters),
+            lost_topics: Some(snapshot.lost_topics),
             not_streamed_events: seen.not_streamed.map(|count| count.events),
             left_to_pollers: Some(counts.left_to_pollers),
             unexpanded_payloads: Some(counts.unexpanded.total()),
