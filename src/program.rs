@@ -116,7 +116,7 @@ async fn command(cli: Cli) -> Result<u8> {
             let run = async |config: &Config| recover::recover(config, &options).await;
             with_expanded(&config, Scope::Streamed, run).await?;
         }
-        Command::Backfill(args) => backfill::backfill(&expanded().await?, &args).await?,
+        Command::Backfill(args) => _ = backfill::backfill(&expanded().await?, &args).await?,
         Command::Prune(args) => {
             let run = async |config: &Config| prune::prune(config, &args).await;
             with_expanded(&config, Scope::Streamed, run).await?;

@@ -54,8 +54,12 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Republishes the selected events, or resumes an interrupted backfill of the same selection.
 ///
-/// The command can safely be rerun after any error.
-pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()> {
+/// The command can safely be rerun after any error. If the selection has `id_keys`, it returns the
+/// id and the key of each event that it has published. A NULL key is empty.
+pub(crate) async fn backfill(
+    config: &Config,
+    args: &BackfillArgs,
+) -> Result<Vec<(String, String)>> {
     let config = apply_table_and_topic(config, args)?;
     let sql = postgres::connect(&config.postgres).await?;
     let client = &sql.client;
@@ -88,7 +92,7 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
                 counts.omitted_lines()
             )
         };
-        return print(&text).map(drop);
+        return print(&text).map(|_| Vec::new());
     }
     // A separate transactional id keeps this producer from fencing the running worker.
     let (producer, facts) = producer(&config, client, "/backfill").await?;
@@ -143,12 +147,14 @@ pub(crate) async fn backfill(config: &Config, args: &BackfillArgs) -> Result<()>
         publisher,
         keys: VecDeque::new(),
         not_streamed_ids: VecDeque::new(),
+        sent: Vec::new(),
         saved: Instant::now(),
         progress: ProgressMeter::new("events published", Some(total)),
         run,
     };
     interruptible(backfill.publish(&mut reader.client, &mut selected)).await?;
-    backfill.report(&counts)
+    backfill.report(&counts)?;
+    Ok(backfill.sent)
 }
 
 /// Returns the rows of each outbox table that the command-line arguments select.
@@ -374,6 +380,8 @@ struct Backfill<'a> {
     /// With `--not-streamed`: the sequence number and id of each published event that is still
     /// listed in `outbox_tailer.not_streamed`.
     not_streamed_ids: VecDeque<(u64, String)>,
+    /// The id and the key of each published event, if the selection has `id_keys`.
+    sent: Vec<(String, String)>,
     run: BackfillRun,
     saved: Instant,
     progress: ProgressMeter,
@@ -490,6 +498,11 @@ impl Backfill<'_> {
                     continue;
                 }
                 self.publisher.publish(table, &row).await?;
+                if !self.args.selection.id_keys.is_empty() {
+                    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+                    self.sent
+                        .push((text(id), text(if part.keyless { &[] } else { found })));
+                }
                 if self.args.not_streamed {
                     self.not_streamed_ids.push_back((
                         self.publisher.rows(),

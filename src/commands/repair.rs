@@ -1,6 +1,6 @@
 //! `repair`: republishes exactly the events that `verify` finds missing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::backfill::backfill;
@@ -8,9 +8,10 @@ use crate::cli::{BackfillArgs, RepairArgs, SelectionArgs};
 use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::core::plural::counted;
-use crate::error::{Error, Result};
+use crate::error::{Error, Refusal, Result};
 use crate::output::{outln, print};
 use crate::verification;
+use crate::verification::summary::NamedEvent;
 use crate::verification::verdict::Verdict;
 
 /// The ids go into one SQL statement and one audit record, which limits their number.
@@ -55,7 +56,7 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         );
     }
 
-    let mut events: BTreeMap<&str, Vec<(String, String)>> = BTreeMap::new();
+    let mut events: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for (verdict, group) in summary
         .verdicts
         .iter()
@@ -68,14 +69,13 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
                 ""
             };
             outln!("{}: {event}{late}", verdict.class().replace('_', " "));
-            events
-                .entry(&event.table)
-                .or_default()
-                .push((event.id.clone(), event.key.clone().unwrap_or_default()));
+            events.entry(&event.table).or_default().push(event);
         }
     }
+    let identity = |event: &NamedEvent| (event.id.clone(), event.key.clone().unwrap_or_default());
+    let mut unrepaired = 0;
     for (table, events) in events {
-        let (id, id_keys) = events.into_iter().unzip();
+        let (id, id_keys) = events.iter().copied().map(identity).unzip();
         let backfill_args = BackfillArgs {
             selection: SelectionArgs {
                 table: Some(table.to_owned()),
@@ -91,7 +91,20 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
             json: false,
             wait: args.wait,
         };
-        backfill(config, &backfill_args).await?;
+        // A count would not do: rows that share an id and a key could make up for an omitted event.
+        let published = BTreeSet::from_iter(backfill(config, &backfill_args).await?);
+        for event in events {
+            if !args.dry_run && !published.contains(&identity(event)) {
+                outln!("not republished: {event}");
+                unrepaired += 1;
+            }
+        }
+    }
+    if unrepaired > 0 {
+        let problem = Diagnostic::new(format!("could not republish {unrepaired} of {}", counted(count, "event")))
+            .with_detail("the rows were deleted or changed after the comparison, or backfill omits them")
+            .with_hint("save the list of events above, because `outbox-tailer verify` cannot report a deleted row");
+        return Err(Error::refusal(Refusal::Gap, problem));
     }
     Ok(())
 }

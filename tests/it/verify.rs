@@ -16,6 +16,7 @@ use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
 use crate::support::verification::{named, sorted, verify};
+use crate::support::worker;
 
 /// Shortens the time that each `verify` waits for an idle worker to advance its position.
 const QUICK: &str = "idle_interval_ms = 100";
@@ -138,6 +139,37 @@ fn each_planted_discrepancy_is_named_and_repair_leaves_nothing_missing() {
     assert_eq!(named(&verify(&env, &[], 3)), lines(&expected[4..5]));
     let audited = "SELECT sum((detail->>'published')::int) FROM outbox_tailer.audit WHERE action = 'backfill'";
     assert_eq!(env.value::<i64>(audited), 5);
+    worker.stop();
+}
+
+#[apply(test)]
+fn repair_fails_and_names_an_event_that_it_could_not_republish() {
+    let mut env = edited_env();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 2);
+    let messages = env.topic.wait_for_count(2);
+    delete_records(&env, 0);
+
+    // While `prune` holds this lock, `repair` waits between comparing and publishing.
+    let lock = "(hashtextextended('outbox-tailer prune', 0))";
+    env.sql(&format!("SELECT pg_advisory_lock{lock}"));
+    let repair = worker::spawn(&env.config, &["repair", "--wait", "120"]);
+    eventually("repair waits for the lock", || {
+        let waits = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()
+                                      AND query LIKE 'SELECT pg_try_advisory_lock_shared%')";
+        env.value::<bool>(waits).then_some(())
+    });
+    env.sql("DELETE FROM outbox_event WHERE revision = 1");
+    env.sql(&format!("SELECT pg_advisory_unlock{lock}"));
+
+    let output = repair.wait_with_output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(3), "{output:#?}");
+    let is_named =
+        |at: usize| text.contains(&format!("not republished: event {}", messages[at].id()));
+    assert!(is_named(0) && !is_named(1), "{text}");
+    assert_eq!(env.topic.read()[0].id(), messages[1].id());
     worker.stop();
 }
 
