@@ -29,7 +29,7 @@ impl Recovery<'_> {
     pub(super) fn distrust_order(&mut self) {
         for table in &mut self.tables {
             table.order_source = match &table.order_source {
-                EventOrder::Configured(column) => EventOrder::Column(column.clone()),
+                EventOrder::Configured { column, .. } => EventOrder::Column(column.clone()),
                 EventOrder::Unreliable(..) => EventOrder::Unknown,
                 other => other.clone(),
             };

@@ -11,6 +11,7 @@ use std::fmt;
 use tokio_postgres::GenericClient;
 
 use crate::config::TableConfig;
+use crate::core::member::MemberType;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 
@@ -18,7 +19,7 @@ use crate::postgres::sql_error;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum EventOrder {
     /// The column named by `order` in the table's configuration.
-    Configured(String),
+    Configured { column: String, is_revision: bool },
     /// The configured `order` column, whose default does not follow commit order, and the reason
     /// why not.
     Unreliable(String, &'static str),
@@ -34,10 +35,23 @@ pub(crate) enum EventOrder {
 }
 
 impl EventOrder {
+    /// Returns whether the events of each key are numbered separately. A writer must then know the
+    /// previous number, so the order is commit order. A sequence or a clock gives the order of the
+    /// inserts instead, which differs if writers of one key overlap.
+    pub(crate) fn is_revision(&self) -> bool {
+        matches!(
+            self,
+            EventOrder::Configured {
+                is_revision: true,
+                ..
+            } | EventOrder::PrimaryKey(_)
+        )
+    }
+
     /// Returns the names of the columns that order the events.
     pub(crate) fn columns(&self) -> &[String] {
         match self {
-            EventOrder::Configured(column)
+            EventOrder::Configured { column, .. }
             | EventOrder::Unreliable(column, _)
             | EventOrder::Column(column) => std::slice::from_ref(column),
             EventOrder::PrimaryKey(columns) => columns,
@@ -49,7 +63,7 @@ impl EventOrder {
 impl fmt::Display for EventOrder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            EventOrder::Configured(column) => {
+            EventOrder::Configured { column, .. } => {
                 write!(f, "column {column} orders the events of each key")
             }
             EventOrder::Unreliable(column, why) => {
@@ -104,7 +118,10 @@ pub(crate) async fn order_of(
                                     ELSE (a.atttypid, d.expression) IN (('timestamptz'::regtype, 'clock_timestamp()'), ('uuid'::regtype, 'uuidv7()')) END, false),
                       s.seqrelid IS NOT NULL,
                       coalesce(d.expression ~* '\\m(now|transaction_timestamp)\\(\\)|\\m(current_timestamp|localtimestamp|current_date)\\M', false),
-                      coalesce(d.expression ~* '\\m(gen_random_uuid|uuidv4|uuid_generate_v4|random)\\(\\)', false)
+                      coalesce(d.expression ~* '\\m(gen_random_uuid|uuidv4|uuid_generate_v4|random)\\(\\)', false),
+                      a.attidentity = '' AND coalesce(strpos(d.expression, '('), 0) = 0 AND NOT EXISTS (
+                        SELECT FROM pg_index u WHERE u.indrelid = $1 AND u.indisunique AND a.attnum = ANY (u.indkey) AND u.indexprs IS NULL
+                          AND NOT u.indkey::int2[] && ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = $1 AND attname = ANY ($2)))
                FROM pg_attribute a
                LEFT JOIN LATERAL (SELECT oid, pg_get_expr(adbin, adrelid) AS expression FROM pg_attrdef
                                   WHERE adrelid = a.attrelid AND adnum = a.attnum AND a.attgenerated = '') d ON true
@@ -118,14 +135,17 @@ pub(crate) async fn order_of(
                WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped
                ORDER BY k.place, a.attnum";
     let found = client
-        .query(sql, &[&oid])
+        .query(sql, &[&oid, &table.key.0])
         .await
         .map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
     let name_of = |row: &tokio_postgres::Row| row.get::<_, String>(0);
     let is = |row: &tokio_postgres::Row, what: usize| row.get::<_, bool>(what);
     if let Some(column) = &table.order {
         if let Some(member) = table.member(column) {
-            return Ok(EventOrder::Configured(member.name.clone()));
+            return Ok(EventOrder::Configured {
+                column: member.name.clone(),
+                is_revision: member.kind == MemberType::Bigint,
+            });
         }
         let configured = column
             .0
@@ -141,7 +161,11 @@ pub(crate) async fn order_of(
         return Ok(match (is(row, 6), is(row, 7)) {
             (true, _) => EventOrder::Unreliable(name_of(row), DEFAULT_IS_START_TIME),
             (_, true) => EventOrder::Unreliable(name_of(row), DEFAULT_IS_RANDOM),
-            _ => EventOrder::Configured(name_of(row)),
+            // A revision is an integer that no function generates, and that is unique only together with the key.
+            _ => EventOrder::Configured {
+                column: name_of(row),
+                is_revision: is(row, 2) && is(row, 8),
+            },
         });
     }
     // Prefer a sequence, because a clock can be set back.

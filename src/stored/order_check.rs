@@ -34,7 +34,7 @@ impl StoredTable {
         is_wanted: impl Fn(&[u8], &[u8]) -> bool,
     ) -> Result<()> {
         let sort_key = match &self.order_source {
-            EventOrder::Configured(_) => return Ok(()),
+            EventOrder::Configured { .. } => return Ok(()),
             // Only a warning: the application may supply better values than the default.
             EventOrder::Unreliable(..) => {
                 tracing::warn!("table {}: {}", self.name, self.order_source);
@@ -62,7 +62,7 @@ impl StoredTable {
         transaction: &Transaction<'_>,
         condition: &str,
     ) -> Result<()> {
-        if let EventOrder::Configured(_) | EventOrder::Unreliable(..) = self.order_source {
+        if let EventOrder::Configured { .. } | EventOrder::Unreliable(..) = self.order_source {
             self.check_columns(transaction, condition, |_, _| true)
                 .await?;
         }

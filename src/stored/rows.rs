@@ -442,7 +442,7 @@ mod tests {
             id: "r.\"id\"".into(),
             key: "r.\"k\"".into(),
             order: vec!["r.\"n\"".into()],
-            order_source: EventOrder::Configured("n".into()),
+            order_source: EventOrder::Column("n".into()),
             number_header: None,
             schema: "public".into(),
             table: "o".into(),

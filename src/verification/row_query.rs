@@ -42,12 +42,12 @@ impl RowQuery {
                 items.len() - 1
             })
         };
-        let is_order_exact = matches!(
-            table.order_source,
-            EventOrder::Configured(_) | EventOrder::PrimaryKey(_)
-        );
         let order = match order_types {
-            _ if !is_order_exact && !matches!(table.order_source, EventOrder::Column(_)) => {
+            _ if matches!(
+                table.order_source,
+                EventOrder::Unreliable(..) | EventOrder::CommitTimes | EventOrder::Unknown
+            ) =>
+            {
                 Vec::new()
             }
             [Type::UUID | Type::TIMESTAMP | Type::TIMESTAMPTZ] => table.order.clone(),
@@ -67,7 +67,7 @@ impl RowQuery {
             order: order.into_iter().map(&mut select).collect(),
             is_pollers: is_pollers.map(&mut select),
             is_not_streamed: has_not_streamed.then(|| select(table.not_streamed.clone())),
-            is_order_exact,
+            is_order_exact: table.order_source.is_revision(),
             items,
         }
     }

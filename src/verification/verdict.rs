@@ -90,7 +90,7 @@ impl Verdict {
             ),
             Verdict::UnknownOrder => cannot_tell(
                 "order",
-                "the record is there, but no column establishes the order of its key; set order in [[outbox]]",
+                "the record is there, but no column establishes the commit order of its key; set order in [[outbox]] to a per-key revision number",
             ),
             Verdict::OpenTransaction => cannot_tell(
                 "open_transaction",

@@ -242,6 +242,46 @@ fn parked_events_are_accounted_for_and_an_unknown_order_is_not_verified() {
 }
 
 #[apply(test)]
+fn only_a_revision_proves_that_overlapping_writers_are_out_of_order() {
+    let mut env = edited_env();
+    env.sql(
+        "ALTER TABLE outbox_event ADD serial bigserial, ADD cached int GENERATED ALWAYS AS IDENTITY (CACHE 10),
+           ADD clock timestamptz DEFAULT clock_timestamp(), ADD supplied_time timestamptz, ADD supplied_id int UNIQUE",
+    );
+    env.init();
+    let mut worker = env.start_streaming();
+    let insert = |n: i32| {
+        format!(
+            "INSERT INTO outbox_event (order_id, revision, event_type, payload, supplied_time, supplied_id)
+             VALUES (1, {n}, 'Paid', '0', clock_timestamp(), {n})"
+        )
+    };
+    let mut slow = env.connect();
+    slow.batch_execute(&format!("BEGIN; {}", insert(1)))
+        .unwrap();
+    env.sql(&insert(2));
+    slow.batch_execute("COMMIT").unwrap();
+    let late = env.topic.wait_for_count(2)[1].id();
+
+    let mut verdicts = |order: &str, code| {
+        let topic = &env.topic.name;
+        env.settings.outbox =
+            format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\norder = '{order}'\n");
+        env.write_config();
+        named(&verify(&env, &[], code))
+    };
+    for order in ["serial", "cached", "clock", "supplied_time", "supplied_id"] {
+        assert_eq!(
+            verdicts(order, 6),
+            [format!("cannot_tell order {late}")],
+            "{order}"
+        );
+    }
+    assert_eq!(verdicts("revision", 3), [format!("out_of_order - {late}")]);
+    worker.stop();
+}
+
+#[apply(test)]
 #[before_release]
 fn kills_under_load_raise_no_false_alarm() {
     for delivery in ["at_least_once", "exactly_once"] {
