@@ -227,6 +227,16 @@ impl TopicPattern {
         }
     }
 
+    /// Returns whether this pattern and `other` might route events to the same topic.
+    pub fn may_overlap(&self, other: &TopicPattern) -> bool {
+        match (self.fixed(), other.fixed()) {
+            (Some(topic), _) => other.may_route_to(topic),
+            (None, Some(topic)) => self.may_route_to(topic),
+            (None, None) => (self.prefix().zip(other.prefix()))
+                .is_none_or(|(a, b)| a.starts_with(b) || b.starts_with(a)),
+        }
+    }
+
     /// Returns whether `topic` has the template's constant prefix and suffix.
     fn has_prefix_and_suffix(&self, topic: &str) -> bool {
         let text = |part: Option<&TemplatePart>| match part {

@@ -257,11 +257,7 @@ impl StoredTable {
 
     /// Returns whether events of this table and of `other` can be routed to the same topic.
     pub(crate) fn may_share_topic(&self, other: &StoredTable) -> bool {
-        match (self.topic.fixed(), other.topic.fixed()) {
-            (Some(topic), _) => other.topic.may_route_to(topic),
-            (None, Some(topic)) => self.topic.may_route_to(topic),
-            (None, None) => true,
-        }
+        self.topic.may_overlap(&other.topic)
     }
 
     /// Treats each event's id as its key, for events that have no order. The ids then track the

@@ -72,11 +72,7 @@ pub(super) async fn compare(config: &Config, scope: Scope<'_>) -> Result<(Summar
         }
         for other in all_tables {
             let shares_topic = |table: &TableConfig| {
-                table.name() != other.name()
-                    && table
-                        .topic
-                        .fixed()
-                        .is_none_or(|topic| other.topic.may_route_to(topic))
+                table.name() != other.name() && table.topic.may_overlap(&other.topic)
             };
             if scope.selection.table.is_some() && config.tables.iter().any(shares_topic) {
                 scan.read_table(&sql.client, &snapshot, other, None).await?;

@@ -15,7 +15,6 @@ use tokio::task::spawn_blocking;
 
 use super::comparison::compare;
 use super::scope::{RecordScope, RecordSpan, Scope};
-use super::summary::Summary;
 use super::verdict::Verdict;
 use crate::config::Config;
 use crate::error::{Error, Result};
@@ -39,7 +38,7 @@ pub(crate) struct LocateQuery {
 }
 
 pub(crate) async fn locate(config: &Config, query: &LocateQuery) -> Result<Story> {
-    let mut config = query.selection.restrict(config)?;
+    let mut config = config.clone();
     let sql = postgres::connect(&config.postgres).await?;
     let targets = Target::all(&sql.client, &config, &query.selection).await?;
     let has_id = !query.selection.id.is_empty();
@@ -49,8 +48,8 @@ pub(crate) async fn locate(config: &Config, query: &LocateQuery) -> Result<Story
 
     let mut search = Search::first(times, query.whole_topic);
     let mut story = loop {
-        let (summary, story) = search_once(&config, &targets, query, search).await?;
-        match search.next(&summary, story.has_records()) {
+        let story = search_once(&config, &targets, query, search).await?;
+        match search.next(&story) {
             Some(wider) => search = wider,
             None => break story,
         }
@@ -75,7 +74,7 @@ async fn search_once(
     targets: &[Target],
     query: &LocateQuery,
     search: Search,
-) -> Result<(Summary, Story)> {
+) -> Result<Story> {
     let mut schemas = RecordSchemas::new(config);
     let mut patterns = Vec::from_iter(targets.iter().map(|target| target.pattern.clone()));
     let (found, records) = mpsc::channel();
@@ -121,6 +120,5 @@ async fn search_once(
         )
     };
     let (summary, mut verdicts) = compare(config, scope).await?;
-    let story = Story::new(targets, &mut verdicts, records.try_iter(), &summary)?;
-    Ok((summary, story))
+    Story::new(targets, &mut verdicts, records.try_iter(), &summary)
 }

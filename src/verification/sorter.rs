@@ -30,7 +30,10 @@ pub(super) trait Entry: Pod + Ord + Send {
     fn first_field(&self) -> u64;
 }
 
-impl Entry for [u64; 2] {
+impl<const N: usize> Entry for [u64; N]
+where
+    Self: Pod,
+{
     fn first_field(&self) -> u64 {
         self[0]
     }

@@ -56,17 +56,22 @@ pub(super) struct KeptEvent {
     pub id: String,
     pub key: String,
     pub verdict: Verdict,
+    /// The partition and offset of the record that it was compared with.
+    pub record: Option<(i32, i64)>,
 }
+
+/// The name, the verdict, the partition or -1, and the offset of a [`KeptEvent`].
+type KeptEntry = [u64; 4];
 
 /// The kept events in the order in which their rows were read. They need not fit in memory.
 pub(super) struct KeptEvents {
     names: EventNames,
-    verdicts: Sorted<[u64; 2]>,
+    verdicts: Sorted<KeptEntry>,
 }
 
 impl KeptEvents {
     pub(super) fn next(&mut self) -> Result<Option<KeptEvent>> {
-        let Some([name, verdict]) = self.verdicts.pop_if(|_| true)? else {
+        let Some([name, verdict, partition, offset]) = self.verdicts.pop_if(|_| true)? else {
             return Ok(None);
         };
         let (table, id, key) = self.names.get(name)?;
@@ -75,6 +80,7 @@ impl KeptEvents {
             id,
             key: key.unwrap_or_default(),
             verdict: Verdict::from_stored(verdict as u8),
+            record: i32::try_from(partition).ok().zip(Some(offset as i64)),
         }))
     }
 }
@@ -85,7 +91,7 @@ pub(super) struct Tally {
     tables: Vec<String>,
     limit: usize,
     keep: fn(Verdict) -> bool,
-    kept: Sorter<[u64; 2]>,
+    kept: Sorter<KeptEntry>,
     verdicts: BTreeMap<Verdict, VerdictGroup>,
     pub duplicates: u64,
 }
@@ -118,7 +124,9 @@ impl Tally {
         let group = self.verdicts.entry(verdict).or_default();
         group.count += 1;
         if (self.keep)(verdict) {
-            self.kept.push([name, verdict as u64])?;
+            let (partition, offset) = record.unwrap_or((-1, 0));
+            self.kept
+                .push([name, verdict as u64, partition as u64, offset as u64])?;
         }
         if verdict != Verdict::Present && group.named.len() < self.limit {
             let (table, id, key) = self.names.get(name)?;
@@ -305,12 +313,6 @@ impl Summary {
                 })
             }));
         }
-        let range = |(start, end): &(i64, i64)| json!({ "start": start, "end": end });
-        let topics: Value = self
-            .offsets
-            .iter()
-            .map(|(topic, offsets)| (topic.clone(), Value::from_iter(offsets.iter().map(range))))
-            .collect();
         let unmatched = |wanted: &str| {
             let values = self
                 .unmatched
@@ -322,8 +324,17 @@ impl Summary {
             "unmatched": { "ids": unmatched("id"), "keys": unmatched("key") },
             "not_compared": Vec::from_iter(self.uncovered.iter().map(|(name, _)| name)),
             "result": self.conclusion_name(), "compared": self.count(|_| true), "verdicts": counts, "reasons": reasons,
-            "duplicates": self.duplicates, "events": events, "tables": self.tables, "topics": topics,
+            "duplicates": self.duplicates, "events": events, "tables": self.tables, "topics": offsets_json(&self.offsets),
             "lsn": self.wal_end.to_string(), "position": self.position.map(|lsn| lsn.to_string()),
         })
     }
+}
+
+/// Formats the start and end offset of each partition that was read, by topic.
+pub(super) fn offsets_json(offsets: &BTreeMap<String, Vec<(i64, i64)>>) -> Value {
+    let range = |(start, end): &(i64, i64)| json!({ "start": start, "end": end });
+    let topics = offsets.iter();
+    topics
+        .map(|(topic, ranges)| (topic.clone(), Value::from_iter(ranges.iter().map(range))))
+        .collect()
 }

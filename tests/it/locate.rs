@@ -195,3 +195,65 @@ fn a_parked_event_is_explained_even_if_its_row_is_gone() {
     );
     worker.stop();
 }
+
+/// Returns an environment with the tables `a.events` and `b.events`, each with its own sequence, on one topic.
+pub fn two_tenants() -> TestEnv {
+    let mut env = edited(TestEnv::new());
+    for tenant in ["a", "b"] {
+        env.sql(&format!(
+            "CREATE SCHEMA {tenant};
+             CREATE TABLE {tenant}.events (id serial PRIMARY KEY, aggregateid text NOT NULL, type text, payload text)"
+        ));
+    }
+    let topic = &env.topic.name;
+    env.settings.outbox =
+        format!("[[outbox]]\ntable = '*.events'\npreset = 'debezium'\ntopic = '{topic}'\n");
+    env.write_config();
+    env
+}
+
+#[apply(test)]
+fn another_tenants_event_with_the_same_id_and_key_is_no_duplicate() {
+    let mut env = two_tenants();
+    env.init();
+    let mut worker = env.start_streaming();
+    // The events with id 1 differ, and those with id 2 are identical.
+    env.sql("INSERT INTO a.events (aggregateid, payload) VALUES ('k', 'of a'), ('k', 'same')");
+    env.sql("INSERT INTO b.events (aggregateid, payload) VALUES ('k', 'of b'), ('k', 'same')");
+    let messages = env.topic.wait_for_count(4);
+    produce(&env.topic, &messages[2..3]);
+
+    let found = |env: &TestEnv, arguments: &[&str]| {
+        outline(&locate(env, &[arguments, &["--whole-topic"]].concat(), 0))
+    };
+    let (of_a, of_b) = (
+        json!(["1", "present", [0]]),
+        json!(["1", "present", [2, 4]]),
+    );
+    assert_eq!(found(&env, &["--id", "1"]), json!([of_a, of_b]));
+    assert_eq!(
+        found(&env, &["--id", "1", "--table", "a.events"]),
+        json!([of_a])
+    );
+    assert_eq!(
+        found(&env, &["--id", "1", "--table", "b.events"]),
+        json!([of_b])
+    );
+    let text = env.run_ok(&["locate", "--id", "2"]).stdout;
+    assert_eq!(text.matches("  record: ").count(), 2, "{text}");
+
+    env.sql("DELETE FROM a.events");
+    let gone = json!([null, "row_gone", [0]]);
+    assert_eq!(
+        found(&env, &["--id", "1", "--table", "b.events"]),
+        json!([gone, of_b])
+    );
+    env.sql("DELETE FROM b.events");
+    assert_eq!(
+        found(&env, &["--id", "1"]),
+        json!([gone, [null, "row_gone", [2, 4]]])
+    );
+    let text = env.run_ok(&["locate", "--id", "1"]).stdout;
+    assert!(text.contains("of a.events or another table"), "{text}");
+    worker.stop();
+}

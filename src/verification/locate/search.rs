@@ -2,12 +2,12 @@
 
 use tokio_postgres::Client;
 
+use super::story::Story;
 use super::target::Target;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::postgres::sql_error;
 use crate::state::{schema, watermark};
-use crate::verification::summary::Summary;
 use crate::verification::verdict::Verdict;
 
 /// How far a record's timestamp is assumed to be from the event's time, in the first searches.
@@ -37,8 +37,8 @@ impl Search {
     }
 
     /// Returns a wider search if that can change the result.
-    pub(super) fn next(self, summary: &Summary, has_records: bool) -> Option<Self> {
-        let is_found = has_records && summary.count(|verdict| !verdict.has_record()) == 0;
+    pub(super) fn next(self, story: &Story) -> Option<Self> {
+        let is_found = story.has_records() && !story.has(|verdict| !verdict.has_record());
         let is_unexplained =
             |verdict: Verdict| verdict.needs_operator() || verdict == Verdict::NotSetUp;
         match self {
@@ -48,13 +48,11 @@ impl Search {
             }
             Search::Around(..) => Some(Search::Partitions { waits: false }),
             Search::Partitions { waits: false }
-                if summary.verdicts.contains_key(&Verdict::Pending) =>
+                if story.has(|verdict| verdict == Verdict::Pending) =>
             {
                 Some(Search::Partitions { waits: true })
             }
-            Search::Partitions { .. } if summary.count(is_unexplained) > 0 => {
-                Some(Search::Everything)
-            }
+            Search::Partitions { .. } if story.has(is_unexplained) => Some(Search::Everything),
             Search::Partitions { .. } | Search::Everything => None,
         }
     }
@@ -98,7 +96,8 @@ pub(super) async fn event_times(
             .get(0);
         return Ok(Some((at_ms, at_ms)));
     }
-    let rows = Vec::from_iter(targets.iter().flat_map(|target| &target.rows));
+    let selected = targets.iter().filter(|target| target.is_selected);
+    let rows = Vec::from_iter(selected.flat_map(|target| &target.rows));
     let ([row], true) = (&rows[..], has_id) else {
         return Ok(None);
     };

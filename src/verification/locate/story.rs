@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 use super::target::{FoundRecord, RecordIdentity, RecordPlace, Target};
 use crate::config::TableConfig;
@@ -13,12 +14,13 @@ use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::Result;
 use crate::kafka::groups::CommittedOffsets;
-use crate::verification::summary::{Conclusion, KeptEvents, Summary};
+use crate::verification::summary::{Conclusion, KeptEvents, Summary, offsets_json};
 use crate::verification::verdict::Verdict;
 
 /// The number of holes that the text lists.
 const HOLES_SHOWN: usize = 20;
 
+#[derive(Default)]
 struct LocatedEvent {
     table: usize,
     id: String,
@@ -28,7 +30,13 @@ struct LocatedEvent {
     has_row: bool,
     /// `None` if there was no row to compare.
     verdict: Option<Verdict>,
+    /// The partition and offset of the record that the comparison has attributed to the row.
+    compared: Option<(i32, i64)>,
+    /// The [`FoundRecord::content`] of the first record.
+    content: Option<u64>,
     records: Vec<RecordPlace>,
+    /// Whether an event without a row might have come from another table with the same topic.
+    is_table_unknown: bool,
     /// The prefixes from which an event without a row might have come instead of the table.
     prefixes: Vec<String>,
 }
@@ -78,12 +86,14 @@ impl Story {
         records: impl Iterator<Item = FoundRecord>,
         summary: &Summary,
     ) -> Result<Self> {
-        let mut by_row: HashMap<_, Vec<Verdict>> = HashMap::new();
+        let mut by_row: HashMap<_, Vec<_>> = HashMap::new();
         while let Some(event) = verdicts.next()? {
+            // A record with the id of an event that is not due in Kafka belongs to another event.
+            let is_due = event.verdict.has_record() || event.verdict.needs_operator();
             by_row
                 .entry((event.table, event.id, event.key))
                 .or_default()
-                .push(event.verdict);
+                .push((event.verdict, event.record.filter(|_| is_due)));
         }
         let mut events = Vec::new();
         let mut by_identity: HashMap<RecordIdentity, Vec<usize>> = HashMap::new();
@@ -93,6 +103,10 @@ impl Story {
                     .entry(row.identity.clone())
                     .or_default()
                     .push(events.len());
+                let result = by_row
+                    .get_mut(&(table, row.id.clone(), row.key.clone()))
+                    .and_then(Vec::pop);
+                let (verdict, compared) = result.unzip();
                 events.push(LocatedEvent {
                     table,
                     id: row.id.clone(),
@@ -100,33 +114,48 @@ impl Story {
                     revision: row.revision.clone(),
                     committed_ms: row.committed_ms,
                     has_row: true,
-                    verdict: by_row
-                        .get_mut(&(table, row.id.clone(), row.key.clone()))
-                        .and_then(Vec::pop),
-                    records: Vec::new(),
-                    prefixes: Vec::new(),
+                    verdict,
+                    compared: compared.flatten(),
+                    ..LocatedEvent::default()
                 });
             }
         }
         let with_rows = events.len();
         for record in records {
+            let place = &record.place;
+            let is_routed = |target: &&Target| target.table.topic.may_route_to(&place.topic);
             let same = by_identity.entry(record.identity.clone()).or_default();
-            let is_routed = |event: &LocatedEvent| {
-                targets[event.table]
-                    .table
-                    .topic
-                    .may_route_to(&record.place.topic)
+            let find = |is_owner: &dyn Fn(&LocatedEvent) -> bool| {
+                same.iter()
+                    .copied()
+                    .find(|&at| is_routed(&&targets[events[at].table]) && is_owner(&events[at]))
             };
+            let own = LocatedEvent {
+                is_table_unknown: targets.iter().filter(is_routed).count() > 1,
+                ..without_row(&targets[record.table], &record)
+            };
+            // Other ids than UUIDs can repeat with the same key, so a copy must also have the same
+            // content, unless it was built again from the row or no record can be built to compare it with.
+            let may_differ = |event: &LocatedEvent| {
+                Uuid::try_parse(&own.id).is_ok()
+                    || place.is_republished
+                    || (event.records.is_empty()
+                        && event
+                            .verdict
+                            .is_none_or(|verdict| verdict == Verdict::Unpublishable))
+            };
+            let known = find(&|event| event.compared == Some((place.partition, place.offset)))
+                .or_else(|| find(&|event| event.content == Some(record.content)))
+                .or_else(|| find(&may_differ));
             // A record without an id is an event of its own.
-            let known = same
-                .iter()
-                .copied()
-                .find(|at| record.identity.0.is_some() && is_routed(&events[*at]));
-            let at = known.unwrap_or_else(|| {
-                same.extend(record.identity.0.is_some().then_some(events.len()));
-                events.push(without_row(&targets[record.table], &record));
-                events.len() - 1
-            });
+            let at = known
+                .filter(|_| record.identity.0.is_some())
+                .unwrap_or_else(|| {
+                    same.extend(record.identity.0.is_some().then_some(events.len()));
+                    events.push(own);
+                    events.len() - 1
+                });
+            events[at].content.get_or_insert(record.content);
             events[at].records.push(record.place);
         }
         // Rows are deleted oldest first. Only timestamps order the records of different partitions.
@@ -144,16 +173,12 @@ impl Story {
                 events.push(LocatedEvent {
                     table,
                     id: id.clone(),
-                    key: String::new(),
-                    revision: None,
-                    committed_ms: None,
-                    has_row: false,
                     verdict: Some(*verdict),
-                    records: Vec::new(),
-                    prefixes: Vec::new(),
+                    ..LocatedEvent::default()
                 });
             }
         }
+        events.retain(|event| targets[event.table].is_selected);
         let mut holes = Vec::new();
         for (table, target) in targets.iter().enumerate() {
             if target.pattern.number_header.is_some() && target.pattern.wanted.0.is_none() {
@@ -198,17 +223,19 @@ impl Story {
             .collect()
     }
 
+    /// Returns whether an event has such a verdict.
+    pub(super) fn has(&self, is_kind: impl Fn(Verdict) -> bool) -> bool {
+        self.events
+            .iter()
+            .filter_map(|event| event.verdict)
+            .any(is_kind)
+    }
+
     pub(crate) fn conclusion(&self) -> Conclusion {
-        let has = |is_kind: fn(Verdict) -> bool| {
-            self.events
-                .iter()
-                .filter_map(|event| event.verdict)
-                .any(is_kind)
-        };
         let is_unknown = |event: &LocatedEvent| event.verdict.is_none() && event.records.is_empty();
-        if has(Verdict::is_discrepancy) {
+        if self.has(Verdict::is_discrepancy) {
             Conclusion::Discrepancies
-        } else if has(|verdict| verdict.is_inconclusive() && !verdict.has_record())
+        } else if self.has(|verdict| verdict.is_inconclusive() && !verdict.has_record())
             || self.events.iter().any(is_unknown)
             || self.events.is_empty()
             || !self.holes.is_empty()
@@ -304,6 +331,9 @@ impl Story {
             quote::value(&event.id),
             quote::text(&self.tables[event.table])
         );
+        if event.is_table_unknown {
+            text.push_str(" or another table");
+        }
         for prefix in &event.prefixes {
             let _ = write!(text, " or {prefix}");
         }
@@ -373,14 +403,9 @@ impl Story {
         };
         let hole =
             |hole: &RangeInclusive<i64>| json!({ "first": hole.start(), "last": hole.end() });
-        let range = |(start, end): &(i64, i64)| json!({ "start": start, "end": end });
-        let searched = self
-            .searched
-            .iter()
-            .map(|(topic, ranges)| (topic.clone(), Value::from_iter(ranges.iter().map(range))));
         json!({
             "count": self.events.len(), "events": Value::from_iter(self.shown(limit).map(event)),
-            "holes": Value::from_iter(self.holes.iter().map(hole)), "searched": Value::from_iter(searched),
+            "holes": Value::from_iter(self.holes.iter().map(hole)), "searched": offsets_json(&self.searched),
         })
     }
 }
@@ -398,11 +423,7 @@ fn without_row(target: &Target, record: &FoundRecord) -> LocatedEvent {
             .map(|key| lossy(&table.plain_key(key)))
             .unwrap_or_default(),
         revision: record.revision.as_ref().map(header),
-        committed_ms: None,
-        has_row: false,
-        verdict: None,
-        records: Vec::new(),
-        prefixes: Vec::new(),
+        ..LocatedEvent::default()
     }
 }
 

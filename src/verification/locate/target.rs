@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use postgres_protocol::escape::escape_literal;
 use rdkafka::message::{BorrowedMessage, Message as _};
@@ -17,7 +18,7 @@ use crate::error::{ErrorKind, Result};
 use crate::state::{audit, position, schema};
 use crate::stored::reading::{text, unreadable};
 use crate::stored::record_schemas::{KeyTexts, RecordSchemas};
-use crate::stored::records::REPUBLISHED_HEADER;
+use crate::stored::records::{REPUBLISHED_HEADER, headers_of, is_event_header};
 use crate::stored::rows::StoredTable;
 use crate::stored::selection::{Selection, selection_error};
 use crate::stored::skipped::SkippedEvents;
@@ -42,6 +43,8 @@ pub(super) struct FoundRecord {
     pub table: usize,
     pub identity: RecordIdentity,
     pub revision: Option<Vec<u8>>,
+    /// A hash of the value and the event's headers.
+    pub content: u64,
     pub place: RecordPlace,
 }
 
@@ -85,7 +88,10 @@ impl RecordPattern {
         let is_wanted = (wanted_key.is_none() || wanted_key.as_deref() == key.as_deref())
             && self.topic.may_route_to(message.topic());
         let value = |name: &str| header(message, name).map(<[u8]>::to_vec);
+        let headers = headers_of(message).filter(|(name, _)| is_event_header(name));
         Ok(is_wanted.then(|| FoundRecord {
+            content: BuildHasherDefault::<DefaultHasher>::new()
+                .hash_one((message.payload(), Vec::from_iter(headers))),
             table,
             identity: (value(&self.id_header), key.map(Cow::into_owned)),
             revision: self.number_header.as_deref().and_then(value),
@@ -102,6 +108,8 @@ impl RecordPattern {
 
 pub(super) struct Target {
     pub table: TableConfig,
+    /// Whether its events are shown. Other tables are searched only to recognize their records.
+    pub is_selected: bool,
     pub rows: Vec<FoundRow>,
     pub pattern: RecordPattern,
     /// The wanted id, and why it has no record, if it was skipped or quarantined.
@@ -111,13 +119,22 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Returns a target for each table whose columns can hold the wanted values. Fails if there is none.
+    /// Returns a target for each selected table whose columns can hold the wanted values, and then for
+    /// such tables that share a topic with the selected one. Fails if there is no selected target.
     pub(super) async fn all(
         client: &Client,
         config: &Config,
         selection: &Selection,
     ) -> Result<Vec<Self>> {
-        check_columns(client, &config.tables).await?;
+        let mut tables = selection.restrict(config)?.tables;
+        let selected = tables.len();
+        if let [only] = &tables.clone()[..] {
+            let shares_topic = |other: &&TableConfig| {
+                other.name() != only.name() && other.topic.may_overlap(&only.topic)
+            };
+            tables.extend(config.tables.iter().filter(shares_topic).cloned());
+        }
+        check_columns(client, &tables).await?;
         let slot = &config.postgres.slot;
         let mut partition_counts = None;
         if schema::exists(client).await?
@@ -131,19 +148,18 @@ impl Target {
             partition_counts = Some(counts.collect());
         }
         let mut targets = Vec::new();
-        let mut rejected = None;
-        for table in &config.tables {
+        for (index, table) in tables.iter().enumerate() {
+            let is_last_chance = targets.is_empty() && index + 1 == selected;
             match Self::read(client, slot, table, selection, partition_counts.as_ref()).await {
-                Err(e) if e.kind == ErrorKind::Usage && e.sqlstate().is_none() => {
-                    rejected = Some(e)
-                }
-                target => targets.push(target?),
+                Err(e)
+                    if e.kind == ErrorKind::Usage && e.sqlstate().is_none() && !is_last_chance => {}
+                target => targets.push(Target {
+                    is_selected: index < selected,
+                    ..target?
+                }),
             }
         }
-        match rejected {
-            Some(e) if targets.is_empty() => Err(e),
-            _ => Ok(targets),
-        }
+        Ok(targets)
     }
 
     /// `partition_counts` is `None` if the slot is not set up.
@@ -232,6 +248,7 @@ impl Target {
         }
         Ok(Target {
             table: table.clone(),
+            is_selected: true,
             rows: rows.collect(),
             pattern: RecordPattern {
                 topic: table.topic.clone(),
