@@ -10,7 +10,9 @@ use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
 use crate::postgres::sql_error;
+use crate::state::tables;
 use crate::stored::order::{EventOrder, order_of};
+use crate::stored::reused_ids::numbered_tables;
 
 pub(crate) async fn check(
     server: &InspectedServer<'_>,
@@ -21,6 +23,7 @@ pub(crate) async fn check(
         .into_iter()
         .collect();
     findings.extend(delayed::check(server).await?);
+    findings.extend(repeated_ids(server, now).await?);
     for table in &server.config.tables {
         let Some(oid) = now.table(&table.name()).map(|found| found.oid) else {
             continue;
@@ -67,6 +70,39 @@ fn no_ids(table: &str) -> Finding {
         "the event id in the Kafka record",
         "set header_format = \"text\" in [[outbox]], or use an id column of another type",
     )
+}
+
+/// Warns if different events on one topic can have the same id: tables are numbered independently,
+/// or the id is a revision of the key.
+async fn repeated_ids(server: &InspectedServer<'_>, now: &Descriptor) -> Result<Option<Finding>> {
+    let client = &server.sql.client;
+    let numbered = numbered_tables(client, server.config).await?;
+    let mut names = Vec::new();
+    for one in &numbered {
+        let name = one.table.name();
+        let mut can_repeat = numbered.iter().any(|other| {
+            !std::ptr::eq(one, other)
+                && (one.sequence().is_none() || one.sequence() != other.sequence())
+                && one.table.topic.may_overlap(&other.table.topic)
+        });
+        if let Some(found) = now.table(&name)
+            && let Ok(order) = order_of(client, &one.table, found.oid).await
+        {
+            can_repeat |= order.is_revision() && order.columns().contains(&one.id_column);
+        }
+        names.extend(can_repeat.then_some(name));
+    }
+    Ok((!names.is_empty()).then(|| {
+        Finding::warning(
+            "repeated_ids",
+            format!(
+                "ids are counted per table or per key in {}, so different events on a topic can have the same id, and consumers that drop duplicates by id will drop them",
+                tables::list(&names)
+            ),
+            "ids that are unique within each topic",
+            "use UUIDs or one shared sequence, or let consumers also compare the key and a header that names the source",
+        )
+    }))
 }
 
 /// Returns a note if every inserted row has been deleted. Some frameworks delete each event in the

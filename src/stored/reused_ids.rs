@@ -35,12 +35,19 @@ const RANGES_SHOWN: usize = 50;
 
 /// An outbox table whose ids come from a sequence, or are integers that the application counts.
 pub(crate) struct NumberedTable {
-    table: TableConfig,
+    pub table: TableConfig,
     /// The name of the id's column or member.
-    id_column: String,
+    pub id_column: String,
     /// The names of the key and payload columns, if records contain their text unchanged.
     content_columns: Option<[String; 2]>,
     sequence: Option<IdSequence>,
+}
+
+impl NumberedTable {
+    /// Returns the OID of the sequence that generates the ids.
+    pub(crate) fn sequence(&self) -> Option<u32> {
+        Some(self.sequence.as_ref()?.oid)
+    }
 }
 
 /// A row that might have been written after a fork in the database's history.

@@ -775,3 +775,26 @@ fn the_text_output_shows_found_needed_and_fix() {
         );
     }
 }
+
+#[apply(test)]
+fn ids_that_can_repeat_within_a_topic_are_a_warning() {
+    let mut env = crate::locate::two_tenants();
+    let warning = |env: &TestEnv| {
+        let mut found = findings(env, &[]).into_iter();
+        let found = found.find(|finding| finding["name"] == "repeated_ids")?;
+        assert_eq!(found["severity"], "warning");
+        Some(found["found"].as_str().unwrap().to_owned())
+    };
+    assert!(
+        warning(&env)
+            .unwrap()
+            .contains(" in a.events, b.events, so")
+    );
+    env.sql("ALTER TABLE b.events ALTER id SET DEFAULT nextval('a.events_id_seq')");
+    assert_eq!(warning(&env), None);
+
+    env.sql("DROP SCHEMA b CASCADE; DROP SEQUENCE a.events_id_seq CASCADE");
+    assert_eq!(warning(&env), None);
+    env.sql("ALTER TABLE a.events DROP CONSTRAINT events_pkey, ADD PRIMARY KEY (aggregateid, id)");
+    assert!(warning(&env).unwrap().contains(" in a.events, so"));
+}

@@ -43,6 +43,7 @@ const WARNINGS: &[&str] = &[
     "recovery_read",
     "recovery_unavailable",
     "recovery_witness",
+    "repeated_ids",
     "replication_factor",
     "replication_slots",
     "rows_before_slot",
