@@ -524,26 +524,15 @@ impl<'a> StatusReport<'a> {
         let behind = lag.map_or("lag unknown".to_owned(), |lag| {
             format!("{} behind", seconds(lag))
         });
-        if matches!(
-            server.phase,
-            Some(OwnershipPhase::Returning | OwnershipPhase::Returned)
-        ) {
+        let danger = match server.phase {
+            Some(OwnershipPhase::Returning | OwnershipPhase::Returned) => Some(HELD_BACK.to_owned()),
+            _ if sample.wal_status() == Some("unreserved") => Some("the slot has exceeded max_slot_wal_keep_size, and the next checkpoint may remove WAL that it still needs".to_owned()),
+            _ => self.seconds_until_lost().filter(|left| *left < LOST_SOON_SECONDS).map(|left| self.time_left(left)),
+        };
+        if let Some(danger) = danger {
             return (
                 StatusLevel::Lagging,
-                format!("{HELD_BACK}; {behind}, {holder}"),
-            );
-        }
-        if sample.wal_status() == Some("unreserved") {
-            let why = "the slot has exceeded max_slot_wal_keep_size, and the next checkpoint may remove WAL that it still needs";
-            return (StatusLevel::Lagging, format!("{why}; {behind}, {holder}"));
-        }
-        if let Some(left) = self
-            .seconds_until_lost()
-            .filter(|left| *left < LOST_SOON_SECONDS)
-        {
-            return (
-                StatusLevel::Lagging,
-                format!("{}; {behind}, {holder}", self.time_left(left)),
+                format!("{danger}; {behind}, {holder}"),
             );
         }
         // Every worker restart leaves the slot inactive briefly, so warn only after half of the

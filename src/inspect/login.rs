@@ -1,5 +1,6 @@
 //! Checks that the hosts of `postgres.url` are reachable and accept the login.
 
+use futures_util::future::join_all;
 use tokio_postgres::error::SqlState;
 
 use crate::config::PostgresConfig;
@@ -27,22 +28,16 @@ pub(crate) async fn connect(
             tls::ANY_PUBLIC_CERTIFICATE_HINT,
         ));
     }
-    let ask = |endpoint: Endpoint| {
-        let settings = settings.clone();
-        let asked = endpoint.clone();
-        (
-            endpoint,
-            tokio::spawn(async move { postgres::connect_to(&settings, &asked).await }),
-        )
-    };
-    let asked: Vec<_> = postgres::endpoints(settings).into_iter().map(ask).collect();
+    let endpoints = postgres::endpoints(settings);
+    let logins = Vec::from_iter(
+        endpoints
+            .iter()
+            .map(|endpoint| postgres::connect_to(settings, endpoint)),
+    );
     let mut primaries: Vec<SqlSession> = Vec::new();
     let mut others = Vec::new();
     let mut standbys = Vec::new();
-    for (endpoint, answer) in asked {
-        let answer = answer.await.unwrap_or_else(|e| {
-            Err(Error::bug("the connection task ended unexpectedly").with_source(e))
-        });
+    for (endpoint, answer) in endpoints.iter().zip(join_all(logins).await) {
         match answer {
             Ok((sql, false)) => primaries.push(sql),
             Ok((sql, true)) => {
@@ -54,7 +49,7 @@ pub(crate) async fn connect(
                     "add the primary's host to postgres.url; if it lists several hosts, the primary is selected automatically",
                 ));
             }
-            Err(e) => others.push(login_failure(settings, &endpoint, &e)),
+            Err(e) => others.push(login_failure(settings, endpoint, &e)),
         }
     }
     if !primaries.is_empty() {

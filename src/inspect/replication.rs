@@ -8,7 +8,7 @@ use crate::inspect::login::{is_pooler, pooler};
 use crate::inspect::purpose::Purpose;
 use crate::inspect::server::InspectedServer;
 use crate::inspect::{Finding, grants};
-use crate::postgres::{replication, sql_error};
+use crate::postgres::replication;
 use crate::state::facts;
 
 const ROLE_REPLICATION: &str = "role_replication";
@@ -100,10 +100,7 @@ impl InspectedServer<'_> {
 
     async fn may_replicate(&self) -> Result<bool> {
         let sql = "SELECT rolreplication OR rolsuper FROM pg_roles WHERE rolname = current_user";
-        let row = self.sql.client.query_one(sql, &[]).await;
-        Ok(row
-            .map_err(|e| sql_error("could not read the role's attributes", e))?
-            .get(0))
+        self.value("the role's attributes", sql, &[]).await
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use tokio_postgres::types::{FromSqlOwned, ToSql};
+
 use crate::config::Config;
 use crate::core::quote;
 use crate::error::Result;
@@ -62,13 +64,20 @@ impl<'a> InspectedServer<'a> {
     }
 
     pub(crate) async fn is_true(&self, condition: &str) -> Result<bool> {
-        let row = self
-            .sql
-            .client
-            .query_one(&format!("SELECT {condition}"), &[])
-            .await;
+        self.value("the system catalogs", &format!("SELECT {condition}"), &[])
+            .await
+    }
+
+    /// Runs a query that returns one value. An error says that it could not read `what`.
+    pub(crate) async fn value<T: FromSqlOwned>(
+        &self,
+        what: &str,
+        sql: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<T> {
+        let row = self.sql.client.query_one(sql, parameters).await;
         Ok(row
-            .map_err(|e| sql_error("could not read the system catalogs", e))?
+            .map_err(|e| sql_error(&format!("could not read {what}"), e))?
             .get(0))
     }
 

@@ -8,7 +8,6 @@ use crate::error::Result;
 use crate::inspect::platform::{Activation, Platform};
 use crate::inspect::server::InspectedServer;
 use crate::inspect::{Finding, Severity};
-use crate::postgres::sql_error;
 
 /// The shortest `idle_replication_slot_timeout` that lets a worker be down over a weekend.
 const IDLE_TIMEOUT_MIN_SECONDS: i64 = 3 * 24 * 3600;
@@ -93,15 +92,9 @@ impl InspectedServer<'_> {
         // Suggest a limit well above what any slot retains now, or applying it would invalidate
         // that slot.
         let sql = "SELECT coalesce(max(pg_current_wal_lsn() - restart_lsn), 0)::bigint / 1048576 FROM pg_replication_slots";
-        let retained = self.sql.client.query_one(sql, &[]).await;
-        let retained: i64 = retained
-            .map_err(|e| {
-                sql_error(
-                    "could not read how much WAL the replication slots retain",
-                    e,
-                )
-            })?
-            .get(0);
+        let retained: i64 = self
+            .value("how much WAL the replication slots retain", sql, &[])
+            .await?;
         let limit = 51_200
             .max(checkpoint.saturating_mul(2))
             .max(retained.saturating_mul(2));
@@ -164,15 +157,14 @@ impl InspectedServer<'_> {
         if listed == [""] || self.config.postgres.failover == Some(false) {
             return Ok(None);
         }
-        let sql = "SELECT slot_name::text FROM pg_replication_slots WHERE active AND slot_name = ANY($1::text[])";
-        let active = self.sql.client.query(sql, &[&listed]).await;
-        let active = active.map_err(|e| {
-            sql_error(
-                "could not read the replication slots of the standby servers",
-                e,
+        let sql = "SELECT ARRAY(SELECT slot_name::text FROM pg_replication_slots WHERE active AND slot_name = ANY($1::text[]))";
+        let active: Vec<String> = self
+            .value(
+                "the replication slots of the standby servers",
+                sql,
+                &[&listed],
             )
-        })?;
-        let active: Vec<String> = active.iter().map(|row| row.get(0)).collect();
+            .await?;
         let away: Vec<&str> = listed
             .into_iter()
             .filter(|name| !active.iter().any(|a| a == name))
@@ -192,14 +184,13 @@ impl InspectedServer<'_> {
     }
 
     pub(crate) async fn free_slots(&self, has_slot: bool) -> Result<Option<Finding>> {
-        let row = self
-            .sql
-            .client
-            .query_one("SELECT count(*) FROM pg_replication_slots", &[])
-            .await;
-        let taken: i64 = row
-            .map_err(|e| sql_error("could not count the replication slots", e))?
-            .get(0);
+        let taken: i64 = self
+            .value(
+                "the replication slots",
+                "SELECT count(*) FROM pg_replication_slots",
+                &[],
+            )
+            .await?;
         let Some(max) = self.number("max_replication_slots") else {
             return Ok(None);
         };
@@ -236,14 +227,13 @@ impl InspectedServer<'_> {
     }
 
     pub(crate) async fn free_senders(&self, slot: Option<&Slot>) -> Result<Option<Finding>> {
-        let row = self
-            .sql
-            .client
-            .query_one("SELECT count(*) FROM pg_stat_replication", &[])
-            .await;
-        let taken: i64 = row
-            .map_err(|e| sql_error("could not count the walsenders", e))?
-            .get(0);
+        let taken: i64 = self
+            .value(
+                "the walsenders",
+                "SELECT count(*) FROM pg_stat_replication",
+                &[],
+            )
+            .await?;
         let Some(max) = self.number("max_wal_senders") else {
             return Ok(None);
         };

@@ -98,13 +98,10 @@ pub(crate) async fn cutover_trigger(
     flag: Option<&FlagColumn>,
 ) -> Result<Vec<Finding>> {
     let client = &server.sql.client;
-    let failed = |e| sql_error("could not read the system catalogs", e);
-    let there =
-        "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    let there = "EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                  WHERE n.nspname = 'outbox_tailer' AND c.relname = 'ownership'
                    AND has_table_privilege(c.oid, 'SELECT'))";
-    let there: bool = client.query_one(there, &[]).await.map_err(failed)?.get(0);
-    let ownership = if there {
+    let ownership = if server.is_true(there).await? {
         Ownership::read(client, &server.config.postgres.slot).await?
     } else {
         None
@@ -137,11 +134,9 @@ pub(crate) async fn cutover_trigger(
             .and_then(|ownership| ownership.columns.get(&oid));
         let column = shared.map_or(column.unwrap_or(POLLERS_COLUMN), OwnerColumn::name);
         let marks = "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = $1 AND attname::text = $2 AND NOT attisdropped)";
-        let has_column: bool = client
-            .query_one(marks, &[&oid, &column])
-            .await
-            .map_err(failed)?
-            .get(0);
+        let has_column: bool = server
+            .value("the system catalogs", marks, &[&oid, &column])
+            .await?;
         if shared.is_none() && (has_slot || (!has_column && purpose != Purpose::Cutover)) {
             continue; // there is no sign of pollers
         }
@@ -191,10 +186,9 @@ async fn unseen_pollers(
     let sql =
         "SELECT has_schema_privilege(relnamespace, 'USAGE') AND has_column_privilege(oid, $2::text, 'SELECT')
                FROM pg_class WHERE oid = $1";
-    let may = server.sql.client.query_one(sql, &[&oid, &column]).await;
-    if may
-        .map_err(|e| sql_error("could not read the role's privileges", e))?
-        .get(0)
+    if server
+        .value("the role's privileges", sql, &[&oid, &column])
+        .await?
     {
         return Ok(None);
     }
@@ -243,10 +237,11 @@ async fn readable<'a>(
         else {
             continue;
         };
-        let sql = "SELECT has_table_privilege($1::oid, 'SELECT')";
-        let may = server.sql.client.query_one(sql, &[&found.oid]).await;
-        let may = may.map_err(|e| sql_error("could not read the role's privileges", e))?;
-        if may.get::<_, Option<bool>>(0) == Some(true) {
+        let sql = "SELECT has_table_privilege($1::oid, 'SELECT') IS TRUE";
+        if server
+            .value("the role's privileges", sql, &[&found.oid])
+            .await?
+        {
             readable.push((table, found.oid));
         }
     }
@@ -337,11 +332,7 @@ pub(crate) async fn before_init(
             qualified(table),
             filters.condition(oid)
         );
-        let holds = client.query_one(&holds, &[]).await;
-        if holds
-            .map_err(|e| sql_error("could not read the outbox table", e))?
-            .get(0)
-        {
+        if server.value("the outbox table", &holds, &[]).await? {
             findings.push(Finding::warning(
                 "rows_before_slot",
                 format!("table {} already contains rows, which a new replication slot will not stream", table.name()),

@@ -8,6 +8,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use postgres_protocol::escape::escape_literal;
 use tokio::time::timeout;
 
@@ -16,7 +17,7 @@ use crate::error::Result;
 use crate::inspect::finding::{Finding, Severity};
 use crate::inspect::platform::{Activation, Platform};
 use crate::inspect::server::InspectedServer;
-use crate::postgres::{self, APPLICATION_NAME, Endpoint, SqlSession, sql_error};
+use crate::postgres::{self, APPLICATION_NAME, SqlSession, sql_error};
 
 /// The first PostgreSQL version that synchronizes slots to standby servers.
 pub(super) const SLOT_SYNC_VERSION: i32 = 170_000;
@@ -142,28 +143,23 @@ pub(crate) async fn failover_risks(
     if endpoints.len() < 2 || settings.failover == Some(false) {
         return Vec::new();
     }
-    let ask_one = |endpoint: Endpoint| {
-        let mut settings = settings.clone();
-        settings.connect_timeout = settings.connect_timeout.min(limit);
-        tokio::spawn(timeout(limit + settings.password_timeout(), async move {
-            match postgres::connect_to(&settings, &endpoint).await {
-                Ok((standby, true)) => check_standby(&standby, &settings.slot).await.ok().flatten(),
-                _ => None,
-            }
-        }))
+    let mut settings = settings.clone();
+    settings.connect_timeout = settings.connect_timeout.min(limit);
+    let ask = async |endpoint| match postgres::connect_to(&settings, endpoint).await {
+        Ok((standby, true)) => check_standby(&standby, &settings.slot).await.ok()?,
+        _ => None,
     };
-    let asked: Vec<_> = endpoints.into_iter().map(ask_one).collect();
-    let mut dangers = Vec::new();
-    for answer in asked {
-        dangers.extend(
-            answer
-                .await
-                .ok()
-                .and_then(std::result::Result::ok)
-                .flatten(),
-        );
-    }
-    dangers
+    let limit = limit + settings.password_timeout();
+    let answers = join_all(
+        endpoints
+            .iter()
+            .map(|endpoint| timeout(limit, ask(endpoint))),
+    )
+    .await;
+    answers
+        .into_iter()
+        .filter_map(|answer| answer.ok()?)
+        .collect()
 }
 
 /// Returns the findings for the connected standby servers, and a note if the primary has further
@@ -173,20 +169,9 @@ pub(crate) async fn check(
     standbys: &[SqlSession],
 ) -> Result<Vec<Finding>> {
     let settings = &server.config.postgres;
-    let client = &server.sql.client;
     let slot = &settings.slot;
     let kept = "SELECT EXISTS (SELECT FROM pg_replication_slots s WHERE slot_name = $1 AND to_jsonb(s)->>'failover' = 'true')";
-    let failed = |e| {
-        sql_error(
-            "could not read the replication slots and the connected standby servers",
-            e,
-        )
-    };
-    let is_kept: bool = client
-        .query_one(kept, &[slot])
-        .await
-        .map_err(failed)?
-        .get(0);
+    let is_kept: bool = server.value("the replication slots", kept, &[slot]).await?;
     if settings.failover == Some(false) || !is_kept {
         return Ok(Vec::new()); // another check reports a slot without the failover option
     }
@@ -202,11 +187,13 @@ pub(crate) async fn check(
                       (SELECT count(*) FROM pg_stat_replication r LEFT JOIN pg_replication_slots s ON s.active_pid = r.pid
                        WHERE s.slot_type IS DISTINCT FROM 'logical' AND r.application_name <> $1 AND coalesce(r.state, 'streaming') IN ('streaming', 'catchup')),
                       (SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'physical'))";
-    let attached: i64 = client
-        .query_one(attached, &[&APPLICATION_NAME])
-        .await
-        .map_err(failed)?
-        .get(0);
+    let attached: i64 = server
+        .value(
+            "the connected standby servers",
+            attached,
+            &[&APPLICATION_NAME],
+        )
+        .await?;
     if attached > standbys.len() as i64 {
         findings.push(Finding::new(
             Severity::Note,

@@ -117,7 +117,7 @@ fn mention_empty_password_file(settings: &PostgresConfig, e: Error) -> Error {
     error(e.kind, e.diagnostic().with_hint(hint), e.sqlstate())
 }
 
-fn error(kind: ErrorKind, diagnostic: Diagnostic, sqlstate: Option<&str>) -> Error {
+pub(super) fn error(kind: ErrorKind, diagnostic: Diagnostic, sqlstate: Option<&str>) -> Error {
     sqlstate
         .into_iter()
         .fold(Error::new(kind, diagnostic), Error::with_sqlstate)

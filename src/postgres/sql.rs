@@ -73,11 +73,8 @@ pub(crate) async fn connect(settings: &PostgresConfig) -> Result<SqlSession> {
         ErrorKind::Transient
     };
     let diagnostic = errors.iter().map(Error::diagnostic).reduce(append);
-    let error = Error::new(kind, diagnostic.unwrap_or_default());
-    Err(match errors.iter().find_map(Error::sqlstate) {
-        Some(code) => error.with_sqlstate(code),
-        None => error,
-    })
+    let sqlstate = errors.iter().find_map(Error::sqlstate);
+    Err(login::error(kind, diagnostic.unwrap_or_default(), sqlstate))
 }
 
 /// Appends the failure of another host: its cause to the detail, and its hint to the hint.

@@ -15,7 +15,6 @@ use tokio::task::spawn_blocking;
 
 use super::comparison::compare;
 use super::scope::{RecordScope, RecordSpan, Scope};
-use super::verdict::Verdict;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::kafka::groups;
@@ -109,7 +108,7 @@ async fn search_once(
             rate: None,
             observer: Some(Box::new(observer)),
         },
-        keep: |_: Verdict| true,
+        keep: |_| true,
         ..Scope::new(
             &selection,
             if search.waits() {

@@ -17,9 +17,6 @@ use crate::output::{bytes, seconds, visible};
 use crate::state::verification::VerificationStatus;
 use crate::state::{lost_topics, not_streamed, tables};
 
-/// The maximum number of names listed for topics that column values have selected.
-const ROUTED_TOPICS_SHOWN: usize = 5;
-
 impl StatusReport<'_> {
     pub(super) fn document(&self) -> Value {
         let (level, summary) = self.summary();
@@ -288,30 +285,16 @@ impl StatusReport<'_> {
             );
         }
         let Ok(server) = &self.server else { return };
-        let routed: Vec<&str> = server
-            .partition_counts
-            .keys()
-            .filter(|topic| !kafka.topics.contains_key(*topic))
-            .map(|t| &**t)
-            .collect();
+        let used = server.partition_counts.keys();
+        let routed = Vec::from_iter(
+            used.filter(|topic| !kafka.topics.contains_key(*topic))
+                .cloned(),
+        );
         if !routed.is_empty() {
-            let more = if routed.len() > ROUTED_TOPICS_SHOWN {
-                ", ..."
-            } else {
-                ""
-            };
-            let names = routed
-                .iter()
-                .take(ROUTED_TOPICS_SHOWN)
-                .copied()
-                .collect::<Vec<_>>()
-                .join(", ");
+            let (count, names) = (routed.len(), tables::list(&routed));
             screen.line(
                 "kafka",
-                format!(
-                    "topics chosen by column values so far: {} ({names}{more})",
-                    routed.len()
-                ),
+                format!("topics chosen by column values so far: {count} ({names})"),
             );
         }
     }
