@@ -34,7 +34,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::inspect::postgres::require_replication;
 use crate::inspect::worker_role;
 use crate::output::{outln, print, print_verbatim, visible};
-use crate::postgres::{self, sql_error};
+use crate::postgres::sql_error;
 use crate::setup::fresh::open_transactions;
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::publication;
@@ -173,20 +173,8 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
         worker_role: args.worker_role.clone(),
         ..InitOptions::default()
     };
-    let sql = postgres::connect(&config.postgres).await?;
-    let mut adoption = Adoption {
-        plan,
-        init: Init {
-            config,
-            args: &settings,
-            sql,
-            epoch: 0,
-            ownership_column: None,
-        },
-    };
-    if !args.dry_run {
-        adoption.init.acquire_command_lock().await?;
-    }
+    let init = Init::connect(config, &settings).await?;
+    let mut adoption = Adoption { plan, init };
     worker_role::require(&adoption.init).await?;
     let slot = adoption.slot().await?;
     if adoption.init.row().await?.is_some() {

@@ -70,21 +70,12 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         worker_role: args.worker_role.clone(),
         ..InitOptions::default()
     };
-    let sql = postgres::connect(&config.postgres).await?;
+    let mut init = Init::connect(config, &plan).await?;
     let column = match &args.column {
         Some(column) => column.clone(),
-        None => rerun::recorded_column(&sql.client, &config.postgres.slot).await?,
+        None => rerun::recorded_column(&init.sql.client, &config.postgres.slot).await?,
     };
-    let mut init = Init {
-        config,
-        args: &plan,
-        sql,
-        epoch: 0,
-        ownership_column: Some(&column),
-    };
-    if !args.dry_run {
-        init.acquire_command_lock().await?;
-    }
+    init.ownership_column = Some(&column);
     require_replication(config).await?;
     worker_role::require(&init).await?;
     let unlimited = init

@@ -27,7 +27,7 @@ use crate::core::quote::Command;
 use crate::error::{Error, Result};
 use crate::output::{ProgressMeter, Waiter, note, out_sql, outln, visible};
 use crate::ownership::{self, OwnerColumn, Ownership, OwnershipPhase};
-use crate::postgres::{self, sql_error};
+use crate::postgres::sql_error;
 use crate::prune::limits::{PAGES, on_pages};
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, execute_with_retry, lock_command};
@@ -60,17 +60,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         wait: args.wait,
         ..InitOptions::default()
     };
-    let sql = postgres::connect(&config.postgres).await?;
-    let init = Init {
-        config,
-        args: &plan,
-        sql,
-        epoch: 0,
-        ownership_column: None,
-    };
-    if !args.dry_run {
-        init.acquire_command_lock().await?;
-    }
+    let init = Init::connect(config, &plan).await?;
     let unlimited = init
         .sql
         .client

@@ -73,19 +73,10 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
     let wait = Duration::from_secs(args.wait);
     let settings = InitOptions {
         wait: args.wait,
+        dry_run: args.dry_run,
         ..InitOptions::default()
     };
-    let sql = postgres::connect(&config.postgres).await?;
-    let mut init = Init {
-        config,
-        args: &settings,
-        sql,
-        epoch: 0,
-        ownership_column: None,
-    };
-    if !args.dry_run {
-        init.acquire_command_lock().await?;
-    }
+    let mut init = Init::connect(config, &settings).await?;
     let sql = &mut init.sql;
     let mut reader = postgres::connect(&config.postgres).await?;
     let row = position_row(&sql.client, slot).await?;
@@ -354,19 +345,10 @@ async fn accept(config: &Config, args: &HandoverArgs) -> Result<()> {
 async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
     let settings = InitOptions {
         wait: args.wait,
+        dry_run: args.dry_run,
         ..InitOptions::default()
     };
-    let sql = postgres::connect(&config.postgres).await?;
-    let mut init = Init {
-        config,
-        args: &settings,
-        sql,
-        epoch: 0,
-        ownership_column: None,
-    };
-    if !args.dry_run {
-        init.acquire_command_lock().await?;
-    }
+    let mut init = Init::connect(config, &settings).await?;
     let name = &config.postgres.slot;
     let row = position_row(&init.sql.client, name).await?;
     let mut replication =

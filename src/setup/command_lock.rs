@@ -5,13 +5,29 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_postgres::Client;
 
+use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::output::Waiter;
-use crate::postgres::sql_error;
-use crate::setup::init::Init;
+use crate::postgres::{self, sql_error};
+use crate::setup::init::{Init, InitOptions};
 
-impl Init<'_> {
+impl<'a> Init<'a> {
+    /// Connects and, except in a dry run, acquires the lock that serializes setup commands.
+    pub(crate) async fn connect(config: &'a Config, args: &'a InitOptions) -> Result<Self> {
+        let init = Init {
+            config,
+            args,
+            sql: postgres::connect(&config.postgres).await?,
+            epoch: 0,
+            ownership_column: None,
+        };
+        if !args.dry_run {
+            init.acquire_command_lock().await?;
+        }
+        Ok(init)
+    }
+
     /// Acquires the session-level lock that serializes setup commands. Without it, one command
     /// would treat another's unfinished work as the remains of an interrupted run.
     pub(crate) async fn acquire_command_lock(&self) -> Result<()> {

@@ -18,7 +18,7 @@ use crate::postgres::{replication, sql_error};
 use crate::setup::existing_rows::{CHOICES, NotStreamedChange, Policy};
 use crate::setup::first_position::create_position_row;
 use crate::setup::init::{Init, SetupOutcome};
-use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, lock_tables};
+use crate::setup::locks::{lock_command, lock_out_writers};
 use crate::state::audit::AuditAction;
 use crate::state::{not_streamed, position};
 use crate::stored::order::{EventOrder, order_of};
@@ -112,47 +112,18 @@ impl Init<'_> {
             );
             return Ok(false);
         }
-        let mut lock_retry = LockRetry::new(Duration::from_secs(self.args.wait));
-        loop {
-            let transaction = self
-                .sql
-                .client
-                .transaction()
-                .await
-                .map_err(|e| sql_error("could not start a transaction", e))?;
-            match lock_tables(&transaction, &self.config.tables, &lock_retry).await {
-                Ok(()) => {
-                    let what = format!(
-                        "could not create publication {}",
-                        self.config.postgres.publication
-                    );
-                    transaction
-                        .batch_execute(&create)
-                        .await
-                        .map_err(|e| sql_error(&what, e))?;
-                    transaction
-                        .commit()
-                        .await
-                        .map_err(|e| sql_error(&what, e))?;
-                    outln!("created publication {} for {members}", self.publication());
-                    return Ok(true);
-                }
-                Err(e) => {
-                    transaction
-                        .rollback()
-                        .await
-                        .map_err(|e| sql_error("could not roll back the transaction", e))?;
-                    lock_retry
-                        .blocked(
-                            &self.sql.client,
-                            &self.config.tables,
-                            COMPATIBLE_WITH_LOCK,
-                            e,
-                        )
-                        .await?;
-                }
-            }
-        }
+        let client = &self.sql.client;
+        lock_out_writers(
+            client,
+            &self.config.tables,
+            Duration::from_secs(self.args.wait),
+        )
+        .await?;
+        let what = format!("could not create publication {}", self.publication());
+        self.execute(client, &what, &format!("{create}; COMMIT"))
+            .await?;
+        outln!("created publication {} for {members}", self.publication());
+        Ok(true)
     }
 
     async fn create_slot_and_position(&mut self, outcome: &mut SetupOutcome) -> Result<()> {
