@@ -7,6 +7,7 @@ mod existing;
 pub(crate) mod existing_rows;
 pub(crate) mod first_position;
 pub(crate) mod fresh;
+pub(crate) mod guard;
 pub(crate) mod init;
 mod kafka;
 pub(crate) mod locks;

@@ -10,7 +10,6 @@ use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 use tokio_postgres::Client;
 
-use crate::catalog::descriptor::Descriptor;
 use crate::catalog::slot::{database, read_slot};
 use crate::cli::DropArgs;
 use crate::config::Config;
@@ -22,19 +21,14 @@ use crate::core::start_check::Slot;
 use crate::error::{Error, Refusal, Result};
 use crate::output::{out_sql, outln};
 use crate::ownership::{Ownership, OwnershipPhase};
-use crate::postgres::{self, sql_error};
+use crate::postgres;
 use crate::setup::errors::{handback_unfinished, slot_in_use};
-use crate::setup::locks::lock_out_writers;
-use crate::setup::open_transactions::wait_for_emitters;
+use crate::setup::guard::{self, Cleared, Step, Undelivered};
 use crate::setup::publication::check_slot_return;
 use crate::setup::teardown::{teardown_sql, unneeded_publication};
 use crate::state::audit::{self, AuditAction};
-use crate::state::diagnosis;
 use crate::state::position;
-use crate::state::quarantine;
 use crate::state::recovery;
-use crate::state::slot_state::SlotState;
-use crate::stored::slot_changes;
 
 /// Removes everything that `init` created for the slot, except the schema with the audit records.
 ///
@@ -43,90 +37,103 @@ use crate::stored::slot_changes;
 pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     let name = &config.postgres.slot;
     let sql = postgres::connect(&config.postgres).await?;
+    let client = &sql.client;
     if !args.dry_run {
-        recovery::lock(&sql.client, config).await?;
+        recovery::lock(client, config).await?;
     }
-    let slot = read_slot(&sql.client, name).await?;
-    let row = position::read(&sql.client, name).await?;
+    let slot = read_slot(client, name).await?;
+    let row = position::read(client, name).await?;
     if let Some(slot) = &slot {
-        refuse_foreign_slot(&sql.client, name, slot).await?;
+        refuse_foreign_slot(client, name, slot).await?;
     }
-    let now = position::describe(&sql.client, config).await?;
+    let now = position::describe(client, config).await?;
     if slot.is_none() && row.is_none() {
         return Err(Error::usage(format!(
             "nothing to drop: neither replication slot {name} nor its position row exists"
         )));
     }
-    refuse_during_cutover(&sql.client, name, row.is_some()).await?;
-    let given_up = is_given_up(args, name)?;
-    if !given_up {
-        refuse_parked(&sql.client, name).await?;
-    }
-    let publication = unneeded_publication(&sql.client, config, &now).await?;
-    if args.keep_slot {
-        return keep_slot(&sql.client, name, args, slot, &now, publication.as_deref()).await;
-    }
-    let mut reader = postgres::connect(&config.postgres).await?;
+    refuse_during_cutover(client, name, row.is_some()).await?;
     // An earlier run may have dropped the slot and then been interrupted.
     let begun = slot.is_none()
-        && audit::newest(&sql.client, name, AuditAction::Drop)
+        && audit::newest(client, name, AuditAction::Drop)
             .await?
             .is_some();
-    let left = if begun {
-        Ok(0)
+    let mut step = if begun || args.keep_slot {
+        Step::Forget
     } else {
-        undelivered(config, &mut reader.client, &now).await
+        Step::Drop
     };
-    if !given_up {
-        refuse_undelivered(name, &left)?;
+    let given_up = is_given_up(args, name)?;
+    let left = guard::undelivered(client, config, step).await?;
+    let mut detail = json!({
+        "position": row.as_ref().map(|row| row.confirmed.to_string()),
+        "undelivered": left.in_slot.as_ref().ok(),
+        "doubt": left.in_slot.as_ref().err().map(Error::line),
+        "reason": args.reason,
+    });
+    if given_up {
+        step = Step::GiveUp;
+    } else if !matches!(
+        left,
+        Undelivered {
+            in_slot: Ok(0),
+            parked: 0
+        }
+    ) {
+        return Err(refusal(name, left));
     }
-    let forget = teardown_sql(&sql.client, name, publication.as_deref()).await?;
+    let publication = unneeded_publication(client, config, &now).await?;
+    let publication = publication.as_deref();
+    let confirmed = slot
+        .as_ref()
+        .and_then(|slot| slot.confirmed)
+        .unwrap_or(Lsn::from(0));
+    let mut to_debezium = false;
+    if args.keep_slot {
+        // The slot's previous consumer resumes at its confirmed_flush_lsn, so no event is lost.
+        if slot.is_none() {
+            return Err(Error::usage(format!(
+                "cannot apply --keep-slot: replication slot {name} does not exist"
+            )));
+        }
+        to_debezium = check_slot_return(client, name, &now).await?;
+        detail = json!({ "slot_kept_at": confirmed.to_string(), "reason": args.reason });
+    }
     if args.dry_run {
-        if slot.is_some() {
+        let forget = teardown_sql(client, name, publication).await?;
+        if slot.is_some() && !args.keep_slot {
             out_sql!("SELECT pg_drop_replication_slot({});", escape_literal(name));
         }
         out_sql!("BEGIN;\n{forget};\nCOMMIT;");
         return Ok(());
     }
+    // The audit record must be committed before the slot is dropped, so it has its own session.
+    let auditor = postgres::connect(&config.postgres).await?;
+    let cleared = Cleared::check(client, config, step, Duration::from_secs(args.wait)).await?;
+    let cleared = cleared.map_err(|left| refusal(name, left))?;
     if slot.is_some() {
-        if !given_up {
-            if !now.prefixes.is_empty() {
-                wait_for_emitters(&sql.client, Duration::from_secs(args.wait)).await?;
-            }
-            // The lock prevents writes to the outbox between the last check and the drop.
-            lock_out_writers(&sql.client, &config.tables, Duration::from_secs(args.wait)).await?;
-            refuse_undelivered(name, &undelivered(config, &mut reader.client, &now).await)?;
-        }
-        let detail = json!({
-            "position": row.as_ref().map(|row| row.confirmed.to_string()),
-            "undelivered": left.as_ref().ok(),
-            "doubt": left.as_ref().err().map(Error::line),
-            "reason": args.reason,
-        });
         AuditAction::Drop
-            .record(&reader.client, name, &detail)
+            .record(&auditor.client, name, &detail)
             .await?;
-        let dropped = reader
-            .client
-            .execute("SELECT pg_drop_replication_slot($1::text::name)", &[name])
-            .await;
-        dropped.map_err(|e| sql_error(&format!("could not drop replication slot {name}"), e))?;
-        outln!("dropped replication slot {name}");
-        if !given_up {
-            let unlocked = sql.client.batch_execute("ROLLBACK").await;
-            unlocked.map_err(|e| sql_error("could not unlock the outbox table", e))?;
+        if !args.keep_slot && cleared.drop_slot().await? {
+            outln!("dropped replication slot {name}");
         }
     }
-    let forgotten = reader
-        .client
-        .batch_execute(&format!("BEGIN; {forget}; COMMIT"))
-        .await;
-    forgotten.map_err(|e| sql_error("could not delete the position row", e))?;
+    cleared.forget(publication).await?;
+    cleared
+        .commit("could not delete the position row", "")
+        .await?;
     match publication {
+        _ if args.keep_slot => outln!(
+            "deleted the position row; kept replication slot {name}, whose confirmed_flush_lsn is {confirmed}"
+        ),
         Some(publication) => {
             outln!("dropped publication {publication} and deleted the position row")
         }
         None => outln!("deleted the position row"),
+    }
+    if to_debezium {
+        print_debezium_steps(confirmed);
     }
     Ok(())
 }
@@ -137,18 +144,6 @@ fn is_given_up(args: &DropArgs, name: &str) -> Result<bool> {
             "--give-up-undelivered {named} does not match the configured replication slot {name}"
         ))),
         named => Ok(named.is_some()),
-    }
-}
-
-async fn refuse_parked(client: &Client, name: &str) -> Result<()> {
-    match quarantine::count_parked(client, name).await? {
-        0 => Ok(()),
-        parked => Err(Error::refusal(
-            Refusal::Poison,
-            Diagnostic::new(format!("{} parked and would never be published", counted_as(parked, "event is", "events are")))
-                .with_hint(format!("publish parked events with `outbox-tailer parked --retry`, or abandon them with --give-up-undelivered {name}"))
-                .suggesting(Command::tailer("parked --retry")),
-        )),
     }
 }
 
@@ -183,46 +178,6 @@ async fn refuse_during_cutover(client: &Client, name: &str, has_row: bool) -> Re
     Ok(())
 }
 
-/// Removes the worker's state but keeps an adopted slot. Its previous consumer resumes at the
-/// confirmed_flush_lsn, so no event is lost.
-async fn keep_slot(
-    client: &Client,
-    name: &str,
-    args: &DropArgs,
-    slot: Option<Slot>,
-    now: &Descriptor,
-    publication: Option<&str>,
-) -> Result<()> {
-    let slot = slot.ok_or_else(|| {
-        Error::usage(format!(
-            "cannot apply --keep-slot: replication slot {name} does not exist"
-        ))
-    })?;
-    let to_debezium = check_slot_return(client, name, now).await?;
-    let forget = teardown_sql(client, name, publication).await?;
-    if args.dry_run {
-        out_sql!("BEGIN;\n{forget};\nCOMMIT;");
-        return Ok(());
-    }
-    let confirmed = slot
-        .confirmed
-        .map(|lsn| lsn.to_string())
-        .unwrap_or_default();
-    let detail = json!({ "slot_kept_at": confirmed, "reason": args.reason });
-    AuditAction::Drop.record(client, name, &detail).await?;
-    let forgotten = client
-        .batch_execute(&format!("BEGIN; {forget}; COMMIT"))
-        .await;
-    forgotten.map_err(|e| sql_error("could not delete the position row", e))?;
-    outln!(
-        "deleted the position row; kept replication slot {name}, whose confirmed_flush_lsn is {confirmed}"
-    );
-    if to_debezium {
-        print_debezium_steps(slot.confirmed.unwrap_or(Lsn::from(0)));
-    }
-    Ok(())
-}
-
 /// Prints how to make the Debezium connector resume from the slot. By default it resumes from its
 /// stored offset, whose WAL the server might have removed.
 fn print_debezium_steps(confirmed: Lsn) {
@@ -232,21 +187,16 @@ fn print_debezium_steps(confirmed: Lsn) {
     );
 }
 
-/// Counts the undelivered events in the slot. Fails if the count cannot be determined.
-async fn undelivered(config: &Config, client: &mut Client, now: &Descriptor) -> Result<u64> {
-    let slot_state = SlotState::find(client, &config.postgres.slot).await?;
-    if let Some(problem) = diagnosis::publication(config, &slot_state.row, now).pop() {
-        return Err(problem.error());
+fn refusal(slot: &str, left: Undelivered) -> Error {
+    if left.parked > 0 {
+        return Error::refusal(
+            Refusal::Poison,
+            Diagnostic::new(format!("{} parked and would never be published", counted_as(left.parked, "event is", "events are")))
+                .with_hint(format!("publish parked events with `outbox-tailer parked --retry`, or abandon them with --give-up-undelivered {slot}"))
+                .suggesting(Command::tailer("parked --retry")),
+        );
     }
-    slot_changes::events(client, config, now, slot_state.row.confirmed, async |_| {
-        Ok(())
-    })
-    .await
-}
-
-fn refuse_undelivered(slot: &str, left: &Result<u64>) -> Result<()> {
-    let what = match left {
-        Ok(0) => return Ok(()),
+    let what = match left.in_slot {
         Ok(n) => Diagnostic::new(format!(
             "replication slot {slot} still holds {}",
             counted(n, "undelivered event")
@@ -257,5 +207,5 @@ fn refuse_undelivered(slot: &str, left: &Result<u64>) -> Result<()> {
         }
     };
     let hint = format!("to abandon undelivered events instead, add --give-up-undelivered {slot}");
-    Err(Error::refusal(Refusal::Gap, what.with_hint(hint)))
+    Error::refusal(Refusal::Gap, what.with_hint(hint))
 }

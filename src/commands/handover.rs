@@ -41,6 +41,7 @@ use crate::postgres::{self, replication, sql_error};
 use crate::recovery::RecoverOptions;
 use crate::setup::errors::slot_in_use;
 use crate::setup::first_position::create_position_row;
+use crate::setup::guard::{self, Cleared, Step};
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::lock_out_writers;
 use crate::setup::open_transactions::wait_for_emitters;
@@ -88,7 +89,7 @@ async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
         ));
     }
     let now = position::describe(&sql.client, config).await?;
-    refuse_other_prefixes(&row, &now)?;
+    guard::require_recorded_sources(config, &row, &now)?;
     if args.dry_run {
         return print(&format!("would seal replication slot {slot}, which stops streaming on this server, once every event is published\n"))
             .map(drop);
@@ -139,52 +140,35 @@ async fn finish(
 ) -> Result<SealOutcome> {
     let slot = &config.postgres.slot;
     disconnect_worker(locker, slot, wait).await?;
-    // The lock prevents writes to the outbox between checking the slot and advancing it.
-    lock_out_writers(locker, &config.tables, wait).await?;
-    disable_timeouts(locker).await?;
-    let position = position_row(locker, slot).await?.confirmed;
-    let late = slot_changes::events(reader, config, now, position, async |_| Ok(())).await?;
-    if late > 0 {
-        break_seal(reader, slot).await?;
-        return Ok(SealOutcome::LateEvents(late));
-    }
-    write_seal(reader, config, Some(now)).await?;
-    let failed = |e| {
-        sql_error(
-            &format!("could not advance replication slot {slot} to the end of the WAL"),
-            e,
-        )
-    };
-    let mut end: Option<Lsn> = None;
-    if !now.prefixes.is_empty() {
-        // No lock keeps messages out, so the slot advances only over WAL that was checked.
-        let flushed = reader.query_one("SELECT pg_current_wal_flush_lsn()", &[]);
-        end = flushed.await.map_err(failed)?.get(0);
-        let late = slot_changes::events(reader, config, now, position, async |_| Ok(())).await?;
-        if late > 0 {
-            break_seal(reader, slot).await?;
-            return Ok(SealOutcome::LateEvents(late));
+    let late = match Cleared::check(locker, config, Step::Seal, wait).await? {
+        Err(left) => left.in_slot?,
+        Ok(cleared) => {
+            write_seal(reader, config, Some(now)).await?;
+            if now.prefixes.is_empty() {
+                return cleared.advance_slot(None).await.map(SealOutcome::Sealed);
+            }
+            // No lock keeps messages out, so the slot advances only over WAL that was checked.
+            let end = reader
+                .query_one("SELECT pg_current_wal_flush_lsn()", &[])
+                .await;
+            let end = end.map_err(|e| sql_error("could not read the current WAL position", e))?;
+            let late = guard::undelivered(locker, config, Step::Seal)
+                .await?
+                .in_slot?;
+            if late == 0 {
+                note(
+                    "a logical decoding message that is emitted before `handover --accept` can be lost without notice",
+                );
+                return cleared
+                    .advance_slot(end.get(0))
+                    .await
+                    .map(SealOutcome::Sealed);
+            }
+            late
         }
-        note(
-            "a logical decoding message that is emitted before `handover --accept` can be lost without notice",
-        );
-    }
-    // Advance in the session that holds the lock. If that session was lost, this fails instead of
-    // skipping new events.
-    let advance = "SELECT end_lsn FROM pg_replication_slot_advance($1::text::name, coalesce($2, pg_current_wal_flush_lsn()))";
-    let end = locker.query_one(advance, &[slot, &end]).await;
-    Ok(SealOutcome::Sealed(end.map_err(failed)?.get(0)))
-}
-
-/// Fails unless the configured prefixes are the recorded ones, because the messages of any other
-/// would not be counted.
-fn refuse_other_prefixes(row: &PositionRow, now: &Descriptor) -> Result<()> {
-    let change = row.descriptor.prefix_change(now);
-    change.map_or(Ok(()), |what| {
-        let hint =
-            "use the worker's configuration, and change the prefixes before or after the handover";
-        Err(Error::usage(Diagnostic::new(what).with_hint(hint)))
-    })
+    };
+    break_seal(reader, slot).await?;
+    Ok(SealOutcome::LateEvents(late))
 }
 
 async fn position_row(client: &Client, slot: &str) -> Result<PositionRow> {
@@ -367,7 +351,7 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
         ));
     };
     let now = init.describe().await?;
-    refuse_other_prefixes(&row, &now)?;
+    guard::require_recorded_sources(config, &row, &now)?;
     refuse_unfinished_move(&init, &now, &row, seal, &system.identifier).await?;
     if args.dry_run {
         return Ok(false);

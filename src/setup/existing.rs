@@ -1,15 +1,18 @@
 //! Adopts or removes a replication slot or position row that already exists.
 
+use std::time::Duration;
+
 use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 
 use crate::core::plural::counted;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
-use crate::output::outln;
+use crate::output::{out_sql, outln};
 use crate::ownership;
 use crate::postgres::{self, replication, sql_error};
 use crate::setup::first_position::create_position_row;
+use crate::setup::guard::{Cleared, Step};
 use crate::setup::init::Init;
 use crate::setup::publication::publication_may_be_newer;
 use crate::state::audit::AuditAction;
@@ -131,22 +134,21 @@ impl Init<'_> {
             &record,
         )
         .await?;
-        if slot.is_some() {
-            let drop = format!("SELECT pg_drop_replication_slot({name})");
-            self.execute(
-                &self.sql.client,
-                "could not drop the replication slot",
-                &drop,
-            )
-            .await?;
-        }
         let forget = position::delete_sql(self.slot_name());
-        self.execute(
-            &self.sql.client,
-            "could not delete the position row",
-            &forget,
-        )
-        .await?;
+        if self.args.dry_run {
+            if slot.is_some() {
+                out_sql!("SELECT pg_drop_replication_slot({name});");
+            }
+            out_sql!("{forget};");
+        } else {
+            let cleared =
+                Cleared::check(&self.sql.client, self.config, Step::GiveUp, Duration::ZERO).await?;
+            let cleared = cleared.map_err(|_| Error::bug("abandoned events were counted"))?;
+            cleared.drop_slot().await?;
+            cleared
+                .commit("could not delete the position row", &forget)
+                .await?;
+        }
         outln!(
             "starting over: events after {} that have not been streamed yet will never be streamed",
             was.as_deref().unwrap_or("the slot's start")

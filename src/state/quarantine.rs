@@ -136,6 +136,18 @@ pub(crate) async fn count_parked(client: &Client, slot: &str) -> Result<i64> {
         .get(0))
 }
 
+/// Returns the number of parked events that no operator has given up, of one table or prefix or of
+/// all.
+pub(crate) async fn count_waiting(client: &Client, slot: &str, source: Option<u32>) -> Result<i64> {
+    if !table_exists(client).await? {
+        return Ok(0);
+    }
+    let sql = "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'
+               AND wanted IS DISTINCT FROM 'give_up' AND coalesce(table_oid::oid = $2, true)";
+    let count = client.query_one(sql, &[&slot, &source]).await;
+    Ok(count.map_err(unreadable)?.get(0))
+}
+
 /// Returns the OIDs of the tables that have parked events.
 pub(crate) async fn parked_tables(
     client: &Client,

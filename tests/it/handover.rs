@@ -10,6 +10,7 @@ use crate::prune::{partitioned, watermark_passed};
 use crate::quarantine::configure_on_poison;
 use crate::recover::{PARTITIONED, delete_records, stored};
 use crate::refusals::insert_large;
+use crate::setup::configure;
 use crate::support::eventually;
 use crate::support::oracle;
 use crate::support::servers::{self, Postgres};
@@ -326,6 +327,18 @@ fn an_incomplete_seal_is_refused_on_another_server() {
     let messages = env.topic.wait_for(committed.ids());
     assert_eq!(oracle::check(&committed, &messages).duplicates, 0);
     worker.stop();
+}
+
+#[apply(test)]
+fn a_configuration_that_lacks_a_streamed_table_cannot_seal() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "no worker runs");
+    env.sql("CREATE TABLE extra (LIKE outbox_event INCLUDING ALL)");
+    configure(&mut env, &["outbox_event", "extra"]);
+    env.init();
+    configure(&mut env, &["outbox_event"]);
+    let says = ["table public.extra", "use the worker's configuration"];
+    env.assert_usage_error(&["handover", "--seal", "--wait", "1"], &says);
 }
 
 /// The new server's catalogs cannot show that a partition already had rows when it was attached.

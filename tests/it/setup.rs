@@ -693,7 +693,7 @@ fn an_existing_slot_is_adopted_only_on_request() {
 }
 
 /// Configures one `[[outbox]]` section for each table, all with the sample columns.
-fn configure(env: &mut TestEnv, tables: &[&str]) {
+pub fn configure(env: &mut TestEnv, tables: &[&str]) {
     let entry = |table: &&str| {
         format!(
             "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n",

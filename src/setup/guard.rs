@@ -1,0 +1,226 @@
+//! The final check before a step that could lose events.
+//!
+//! Such a step is a method of [`Cleared`], or takes one. Only [`Cleared::check`] creates that value,
+//! and it keeps the locks under which it has checked. A command may call [`undelivered`] earlier to
+//! fail fast, but that result allows nothing.
+
+use std::time::Duration;
+
+use tokio_postgres::Client;
+
+use crate::catalog::descriptor::Descriptor;
+use crate::config::Config;
+use crate::core::{Diagnostic, Lsn};
+use crate::error::{Error, Result};
+use crate::postgres::{self, sql_error};
+use crate::setup::errors::no_position_row;
+use crate::setup::locks::lock_out_writers;
+use crate::setup::open_transactions::wait_for_emitters;
+use crate::setup::teardown::teardown_sql;
+use crate::state::position::{self, PositionRow};
+use crate::state::slot_state::SlotState;
+use crate::state::{diagnosis, quarantine, tables};
+use crate::stored::reading::disable_timeouts;
+use crate::stored::slot_changes;
+
+/// A destructive step, which determines the events that must have been delivered.
+#[derive(Clone, Copy)]
+pub(crate) enum Step<'a> {
+    /// Drops the slot and deletes the parked events.
+    Drop,
+    /// Advances the slot. The parked events stay.
+    Seal,
+    /// Deletes the parked events. The slot is gone, or another publisher delivers its events.
+    Forget,
+    /// Stops streaming the table or prefix that has this id, and that the configuration and `source`
+    /// are restricted to. With `abandon`, its events in the slot are counted but allowed.
+    Remove {
+        id: u32,
+        source: &'a Descriptor,
+        abandon: bool,
+    },
+    /// Drops the slot, whose events an operator has abandoned with an explicit option.
+    GiveUp,
+}
+
+/// The events that a step would lose.
+pub(crate) struct Undelivered {
+    /// The number of events in the slot, or why it is unknown.
+    pub in_slot: Result<u64>,
+    pub parked: i64,
+}
+
+/// Counts the events that `step` would lose, and locks the position row if `client` is in a
+/// transaction. The slot must be inactive if the step concerns its events.
+pub(crate) async fn undelivered(
+    client: &Client,
+    config: &Config,
+    step: Step<'_>,
+) -> Result<Undelivered> {
+    let slot = &config.postgres.slot;
+    let in_slot = count_in_slot(config, step).await;
+    // A worker moves events from the slot to the parked ones, so these are counted last. It can
+    // park none while the row is locked.
+    let source = match step {
+        Step::Seal | Step::GiveUp => return Ok(Undelivered { in_slot, parked: 0 }),
+        Step::Drop | Step::Forget => None,
+        Step::Remove { id, .. } => Some(id),
+    };
+    if position::confirmed(client, slot).await?.is_some() {
+        position::lock_descriptor(client, slot).await?;
+    }
+    let parked = quarantine::count_waiting(client, slot, source).await?;
+    Ok(Undelivered { in_slot, parked })
+}
+
+async fn count_in_slot(config: &Config, step: Step<'_>) -> Result<u64> {
+    if matches!(step, Step::Forget | Step::GiveUp) {
+        return Ok(0);
+    }
+    let slot = &config.postgres.slot;
+    let mut reader = postgres::connect(&config.postgres).await?;
+    let client = &mut reader.client;
+    if matches!(step, Step::Drop) {
+        SlotState::find(client, slot).await?;
+    }
+    let row = position::read(client, slot).await?;
+    let row = row.ok_or_else(|| no_position_row(slot))?;
+    let now = position::describe(client, config).await?;
+    let sources = match step {
+        Step::Remove { source, .. } => source,
+        // The count would miss the events of a table that the configuration or the publication lacks.
+        _ => match diagnosis::publication(config, &row, &now).pop() {
+            Some(problem) => return Err(problem.error()),
+            None => &now,
+        },
+    };
+    slot_changes::events(client, config, sources, row.confirmed, async |_| Ok(())).await
+}
+
+/// Fails unless the configuration has all recorded tables and exactly the recorded prefixes. A
+/// command that ends the stream would overlook the events of any other.
+pub(crate) fn require_recorded_sources(
+    config: &Config,
+    row: &PositionRow,
+    now: &Descriptor,
+) -> Result<()> {
+    let (recorded, _) = tables::comparable(config, &row.descriptor, now);
+    let lacking = recorded
+        .tables
+        .keys()
+        .find(|name| !now.tables.contains_key(*name));
+    let change = lacking.map(|name| {
+        format!(
+            "table {name} is set up for this replication slot but is not configured in [[outbox]]"
+        )
+    });
+    change
+        .or(recorded.prefix_change(now))
+        .map_or(Ok(()), |what| {
+            Err(Error::usage(
+                Diagnostic::new(what).with_hint("use the worker's configuration"),
+            ))
+        })
+}
+
+/// Proof that a [`Step`] loses no event, other than those that an operator has abandoned.
+///
+/// Its session is in the transaction of the check until [`Cleared::commit`]. A step runs in that
+/// session, so it fails if the locks were lost with the connection.
+pub(crate) struct Cleared<'a> {
+    client: &'a Client,
+    slot: &'a str,
+    abandoned: u64,
+}
+
+impl<'a> Cleared<'a> {
+    /// Begins a transaction, locks out the writers if the step concerns the slot's events, and counts
+    /// what it would lose. If that is anything, rolls back and returns the counts.
+    pub(crate) async fn check(
+        client: &'a Client,
+        config: &'a Config,
+        step: Step<'_>,
+        wait: Duration,
+    ) -> Result<Result<Self, Undelivered>> {
+        let (reads_slot, abandon) = match step {
+            Step::Forget | Step::GiveUp => (false, false),
+            Step::Drop | Step::Seal => (true, false),
+            Step::Remove { abandon, .. } => (true, abandon),
+        };
+        let has_messages = match step {
+            Step::Remove { source, .. } => !source.prefixes.is_empty(),
+            _ => !config.prefixes.is_empty(),
+        };
+        if reads_slot && has_messages && !abandon {
+            wait_for_emitters(client, wait).await?;
+        }
+        let tables = if reads_slot { &config.tables[..] } else { &[] };
+        lock_out_writers(client, tables, wait).await?;
+        disable_timeouts(client).await?;
+        let run = async |sql| {
+            let done = client.batch_execute(sql).await;
+            done.map_err(|e| sql_error("could not check for undelivered events", e))
+        };
+        run("SET LOCAL lock_timeout TO DEFAULT").await?;
+        match undelivered(client, config, step).await? {
+            Undelivered {
+                in_slot: Ok(abandoned),
+                parked: 0,
+            } if abandoned == 0 || abandon => Ok(Ok(Cleared {
+                client,
+                slot: &config.postgres.slot,
+                abandoned,
+            })),
+            left => run("ROLLBACK").await.map(|()| Err(left)),
+        }
+    }
+
+    /// Returns the session that holds the locks.
+    pub(crate) fn client(&self) -> &'a Client {
+        self.client
+    }
+
+    /// Returns the number of events in the slot that [`Step::Remove`] abandons.
+    pub(crate) fn abandoned(&self) -> u64 {
+        self.abandoned
+    }
+
+    /// Drops the slot, and returns whether it existed. A rollback does not undo this.
+    pub(crate) async fn drop_slot(&self) -> Result<bool> {
+        let slot = self.slot;
+        let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
+        let dropped = self.client.execute(drop, &[&slot]).await;
+        Ok(
+            dropped
+                .map_err(|e| sql_error(&format!("could not drop replication slot {slot}"), e))?
+                > 0,
+        )
+    }
+
+    /// Advances the slot to `end`, or else to the end of the WAL, and returns that LSN.
+    pub(crate) async fn advance_slot(&self, end: Option<Lsn>) -> Result<Lsn> {
+        let slot = self.slot;
+        let advance = "SELECT end_lsn FROM pg_replication_slot_advance($1::text::name, coalesce($2, pg_current_wal_flush_lsn()))";
+        let end = self.client.query_one(advance, &[&slot, &end]).await;
+        let what = format!("could not advance replication slot {slot} to the end of the WAL");
+        Ok(end.map_err(|e| sql_error(&what, e))?.get(0))
+    }
+
+    /// Deletes the position row, the parked events and the slot's other state, and drops
+    /// `publication`, all atomically.
+    pub(crate) async fn forget(&self, publication: Option<&str>) -> Result<()> {
+        let sql = teardown_sql(self.client, self.slot, publication).await?;
+        let deleted = self.client.batch_execute(&sql).await;
+        deleted.map_err(|e| sql_error("could not delete the position row", e))
+    }
+
+    /// Runs `statements`, commits, and so releases the locks. The proof outlasts them only if the
+    /// statements keep workers from streaming.
+    pub(crate) async fn commit(&self, what: &str, statements: &str) -> Result<()> {
+        let committed = self
+            .client
+            .batch_execute(&format!("{statements}; COMMIT"))
+            .await;
+        committed.map_err(|e| sql_error(what, e))
+    }
+}
