@@ -3,7 +3,8 @@
 //! 1. The cutover trigger marks new rows as held, so that neither the worker nor the pollers
 //!    deliver them.
 //! 2. The worker publishes every event that was committed before the first held row.
-//! 3. The worker releases the slot, and one transaction turns all held rows into pending ones.
+//! 3. Unless an event is parked or not streamed, the worker releases the slot, and one
+//!    transaction turns all held rows into pending ones.
 //! 4. Streamed rows get an ordinary delivery timestamp. The trigger, slot, publication and position
 //!    row are removed, so that the server does not retain WAL for an unused slot.
 //!
@@ -29,16 +30,16 @@ use crate::output::{ProgressMeter, Waiter, note, out_sql, outln, visible};
 use crate::ownership::{self, OwnerColumn, Ownership, OwnershipPhase};
 use crate::postgres::sql_error;
 use crate::prune::limits::{PAGES, on_pages};
+use crate::setup::guard::{self, Cleared, Step, Undelivered};
 use crate::setup::init::{Init, InitOptions};
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, execute_with_retry, lock_command};
-use crate::setup::teardown::{teardown_sql, unneeded_publication};
+use crate::setup::teardown::unneeded_publication;
 use crate::setup::trigger::{CutoverTable, TriggerMode, drop_trigger_sql};
 use crate::signals::interruptible;
 use crate::state::audit::{self, AuditAction};
 use crate::state::heap::Heap;
 use crate::state::not_streamed::is_recorded;
 use crate::state::position;
-use crate::state::quarantine;
 use crate::state::refusal::LastRefusal;
 use crate::stored::catch_up::nudge;
 use crate::stored::reading::unreadable;
@@ -95,6 +96,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
             .with_hint("remove the prefix with `outbox-tailer init` first"),
         ));
     }
+    guard::require_recorded_sources(config, &row, &now)?;
     // A table that never had pollers would have no publisher after the handback.
     let never = |table: &&TableConfig| {
         now.table(&table.name())
@@ -190,29 +192,36 @@ impl Handback<'_> {
         if ownership.phase == OwnershipPhase::Draining {
             ownership = self.cancel_cutover().await?;
         }
-        if matches!(
-            ownership.phase,
-            OwnershipPhase::Streaming | OwnershipPhase::Returning
-        ) {
-            self.check_parked().await?;
-            self.check_not_streamed().await?;
-        }
         if ownership.phase == OwnershipPhase::Streaming {
+            // Fail before any event is held back.
+            let left =
+                guard::undelivered(&self.init.sql.client, self.init.config, Step::Forget).await?;
+            if left.parked > 0 {
+                return Err(parked_error(left));
+            }
+            self.check_not_streamed().await?;
             self.wait_for_worker().await?;
             self.hold().await?;
             ownership.phase = OwnershipPhase::Returning;
         }
         self.holds.set(true);
+        let mut end = None;
         if ownership.phase == OwnershipPhase::Returning {
-            self.wait_for_stream().await?;
+            end = Some(self.wait_for_stream().await?);
+        }
+        let cleared = self.end_stream(&ownership).await?;
+        if let Some(end) = end {
+            outln!("the worker has published every event committed before {end}");
         }
         self.wait_for_slot_release().await?;
         self.release(&ownership).await?;
         self.holds.set(false);
-        self.drop_slot().await?;
+        if cleared.drop_slot().await? {
+            outln!("dropped replication slot {}", self.slot());
+        }
         let cleaned = async {
-            self.mark_delivered().await?;
-            self.remove_setup().await
+            self.mark_delivered(&cleared).await?;
+            self.remove_setup(&cleared).await
         };
         cleaned.await.map_err(|e| {
             Error::new(
@@ -263,17 +272,28 @@ impl Handback<'_> {
         ownership.ok_or_else(|| Error::bug("outbox_tailer.ownership has no row for this handback"))
     }
 
-    /// Fails if events are parked. The pollers would deliver later events of their keys, but never
-    /// the parked ones.
-    async fn check_parked(&self) -> Result<()> {
-        match quarantine::count_parked(&self.init.sql.client, self.slot()).await? {
-            0 => Ok(()),
-            waiting => Err(Error::usage(
-                Diagnostic::new(format!("{} parked and would never be delivered after a handback", counted_as(waiting, "event is", "events are")))
-                    .with_hint("first run `outbox-tailer parked --retry` or `outbox-tailer parked --give-up EVENT_ID`")
-                    .suggesting(Command::tailer("parked --retry")),
-            )),
+    /// Makes the worker release the slot, unless a stream-owned event is undelivered. Until this
+    /// commits, the worker can park an event and `accept-gap` can leave one out.
+    async fn end_stream(&self, ownership: &Ownership) -> Result<Cleared<'_>> {
+        let slot = self.slot();
+        let cleared = Cleared::check(
+            &self.init.sql.client,
+            self.init.config,
+            Step::Forget,
+            self.wait(),
+        );
+        let cleared = cleared.await?.map_err(parked_error)?;
+        // The stream-owned rows of a cancelled cutover all return to the pollers.
+        if ownership.cutover_lsn.is_some() {
+            self.check_not_streamed().await?;
         }
+        let leave = [
+            ownership::change_phase_sql(slot, OwnershipPhase::Returning, OwnershipPhase::Returned),
+            position::increment_epoch_sql(slot),
+        ];
+        let what = "could not signal the worker to release the replication slot";
+        cleared.commit(what, &leave.join(";")).await?;
+        Ok(cleared)
     }
 
     /// Fails if stream-owned rows are listed in `outbox_tailer.not_streamed`, as after
@@ -351,8 +371,9 @@ impl Handback<'_> {
         Ok(())
     }
 
-    /// Waits until everything that was committed before the first held row is delivered.
-    async fn wait_for_stream(&self) -> Result<()> {
+    /// Waits until everything that was committed before the first held row is published or
+    /// parked, and returns the LSN that bounds it.
+    async fn wait_for_stream(&self) -> Result<Lsn> {
         let client = &self.init.sql.client;
         let slot = self.slot();
         let failed = |e| sql_error("could not read the current WAL position", e);
@@ -371,7 +392,7 @@ impl Handback<'_> {
                 ))
             })?;
             if row.confirmed >= end {
-                break;
+                return Ok(end);
             }
             if nudged.is_none_or(|at| at.elapsed() > NUDGE_INTERVAL) {
                 if nudged.is_some() {
@@ -393,23 +414,6 @@ impl Handback<'_> {
             }
             sleep(POLL_INTERVAL).await;
         }
-        let leave = format!(
-            "BEGIN; {}; {}; COMMIT",
-            ownership::change_phase_sql(
-                self.slot(),
-                OwnershipPhase::Returning,
-                OwnershipPhase::Returned
-            ),
-            position::increment_epoch_sql(self.slot())
-        );
-        client.batch_execute(&leave).await.map_err(|e| {
-            sql_error(
-                "could not signal the worker to release the replication slot",
-                e,
-            )
-        })?;
-        outln!("the worker has published every event committed before {end}");
-        Ok(())
     }
 
     /// Waits until the worker has released the slot, because it must not stream the poller-owned
@@ -447,19 +451,10 @@ impl Handback<'_> {
         Ok(())
     }
 
-    async fn drop_slot(&self) -> Result<()> {
-        let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
-        let dropped = self.init.sql.client.execute(drop, &[&self.slot()]).await;
-        if dropped.map_err(|e| sql_error("could not drop the replication slot", e))? > 0 {
-            outln!("dropped replication slot {}", self.slot());
-        }
-        Ok(())
-    }
-
     /// Replaces the stream-owned marker with the current time, for jobs that delete rows by age and
     /// for a later cutover.
-    async fn mark_delivered(&self) -> Result<()> {
-        let client = &self.init.sql.client;
+    async fn mark_delivered(&self, cleared: &Cleared<'_>) -> Result<()> {
+        let client = cleared.client();
         let config = self.init.config;
         let now = self.init.describe().await?;
         let mut marked = 0;
@@ -496,7 +491,7 @@ impl Handback<'_> {
         Ok(())
     }
 
-    async fn remove_setup(&self) -> Result<()> {
+    async fn remove_setup(&self, cleared: &Cleared<'_>) -> Result<()> {
         let client = &self.init.sql.client;
         let config = self.init.config;
         let removal = self
@@ -508,13 +503,7 @@ impl Handback<'_> {
         AuditAction::Handback
             .record(client, self.slot(), &json!({}))
             .await?;
-        let forget =
-            teardown_sql(&self.init.sql.client, self.slot(), publication.as_deref()).await?;
-        let forget = format!("BEGIN; {forget}; COMMIT");
-        client
-            .batch_execute(&forget)
-            .await
-            .map_err(|e| sql_error("could not delete the position row", e))?;
+        cleared.forget(publication.as_deref()).await?;
         outln!(
             "removed the cutover trigger and the position row{}",
             publication.map_or(String::new(), |name| {
@@ -523,6 +512,21 @@ impl Handback<'_> {
         );
         Ok(())
     }
+}
+
+/// Returns the error for parked events. The pollers would deliver later events of their keys, but
+/// never the parked ones.
+fn parked_error(left: Undelivered) -> Error {
+    Error::usage(
+        Diagnostic::new(format!(
+            "{} parked and would never be delivered after a handback",
+            counted_as(left.parked, "event is", "events are")
+        ))
+        .with_hint(
+            "first run `outbox-tailer parked --retry` or `outbox-tailer parked --give-up EVENT_ID`",
+        )
+        .suggesting(Command::tailer("parked --retry")),
+    )
 }
 
 async fn has_worker(client: &Client, slot: &str) -> Result<bool> {

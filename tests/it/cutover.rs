@@ -22,6 +22,7 @@ use crate::prune::{eager, watermark_passed};
 use crate::quarantine::configure_on_poison;
 use crate::recover::stored;
 use crate::refusals::insert_large;
+use crate::setup::configure;
 use crate::support::oracle::{self, Topic};
 use crate::support::poller::{self, Poller};
 use crate::support::servers::Postgres;
@@ -1290,6 +1291,44 @@ fn parked_events_are_not_handed_back() {
     env.skipped_ids.insert(id.clone());
     env.run_ok(&["parked", "--give-up", &id]);
     worker.stop();
+}
+
+#[apply(test)]
+fn an_event_that_is_parked_during_a_handback_stops_it_until_it_is_published() {
+    let mut env = shop(poller::TABLES);
+    configure_on_poison(&mut env, "park_key");
+    env.topic.set("max.message.bytes", "100000");
+    env.run_ok(&["cutover"]);
+    let id = insert_large(&mut env);
+    let mut handback = worker::spawn(&env.config, &["handback", "--wait", "100"]);
+    let mut errors = lines(handback.stderr.take());
+    assert!(errors.any(|line| line.starts_with("waiting for a worker")));
+    let mut worker = env.start();
+    let errors = String::from_iter(errors);
+    assert_eq!(handback.wait().unwrap().code(), Some(2), "{errors}");
+    assert!(
+        errors.contains("1 event is parked") && errors.contains("held back"),
+        "{errors}"
+    );
+
+    env.topic.set("max.message.bytes", "1000000");
+    eventually("the broker applies the new limit", || {
+        (env.run(&["parked", "--retry"]).code == Some(0)).then_some(())
+    });
+    env.run_ok(&["handback"]);
+    env.topic.wait_for([&id]);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_configuration_that_lacks_a_streamed_table_cannot_hand_back() {
+    let mut env = shop(poller::TABLES);
+    env.sql("CREATE TABLE extra (LIKE outbox_event INCLUDING ALL)");
+    configure(&mut env, &["outbox_event", "extra"]);
+    env.run_ok(&["cutover"]);
+    configure(&mut env, &["outbox_event"]);
+    let says = ["table public.extra", "use the worker's configuration"];
+    env.assert_usage_error(&["handback", "--wait", "1"], &says);
 }
 
 #[apply(test)]
