@@ -10,7 +10,6 @@
 //! 4. Copy the temporary slot to the permanent one. An interruption before this step leaves no
 //!    slot, and at most a position row whose slot never existed.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::json;
@@ -28,6 +27,7 @@ use crate::output::{out_sql, outln};
 use crate::postgres::{SqlSession, replication, sql_error};
 use crate::setup::locks::{COMPATIBLE_WITH_ALTER, execute_with_retry};
 use crate::setup::migrations;
+use crate::setup::tables::Source;
 use crate::signals::interruptible;
 use crate::state::audit::{self, AuditAction};
 use crate::state::diagnosis;
@@ -93,12 +93,12 @@ pub(crate) struct ExistingSetup {
     changes: TableChanges,
 }
 
-/// The outbox tables that were added to or removed from the configuration since the position row
-/// recorded them.
+/// The tables that were added to the configuration since the position row was written, and the tables
+/// and prefixes that were removed.
 #[derive(Default)]
 struct TableChanges {
     added: Vec<TableConfig>,
-    removed: Vec<String>,
+    removed: Vec<Source>,
     /// An error for each table that matches a pattern and cannot be added.
     left_out: Vec<Error>,
 }
@@ -261,24 +261,27 @@ impl Init<'_> {
         }) {
             return Err(problem.error());
         }
-        let configured: BTreeSet<String> = self
-            .config
-            .tables
-            .iter()
-            .map(|table| table.name())
-            .collect();
-        let accepted: BTreeSet<String> = row.descriptor.tables.keys().cloned().collect();
         let mut added: Vec<TableConfig> = self
             .config
             .tables
             .iter()
-            .filter(|t| !accepted.contains(&t.name()))
+            .filter(|t| !row.descriptor.tables.contains_key(&t.name()))
             .cloned()
             .collect();
         // The worker removes a dropped table that matched a pattern, after its last event.
         let (lasting, _) = tables::comparable(self.config, &row.descriptor, &now);
-        let mut removed = Vec::from_iter(lasting.tables.into_keys());
-        removed.retain(|name| !configured.contains(name));
+        let prefixes = lasting
+            .prefixes
+            .into_keys()
+            .filter(|prefix| !now.prefixes.contains_key(prefix));
+        let tables = lasting
+            .tables
+            .into_keys()
+            .filter(|name| !now.tables.contains_key(name));
+        let removed = prefixes
+            .map(Source::Prefix)
+            .chain(tables.map(Source::Table))
+            .collect();
         let left_out = self.leave_out_unordered(&mut added).await?;
         Ok(TableChanges {
             added,
@@ -296,18 +299,17 @@ impl Init<'_> {
     ) -> Result<()> {
         let (added, removed) = (changes.added, changes.removed);
         outcome.left_out = changes.left_out;
-        outcome.removed.clone_from(&removed);
         // Remove first: that step can fail until a worker has caught up, and nothing has
         // been changed by then.
-        let mut has_changed_prefixes = self.remove_prefixes(row, outcome).await?;
-        for name in &removed {
-            self.remove_table(name).await?;
+        for source in &removed {
+            self.remove_source(&row.descriptor, source).await?;
+            outcome.removed.push(source.name());
         }
         if !added.is_empty() {
             self.add_tables(&added, outcome).await?;
         }
-        has_changed_prefixes |= self.add_prefixes(row, outcome).await?;
-        if added.is_empty() && removed.is_empty() && !has_changed_prefixes {
+        let has_new_prefixes = self.add_prefixes(row, outcome).await?;
+        if added.is_empty() && removed.is_empty() && !has_new_prefixes {
             outln!(
                 "kept publication {}, replication slot {}, position {}",
                 self.publication(),

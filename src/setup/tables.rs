@@ -1,125 +1,200 @@
-//! Removes outbox tables from an existing setup.
+//! Removes tables and prefixes from an existing setup.
+
+use std::time::Duration;
 
 use postgres_protocol::escape::escape_identifier;
 use serde_json::json;
 use tokio_postgres::GenericClient;
-use tokio_postgres::error::SqlState;
 
 use crate::catalog::descriptor::Descriptor;
+use crate::catalog::slot::read_slot;
+use crate::config::{self, Config, DroppedTable, qualified};
 use crate::core::Diagnostic;
-use crate::core::plural::counted;
+use crate::core::event::prefix_name;
+use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::sql_error;
+use crate::setup::existing_rows::restricted;
+use crate::setup::guard::{Cleared, Step};
 use crate::setup::init::Init;
+use crate::setup::locks::lock_command;
 use crate::state::audit::AuditAction;
-use crate::state::{consistent_point, position};
+use crate::state::position;
+
+/// A table or a prefix that the position row records.
+pub(super) enum Source {
+    Table(String),
+    Prefix(String),
+}
+
+impl Source {
+    pub(super) fn name(&self) -> String {
+        match self {
+            Source::Table(name) => name.clone(),
+            Source::Prefix(prefix) => prefix_name(prefix),
+        }
+    }
+}
 
 impl Init<'_> {
-    /// Removes a table from the publication. Fails while the slot still holds events of that table.
-    pub(crate) async fn remove_table(&mut self, name: &str) -> Result<()> {
-        let slot = self.slot_name().to_owned();
-        let publication = self.publication().to_owned();
-        let row = position::read(&self.sql.client, &slot)
-            .await?
-            .ok_or_else(|| {
-                Error::bug("the position row was deleted while a table was being removed")
-            })?;
-        let oid = row.descriptor.table(name).map(|t| t.oid).ok_or_else(|| {
-            Error::bug("the table to remove is missing from the recorded publication definition")
-        })?;
-        let sql = "SELECT n.nspname::text, c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = $1";
-        let found = self
-            .sql
-            .client
-            .query_opt(sql, &[&oid])
-            .await
-            .map_err(|e| sql_error("could not read the system catalogs", e))?;
-        // A dropped table needs no lock and is already out of the publication.
-        let table = found.map(|found| {
-            format!(
-                "{}.{}",
-                escape_identifier(found.get(0)),
-                escape_identifier(found.get(1))
-            )
-        });
-        let lock = table.as_ref().map_or("SET LOCAL statement_timeout = 0".to_owned(), |table| format!(
-            "SET LOCAL lock_timeout = '5s'; SET LOCAL statement_timeout = 0; LOCK TABLE {table} IN SHARE ROW EXCLUSIVE MODE"
-        ));
-        let alter = table.as_ref().map_or(String::new(), |table| {
-            format!(
-                "ALTER PUBLICATION {} DROP TABLE {table}",
-                escape_identifier(&publication)
-            )
-        });
+    /// Stops streaming a source. Fails while any of its events is in the slot or is parked.
+    pub(super) async fn remove_source(&self, recorded: &Descriptor, source: &Source) -> Result<()> {
+        let (client, slot, publication) = (&self.sql.client, self.slot_name(), self.publication());
+        // The check sees a configuration and a definition that have only this source.
+        let mut config = restricted(self.config, Vec::new());
+        config.matches.dropped.clear();
+        let mut only = recorded.without(|_| true);
+        only.prefixes.clear();
+        let mut alter = String::new();
+        let (id, what) = match source {
+            Source::Prefix(prefix) => {
+                let id = recorded.prefixes[prefix];
+                only.prefixes.insert(prefix.clone(), id);
+                (id, format!("prefix {prefix:?}"))
+            }
+            Source::Table(name) => {
+                let found = recorded.table(name).ok_or_else(|| {
+                    Error::bug(
+                        "the table to remove is missing from the recorded publication definition",
+                    )
+                })?;
+                self.configure_table(&mut config, found.oid).await?;
+                for table in &config.tables {
+                    only.tables.insert(table.name(), Some(found.clone()));
+                    // Another slot still needs the table in a publication that it shares.
+                    if found.member.is_some()
+                        && !position::is_shared(client, slot, publication).await?
+                    {
+                        let publication = escape_identifier(publication);
+                        alter = format!(
+                            "ALTER PUBLICATION {publication} DROP TABLE {}",
+                            qualified(table)
+                        );
+                    }
+                }
+                (found.oid, format!("table {name}"))
+            }
+        };
         if self.args.dry_run {
-            out_sql!(
-                "BEGIN;\n{lock};\n{alter};\n-- record the new publication definition\nCOMMIT;"
-            );
+            outln!("-- remove {what}, if none of its events is unpublished");
+            if !alter.is_empty() {
+                out_sql!(
+                    "BEGIN;\n{};\n{alter};\nCOMMIT;",
+                    lock_command(&config.tables)
+                );
+            }
             return Ok(());
         }
-        // The count below would miss events that the slot skips. A slot in use is ignored here,
-        // because the count reports it.
-        match consistent_point::find_gap(self.config, row.confirmed).await {
-            Ok(Some(refusal)) => return Err(refusal),
-            Err(e) if e.sqlstate() != Some(SqlState::OBJECT_IN_USE.code()) => return Err(e),
-            _ => {}
-        }
-        let failed = |e| {
-            sql_error(
-                &format!("could not remove table {name} from the publication"),
-                e,
-            )
+        let cannot = |detail: String, hint| {
+            let problem = Diagnostic::new(format!("cannot remove {what}"));
+            Error::usage(problem.with_detail(detail).with_hint(hint))
         };
-        let transaction = self.sql.client.transaction().await.map_err(failed)?;
-        transaction.batch_execute(&lock).await.map_err(failed)?;
-        // 'I', then the relation's OID (PostgreSQL manual, "Logical Replication Message Formats").
-        let peek = "SELECT count(*) FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL,
-                      'proto_version', '1', 'publication_names', quote_ident($2))
-                    WHERE get_byte(data, 0) = 73 AND substring(data FROM 2 FOR 4) = int4send($3::oid::bigint::int)";
-        let left = transaction.query_one(peek, &[&slot, &publication, &oid]).await.map_err(|e| match e.code() {
-            Some(&SqlState::OBJECT_IN_USE) => Error::usage(
-                Diagnostic::new(format!("cannot remove table {name} from the publication while replication slot {slot} is in use"))
-                    .with_hint("let the worker catch up, stop it, and run this command again"),
-            ),
-            _ => failed(e),
-        })?;
-        let left: i64 = left.get(0);
-        if left > 0 && table.is_none() {
-            return Err(Error::usage(
-                Diagnostic::new(format!("table {name} was dropped with {} that can no longer be published", counted(left, "event")))
-                    .with_hint("deal with these and any other events that have not been streamed yet, then run `outbox-tailer init --start-over --from-now`"),
-            ));
+        if read_slot(client, slot)
+            .await?
+            .is_some_and(|slot| slot.active_pid.is_some())
+        {
+            let hint = "let the worker catch up, stop it, and run this command again";
+            return Err(cannot(format!("replication slot {slot} is in use"), hint));
         }
-        if left > 0 {
-            return Err(Error::usage(
-                Diagnostic::new(format!("cannot remove table {name} from the publication"))
-                    .with_detail(format!(
-                        "the replication slot still holds {} of that table",
-                        counted(left, "unpublished event")
-                    ))
-                    .with_hint("run the worker with the old configuration until it has caught up"),
-            ));
-        }
-        transaction.batch_execute(&alter).await.map_err(failed)?;
-        let mut descriptor = row.descriptor;
-        descriptor.tables.remove(name);
-        descriptor
-            .leaves
-            .retain(|leaf, _| !leaf.starts_with(&format!("{name}/")));
-        store_descriptor(
-            &transaction,
-            &slot,
-            &descriptor,
-            AuditAction::RemoveTable,
-            &json!({ "table": name }),
+        let is_prefix = matches!(source, Source::Prefix(_));
+        let step = Step::Remove {
+            id,
+            source: &only,
+            abandon: is_prefix && self.args.abandon_messages,
+        };
+        let cleared = match Cleared::check(
+            client,
+            &config,
+            step,
+            Duration::from_secs(self.args.wait),
         )
-        .await?;
-        transaction.commit().await.map_err(failed)?;
-        outln!(
-            "removed {} from publication {publication}",
-            table.as_deref().unwrap_or(name)
-        );
+        .await?
+        {
+            Ok(cleared) => cleared,
+            Err(left) if left.parked > 0 => {
+                let hint = "restore its [[outbox]] section, and retry or give them up with `outbox-tailer parked`";
+                return Err(cannot(
+                    format!(
+                        "{} parked",
+                        counted_as(left.parked, "event is", "events are")
+                    ),
+                    hint,
+                ));
+            }
+            Err(left) => {
+                let left = left.in_slot?;
+                let holds =
+                    |noun| format!("the replication slot still holds {}", counted(left, noun));
+                return Err(if is_prefix {
+                    cannot(
+                        holds("message"),
+                        "run the worker with the old configuration until it has caught up, or add --abandon-messages to lose those that are unpublished",
+                    )
+                } else if config.tables.is_empty() {
+                    cannot(
+                        format!(
+                            "{what} was dropped with {} that can no longer be published",
+                            counted(left, "event")
+                        ),
+                        "deal with these and any other events that have not been streamed yet, then run `outbox-tailer init --start-over --from-now`",
+                    )
+                } else {
+                    cannot(
+                        holds("unpublished event"),
+                        "run the worker with the old configuration until it has caught up",
+                    )
+                });
+            }
+        };
+        let abandoned = cleared.abandoned();
+        let mut rest = position::lock_descriptor(client, slot).await?;
+        let (action, detail) = match source {
+            Source::Table(name) => {
+                rest = rest.without(|other| other == name);
+                (AuditAction::RemoveTable, json!({ "table": name }))
+            }
+            Source::Prefix(prefix) => {
+                rest.prefixes.remove(prefix);
+                (
+                    AuditAction::RemovePrefix,
+                    json!({ "prefix": prefix, "abandoned_messages": abandoned }),
+                )
+            }
+        };
+        store_descriptor(client, slot, &rest, action, &detail).await?;
+        cleared
+            .commit(&format!("could not remove {what}"), &alter)
+            .await?;
+        match config.tables.first().filter(|_| !alter.is_empty()) {
+            Some(table) => outln!(
+                "removed {} from publication {publication}",
+                qualified(table)
+            ),
+            None => outln!("removed {what}: its events are ignored from now on"),
+        }
+        if abandoned > 0 {
+            outln!(
+                "abandoned {} that might not have been published",
+                counted(abandoned, "message")
+            );
+        }
+        Ok(())
+    }
+
+    /// Adds the table with this OID to `config`, under its current name or as a dropped table. Its
+    /// mapping is the default one, which is enough to count its events.
+    async fn configure_table(&self, config: &mut Config, oid: u32) -> Result<()> {
+        let sql = "SELECT n.nspname::text, c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = $1";
+        let found = self.sql.client.query_opt(sql, &[&oid]).await;
+        let mut table = config::sample_table()?;
+        match found.map_err(|e| sql_error("could not read the system catalogs", e))? {
+            Some(found) => {
+                (table.outbox.schema, table.outbox.table) = (found.get(0), found.get(1));
+                config.tables.push(table);
+            }
+            None => config.matches.dropped.push(DroppedTable { table, oid }),
+        }
         Ok(())
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::check;
 use crate::prune::{EAGER, prune, watermark_passed};
+use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::servers::{
     Kafka, Postgres, ROOT, no_oldest_kafka, no_postgres_19, shared_kafka, shared_postgres,
@@ -839,6 +840,56 @@ fn a_table_is_removed_once_its_events_are_delivered() {
     env.insert(1, 1);
     assert_eq!(env.wait_delivered().0.len(), 2);
     worker.stop();
+}
+
+#[apply(test)]
+fn a_table_is_not_removed_while_its_events_are_parked() {
+    let mut env = bed_with_extra();
+    env.exempt(EVENTS, "the event is parked, and then given up");
+    configure(&mut env, &["outbox_event", "extra"]);
+    env.settings.outbox += "on_poison = 'park_key'\n";
+    env.write_config();
+    env.run_ok(&["init"]);
+    let mut worker = env.start_streaming();
+    let id: String = env.value(
+        "INSERT INTO extra (order_id, revision, event_type, payload)
+         VALUES (1, 1, 'Extra', to_jsonb(repeat('x', 2000000))) RETURNING event_id::text",
+    );
+    eventually("the event is parked", || {
+        env.run_ok(&["parked"]).stdout.contains(&id).then_some(())
+    });
+    env.wait_confirmed();
+    worker.stop();
+    env.wait_slot_released();
+    configure(&mut env, &["outbox_event"]);
+    env.assert_usage_error(
+        &["init"],
+        &["cannot remove table public.extra", "1 event is parked"],
+    );
+    // The decision counts although no worker has deleted the copy yet.
+    assert_eq!(
+        env.run(&["parked", "--give-up", &id, "--wait", "0"]).code,
+        Some(4)
+    );
+    env.run_ok(&["init"]);
+}
+
+#[apply(test)]
+fn a_removed_table_stays_in_a_publication_that_another_slot_uses() {
+    let mut env = bed_with_extra();
+    configure(&mut env, &["outbox_event", "extra"]);
+    env.run_ok(&["init"]);
+    let other = format!("{}_other", env.slot);
+    env.run_ok(&["--slot", &other, "init", "--wait", "100"]);
+    configure(&mut env, &["outbox_event"]);
+    env.run_ok(&["init"]);
+    let members = format!(
+        "SELECT count(*) FROM pg_publication_tables WHERE pubname = '{}'",
+        env.publication
+    );
+    let members: i64 = env.value(&members);
+    env.run_ok(&["--slot", &other, "drop", "--give-up-undelivered", &other]);
+    assert_eq!(members, 2);
 }
 
 #[apply(test)]
