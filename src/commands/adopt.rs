@@ -176,6 +176,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     let init = Init::connect(config, &settings).await?;
     let mut adoption = Adoption { plan, init };
     worker_role::require(&adoption.init).await?;
+    adoption.init.refuse_other_stream().await?;
     let slot = adoption.slot().await?;
     if adoption.init.row().await?.is_some() {
         adoption.check_no_other_client().await?;

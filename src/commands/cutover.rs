@@ -78,6 +78,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     init.ownership_column = Some(&column);
     require_replication(config).await?;
     worker_role::require(&init).await?;
+    init.refuse_other_stream().await?;
     let unlimited = init
         .sql
         .client

@@ -45,6 +45,14 @@ impl TableConfig {
         self.pattern.clone().unwrap_or_else(|| self.name())
     }
 
+    /// Returns the topic, unless it is a template or a default, which unrelated services can have in
+    /// common.
+    pub(crate) fn own_topic(&self) -> Option<&str> {
+        self.topic
+            .fixed()
+            .filter(|topic| Some(*topic) != Preset::Order.topic())
+    }
+
     /// Returns whether the events have a key, without which they have no order to preserve.
     pub(crate) fn has_key(&self) -> bool {
         self.member(&self.key)

@@ -109,6 +109,7 @@ impl Init<'_> {
         check_columns(&self.sql.client, &self.config.tables).await?;
         row_filters::check_keys(&self.sql.client, self.config).await?;
         check_table_kinds(&self.describe().await?)?;
+        self.refuse_other_stream().await?;
         let row = self.row().await?;
         if schema::exists(&self.sql.client).await? {
             let configured = self.config.prefix_ids();

@@ -1,10 +1,13 @@
 //! Checks that run before a setup changes anything, so that it does not fail halfway.
 
+use tokio_postgres::types::Json;
+
 use crate::catalog::descriptor::Descriptor;
 use crate::catalog::row_filters::RowFilters;
-use crate::catalog::slot::database;
+use crate::catalog::slot::{database, read_slot};
 use crate::config::{TableConfig, qualified};
 use crate::core::Diagnostic;
+use crate::core::event::prefix_name;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
 use crate::ownership;
@@ -12,9 +15,9 @@ use crate::postgres::sql_error;
 use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::existing_rows::{CHOICES, fail_with_all};
 use crate::setup::init::Init;
-use crate::state::diagnosis;
 use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
+use crate::state::{audit, diagnosis, tables};
 
 impl Init<'_> {
     /// Fails if the outbox was handed back to pollers, because streaming as well would publish
@@ -44,6 +47,46 @@ impl Init<'_> {
                 .with_hint(format!(
                     "to take over from them, run `outbox-tailer cutover`{first}"
                 )),
+        ))
+    }
+
+    /// Fails if the slot streams for another service, as happens when two use the default names. That
+    /// is assumed if the configuration has none of the stream's tables, prefixes and topics.
+    pub(crate) async fn refuse_other_stream(&self) -> Result<()> {
+        let (config, client, slot) = (self.config, &self.sql.client, self.slot_name());
+        let Some(row) = self.row().await? else {
+            return Ok(());
+        };
+        let (recorded, now) = (&row.descriptor, self.describe().await?);
+        let is_configured =
+            |name: &String| now.tables.contains_key(name) || config.pattern_for(name).is_some();
+        let mut topics = config.entries().filter_map(TableConfig::own_topic);
+        if recorded.shares_table(&now)
+            || recorded.tables.keys().any(is_configured)
+            || recorded
+                .prefixes
+                .keys()
+                .any(|prefix| now.prefixes.contains_key(prefix))
+            || topics.any(|topic| row.partitions.contains_key(topic))
+        {
+            return Ok(());
+        }
+        // A table that was dropped or renamed shows that its own service has moved on.
+        let sql = "SELECT t.key FROM jsonb_each($1) t JOIN pg_class c ON c.oid = (t.value->>'oid')::oid
+                   JOIN pg_namespace n ON n.oid = c.relnamespace WHERE t.key = n.nspname || '.' || c.relname";
+        let tables = client.query(sql, &[&Json(&recorded.tables)]).await;
+        let tables = tables.map_err(|e| sql_error("could not read the system catalogs", e))?;
+        let mut streamed = Vec::from_iter(tables.iter().map(|table| table.get(0)));
+        streamed.extend(recorded.prefixes.keys().map(|prefix| prefix_name(prefix)));
+        let is_set_up =
+            read_slot(client, slot).await?.is_some() || audit::was_completed(client, slot).await?;
+        if streamed.is_empty() || !is_set_up {
+            return Ok(());
+        }
+        Err(Error::usage(
+            Diagnostic::new(format!("replication slot {slot} already streams another outbox ({})", tables::list(&streamed)))
+                .with_detail("this configuration shares neither a table nor a topic with it")
+                .with_hint("set postgres.slot and postgres.publication to other names; to replace that outbox on purpose, add the new one in one run of init, and remove the old one in the next"),
         ))
     }
 

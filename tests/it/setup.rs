@@ -893,6 +893,33 @@ fn a_removed_table_stays_in_a_publication_that_another_slot_uses() {
 }
 
 #[apply(test)]
+fn the_stream_of_another_service_is_not_replaced() {
+    let mut env = bed_with_extra();
+    let mut worker = env.start_and_deliver(1);
+    let says = [
+        "another outbox (public.outbox_event)",
+        "postgres.slot and postgres.publication",
+    ];
+    for topic in ["", "topic = 'billing'", "topic = '{event_type}'"] {
+        env.settings.outbox = format!("[[outbox]]\ntable = 'extra'\n{topic}\n");
+        env.write_config();
+        env.assert_usage_error(&["init"], &says);
+    }
+    env.assert_usage_error(&["init", "--start-over"], &says);
+    env.assert_usage_error(&["cutover"], &says);
+    // A shared topic shows that this is the same service, and so does a renamed table.
+    configure(&mut env, &["extra"]);
+    env.assert_usage_error(&["init"], &["cannot remove table public.outbox_event"]);
+    env.wait_confirmed();
+    worker.stop();
+    env.wait_slot_released();
+    env.sql("ALTER TABLE outbox_event RENAME TO retired");
+    env.settings.outbox = "[[outbox]]\ntable = 'extra'\n".to_owned();
+    env.write_config();
+    env.run_ok(&["init"]);
+}
+
+#[apply(test)]
 fn a_table_that_was_dropped_can_be_removed() {
     let mut env = bed_with_extra();
     configure(&mut env, &["outbox_event", "extra"]);
