@@ -118,7 +118,9 @@ pub(crate) async fn backfill(
     if !args.not_streamed {
         lock_out_prune(client, args.wait).await?; // prune never deletes rows listed in not_streamed
     }
-    let run = BackfillRun::begin(client, slot, &selection(&config, args), args.again).await?;
+    let mut run =
+        BackfillRun::begin(client, &config, &selection(&config, args), args.again).await?;
+    run.destination.cluster = facts.cluster;
     let total = if skip_published(&run, &mut selected) {
         count(client, &selected).await?.events
     } else {
@@ -308,13 +310,14 @@ fn apply_table_and_topic(config: &Config, args: &BackfillArgs) -> Result<Config>
     Ok(config)
 }
 
-/// Returns the selection arguments as JSON. A run resumes an earlier one only if this value is
-/// equal.
+/// Returns the selection arguments and the topic settings as JSON. A run resumes an earlier one only
+/// if this value is equal.
 fn selection(config: &Config, args: &BackfillArgs) -> Value {
     let tables: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
+    let routes = Vec::from_iter(config.tables.iter().map(|table| table.topic.route()));
     let rows = &args.selection;
     json!({
-        "tables": tables, "topic": args.topic, "keys": rows.key, "from_key": rows.from_key, "to_key": rows.to_key,
+        "tables": tables, "routes": routes, "topic": args.topic, "keys": rows.key, "from_key": rows.from_key, "to_key": rows.to_key,
         "ids": rows.id, "from_revision": rows.from_revision, "to_revision": rows.to_revision,
         "since": rows.since, "until": rows.until, "time_column": rows.time_column, "not_streamed": args.not_streamed,
     })
@@ -538,6 +541,10 @@ impl Backfill<'_> {
             self.keys.pop_front();
         }
         self.saved = Instant::now();
+        self.run
+            .destination
+            .offsets
+            .extend(self.publisher.offsets().marks);
         let place = self.keys.front().map(|(_, key)| BackfillCursor {
             table: part.stored.name.clone(),
             keyless: part.keyless,

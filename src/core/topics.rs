@@ -266,6 +266,15 @@ impl TopicPattern {
         })
     }
 
+    /// Returns a text that differs between patterns that give a row different topics.
+    #[doc(hidden)]
+    pub fn route(&self) -> String {
+        match self.rewrite.as_ref().filter(|_| self.fixed.is_none()) {
+            Some(rewrite) => format!("{self} {} {:?}", rewrite.first, rewrite.replacement),
+            None => self.to_string(),
+        }
+    }
+
     /// Returns the topic name if it is the same for all events.
     pub fn fixed(&self) -> Option<&str> {
         self.fixed.as_deref()

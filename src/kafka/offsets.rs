@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
+
 /// A topic's [`OffsetMark`] is saved again when its offset has doubled, or has grown and was last
 /// saved this long ago.
 const STORE_INTERVAL: Duration = Duration::from_secs(60);
@@ -19,7 +21,7 @@ const STORE_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) const HIGH_WATERMARK: (&str, &str) = ("isolation.level", "read_uncommitted");
 
 /// An end offset that one partition of a topic is known to have reached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OffsetMark {
     pub partition: i32,
     pub end: i64,

@@ -1,10 +1,13 @@
 //! Saves the progress of a backfill in its audit record, so that an interrupted backfill can
 //! resume.
 
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tokio_postgres::Client;
 
+use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::kafka::offsets::checks::Destination;
 use crate::postgres::sql_error;
 
 /// The point before which Kafka has acknowledged all events of a backfill.
@@ -28,6 +31,7 @@ pub(crate) struct BackfillRun {
     pub published: u64,
     /// The end of the WAL when the first snapshot was taken.
     pub boundary: Option<String>,
+    pub destination: Destination,
     /// Whether an earlier process started this backfill.
     pub is_resumed: bool,
 }
@@ -40,17 +44,18 @@ fn failed(e: tokio_postgres::Error) -> Error {
 }
 
 impl BackfillRun {
-    /// Resumes the last backfill of this selection, or starts a new one if that has finished or
-    /// `again` is set.
+    /// Resumes the last backfill of this selection, or starts a new one if that has finished, its
+    /// destination has lost records, or `again` is set.
     ///
     /// An advisory lock excludes other processes until the SQL session ends. Fails with a usage
     /// error if one holds it.
     pub(crate) async fn begin(
         client: &Client,
-        slot: &str,
+        config: &Config,
         selection: &Value,
         again: bool,
     ) -> Result<Self> {
+        let slot = &config.postgres.slot;
         let lock = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer backfill ' || $1::text || $2::jsonb::text, 0))";
         if !client
             .query_one(lock, &[&slot, selection])
@@ -70,7 +75,10 @@ impl BackfillRun {
             .map_err(failed)?;
         let last = last.map(|row| (row.get::<_, i64>(0), row.get::<_, Value>(1)));
         if let Some((id, detail)) = last.filter(|(_, detail)| detail["done"] != true && !again) {
-            return Ok(BackfillRun::read(id, &detail));
+            let run = BackfillRun::read(id, &detail);
+            if run.destination.is_intact(&config.kafka).await? {
+                return Ok(run);
+            }
         }
         let insert = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, 'backfill', $2) RETURNING id";
         let row = client
@@ -95,6 +103,7 @@ impl BackfillRun {
                 .map(|table| BackfillCursor { table, keyless, at }),
             published: detail["published"].as_u64().unwrap_or(0),
             boundary: text(&detail["boundary"]),
+            destination: Destination::deserialize(&detail["destination"]).unwrap_or_default(),
             is_resumed: true,
         }
     }
@@ -109,7 +118,8 @@ impl BackfillRun {
         let at = place.and_then(|place| place.at.as_ref());
         let keyless = place.is_some_and(|place| place.keyless);
         let detail = json!({
-            "table": table, "key": at, "keyless": keyless, "published": published, "boundary": self.boundary
+            "table": table, "key": at, "keyless": keyless, "published": published, "boundary": self.boundary,
+            "destination": self.destination
         });
         self.add(client, &detail).await
     }

@@ -4,11 +4,14 @@
 //! is recorded ([`published_rows`]), so that a later pass, or a later run, sends only the others.
 //! An interruption can duplicate one batch. With `delivery = "exactly_once"`, a [`CommitMark`] shows
 //! how much of that batch Kafka has.
+//!
+//! A digest counts only for the place to which its row went. It includes the table's topic setting,
+//! and all digests are discarded if their [`Destination`] has lost records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 
-use postgres_protocol::escape::escape_identifier;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 use tokio_postgres::{Client, GenericClient, IsolationLevel, Row, Transaction};
 
@@ -18,6 +21,7 @@ use crate::catalog::tables::tables;
 use crate::config::{Config, WitnessConfig};
 use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::kafka::offsets::checks::Destination;
 use crate::kafka::{self, witness};
 use crate::output::ProgressMeter;
 use crate::postgres::encoding::Utf8Converter;
@@ -97,6 +101,7 @@ pub(crate) struct ExistingRows {
     passed: Option<Watermark>,
     /// `None` until there is a row to publish, because the topics need not exist otherwise.
     output: Option<Output>,
+    destination: Destination,
     /// The rows to send next, each with the index of its table.
     batch: Vec<(usize, Row)>,
     batch_bytes: usize,
@@ -115,12 +120,13 @@ struct Output {
 }
 
 impl ExistingRows {
-    /// Describes the tables, and settles the batch that an interrupted run was sending.
+    /// Describes the tables, and determines what is left of an interrupted run.
     pub(crate) async fn open(config: Config, any_order: bool) -> Result<Self> {
         let sql = postgres::connect(&config.postgres).await?;
         let descriptor = describe(&sql.client, &config).await?;
         let mut rows = ExistingRows {
             tables: describe_tables(&sql.client, &config, &descriptor).await?,
+            destination: published_rows::destination(&sql.client, &config.postgres.slot).await?,
             config,
             any_order,
             sql,
@@ -133,13 +139,17 @@ impl ExistingRows {
             published: 0,
             quarantined: 0,
         };
-        rows.settle_unfinished_batch().await?;
+        let slot = rows.config.postgres.slot.clone();
+        rows.settle_unfinished_batch(&slot).await?;
+        if !rows.destination.is_intact(&rows.config.kafka).await? {
+            published_rows::forget_all(&rows.sql.client, &slot).await?;
+            rows.destination = Destination::default();
+        }
         Ok(rows)
     }
 
-    async fn settle_unfinished_batch(&mut self) -> Result<()> {
-        let slot = self.config.postgres.slot.clone();
-        let mut sent = published_rows::unfinished_batch(&self.sql.client, &slot).await?;
+    async fn settle_unfinished_batch(&mut self, slot: &str) -> Result<()> {
+        let mut sent = published_rows::unfinished_batch(&self.sql.client, slot).await?;
         if sent.is_empty() {
             return Ok(());
         }
@@ -156,7 +166,11 @@ impl ExistingRows {
         sent.retain(|row| mark.covers(&row.batch, row.number));
         let (tables, digests): (Vec<u32>, Vec<&str>) =
             sent.iter().map(|row| (row.table, &*row.digest)).unzip();
-        published_rows::record(&self.sql.client, &slot, &tables, &digests).await
+        if !sent.is_empty() {
+            self.destination.cluster.clone_from(&output.cluster);
+            self.destination.offsets.extend(mark.offsets);
+        }
+        published_rows::record(&self.sql.client, slot, &tables, &digests, &self.destination).await
     }
 
     /// Takes note of the tables' current definition. Fails if a table was replaced.
@@ -290,9 +304,28 @@ impl ExistingRows {
         publisher.discard_pending();
         publisher.flush().await.map_err(with_poison_hint)?;
         let taken = (publisher.rows() - before) as usize;
+        let offsets = publisher.offsets();
+        if let Some(topic) = offsets.lost.keys().next() {
+            published_rows::forget_all(&self.sql.client, slot).await?;
+            let fact = format!(
+                "topic {topic} was recreated or truncated while the existing rows were being published"
+            );
+            return Err(Error::transient(
+                Diagnostic::new(fact).with_hint("run this command again"),
+            ));
+        }
+        self.destination.cluster.clone_from(&output.cluster);
+        self.destination.offsets.extend(offsets.marks);
         let failed = |e| sql_error("could not record the published rows", e);
         let transaction = self.sql.client.transaction().await.map_err(failed)?;
-        published_rows::record(&transaction, slot, &tables[..taken], &digests[..taken]).await?;
+        published_rows::record(
+            &transaction,
+            slot,
+            &tables[..taken],
+            &digests[..taken],
+            &self.destination,
+        )
+        .await?;
         let quarantined = publisher.commit_quarantined(&transaction).await?;
         transaction.commit().await.map_err(failed)?;
         self.published += taken as u64 - quarantined;
@@ -394,12 +427,13 @@ fn columns(table: &StoredTable) -> impl Iterator<Item = String> {
     columns.map(|column| format!("r.{}", escape_identifier(&column.name)))
 }
 
-/// Returns SQL for 128 bits that identify a row by all of its published columns. Its id would not
-/// do, because ids can repeat in different keys and after a TRUNCATE.
+/// Returns SQL for 128 bits that identify a row by all of its published columns and its route.
+/// Its id would not do, because ids can repeat in different keys and after a TRUNCATE.
 fn digest(table: &StoredTable) -> String {
     format!(
-        "encode(substr(sha256(convert_to(ROW({})::text, getdatabaseencoding())), 1, 16), 'hex')",
-        Vec::from_iter(columns(table)).join(", ")
+        "encode(substr(sha256(convert_to(ROW({}, {}::text)::text, getdatabaseencoding())), 1, 16), 'hex')",
+        Vec::from_iter(columns(table)).join(", "),
+        escape_literal(&table.topic.route())
     )
 }
 

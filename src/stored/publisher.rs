@@ -20,6 +20,7 @@ use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 use crate::core::window::WindowLimits;
 use crate::core::{Diagnostic, Sources, UnpublishableEvent, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::kafka::offsets::UnstoredOffsets;
 use crate::kafka::transactions::{
     CommitOutcome, EncodedWitness, TRANSACTION_MAX, transactional_id,
 };
@@ -285,7 +286,10 @@ impl Publisher {
     }
 
     async fn commit(&mut self, witness: Option<EncodedWitness>) -> Result<()> {
-        let mark = self.marker.as_ref().map(|marker| marker.encode(self.rows));
+        let mark = self
+            .marker
+            .as_ref()
+            .map(|marker| marker.encode(self.rows, self.offsets().marks));
         let mut commit = self.producer.commit(witness.or(mark));
         let done = loop {
             match timeout(NOTE_INTERVAL, commit.done()).await {
@@ -455,6 +459,11 @@ impl Publisher {
             tracing::warn!("{report}");
         }
         Ok(())
+    }
+
+    /// Returns the highest acknowledged offset of each topic, and the topics whose offsets went back.
+    pub(crate) fn offsets(&self) -> UnstoredOffsets {
+        self.producer.offsets().unstored()
     }
 
     /// Returns the number of rows that were sent or parked.

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::lost_topics::recreate;
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event, Message, Topic};
 use crate::support::servers::{self, Postgres};
-use crate::support::test_env::{Invariant, Load, TestEnv};
+use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
 fn backfill_ok(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
@@ -387,6 +388,28 @@ fn a_killed_backfill_resumes_where_it_stopped() {
         output.stdout
     );
     worker.stop();
+}
+
+#[apply(test)]
+fn a_killed_backfill_starts_again_if_its_topic_was_recreated() {
+    let mut env = new_env();
+    env.exempt(EVENTS, "only the backfill publishes");
+    env.init();
+    (1..51).for_each(|key| env.insert(key, 20));
+    let topic = env.topic.name.clone();
+    let mut killed = worker::spawn(
+        &env.config,
+        &["backfill", "--topic", &topic, "--rate", "100"],
+    );
+    let saved = "SELECT EXISTS (SELECT FROM outbox_tailer.audit WHERE action = 'backfill' AND (detail->>'published')::int > 40)";
+    eventually("progress is saved", || {
+        env.value::<bool>(saved).then_some(())
+    });
+    killed.kill().unwrap();
+    killed.wait().unwrap();
+    recreate(&mut env, 6);
+    backfill_ok(&env, &["--topic", &topic]);
+    assert_eq!(env.topic.count(), 1000);
 }
 
 #[apply(test)]

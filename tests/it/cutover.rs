@@ -17,6 +17,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
 use crate::check::findings;
 use crate::handover::restored;
+use crate::lost_topics::recreate;
 use crate::monitoring::{wait_for_metric, wait_for_readyz};
 use crate::prune::{eager, watermark_passed};
 use crate::quarantine::configure_on_poison;
@@ -1268,6 +1269,19 @@ fn events_in_the_slot_are_published_before_those_that_bypassed_the_trigger() {
     let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (9, 0));
     worker.stop();
+}
+
+#[apply(test)]
+fn a_topic_that_is_recreated_after_a_drain_is_reported_as_lost() {
+    let mut env = shop(poller::TABLES);
+    env.exempt(EVENTS, "the topic is recreated");
+    pay_all(&mut env, 1..4);
+    env.run_ok(&["cutover", "--drain"]);
+    recreate(&mut env, 6);
+    eventually("status reports the loss", || {
+        let status = env.run(&["status"]).stdout;
+        status.contains("has lost events").then_some(())
+    });
 }
 
 #[apply(test)]

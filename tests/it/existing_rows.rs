@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::lost_topics::recreate;
 use crate::prune::{calm, prune, watermark_passed};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy};
+use crate::support::oracle::Topic;
 use crate::support::servers;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
 use crate::support::verification::verify;
@@ -239,6 +241,46 @@ fn a_run_that_stops_at_an_unpublishable_row_is_resumed_without_duplicates() {
     json(&env, INIT);
     assert_topic_has(&mut env, "outbox_event");
     assert_nothing_is_left_recorded(&mut env);
+}
+
+/// Stops `init` after it has published some rows, lets `change` replace their topic, and checks that the
+/// next run publishes all rows there.
+fn assert_starts_again(mut env: TestEnv, fault: &str, change: fn(&mut TestEnv)) {
+    insert_reversed(&mut env, "outbox_event", 70);
+    env.sql(fault);
+    add_section(&mut env, "outbox_event", "");
+    assert_ne!(env.run_retrying_timeouts(INIT).code, Some(0));
+    assert!(env.topic.count() > 0);
+    env.sql(
+        "UPDATE outbox_event SET payload = '{}';
+         ALTER TABLE outbox_tailer.not_streamed DROP CONSTRAINT IF EXISTS fails",
+    );
+    change(&mut env);
+    assert_eq!(json(&env, INIT)["existing_rows"]["published"], 70);
+    assert_topic_has(&mut env, "outbox_event");
+}
+
+const LAST_ROW_IS_TOO_LARGE: &str =
+    "UPDATE outbox_event SET payload = to_jsonb(repeat('x', 2000000)) WHERE revision = 69";
+
+#[apply(test)]
+fn an_interrupted_run_starts_again_if_its_topic_is_another_or_was_recreated() {
+    let new = || streaming_another_table(TestEnv::new());
+    assert_starts_again(new(), LAST_ROW_IS_TOO_LARGE, |env| recreate(env, 6));
+    assert_starts_again(new(), LAST_ROW_IS_TOO_LARGE, |env| {
+        let right = format!("{}.right", env.topic.name);
+        env.settings.outbox = env.settings.outbox.replace(&env.topic.name, &right);
+        env.topic = Topic::create(&env.brokers, &right, 6, &[]);
+        env.write_config();
+    });
+}
+
+#[apply(test)]
+fn a_batch_that_only_kafka_has_committed_is_published_again_to_a_recreated_topic() {
+    let mut env = TestEnv::new();
+    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    let fault = "ALTER TABLE outbox_tailer.not_streamed ADD CONSTRAINT fails CHECK (slot NOT LIKE '%/published')";
+    assert_starts_again(streaming_another_table(env), fault, |env| recreate(env, 6));
 }
 
 #[apply(test)]

@@ -21,6 +21,7 @@ use crate::ownership::Ownership;
 use crate::postgres::sql_error;
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, LockRetry};
 use crate::setup::trigger::CutoverTable;
+use crate::state::lost_topics::{self, TopicNotes};
 use crate::state::position;
 use crate::stored::publisher::{Publisher, producer};
 use crate::stored::reading::{self, disable_timeouts, unreadable};
@@ -67,6 +68,10 @@ pub(crate) async fn deliver(
         producer.max_message_bytes,
     )
     .await?;
+    // A marked row is never published again. So record its destination as the worker does, which
+    // keeps `prune` from deleting it if that is replaced.
+    position::record_kafka(client, slot, &facts.cluster, &placement).await?;
+    let offsets = producer.watch_offsets(&TopicNotes::read(client, config, slot).await?.marks);
     let mut publisher = Publisher::new(config, bound, producer, None);
     let mut tables = Vec::new();
     for target in targets {
@@ -107,6 +112,10 @@ pub(crate) async fn deliver(
         loop {
             match deliver_batch(client, &mut publisher, &stored, target).await? {
                 DrainOutcome::Delivered(marked) => {
+                    let new = offsets.unstored();
+                    let noted = lost_topics::store(client, slot, &new).await;
+                    noted.map_err(|e| sql_error("could not store the offsets of the topics", e))?;
+                    offsets.stored(&new);
                     progress.update(publisher.rows());
                     others.pending = others.pending.saturating_sub(marked);
                     others.check(client, ownership).await?;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use rdkafka::error::RDKafkaErrorCode;
+use serde::{Deserialize, Serialize};
 
 use super::{AcknowledgedOffsets, HIGH_WATERMARK, OffsetMark, TrackedTopic};
 use crate::config::KafkaConfig;
@@ -12,8 +13,11 @@ use crate::error::{Error, Result};
 use crate::kafka::client::with_properties;
 use crate::kafka::polled_producer::{PolledProducer, ReportQueue};
 use crate::kafka::producer::Producer;
+use crate::kafka::topics::{existing_topics, is_other_cluster};
+use crate::output::note;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How a topic's current end offset compares with its [`OffsetMark`].
@@ -65,6 +69,11 @@ impl AcknowledgedOffsets {
 }
 
 impl Producer {
+    /// Returns the offsets that brokers have acknowledged to the current client.
+    pub(crate) fn offsets(&self) -> Arc<AcknowledgedOffsets> {
+        Arc::clone(&self.shared().queue().context.offsets)
+    }
+
     /// Starts polling the topics' end offsets to detect lost records, for as long as the producer
     /// lives. `marks` are the offsets saved by earlier sessions. Call this before the first record
     /// is sent.
@@ -73,7 +82,7 @@ impl Producer {
         marks: &BTreeMap<String, OffsetMark>,
     ) -> Arc<AcknowledgedOffsets> {
         let client = self.shared();
-        let offsets = Arc::clone(&client.queue().context.offsets);
+        let offsets = self.offsets();
         for (name, mark) in marks {
             let mut topics = offsets.lock();
             let topic = topics.get(name);
@@ -181,4 +190,39 @@ pub(crate) async fn compare_all(
     compared
         .await
         .map_err(|e| Error::bug("the task that compares topic offsets failed").with_source(e))
+}
+
+/// Where a resumable command has published so far. It is stored with the command's progress, which
+/// counts only while the records are still there.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Destination {
+    pub cluster: String,
+    pub offsets: BTreeMap<String, OffsetMark>,
+}
+
+impl Destination {
+    /// Returns whether the cluster is the same and no topic has lost records. Prints a note if not.
+    pub(crate) async fn is_intact(&self, kafka: &KafkaConfig) -> Result<bool> {
+        if self.offsets.is_empty() {
+            return Ok(true);
+        }
+        let compared = compare_all(kafka, self.offsets.clone(), RESUME_TIMEOUT).await?;
+        let cluster = existing_topics(kafka, Vec::new()).await?.cluster;
+        let change = match (compared.lost.first(), compared.unknown.first()) {
+            _ if !self.cluster.is_empty() && is_other_cluster(&self.cluster, &cluster) => {
+                "the Kafka cluster has changed".to_owned()
+            }
+            (Some(topic), _) => format!("topic {topic} was deleted, recreated or truncated"),
+            (None, Some(topic)) => {
+                return Err(Error::transient(format!(
+                    "could not read the offsets of topic {topic}"
+                )));
+            }
+            (None, None) => return Ok(true),
+        };
+        note(&format!(
+            "starting from the beginning, because {change} since the interrupted run"
+        ));
+        Ok(false)
+    }
 }

@@ -7,11 +7,15 @@
 //! |---|---|---|
 //! | `SLOT/published` | the digest | the row is in Kafka, or is quarantined |
 //! | `SLOT/sending` | `BATCH:NUMBER:DIGEST` | the row is in a Kafka transaction whose outcome is not recorded yet |
+//!
+//! The slot's newest `publish-existing` audit record has the [`Destination`] of these rows.
 
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::GenericClient;
+use tokio_postgres::types::Json;
 
 use crate::error::{Error, Result};
+use crate::kafka::offsets::checks::Destination;
 use crate::postgres::sql_error;
 
 fn failed(e: tokio_postgres::Error) -> Error {
@@ -46,17 +50,36 @@ pub(crate) async fn is_unpublished(
     Ok(any.then(|| format!("NOT EXISTS ({rows} AND n.event_id = {digest} OFFSET 0)")))
 }
 
-/// Records rows as published, and ends the batch that was being sent.
+/// Returns where the slot's recorded rows were published. It is empty if there are none.
+pub(crate) async fn destination(client: &impl GenericClient, slot: &str) -> Result<Destination> {
+    let sql =
+        "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'publish-existing'
+                 AND EXISTS (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 || '/published')
+               ORDER BY id DESC LIMIT 1";
+    let found = client.query_opt(sql, &[&slot]).await.map_err(failed)?;
+    let found = found.map(|row| row.try_get(0)).transpose();
+    Ok(found
+        .map_err(failed)?
+        .map(|Json(to)| to)
+        .unwrap_or_default())
+}
+
+/// Records rows as published to `destination`, and ends the batch that was being sent.
 pub(crate) async fn record(
     client: &impl GenericClient,
     slot: &str,
     tables: &[u32],
     digests: &[&str],
+    destination: &Destination,
 ) -> Result<()> {
-    let sql = "WITH ended AS (DELETE FROM outbox_tailer.not_streamed WHERE slot = $1::text || '/sending')
+    let sql = "WITH ended AS (DELETE FROM outbox_tailer.not_streamed WHERE slot = $1::text || '/sending'),
+               noted AS (INSERT INTO outbox_tailer.audit (slot, action, detail)
+                         SELECT $1::text, 'publish-existing', $4::jsonb WHERE cardinality($2::oid[]) > 0)
                INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id)
                SELECT $1::text || '/published', r.* FROM unnest($2::oid[], $3::text[]) r ON CONFLICT DO NOTHING";
-    let recorded = client.execute(sql, &[&slot, &tables, &digests]).await;
+    let recorded = client
+        .execute(sql, &[&slot, &tables, &digests, &Json(destination)])
+        .await;
     recorded.map(drop).map_err(failed)
 }
 
@@ -119,6 +142,14 @@ pub(crate) async fn forget_finished(client: &impl GenericClient, slot: &str) -> 
         .execute(sql, &[&slot])
         .await
         .map(drop)
+        .map_err(failed)
+}
+
+/// Forgets all rows of a slot, so that they are published again.
+pub(crate) async fn forget_all(client: &impl GenericClient, slot: &str) -> Result<()> {
+    client
+        .batch_execute(&delete_sql(slot))
+        .await
         .map_err(failed)
 }
 

@@ -1,8 +1,11 @@
 //! The record that says how much of a batch of stored rows Kafka has committed. It is written to
 //! the witness topic in the same transactions as the rows.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use crate::kafka::offsets::OffsetMark;
 use crate::kafka::transactions::EncodedWitness;
 
 /// The rows of a batch, numbered from 1, that are in their topics.
@@ -14,6 +17,9 @@ pub(crate) struct CommitMark {
     rows: u64,
     /// The quarantined rows, which are only safe once the database has them too.
     except: Vec<u64>,
+    /// The offsets that the topics had reached with these rows.
+    #[serde(default)]
+    pub offsets: BTreeMap<String, OffsetMark>,
 }
 
 impl CommitMark {
@@ -35,13 +41,18 @@ pub(super) struct CommitMarker {
 
 impl CommitMarker {
     /// Returns the record for a transaction that ends with the publisher's row number `rows`.
-    pub(super) fn encode(&self, rows: u64) -> EncodedWitness {
+    pub(super) fn encode(
+        &self,
+        rows: u64,
+        offsets: BTreeMap<String, OffsetMark>,
+    ) -> EncodedWitness {
         let in_batch = |row: &u64| row - self.rows_before;
         let mark = CommitMark {
             in_transaction: true,
             batch: self.batch.clone(),
             rows: in_batch(&rows),
             except: self.quarantined.iter().map(in_batch).collect(),
+            offsets,
         };
         EncodedWitness {
             topic: self.topic.clone(),
