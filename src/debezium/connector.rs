@@ -216,7 +216,12 @@ fn plan(
     let has_predicates = settings.contains_key("predicates");
     let messages = logical_messages::transforms(&settings);
     let has_messages = messages.is_some();
-    let own = tables::take_auxiliary(&settings, &mut tables, has_messages);
+    let own = tables::take_auxiliary(
+        &settings,
+        &mut tables,
+        existing.unwrap_or_default(),
+        has_messages,
+    );
     let patterns = match existing {
         _ if tables.names.is_empty() => None,
         // A predicate might send the events of a future table elsewhere.
@@ -252,8 +257,12 @@ fn plan(
         .reduce(AdoptionPlan::merge);
     let mut plan =
         plans.ok_or("no outbox event router receives the events of the connector's tables")?;
-    let mut tracker = SettingTracker::new(settings);
+    let mut tracker = SettingTracker::new(settings.clone());
     for table in own {
+        if existing.is_none() && predicates::may_be_routed(&settings, &source(&settings, &table)) {
+            tracker.differs("transforms", &format!("table {table} is left out because heartbeats or signals use it, but the outbox event router receives its rows; if it also holds events, add it to [[outbox]]"));
+            continue;
+        }
         tracker.lines.push(format!(
             "  {table}: not needed: Debezium uses this table for its heartbeats or signals"
         ));
@@ -915,7 +924,7 @@ mod tests {
                        transforms.drop.predicate=h\npredicates.h.type=a.TopicNameMatches\npredicates.h.pattern=.*beats";
         let orders = format!("table.include.list=public.orders,public.outbox\n{predicate}");
         for (more, named) in [
-            (beats.to_owned(), &[][..]),
+            (beats.to_owned(), &["transforms"][..]),
             (format!("{beats}{predicate}{dropped}"), &[]),
             (orders, &["transforms"]),
         ] {

@@ -82,6 +82,12 @@ pub(crate) fn assign_tables(
     Ok((shares.collect(), left))
 }
 
+/// Returns whether a router might receive the change events for `topic`.
+pub(crate) fn may_be_routed(settings: &ConnectSettings, topic: &str) -> bool {
+    let gets = |router| applies_to_topic(settings, router, topic) != Some(false);
+    routers(settings).into_iter().any(gets)
+}
+
 fn transforms(settings: &ConnectSettings) -> impl Iterator<Item = &str> {
     split_list(settings.get("transforms").map_or("", String::as_str))
 }

@@ -49,10 +49,12 @@ pub(crate) fn named(settings: &ConnectSettings) -> Option<ConnectorTables> {
     })
 }
 
-/// Removes and returns the tables that the connector captures only for its heartbeats or signals.
+/// Removes and returns the tables that the connector seems to capture only for its heartbeats or
+/// signals. A table with a payload column in `existing` is an outbox, whatever else is written to it.
 pub(crate) fn take_auxiliary(
     settings: &ConnectSettings,
     tables: &mut ConnectorTables,
+    existing: &[CapturableTable],
     has_messages: bool,
 ) -> Vec<String> {
     let of = |name: &str| {
@@ -67,10 +69,20 @@ pub(crate) fn take_auxiliary(
         .split(|c: char| !c.is_alphanumeric() && !matches!(c, '.' | '_' | '$'))
         .chain(signals.split(',').map(str::trim))
         .collect();
+    let is_payload = |column: &String| {
+        let mut named = settings
+            .iter()
+            .filter(|(name, _)| name.ends_with(".table.field.event.payload"));
+        column == "payload" || named.any(|(_, value)| value.trim() == column)
+    };
     let is_own = |table: &String| {
+        let has_events = |found: &CapturableTable| {
+            [&found.root, &found.name()].contains(&table) && found.columns.iter().any(is_payload)
+        };
         let name = table.to_lowercase();
         let alone = table.rsplit('.').next().unwrap_or_default().to_lowercase();
         written.iter().any(|word| *word == name || *word == alone)
+            && !existing.iter().any(has_events)
     };
     // Keep the tables if no outbox would remain: some connectors write their heartbeats to the outbox.
     if !has_messages && tables.names.iter().all(is_own) {
@@ -341,7 +353,7 @@ mod tests {
                 names: all,
             };
             assert_eq!(
-                take_auxiliary(&settings(&[(setting, value)]), &mut tables, false),
+                take_auxiliary(&settings(&[(setting, value)]), &mut tables, &[], false),
                 own,
                 "{value}"
             );

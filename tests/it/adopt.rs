@@ -747,6 +747,39 @@ fn avro_records_are_compared_with_the_schemas_that_the_worker_would_use() {
 }
 
 #[apply(test)]
+fn an_outbox_that_also_receives_heartbeats_is_not_left_out() {
+    let mut env = calm();
+    env.sql("CREATE TABLE billing (LIKE outbox_event); CREATE TABLE beats (at date)");
+    let connector = with_connector(&mut env);
+    change_connector(
+        &connector,
+        &[
+            (
+                "table.include.list",
+                "public.outbox_event,public.billing,public.beats",
+            ),
+            (
+                "heartbeat.action.query",
+                "INSERT INTO billing SELECT 1; UPDATE beats SET at = now()",
+            ),
+        ],
+    );
+    let printed = translate(&std::fs::read_to_string(&connector).unwrap()).stdout;
+    assert!(printed.contains("table = \"public.billing\""), "{printed}");
+    assert!(printed.contains("public.beats: not needed"), "{printed}");
+    let refused = env.assert_usage_error(
+        &["adopt", &connector, "--wait", "1"],
+        &["--accept-differences"],
+    );
+    assert!(
+        refused
+            .stdout
+            .contains("table public.billing will no longer be published"),
+        "{refused:#?}"
+    );
+}
+
+#[apply(test)]
 #[before_release]
 #[unless(missing)]
 fn debezium_is_taken_over_with_its_logical_messages() {

@@ -222,7 +222,7 @@ fn decoded_logical_messages_become_prefixes() {
             1,
             &[][..],
         ),
-        ("a|b", heartbeats, &["a", "b"], 0, &[]),
+        ("a|b", heartbeats, &["a", "b"], 0, &["transforms"]),
         ("orders", only_messages, &["orders"], 0, &["transforms"]),
         ("orders,pay.*", "", &["orders", ""], 1, &[LIST]),
         ("", "", &[""], 1, &[LIST]),
