@@ -75,16 +75,6 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     recovery::lock(&sql.client, config).await?;
     let known = GapEvidence::read(config, &sql, Duration::from_secs(args.wait)).await?;
     let failed = |e| sql_error("could not accept the gap", e);
-    if let Some(ownership) = Ownership::read(&sql.client, name).await?
-        && ownership.phase == OwnershipPhase::Streaming
-        && let pending @ 1.. = ownership.pending(&sql.client).await?
-    {
-        return Err(Error::usage(
-            Diagnostic::new(format!("{} bypassed the cutover trigger and would never be published if the gap were accepted", counted(pending, "event")))
-                .with_hint("run `outbox-tailer recover` instead, which publishes such events together with those in the gap")
-                .suggesting(Command::tailer("recover")),
-        ));
-    }
 
     // All later steps share one snapshot. It is taken under the table lock, so every transaction
     // that wrote before the publication was repaired has ended.
@@ -109,6 +99,16 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         .batch_execute("ROLLBACK")
         .await
         .map_err(failed)?;
+    if let Some(ownership) = Ownership::read(&transaction, name).await?
+        && ownership.phase == OwnershipPhase::Streaming
+        && let pending @ 1.. = ownership.pending(&transaction).await?
+    {
+        return Err(Error::usage(
+            Diagnostic::new(format!("{} bypassed the cutover trigger and would never be published if the gap were accepted", counted(pending, "event")))
+                .with_hint("run `outbox-tailer recover` instead, which publishes such events together with those in the gap")
+                .suggesting(Command::tailer("recover")),
+        ));
+    }
     let gap = known.gap(config, &now)?;
     let resume = gap.resume.unwrap_or(here);
 

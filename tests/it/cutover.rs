@@ -1638,6 +1638,32 @@ fn init_brings_an_older_schema_up_to_date() {
 }
 
 #[apply(test)]
+fn accept_gap_sees_a_row_that_bypassed_the_trigger_while_it_waited() {
+    let mut env = shop(poller::TABLES);
+    env.exempt(EVENTS, "no worker runs");
+    env.exempt(POSITIONS, "the slot is advanced manually");
+    env.run_ok(&["cutover"]);
+    env.sql(&format!(
+        "SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())",
+        env.slot
+    ));
+    let mut writer = env.connect();
+    let begin = "BEGIN; ALTER TABLE outbox_event DISABLE TRIGGER USER";
+    writer.batch_execute(begin).unwrap();
+    let mut accept = worker::spawn(&env.config, &["accept-gap", "--wait", "100"]);
+    let mut errors = lines(accept.stderr.take());
+    assert!(errors.any(|line| line.starts_with("waiting for a lock")));
+    pay(&mut writer, 1);
+    writer.batch_execute("COMMIT").unwrap();
+    let errors = String::from_iter(errors);
+    assert_eq!(accept.wait().unwrap().code(), Some(2), "{errors}");
+    assert!(
+        errors.contains("1 event bypassed the cutover trigger"),
+        "{errors}"
+    );
+}
+
+#[apply(test)]
 fn unpublished_events_are_not_handed_back_as_delivered() {
     let (mut env, mut worker) = taken_over(eager(shop(poller::TABLES)));
     env.exempt(
