@@ -29,6 +29,7 @@ targets=(--lib --test core --test sim --test fuzz --test it)
 mapfile -t objects < <("${test[@]}" "${targets[@]}" --no-run --message-format json | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')
 cp "$out/../debug/outbox-tailer" "$out/program"
 status=0
+export SEEDS=${SEEDS:-200} # instrumented histories are slow
 "${test[@]}" "${targets[@]}" || status=$?
 if [ -n "${ALL:-}" ]; then OUTBOX_SHARD=1/1 "${test[@]}" --test it || status=$?; fi
 

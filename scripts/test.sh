@@ -52,6 +52,14 @@ fetch() {
     scripts/kafka.sh fetch >/dev/null || [ $? = 3 ]
 }
 
+# Downloads what only some tests need. Those tests repeat a download that has failed, and report it.
+prefetch() {
+    fetch
+    scripts/postgres.sh fetch 19
+    KAFKA_OLD_VERSION=2.4.0 scripts/kafka.sh fetch
+    for script in connect apicurio avro-readers; do "scripts/$script.sh" fetch; done
+}
+
 # If there is enough memory, put the servers' data in /dev/shm, because a slow disk would stall all of them at once.
 write_in_memory() {
     local shm_free available
@@ -79,7 +87,7 @@ release_compatibility() {
 torture() { env "$@" cargo test --quiet --test torture --features "$features"; }
 
 every_commit() {
-    fetch >/dev/null 2>&1 & # runs during the builds; a failure is repeated and reported below
+    { prefetch || true; } >/dev/null 2>&1 & # runs during the builds
     local fetching=$!
     suite "format" 1 cargo fmt --check
     suite "dependencies" 1 scripts/dependencies.sh

@@ -18,7 +18,7 @@ use serde_json::json;
 use crate::prune::calm;
 use crate::support::oracle::Message;
 use crate::support::registry::Registry;
-use crate::support::servers::{self, Postgres, ROOT, free_port};
+use crate::support::servers::{self, Postgres, free_port};
 use crate::support::test_env::{EVENTS, Load, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 use crate::support::{debezium, eventually};
