@@ -1,6 +1,6 @@
 # The scripts in scripts/ download and start all servers under .dev/; see docs/development.md.
 
-.PHONY: help demo test coverage differential sim fuzz torture bench bench-instructions dist image check-install clean
+.PHONY: help demo test coverage differential model sim fuzz torture bench bench-instructions dist image check-install clean
 
 help:
 	@echo 'make demo [EVENTS=n] [RATE=n]        start PostgreSQL and Kafka and run the demo, for n events or until Ctrl-C'
@@ -8,6 +8,7 @@ help:
 	@echo 'make test ALL=1 [SHARD=k/n]          also run the long pre-release tests, or only one share of them'
 	@echo 'make coverage [ALL=1]                report the line coverage of the tests by module'
 	@echo 'make differential [ROWS=n] [SEED=n]  compare the worker with Debezium on generated rows and connectors'
+	@echo 'make model                           run random sequences of faults and commands, and check that no event is lost'
 	@echo 'make sim [SEEDS=n] [SEED=first]      simulate n histories; TRACE=1 prints each step'
 	@echo 'make fuzz [TARGET=t] [SECONDS=n]     fuzz the parsers with libFuzzer, one minute per target by default'
 	@echo 'make torture [KILLS=n] [PG=n] [BROKER=n] [REQUESTS=n] [PROMOTIONS=n] [COPIED_SLOTS=n] [REGISTRY=n]'
@@ -34,6 +35,9 @@ coverage:
 differential:
 	@ROWS='$(or $(ROWS),1000)' SEED='$(SEED)' CI=true cargo test --quiet --test it \
 		--features "$$(scripts/cargo-features.sh),real-servers" -- --nocapture differential::
+
+model:
+	@CI=true cargo test --quiet --test it --features "$$(scripts/cargo-features.sh),real-servers" -- --nocapture commands_model::
 
 sim:
 	@SEEDS='$(or $(SEEDS),100000)' SEED='$(SEED)' TRACE='$(TRACE)' RUST_BACKTRACE=0 \

@@ -68,6 +68,7 @@ mod check;
 mod clock;
 mod cluster_managers;
 mod combinations;
+mod commands_model;
 mod compat;
 mod continuous_verification;
 mod copied_slots;
@@ -162,7 +163,7 @@ impl Test {
             .is_some_and(|(name, _)| name.ends_with("::no_release"));
         let hash = Sha256::digest(if needs_release { "releases" } else { &name });
         let hash = u32::from_be_bytes(*hash.first_chunk().unwrap());
-        self.before_release && (hash % n + 1 == k || name.contains("in_every_shard"))
+        self.before_release && hash % n + 1 == k && !name.starts_with("commands_model::")
     }
 }
 

@@ -1,0 +1,114 @@
+//! A model-based test of the commands. A seed generates a schema and a sequence of writes, faults
+//! and commands, which run on real servers. After every step, the writers' ledger is compared with
+//! the tables, with the topics, and with what the commands have reported.
+//!
+//! | variable | meaning |
+//! |---|---|
+//! | `OUTBOX_SEED` | the seed of the first history; each further one has the next number |
+//! | `OUTBOX_MODEL_STEPS` | the total number of steps, in histories of 40 |
+//! | `OUTBOX_MODEL_PARALLEL` | the number of histories that run at once |
+//! | `OUTBOX_MODEL_SHRINK_S` | the seconds to spend on shortening a failure; 0 turns that off |
+//! | `OUTBOX_MODEL_REPLAY` | a plan to run instead, as a failure prints it |
+//! | `OUTBOX_MODEL_TRACE` | if set, the histories that pass are printed too |
+
+mod application;
+mod history;
+mod ledger;
+mod operator;
+mod plan;
+mod schema;
+mod shrink;
+mod topics;
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use crate::support::servers::Postgres;
+use crate::support::{Defer, env_number, timeouts};
+use history::{History, Outcome};
+use plan::Plan;
+
+const STEPS_PER_HISTORY: usize = 40;
+
+/// Only `make model` runs this test. It still finds the losses that the README lists as limits.
+#[apply(test)]
+#[before_release]
+fn no_command_loses_an_event_without_naming_it() {
+    // A lost event can look like a timeout, so no failure of this test is retried.
+    let _never_retried = Defer(|| _ = timeouts::take_timed_out());
+    let first = env_number("OUTBOX_SEED", 1);
+    let steps = env_number("OUTBOX_MODEL_STEPS", 1200);
+    let seeds = (0..steps.div_ceil(STEPS_PER_HISTORY as u64)).map(|n| first.wrapping_add(n));
+    let plans = match std::env::var("OUTBOX_MODEL_REPLAY") {
+        Ok(text) => vec![Plan::parse(&text)],
+        Err(_) => Vec::from_iter(seeds.map(|seed| Plan::draw(seed, STEPS_PER_HISTORY))),
+    };
+    // An open transaction delays the watermarks and new slots of a whole server, so histories that
+    // run at once cannot share one.
+    let settings = ["autovacuum=off", "max_wal_size=64MB", "min_wal_size=32MB"];
+    let count = env_number("OUTBOX_MODEL_PARALLEL", 8);
+    let servers = timeouts::run_parallel((0..count).map(|_| || Postgres::start(&settings)));
+
+    let began = Instant::now();
+    let outcomes = run_all(&servers, &plans);
+    print_coverage(&outcomes, began.elapsed());
+    let mut failures = Vec::new();
+    for (n, (plan, outcome)) in (0..).zip(plans.iter().zip(outcomes)) {
+        let seed = first.wrapping_add(n);
+        if outcome.violation.is_some() || std::env::var_os("OUTBOX_MODEL_TRACE").is_some() {
+            eprintln!("\nOUTBOX_SEED={seed}\n{}", outcome.trace);
+        }
+        if let Some(violation) = &outcome.violation {
+            let plan = plan.prefix(outcome.steps);
+            eprintln!("seed {seed}: {violation}\nOUTBOX_MODEL_REPLAY='{plan}'");
+            failures.push((plan, outcome));
+        }
+    }
+    let count = failures.len();
+    let Some((plan, outcome)) = failures
+        .into_iter()
+        .min_by_key(|(_, outcome)| outcome.steps)
+    else {
+        return;
+    };
+    let limit = Duration::from_secs(env_number("OUTBOX_MODEL_SHRINK_S", 120));
+    let (plan, outcome) = shrink::shrink(&servers, plan, outcome, limit);
+    eprintln!("\nthe shortest failure:\n{}", outcome.trace);
+    panic!(
+        "{count} of {} histories failed. The shortest: {}\nOUTBOX_MODEL_REPLAY='{plan}'",
+        plans.len(),
+        outcome.violation.unwrap()
+    );
+}
+
+/// Runs the plans, one at a time on each server, and returns their outcomes in the same order.
+fn run_all(servers: &[Postgres], plans: &[Plan]) -> Vec<Outcome> {
+    let queue = Mutex::new(plans.iter().enumerate());
+    let next = &|| queue.lock().unwrap().next();
+    let work = |server| {
+        let run = move |(index, plan)| (index, History::run(server, plan));
+        move || Vec::from_iter(std::iter::from_fn(next).map(run))
+    };
+    let outcomes = timeouts::run_parallel(servers.iter().map(work));
+    let sorted = BTreeMap::from_iter(outcomes.into_iter().flatten());
+    sorted.into_values().collect()
+}
+
+/// Prints how often each command succeeded, which shows whether the histories reach the checks.
+fn print_coverage(outcomes: &[Outcome], took: Duration) {
+    let mut counts = BTreeMap::<_, (usize, usize)>::new();
+    for (action, succeeded) in outcomes.iter().flat_map(|outcome| &outcome.attempts) {
+        let count = counts.entry(action).or_default();
+        *count = (count.0 + usize::from(*succeeded), count.1 + 1);
+    }
+    let counts = counts
+        .iter()
+        .map(|(action, (good, all))| format!("{action:?} {good}/{all}"));
+    eprintln!(
+        "{} steps in {} s; succeeded: {}",
+        outcomes.iter().map(|outcome| outcome.steps).sum::<usize>(),
+        took.as_secs(),
+        Vec::from_iter(counts).join(", ")
+    );
+}

@@ -1,0 +1,239 @@
+//! The application and its pollers. They enter each commit and each delete in the ledger.
+
+use std::time::Duration;
+
+use postgres::Client;
+use rdkafka::config::ClientConfig;
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::{FutureProducer, FutureRecord};
+
+use super::history::History;
+use super::ledger::{Backup, Event, Promise, Record, Row};
+use super::plan::{Action, Step};
+use super::schema::{TABLES, Trait};
+use super::topics::LIMIT_BYTES;
+
+/// An open transaction of the application.
+pub struct Transaction {
+    client: Client,
+    events: Vec<Event>,
+}
+
+impl History<'_> {
+    /// Takes one of the steps that insert events. It has no effect if it times out on a lock.
+    pub fn write(&mut self, step: Step) -> Result<(), postgres::Error> {
+        let mut client = self.idle.pop().unwrap_or_else(|| self.connect());
+        let table = format!("t{}", step.table);
+        client.batch_execute("BEGIN; SET LOCAL lock_timeout = '2s'")?;
+        let mut triggers = Vec::<String>::new();
+        if step.action == Action::Bypass {
+            self.commit();
+            let enable =
+                "SELECT format('ALTER TABLE %s ENABLE ALWAYS TRIGGER %I', $1::text, tgname)
+                          FROM pg_trigger WHERE tgrelid = $1::text::regclass";
+            triggers.extend(
+                client
+                    .query(enable, &[&table])?
+                    .iter()
+                    .map(|row| row.get(0)),
+            );
+            client.batch_execute(&format!("ALTER TABLE {table} DISABLE TRIGGER USER"))?;
+        }
+        let mut events = vec![self.insert(&mut client, step)?];
+        let ordinary = Step {
+            action: Action::Write,
+            ..step
+        };
+        match step.action {
+            Action::Write => {
+                let choice = step.choice ^ 1;
+                events.push(self.insert(&mut client, Step { choice, ..step })?);
+            }
+            Action::WriteOversized => events.push(self.insert(&mut client, ordinary)?),
+            Action::WriteAndDelete => {
+                let serial = events[0].serial;
+                client.batch_execute(&format!("DELETE FROM {table} WHERE payload = '{serial}'"))?;
+                events[0].row = Row::Deleted;
+            }
+            _ => client.batch_execute(&triggers.join(";"))?,
+        }
+        let transaction = Transaction { client, events };
+        if step.action == Action::Begin && self.open.is_none() {
+            self.open = Some(transaction);
+        } else {
+            self.enter(transaction);
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, client: &mut Client, step: Step) -> Result<Event, postgres::Error> {
+        let Step { action, table, .. } = step;
+        let key = step.key();
+        let topic = if self.schema.has(Trait::TopicByColumn) {
+            usize::from(step.is_variant())
+        } else {
+            table % self.topics.len()
+        };
+        let mut id = "DEFAULT".to_owned();
+        if self.schema.has(Trait::Revisions) {
+            let revision = self.revisions.entry((table, topic, key)).or_default();
+            *revision += 1;
+            id = revision.to_string();
+        }
+        self.serial += 1;
+        let serial = self.serial;
+        let is_oversized = action == Action::WriteOversized;
+        let is_draft = action == Action::WriteDraft;
+        let padding = usize::from(is_oversized) * 2 * LIMIT_BYTES;
+        let insert = format!(
+            "INSERT INTO t{table} (id, kind, key, payload, draft)
+             VALUES ({id}, {topic}, '{key}', '{serial}' || repeat(' ', {padding}), {is_draft})
+             RETURNING id::text, (published_at = '9000-01-01Z') IS TRUE"
+        );
+        let row = client.query_one(&insert, &[])?;
+        Ok(Event {
+            serial,
+            table,
+            topic,
+            key,
+            id: row.get(0),
+            lsn: 0,
+            // The cutover trigger marks the rows that the worker publishes.
+            promise: if row.get(1) || (action == Action::Bypass && self.is_cut_over) {
+                Promise::Delivery
+            } else {
+                Promise::Nothing
+            },
+            row: Row::Stored,
+            // The worker does not publish an event that has bypassed the trigger.
+            backup: if action == Action::Bypass {
+                Backup::None
+            } else {
+                Backup::Slot
+            },
+            record: Record::Never,
+            is_oversized,
+            is_draft,
+            is_parked: false,
+            is_pending: false,
+            is_marked: false,
+        })
+    }
+
+    /// Commits the open transaction, if there is one.
+    pub fn commit(&mut self) {
+        if let Some(transaction) = self.open.take() {
+            self.enter(transaction);
+        }
+    }
+
+    fn enter(&mut self, Transaction { mut client, events }: Transaction) {
+        let has_slot = self.has_slot();
+        client.batch_execute("COMMIT").unwrap();
+        self.idle.push(client);
+        let lsn = self.lsn();
+        for mut event in events {
+            event.lsn = lsn;
+            if self.streamed.contains(&event.table) && !event.is_draft {
+                event.promise = Promise::Delivery;
+            }
+            if !has_slot {
+                event.backup = Backup::None;
+            }
+            self.log(&format!("  committed {event}"));
+            self.events.push(event);
+        }
+    }
+
+    /// Takes one of the steps that change stored rows. It has no effect if it times out on a lock.
+    pub fn modify(&mut self, step: Step) -> Result<(), postgres::Error> {
+        let (table, key) = (step.table, step.key());
+        if matches!(step.action, Action::Truncate | Action::Rewrite) {
+            self.commit();
+        }
+        let delete = |table: usize, condition: &str| {
+            format!("DELETE FROM t{table} WHERE {condition} RETURNING rtrim(payload)::int")
+        };
+        let statements = match step.action {
+            Action::Update => vec![format!(
+                "UPDATE t{table} SET note = note + 1 WHERE key = '{key}'"
+            )],
+            Action::Promote => vec![format!("UPDATE t{table} SET draft = false WHERE draft")],
+            Action::Rewrite => vec![format!(
+                "ALTER TABLE t{table} ALTER note TYPE int USING note + 1"
+            )],
+            Action::Delete => vec![delete(table, &format!("key = '{key}'"))],
+            Action::DeleteOversized => TABLES.map(|t| delete(t, "length(payload) > 100")).to_vec(),
+            _ => vec![
+                format!("LOCK t{table}"),
+                format!("SELECT rtrim(payload)::int FROM t{table}"),
+                format!("TRUNCATE t{table} RESTART IDENTITY"),
+            ],
+        };
+        let mut transaction = self.client.transaction()?;
+        transaction.batch_execute("SET LOCAL lock_timeout = '2s'")?;
+        let mut deleted = Vec::new();
+        for statement in statements {
+            let rows = transaction.query(&statement, &[])?;
+            deleted.extend(rows.iter().map(|row| row.get::<_, i32>(0) as usize));
+        }
+        transaction.commit().unwrap();
+        self.change(|e| deleted.contains(&e.serial), |e| e.row = Row::Deleted);
+        match step.action {
+            Action::Promote => self.change(|e| e.table == table, |e| e.is_draft = false),
+            Action::Truncate => self.revisions.retain(|(of, ..), _| *of != table),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Publishes and marks the pending rows. The pollers omit the padding of an oversized payload.
+    pub fn poll(&mut self) {
+        if !self.has_pollers {
+            return;
+        }
+        self.read_rows();
+        let pending = self
+            .events
+            .iter()
+            .filter(|e| e.row == Row::Stored && e.is_pending);
+        let pending = Vec::from_iter(pending.cloned());
+        if pending.is_empty() {
+            return;
+        }
+        let producer: FutureProducer = ClientConfig::new()
+            .set("bootstrap.servers", &self.brokers)
+            .set("linger.ms", "0")
+            .create()
+            .unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        for Event {
+            serial,
+            table,
+            topic,
+            key,
+            id,
+            ..
+        } in pending
+        {
+            let payload = serial.to_string();
+            let headers = OwnedHeaders::new().insert(Header {
+                key: "id",
+                value: Some(&id),
+            });
+            let record = FutureRecord::to(&self.topics[topic].topic.name).key(key);
+            let record = record.payload(&payload).headers(headers);
+            runtime
+                .block_on(producer.send(record, Duration::ZERO))
+                .unwrap();
+            let mark = format!(
+                "UPDATE t{table} SET published_at = now() WHERE rtrim(payload) = '{serial}'"
+            );
+            self.client.batch_execute(&mark).unwrap();
+        }
+        self.forget_erased();
+    }
+}

@@ -1,0 +1,424 @@
+//! Runs the commands, and holds each to what the manual says about its result.
+
+use std::collections::BTreeSet;
+use std::io::read_to_string;
+use std::path::PathBuf;
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::history::{History, PATIENCE};
+use super::ledger::{Backup, Event, Promise, Record, Row, Verdict, Violation};
+use super::plan::Action::*;
+use super::plan::{Mode, Step};
+use super::schema::Trait;
+use crate::support::poll;
+use crate::support::worker::{self, CommandOutput};
+
+/// A command whose result has not been judged yet.
+pub struct Command {
+    step: Step,
+    config: PathBuf,
+    line: String,
+    child: Child,
+    /// The LSN at its start. What it claims applies to the events committed before that.
+    start: u64,
+    /// The serials of the events that the operator means to give up.
+    named: Vec<usize>,
+    was_killed: bool,
+}
+
+impl Command {
+    pub fn is_interrupted(&self) -> bool {
+        self.was_killed
+    }
+}
+
+impl Drop for Command {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+impl History<'_> {
+    pub fn start_command(&mut self, step: Step) -> Verdict {
+        let mut tables = self.configured.clone();
+        match step.action {
+            InitPublish | InitFromNow if !self.schema.has_fixed_tables() => {
+                _ = tables.insert(step.table)
+            }
+            InitRemove if tables.len() > 1 => _ = tables.remove(&step.table),
+            InitRemove => return Ok(()),
+            Cutover | CutoverDrain | Handback if !self.has_pollers => return Ok(()),
+            _ => {}
+        }
+        let Some((line, named)) = self.command_line(step) else {
+            return Ok(());
+        };
+        match step.action {
+            InitRemove | StartOver | CutoverForGood | DropStream | DropGivingUp => {
+                _ = self.stop_worker(Stop)
+            }
+            InitPublish | InitFromNow if self.schema.has(Trait::RowFilter) => {
+                self.create_publication()
+            }
+            _ => {}
+        }
+        let config = self.config_with(&tables);
+        let start = self.lsn();
+        let child = worker::spawn(&config, &Vec::from_iter(line.split_whitespace()));
+        let mut command = Command {
+            step,
+            config,
+            line,
+            child,
+            start,
+            named,
+            was_killed: false,
+        };
+        // These commands wait for a worker. It starts late, so that it catches up while they run.
+        if matches!(
+            step.action,
+            Handback | Seal | Backfill | BackfillNotStreamed | Repair | Retry | GiveUp
+        ) {
+            self.start_worker();
+        }
+        if let Mode::Killed(ms) = step.mode {
+            std::thread::sleep(Duration::from_millis(ms)); // randomizes the moment of the kill
+            command.child.kill().unwrap();
+            command.was_killed = command.child.wait().unwrap().code().is_none();
+        }
+        self.command = Some(command);
+        if step.mode == Mode::Foreground {
+            self.finish_command()?;
+        }
+        Ok(())
+    }
+
+    /// Returns the arguments and the events that they name, or `None` if there is nothing to name.
+    fn command_line(&mut self, step: Step) -> Option<(String, Vec<usize>)> {
+        let option = |text: &str| if step.is_variant() { text } else { "" }.to_owned();
+        let of_key = option(&format!("--key {}", step.key()));
+        let serials = |events: &[Event], is_named: &dyn Fn(&Event) -> bool| {
+            Vec::from_iter(events.iter().filter(|e| is_named(e)).map(|e| e.serial))
+        };
+        let mut named = Vec::new();
+        let line = match step.action {
+            InitPublish => "init --json --publish-existing".to_owned(),
+            InitFromNow => "init --json --from-now".to_owned(),
+            InitRemove => "init --json".to_owned(),
+            StartOver => "init --json --start-over --from-now".to_owned(),
+            AcceptLostTopic => {
+                let topic = &self.topics[step.table % self.topics.len()].topic.name;
+                format!("init --accept-lost-topic {topic}")
+            }
+            Cutover => "cutover".to_owned(),
+            CutoverDrain => "cutover --drain".to_owned(),
+            CutoverForGood => "cutover --for-good".to_owned(),
+            Handback => "handback".to_owned(),
+            DropStream => "drop".to_owned(),
+            DropGivingUp => format!("drop --give-up-undelivered {}", self.name),
+            AcceptGap => "accept-gap --json".to_owned(),
+            Recover => format!("recover {}", option("--whole-topic --repeat-unproven")),
+            RecoverSkipping => {
+                let halts = !self.schema.has(Trait::ParkKey);
+                let is_named =
+                    |e: &Event| halts && e.is_oversized && e.is_due() && e.row == Row::Stored;
+                named = serials(&self.events, &is_named);
+                let skips = self.events.iter().filter(|e| is_named(e));
+                format!(
+                    "recover {}",
+                    String::from_iter(skips.map(|e| format!(" --skip {}", e.id)))
+                )
+            }
+            Skip => {
+                let refusal = self.catch_up()?;
+                let advice = refusal["message"]
+                    .as_str()?
+                    .split("`outbox-tailer skip ")
+                    .nth(1)?;
+                let id = advice.split('`').next()?;
+                named = serials(&self.events, &|e| e.is_oversized && e.id == id);
+                return Some((format!("skip {id}"), named));
+            }
+            Retry => format!("parked --retry {}", option(step.key())),
+            GiveUp => {
+                let entry = self.read_parked().into_iter().next()?;
+                named = serials(&self.events, &|e| e.is_listed_as(&entry));
+                let table = option(&format!("{}/", entry["table"].as_str()?));
+                format!("parked --give-up {table}{}", entry["event_id"].as_str()?)
+            }
+            Backfill => format!("backfill {of_key}"),
+            BackfillNotStreamed => format!("backfill --not-streamed {of_key}"),
+            Repair => format!("repair {}", option("--different")),
+            Verify => "verify".to_owned(),
+            Seal => "handover --seal".to_owned(),
+            Unseal => "handover --accept".to_owned(),
+            Release => {
+                // A promoted draft is listed as missing. For erased records, see `forget_erased`.
+                let has_drafts = self.schema.has(Trait::RowFilter);
+                named = serials(&self.events, &|e| {
+                    has_drafts && e.promise == Promise::Nothing
+                });
+                return Some(("unverified --release --reason test".to_owned(), named));
+            }
+            Prune => {
+                let line = format!(
+                    "prune --retention 0s --pause-ms 0 {}",
+                    option("--batch-rows 1")
+                );
+                return Some((line, named));
+            }
+            other => unreachable!("{other:?} is not a command"),
+        };
+        Some((line + " --wait 2", named))
+    }
+
+    fn create_publication(&mut self) {
+        if self.published_tables().is_empty() {
+            self.commit();
+            let tables = self
+                .configured
+                .iter()
+                .map(|table| format!("t{table} WHERE (NOT draft)"));
+            let sql = format!(
+                "CREATE PUBLICATION {} FOR TABLE {} WITH (publish = 'insert', publish_via_partition_root = true)",
+                self.name,
+                Vec::from_iter(tables).join(", ")
+            );
+            self.client.batch_execute(&sql).unwrap();
+        }
+    }
+
+    fn published_tables(&mut self) -> BTreeSet<usize> {
+        let sql = "SELECT substr(tablename, 2)::int FROM pg_publication_tables WHERE pubname = current_database()";
+        let rows = self.client.query(sql, &[]).unwrap();
+        rows.iter()
+            .map(|row| row.get::<_, i32>(0) as usize)
+            .collect()
+    }
+
+    /// Waits for the command, if there is one, and judges its result.
+    pub fn finish_command(&mut self) -> Verdict {
+        let Some(mut command) = self.command.take() else {
+            return Ok(());
+        };
+        let action = command.step.action;
+        let mut output = self.wait_for(&mut command);
+        // The result of these commands decides what the stream owes, so they are run again.
+        if command.was_killed && action <= AcceptGap {
+            command.child = worker::spawn(
+                &command.config,
+                &Vec::from_iter(command.line.split_whitespace()),
+            );
+            output = self.wait_for(&mut command);
+        }
+        self.outcome.attempts.push((action, output.code == Some(0)));
+        if matches!(output.code, Some(1 | 101)) {
+            return Err(Violation {
+                rule: "a command had an internal error",
+                detail: output.stderr,
+            });
+        }
+        self.read_rows();
+        self.recheck_parked();
+        // A request to give up events can be recorded although the command then fails.
+        if output.code != Some(2) {
+            self.change(
+                |e| command.named.contains(&e.serial),
+                |e| e.promise = Promise::GivenUp,
+            );
+        }
+        if !matches!(action, Prune | Verify | Skip | Retry | GiveUp | Seal) {
+            self.forget_erased();
+        }
+        self.judge_setup(&command, &output)?;
+        if output.code == Some(0) {
+            self.judge_success(&command, &output)?;
+        }
+        self.judge()
+    }
+
+    fn wait_for(&mut self, command: &mut Command) -> CommandOutput {
+        let began = Instant::now();
+        let child = &mut command.child;
+        while child.try_wait().unwrap().is_none() {
+            if began.elapsed() > PATIENCE {
+                child.kill().unwrap();
+            } else if began.elapsed() > Duration::from_secs(1) {
+                self.commit(); // the command is probably waiting for this transaction
+            }
+            if command.step.action == Cutover {
+                self.poll();
+            }
+            poll(began);
+        }
+        let output = CommandOutput {
+            code: child.wait().unwrap().code(),
+            stdout: read_to_string(child.stdout.take().unwrap()).unwrap(),
+            stderr: read_to_string(child.stderr.take().unwrap()).unwrap(),
+        };
+        command.was_killed |= output.code.is_none();
+        self.log(&format!(
+            "  $ {}: exit code {:?}",
+            command.line, output.code
+        ));
+        for line in output.stderr.lines().chain(output.stdout.lines()) {
+            self.log(&format!("    {line:.400}"));
+        }
+        output
+    }
+
+    /// Notes which events the stream owes from now on, and checks those that it no longer owes.
+    fn judge_setup(&mut self, command: &Command, output: &CommandOutput) -> Verdict {
+        let Command { step, start, .. } = *command;
+        let has_stream = self.position().is_some();
+        let is_init = matches!(
+            step.action,
+            InitPublish | InitFromNow | InitRemove | StartOver
+        );
+        let mut kept = self.configured.clone();
+        if !has_stream {
+            kept.clear();
+            self.is_cut_over = false;
+        } else if is_init {
+            kept = self.published_tables();
+        }
+        // The manual says that these two abandon the undelivered events, without naming them.
+        if matches!(step.action, StartOver | DropGivingUp) && output.code != Some(2) {
+            self.change(
+                |e| e.promise == Promise::Delivery,
+                |e| e.promise = Promise::Nothing,
+            );
+        }
+        self.forbid(
+            "a table is no longer streamed, and has an unpublished event",
+            |e| {
+                let is_the_pollers =
+                    step.action == Handback && e.is_pending && e.row == Row::Stored;
+                !kept.contains(&e.table) && e.lsn <= start && e.is_due() && !is_the_pollers
+            },
+        )?;
+        self.streamed.retain(|table| kept.contains(table));
+        for event in self.events.iter_mut().filter(|e| !kept.contains(&e.table)) {
+            event.promise = match event.promise {
+                Promise::NotStreamed if event.is_marked => Promise::GivenUp,
+                Promise::GivenUp => Promise::GivenUp,
+                _ => Promise::Nothing,
+            };
+        }
+        if !kept.is_empty() && kept != self.configured {
+            self.config = self.config_with(&kept);
+            self.configured = kept;
+            self.restart_worker();
+        }
+        // An interrupted `accept-gap` might have recorded its count without printing it.
+        if step.action == AcceptGap && command.was_killed {
+            self.change(is_in_gap, |e| e.promise = Promise::NotStreamed);
+        }
+        Ok(())
+    }
+
+    /// Checks what exit code 0 claims.
+    fn judge_success(&mut self, command: &Command, output: &CommandOutput) -> Verdict {
+        let Command { step, start, .. } = *command;
+        let report: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+        let count = |value: &Value| value.as_u64().unwrap() as usize;
+        let is_unpublished = |e: &Event| e.lsn <= start && e.is_due() && !e.is_parked;
+        let is_missing =
+            |e: &Event, promise| e.lsn <= start && e.promise == promise && e.is_missing();
+        let is_selected = |e: &Event| !step.is_variant() || e.key == step.key();
+        match step.action {
+            InitPublish | InitFromNow | StartOver => {
+                self.streamed = self.configured.clone();
+                let added = Vec::from_iter(self.configured.iter().copied().filter(|table| {
+                    let added = report["added_tables"].as_array().unwrap();
+                    report["created"] == true || added.contains(&format!("public.t{table}").into())
+                }));
+                let is_existing = |e: &Event| {
+                    added.contains(&e.table)
+                        && e.row == Row::Stored
+                        && !e.is_draft
+                        && e.promise != Promise::GivenUp
+                };
+                if step.action == InitPublish {
+                    self.change(is_existing, |e| {
+                        (e.promise, e.backup) = (Promise::Delivery, Backup::None)
+                    });
+                    return self.forbid("init --publish-existing left out a row", |e| {
+                        is_existing(e) && is_missing(e, Promise::Delivery)
+                    });
+                }
+                let counted = count(&report["existing_rows"]["not_streamed"]);
+                self.allow(
+                    counted,
+                    "init --from-now skipped more rows than it counted",
+                    |e| {
+                        is_existing(e)
+                            && is_missing(e, Promise::Nothing)
+                            && e.record == Record::Never
+                    },
+                )?;
+                self.change(
+                    |e| is_existing(e) && e.lsn <= start,
+                    |e| e.promise = Promise::NotStreamed,
+                );
+            }
+            Cutover | CutoverDrain => {
+                self.is_cut_over = true;
+                self.forbid(
+                    "cutover completed before the pollers' events were published",
+                    |e| is_missing(e, Promise::Nothing) && e.record == Record::Never,
+                )?;
+            }
+            CutoverForGood => {
+                (self.has_pollers, self.is_cut_over) = (false, false);
+                self.streamed = self.configured.clone();
+            }
+            Handback => self.forbid("handback left an event that no poller will publish", |e| {
+                e.promise == Promise::Nothing
+                    && e.record == Record::Never
+                    && e.is_missing()
+                    && !e.is_pending
+            })?,
+            AcceptGap => {
+                let counted = count(&report["rows_not_streamed"]);
+                self.allow(
+                    counted,
+                    "accept-gap skipped more events than it counted",
+                    |e| is_in_gap(e) && is_unpublished(e),
+                )?;
+                self.change(is_in_gap, |e| e.promise = Promise::NotStreamed);
+            }
+            Recover | RecoverSkipping => self
+                .forbid("recover left out an event of the gap", |e| {
+                    is_in_gap(e) && is_unpublished(e)
+                })?,
+            Seal => self.forbid("handover sealed an unpublished event", is_unpublished)?,
+            Backfill => self.forbid("backfill left out a row", |e| {
+                is_selected(e) && is_missing(e, Promise::Delivery)
+            })?,
+            BackfillNotStreamed => self.forbid("backfill --not-streamed left out a row", |e| {
+                is_selected(e) && is_missing(e, Promise::NotStreamed) && e.record == Record::Never
+            })?,
+            // `repair` counts the events that it leaves alone because they have another verdict.
+            Repair if !output.stdout.contains("not republishing") => {
+                self.forbid("repair left an event missing", |e| {
+                    is_missing(e, Promise::Delivery)
+                })?;
+            }
+            Verify => self.forbid("verify passed although an event is missing", |e| {
+                is_missing(e, Promise::Delivery)
+            })?,
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the event is undelivered, and only its row has it.
+fn is_in_gap(event: &Event) -> bool {
+    event.is_due() && event.backup == Backup::None && !event.is_parked
+}

@@ -1,0 +1,369 @@
+//! Generates, prints and parses plans. A plan depends only on its seed, and any subsequence of its
+//! steps is a plan too.
+
+use std::fmt;
+use std::ops::Range;
+
+use fastrand::Rng;
+
+use super::schema::{Schema, TRAITS, Trait, pick};
+use Action::*;
+
+/// What a step does. The order matters: see [`Action::overlaps`] and [`Action::is_command`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Action {
+    /// Commits an event for each of two keys.
+    Write,
+    /// Commits an event that exceeds the topic's limit, and an ordinary one with the same key.
+    WriteOversized,
+    /// Inserts and deletes an event in one transaction.
+    WriteAndDelete,
+    /// Commits a row that the row filter leaves out.
+    WriteDraft,
+    /// Inserts an event in a transaction that stays open.
+    Begin,
+    Commit,
+    Rollback,
+    /// Updates an unpublished column in the rows of a key.
+    Update,
+    Delete,
+    DeleteOversized,
+    Start,
+    Stop,
+    Kill,
+
+    /// Updates the drafts so that they match the row filter.
+    Promote,
+    /// Empties a table, and restarts its ids.
+    Truncate,
+    Rewrite,
+    /// Commits an event while the cutover trigger is disabled.
+    Bypass,
+    Poll,
+    DropSlot,
+    AdvanceSlot,
+    RecreateTopic,
+    RaiseLimit,
+    /// Runs the worker until it has caught up or halted.
+    CatchUp,
+    /// Follows the runbook until the worker has caught up.
+    Resolve,
+
+    InitPublish,
+    InitFromNow,
+    InitRemove,
+    StartOver,
+    Cutover,
+    CutoverDrain,
+    CutoverForGood,
+    Handback,
+    DropStream,
+    DropGivingUp,
+    AcceptGap,
+    AcceptLostTopic,
+    Recover,
+    RecoverSkipping,
+    Skip,
+    Retry,
+    GiveUp,
+    Backfill,
+    BackfillNotStreamed,
+    Repair,
+    Verify,
+    Release,
+    Prune,
+    Seal,
+    Unseal,
+}
+
+impl Action {
+    /// Returns whether the step can take place while a command runs in the background.
+    pub fn overlaps(self) -> bool {
+        self <= Kill
+    }
+
+    pub fn is_command(self) -> bool {
+        self >= InitPublish
+    }
+}
+
+/// The generator's guess at the state, by which it prefers steps that will have an effect.
+#[derive(Default)]
+struct Guess {
+    has_stream: bool,
+    has_worker: bool,
+    /// The step that has damaged the slot.
+    gap: Option<Action>,
+    has_transaction: bool,
+    /// An oversized event is neither published nor given up.
+    has_poison: bool,
+    is_limit_raised: bool,
+    has_not_streamed: bool,
+    has_lost_topic: bool,
+    /// The last `init` has stopped at an oversized row.
+    has_failed_init: bool,
+    is_caught_up: bool,
+}
+
+impl Guess {
+    /// Returns every action with its weight.
+    #[rustfmt::skip]
+    fn weights(&self, schema: &Schema) -> Vec<(Action, u32)> {
+        let when = |condition: bool, weight: u32| u32::from(condition) * weight;
+        let pollers = schema.has(Trait::Pollers);
+        let filter = schema.has(Trait::RowFilter);
+        let parks = schema.has(Trait::ParkKey);
+        // Automatic recovery requires that only `prune` deletes rows.
+        let deletes = !schema.has(Trait::AutomaticRecovery);
+        let (stream, gap, poison) = (self.has_stream, self.gap.is_some(), self.has_poison);
+        let (lost, stuck) = (self.has_lost_topic, self.has_failed_init);
+        let halted = poison && !parks;
+        let flows = stream && !gap && !halted;
+        let adds = !pollers && !gap && !stuck && (!stream || !filter);
+        let rare = u32::from(stream);
+        vec![
+            (Write, 25 + when(gap || !stream, 35)),
+            (WriteOversized, 5 + when(!poison && (!stream || parks || gap), 15)),
+            (WriteAndDelete, when(deletes && stream, 3 + when(gap, 15))),
+            (WriteDraft, when(filter, 20)),
+            (Begin, when(!self.has_transaction, 5)),
+            (Commit, when(self.has_transaction, 25)),
+            (Rollback, when(self.has_transaction, 6)),
+            (Update, 4),
+            (Delete, when(deletes, 3)),
+            (DeleteOversized, when(deletes && poison, 1 + when(stuck, 60))),
+            (Start, when(stream && !self.has_worker, 8)),
+            (Stop, when(self.has_worker, 6)),
+            (Kill, when(self.has_worker, 6)),
+            (Promote, when(filter, 20)),
+            (Truncate, when(deletes && stream, 6)),
+            (Rewrite, 1),
+            (Bypass, when(pollers && stream, 4)),
+            (Poll, when(pollers, 2 + when(!stream, 10))),
+            (DropSlot, when(stream && !gap, 7)),
+            (AdvanceSlot, when(stream && !gap, 9)),
+            (RecreateTopic, rare + when(self.is_caught_up, 8) + when(stuck && !lost, 200)),
+            (RaiseLimit, when(poison, 3 + when(stuck, 40))),
+            (CatchUp, rare + when(flows && !self.is_caught_up, 35)),
+            (Resolve, when(stream && (gap || halted), 15)),
+            (InitPublish, when(adds, 4 + when(!stream, 40))),
+            (InitFromNow, when(adds, 3 + when(!stream, 20))),
+            (InitRemove, when(flows && !schema.has_fixed_tables(), 5 + when(poison, 10))),
+            (StartOver, when(!pollers, rare)),
+            (Cutover, when(pollers, 1 + when(!stream, 50))),
+            (CutoverDrain, when(pollers && !poison, 1 + when(!stream, 30))),
+            (CutoverForGood, when(pollers, rare)),
+            (Handback, when(pollers, rare + when(flows, 20))),
+            (DropStream, when(!pollers, rare + when(self.is_caught_up, 8))),
+            (DropGivingUp, when(!pollers, rare)),
+            (AcceptGap, when(self.gap == Some(AdvanceSlot), 30)),
+            (AcceptLostTopic, when(flows && lost, 5)),
+            (Recover, rare + when(gap, 35)),
+            (RecoverSkipping, when(gap && halted, 35)),
+            (Skip, when(stream && halted && !gap, 25)),
+            (Retry, when(flows && poison, 8)),
+            (GiveUp, when(flows && poison, 10)),
+            (Backfill, when(flows, 3 + when(lost, 8))),
+            (BackfillNotStreamed, when(flows && self.has_not_streamed, 12)),
+            (Repair, when(flows, 2 + when(lost, 15))),
+            (Verify, rare + when(flows && self.has_worker, 10)),
+            (Release, when(flows && lost && schema.has(Trait::ContinuousVerification), 15)),
+            (Prune, when(stream, 5 + when(self.is_caught_up, 60))),
+            (Seal, when(flows, 1)),
+            (Unseal, when(flows, 1)),
+        ]
+    }
+
+    fn update(&mut self, action: Action, schema: &Schema) {
+        self.is_caught_up = matches!(action, CatchUp | Resolve);
+        let halts = self.has_poison && !schema.has(Trait::ParkKey);
+        match action {
+            WriteOversized => self.has_poison = !self.is_limit_raised,
+            DeleteOversized | RaiseLimit => {
+                self.is_limit_raised |= action == RaiseLimit;
+                self.has_poison &= self.has_stream && action == DeleteOversized;
+                self.has_failed_init = false;
+            }
+            Begin | Commit | Rollback => self.has_transaction = action == Begin,
+            Start | CatchUp | Backfill | BackfillNotStreamed | Repair => self.has_worker = true,
+            Stop | Kill | InitRemove => self.has_worker = false,
+            DropSlot | AdvanceSlot => (self.gap, self.has_worker) = (Some(action), false),
+            RecreateTopic => (self.has_lost_topic, self.is_limit_raised) = (true, false),
+            InitPublish if halts && !self.has_stream => {
+                (self.has_failed_init, self.has_lost_topic) = (true, false);
+            }
+            InitPublish => self.has_stream = true,
+            Cutover | CutoverDrain | InitFromNow | StartOver | AcceptGap => {
+                self.has_poison &= self.has_stream && action != StartOver;
+                self.has_not_streamed |= !matches!(action, Cutover | CutoverDrain);
+                (self.has_stream, self.gap) = (true, None);
+            }
+            Handback | DropStream | DropGivingUp => *self = Guess::default(),
+            AcceptLostTopic => self.has_lost_topic = false,
+            Recover if !halts => self.gap = None,
+            Resolve | RecoverSkipping | Skip | GiveUp => {
+                self.has_poison &= action == Resolve && !halts;
+                self.has_worker |= action != RecoverSkipping;
+                self.gap = None;
+            }
+            _ => {}
+        }
+    }
+}
+
+/// How a command runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    Foreground,
+    /// It runs during the following steps, up to the first that cannot overlap with it.
+    Background,
+    /// It is killed after this many milliseconds.
+    Killed(u64),
+}
+
+/// A step, written as `Prune:1:0`, with `:&` for [`Mode::Background`] or `:250` for
+/// [`Mode::Killed`].
+#[derive(Debug, Clone, Copy)]
+pub struct Step {
+    pub action: Action,
+    /// The table or topic, 0 or 1.
+    pub table: usize,
+    /// A number below 4. Its low bit selects the key, and its high bit a variant of the action.
+    pub choice: usize,
+    pub mode: Mode,
+}
+
+impl Step {
+    pub fn plain(action: Action) -> Self {
+        Step {
+            action,
+            table: 0,
+            choice: 0,
+            mode: Mode::Foreground,
+        }
+    }
+
+    pub fn key(self) -> &'static str {
+        ["a", "b"][self.choice % 2]
+    }
+
+    pub fn is_variant(self) -> bool {
+        self.choice >= 2
+    }
+
+    fn parse(word: &str) -> Option<Self> {
+        let mut parts = word.split(':');
+        let actions = Guess::default().weights(&Schema::default());
+        Some(Step {
+            action: named(actions, parts.next()?)?,
+            table: parts.next().unwrap_or("0").parse().ok()?,
+            choice: parts.next().unwrap_or("0").parse().ok()?,
+            mode: match parts.next() {
+                None => Mode::Foreground,
+                Some("&") => Mode::Background,
+                Some(ms) => Mode::Killed(ms.parse().ok()?),
+            },
+        })
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}:{}:{}", self.action, self.table, self.choice)?;
+        match self.mode {
+            Mode::Foreground => Ok(()),
+            Mode::Background => write!(f, ":&"),
+            Mode::Killed(ms) => write!(f, ":{ms}"),
+        }
+    }
+}
+
+/// A schema and its steps, written as `Revisions ParkKey / Write:0:1 InitPublish:0:0`.
+#[derive(Debug, Clone)]
+pub struct Plan {
+    pub schema: Schema,
+    pub steps: Vec<Step>,
+}
+
+impl Plan {
+    pub fn draw(seed: u64, length: usize) -> Self {
+        let mut rng = Rng::with_seed(seed);
+        let schema = Schema::draw(&mut rng);
+        let mut guess = Guess::default();
+        // Each history favours some actions, which makes their combinations likely.
+        let factors = guess
+            .weights(&schema)
+            .into_iter()
+            .map(|_| [1, 1, 2, 4][rng.usize(..4)]);
+        let factors = Vec::<u32>::from_iter(factors);
+        let mut steps = Vec::<Step>::new();
+        while steps.len() < length {
+            let mut weights = guess.weights(&schema);
+            let is_busy = steps
+                .last()
+                .is_some_and(|last| last.mode == Mode::Background);
+            for ((action, weight), factor) in weights.iter_mut().zip(&factors) {
+                *weight *= factor * u32::from(!is_busy || action.overlaps());
+            }
+            let point = rng.u32(..weights.iter().map(|(_, weight)| weight).sum::<u32>());
+            let action = pick(weights, point).unwrap();
+            let mode = match rng.u32(..10) {
+                0 | 1 if action.is_command() => Mode::Background,
+                2 if action.is_command() => Mode::Killed(rng.u64(20..600)),
+                _ => Mode::Foreground,
+            };
+            let has_choice = schema.has(Trait::TwoTables) || !schema.has_fixed_tables();
+            let tables = [
+                0,
+                usize::from(has_choice),
+                usize::from(schema.has(Trait::TwoTables)),
+                0,
+            ];
+            let (table, choice) = (tables[rng.usize(..4)], rng.usize(..4));
+            guess.update(action, &schema);
+            steps.push(Step {
+                action,
+                table,
+                choice,
+                mode,
+            });
+        }
+        Plan { schema, steps }
+    }
+
+    pub fn parse(text: &str) -> Self {
+        let (traits, steps) = text.split_once('/').expect("a plan has a slash");
+        let to_trait = |word| named(TRAITS.concat(), word).expect(word);
+        let to_step = |word| Step::parse(word).expect(word);
+        Plan {
+            schema: Schema(traits.split_whitespace().map(to_trait).collect()),
+            steps: steps.split_whitespace().map(to_step).collect(),
+        }
+    }
+
+    pub fn prefix(&self, length: usize) -> Self {
+        self.without(length..self.steps.len())
+    }
+
+    pub fn without(&self, steps: Range<usize>) -> Self {
+        let mut plan = self.clone();
+        plan.steps.drain(steps);
+        plan
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.schema
+            .0
+            .iter()
+            .try_for_each(|name| write!(f, "{name:?} "))?;
+        write!(f, "/")?;
+        self.steps.iter().try_for_each(|step| write!(f, " {step}"))
+    }
+}
+
+fn named<T: fmt::Debug>(weighted: Vec<(T, u32)>, name: &str) -> Option<T> {
+    let mut values = weighted.into_iter().map(|(value, _)| value);
+    values.find(|value| format!("{value:?}") == name)
+}
