@@ -2,6 +2,7 @@
 //! users rely on. `tests/compat/capture.sh` recorded the expected files in `tests/compat/released`
 //! by running these tests with the released program.
 
+mod baseline;
 #[path = "../compat/released.rs"]
 mod documents;
 mod parked;
@@ -16,7 +17,7 @@ use crate::support::eventually;
 use crate::support::released::{self, missing as no_release};
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::{servers, worker};
-use surface::{expect, expect_at_least};
+use surface::{expect, expect_at_least, file};
 
 /// Two outbox tables of one slot, previously delivered by pollers. One of them is partitioned.
 const TABLES: &str = "
@@ -123,12 +124,12 @@ fn record_first_day(env: &mut TestEnv) {
     backfill.wait().unwrap();
     worker.stop();
 
-    stored::save_database(env, surface::file);
+    stored::save_database(env, file);
     insert_last_events(env);
     let mut worker = env.start();
     worker.wait_for_refusal("poison");
     worker.stop();
-    stored::save_rows(env, surface::file);
+    stored::save_rows(env, file);
 }
 
 /// Commits an unpublishable event and two later events.
@@ -199,12 +200,12 @@ fn check_next_day(env: &mut TestEnv) {
         &serde_json::from_str(&stored::record(env)).unwrap(),
         &mut seen.documents,
     );
-    expect("kept.txt", &kept);
-    expect("messages.txt", &surface::messages(env, &before));
-    expect("exit-codes.txt", &seen.codes);
-    expect_at_least("documents.txt", &seen.documents);
-    expect_at_least("metrics.txt", &seen.metrics);
-    expect("routes.txt", &seen.routes);
+    expect(&file("kept.txt"), &kept);
+    expect(&file("messages.txt"), &surface::messages(env, &before));
+    expect(&file("exit-codes.txt"), &seen.codes);
+    expect_at_least(&file("documents.txt"), &seen.documents);
+    expect_at_least(&file("metrics.txt"), &seen.metrics);
+    expect(&file("routes.txt"), &seen.routes);
 }
 
 #[apply(test)]
@@ -214,7 +215,7 @@ fn the_worker_resumes_from_the_state_that_the_release_stored() {
         env.exempt(POSITIONS, "the slot is advanced by hand");
         record_first_day(&mut env);
     } else {
-        stored::restore(&mut env, surface::file, insert_last_events);
+        stored::restore(&mut env, file, insert_last_events);
     }
     check_next_day(&mut env);
     stored::remove_witness(&env);
@@ -230,9 +231,9 @@ fn init_creates_the_same_schema_as_the_release() {
     );
     let mut seen = surface::Observations::default();
     seen.run_command(&env, &["check", "--json"]);
-    expect_at_least("findings-before-init.txt", &seen.documents);
+    expect_at_least(&file("findings-before-init.txt"), &seen.documents);
     env.init();
-    expect("schema.sql", &stored::schema(&env));
+    expect(&file("schema.sql"), &stored::schema(&env));
 }
 
 #[apply(test)]
@@ -261,7 +262,7 @@ fn the_grants_of_the_release_are_enough_for_the_worker() {
 #[apply(test)]
 fn each_command_keeps_its_released_flags() {
     let help = |arguments: &[&str]| worker::run_in(&[], arguments).stdout;
-    expect_at_least("flags.txt", &surface::flags(help));
+    expect_at_least(&file("flags.txt"), &surface::flags(help));
 }
 
 #[apply(test)]
@@ -322,10 +323,7 @@ fn the_release_resumes_from_the_state_that_the_current_build_stored() {
         assert!(status.success(), "with {variable}");
     };
     runs("OUTBOX_COMPAT_RECORD", "1".as_ref());
-    for recorded in std::fs::read_dir(surface::file(""))
-        .unwrap()
-        .map(Result::unwrap)
-    {
+    for recorded in std::fs::read_dir(file("")).unwrap().map(Result::unwrap) {
         let name = recorded.file_name();
         if !stored::FILES.iter().any(|stored| name == *stored) {
             std::fs::copy(recorded.path(), folder.join(name)).unwrap();

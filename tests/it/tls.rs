@@ -19,14 +19,14 @@ use crate::support::test_env::{Invariant, TestEnv};
 use crate::support::{eventually, worker};
 use crate::usage_errors::server_with_passwords;
 
-struct Certified {
+pub struct Certified {
     certificate: X509,
     key: PKey<Private>,
 }
 
 /// Creates a self-signed certificate like `openssl req -new -x509`, or a version 1 certificate
 /// signed by a CA like `openssl x509 -req`.
-fn certify(name: &str, authority: Option<&Certified>) -> Certified {
+pub fn certify(name: &str, authority: Option<&Certified>) -> Certified {
     let key = PKey::from_rsa(Rsa::generate(2048).unwrap()).unwrap();
     let mut subject = X509Name::builder().unwrap();
     subject.append_entry_by_nid(Nid::COMMONNAME, name).unwrap();
@@ -59,7 +59,7 @@ fn certify(name: &str, authority: Option<&Certified>) -> Certified {
 }
 
 impl Certified {
-    fn write(&self, folder: &Path, name: &str) {
+    pub fn write(&self, folder: &Path, name: &str) {
         for (kind, pem) in [
             ("crt", self.certificate.to_pem().unwrap()),
             ("key", self.key.private_key_to_pem_pkcs8().unwrap()),

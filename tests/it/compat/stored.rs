@@ -11,8 +11,9 @@ use postgres::types::PgLsn;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+use serde_json::{Value, json};
 
-use crate::support::oracle::{self, Topic};
+use crate::support::oracle::{self, Message, Topic};
 use crate::support::servers::Postgres;
 use crate::support::test_env::TestEnv;
 
@@ -20,7 +21,7 @@ pub fn witness_topic(env: &TestEnv) -> String {
     format!("{}.witness", env.topic.name)
 }
 
-fn witness(env: &TestEnv) -> Topic {
+pub fn witness(env: &TestEnv) -> Topic {
     Topic::at(&env.brokers, &witness_topic(env), 1)
 }
 
@@ -93,6 +94,7 @@ fn without_transactions(text: &str) -> String {
                 .chars()
                 .all(|c| c.is_ascii_digit() || matches!(c, ':' | ','))
             && token.matches(':').count() == 2
+            && token != "1:1:" // the constant in a note
     };
     in_quotes(&text, |token| {
         is_snapshot(token).then(|| "{snapshot}".to_owned())
@@ -207,12 +209,17 @@ pub fn restore(env: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
         });
         in_quotes(&text, |token| {
             let lsn: u64 = token.parse::<PgLsn>().ok()?.into();
-            Some(PgLsn::from(lsn.wrapping_add(moved)).to_string())
+            // A note has the constant 0/0.
+            (lsn != 0).then(|| PgLsn::from(lsn.wrapping_add(moved)).to_string())
         })
     };
     env.connect()
         .batch_execute(&here(rows.clone()))
         .unwrap_or_else(|e| panic!("{ROWS}: {e:?}"));
+    // Transaction ids differ between servers. The last pass has covered the restored rows.
+    if rows.contains("INSERT INTO outbox_tailer.verification ") {
+        env.sql("UPDATE outbox_tailer.verification SET verified_before = pg_current_xact_id()::text::bigint");
+    }
     since(env);
 
     let topic = Topic::create(
@@ -237,4 +244,61 @@ pub fn restore(env: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
         )
         .unwrap();
     producer.flush(Duration::from_secs(30)).unwrap();
+}
+
+const TOPIC: &str = "topic.jsonl";
+
+/// Saves the topic's end offsets and its records, whose bytes must be valid UTF-8.
+pub fn save_topic(env: &TestEnv, file: Fixture) {
+    let text = |bytes: Option<Vec<u8>>| String::from_utf8(bytes.unwrap()).unwrap();
+    let records = env.topic.read().into_iter().map(|record| {
+        let headers = record.headers.into_iter();
+        let headers = Vec::from_iter(headers.map(|(name, value)| (name, text(value))));
+        json!([
+            record.partition,
+            text(record.key),
+            text(record.value),
+            headers
+        ])
+    });
+    let lines = std::iter::once(json!(env.topic.end_offsets())).chain(records);
+    let lines: String = lines.map(|line: Value| line.to_string() + "\n").collect();
+    std::fs::write(file(TOPIC), lines).unwrap();
+}
+
+/// Restores the topic's records. Unrelated records take the offsets of deleted records and of
+/// transaction markers, so that the partitions end where the stored offsets expect.
+pub fn restore_topic(env: &TestEnv, file: Fixture) {
+    type Record = (i32, String, String, Vec<(String, String)>);
+    let text = std::fs::read_to_string(file(TOPIC)).unwrap();
+    let (ends, records) = text.split_once('\n').unwrap();
+    let records = records
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap());
+    let mut records: Vec<Record> = records.collect();
+    for (partition, end) in (0..).zip(serde_json::from_str::<Vec<usize>>(ends).unwrap()) {
+        let count = records
+            .iter()
+            .filter(|record| record.0 == partition)
+            .count();
+        let id = ("id".to_owned(), "filler".to_owned());
+        let filler = (partition, "filler".to_owned(), String::new(), vec![id]);
+        records.extend(vec![filler; end - count]);
+    }
+    let message = |(partition, key, value, headers): Record| Message {
+        partition,
+        offset: 0,
+        key: Some(key.into()),
+        value: Some(value.into()),
+        headers: Vec::from_iter(
+            headers
+                .into_iter()
+                .map(|(name, value)| (name, Some(value.into()))),
+        ),
+        timestamp_ms: None,
+    };
+    crate::verify::produce(
+        &env.topic,
+        &Vec::from_iter(records.into_iter().map(message)),
+    );
 }

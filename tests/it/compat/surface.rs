@@ -2,7 +2,7 @@
 //! a recording of the release.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -26,11 +26,11 @@ pub fn file(name: &str) -> PathBuf {
 }
 
 /// Returns the recorded text. When recording, it first writes `now`.
-fn recorded(name: &str, now: &str) -> String {
+pub fn recorded(path: &Path, now: &str) -> String {
     if is_recording() {
-        std::fs::write(file(name), now).unwrap();
+        std::fs::write(path, now).unwrap();
     }
-    std::fs::read_to_string(file(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
+    std::fs::read_to_string(path).unwrap_or_else(|e| panic!("{path:?}: {e}"))
 }
 
 fn text<'a>(lines: impl IntoIterator<Item = &'a String>) -> String {
@@ -38,9 +38,9 @@ fn text<'a>(lines: impl IntoIterator<Item = &'a String>) -> String {
 }
 
 /// Asserts that exactly these lines were recorded.
-pub fn expect(name: &str, lines: &[String]) {
+pub fn expect(path: &Path, lines: &[String]) {
     let now = text(lines);
-    let before = recorded(name, &now);
+    let before = recorded(path, &now);
     let without = |text: &str, other: &str| -> Vec<String> {
         text.lines()
             .filter(|line| !other.lines().any(|l| l == *line))
@@ -51,18 +51,18 @@ pub fn expect(name: &str, lines: &[String]) {
     let new = without(&now, &before);
     assert!(
         before == now,
-        "{name}: only the release has {gone:#?}, only this build {new:#?}; else the order differs"
+        "{path:?}: only the release has {gone:#?}, only this build {new:#?}; else the order differs"
     );
 }
 
 /// Asserts that every recorded line is still present. New lines are allowed.
-pub fn expect_at_least(name: &str, lines: &BTreeSet<String>) {
-    let before = recorded(name, &text(lines));
+pub fn expect_at_least(path: &Path, lines: &BTreeSet<String>) {
+    let before = recorded(path, &text(lines));
     let gone: Vec<&str> = before
         .lines()
         .filter(|line| !lines.contains(*line))
         .collect();
-    assert!(gone.is_empty(), "{name}: only the release has {gone:#?}");
+    assert!(gone.is_empty(), "{path:?}: only the release has {gone:#?}");
 }
 
 #[derive(Default)]
@@ -77,7 +77,8 @@ pub struct Observations {
 }
 
 impl Observations {
-    pub fn run_command(&mut self, env: &TestEnv, arguments: &[&str]) {
+    /// Runs a command, and returns the JSON documents that it printed.
+    pub fn run_command(&mut self, env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
         // `status` and `check` report a slow server as a result, and not as their own failure.
         let ended = eventually("the servers answer in time", || {
             let ended = env.run_retrying_timeouts(arguments);
@@ -89,12 +90,16 @@ impl Observations {
         self.codes.push(format!(
             "{} {}",
             ended.code.expect("an exit code"),
-            arguments.join(" ")
+            arguments.join(" ").replace(&env.topic.name, "{name}")
         ));
         let mut found = BTreeSet::new();
-        let documents = serde_json::Deserializer::from_str(&ended.stdout).into_iter::<Value>();
-        for document in documents.map_while(Result::ok) {
-            keys(arguments[0], &document, &mut found);
+        // `recover` prints text before its document.
+        let json = format!("\n{}", ended.stdout);
+        let json = &json[json.find("\n{").unwrap_or(0)..];
+        let documents = serde_json::Deserializer::from_str(json).into_iter::<Value>();
+        let documents = Vec::from_iter(documents.map_while(Result::ok));
+        for document in &documents {
+            keys(arguments[0], document, &mut found);
             // The names of findings are stable.
             let findings = document["findings"].as_array().into_iter().flatten();
             found.extend(
@@ -106,6 +111,7 @@ impl Observations {
                 .iter()
                 .map(|line| line.replace(&env.topic.name, "{name}")),
         );
+        documents
     }
 
     pub fn query_endpoints(&mut self, worker: &mut Worker, state: &str) {
@@ -233,6 +239,10 @@ pub fn flags(help: impl Fn(&[&str]) -> String) -> BTreeSet<String> {
                 .skip(1)
                 .filter_map(|rest| rest.split(']').next());
             all.extend(defaults.map(|default| format!("{option} [default: {default}]")));
+            // An option can gain a short name.
+            if let Some((_, long)) = option.split_once(", ") {
+                all.insert(format!("{command} {long}"));
+            }
             all.insert(option);
         }
     }
