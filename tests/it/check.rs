@@ -6,7 +6,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rdkafka::config::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
@@ -16,7 +16,6 @@ use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
-use crate::support::timeouts::assert_within;
 use crate::support::users::SecuredKafka;
 
 /// Runs `check --json` and returns the findings, after asserting that the exit code matches them
@@ -692,19 +691,18 @@ fn listener(expected: Vec<u8>) -> u16 {
 fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
     let mut env = TestEnv::new();
     env.init();
+    // It never responds, so `check` ends only if it gives up.
     let silent = listener(Vec::new());
     let good = env.settings.url.clone();
     env.settings.url = format!("postgres://postgres@127.0.0.1:{silent}/x");
     env.settings.postgres = "connect_timeout_ms = 1000".to_owned();
     env.write_config();
-    let began = Instant::now();
     assert_findings(&env, &[], &["postgres_unreachable", "replication_factor"]);
     env.settings.url = good.clone();
     env.settings.postgres.clear();
     env.brokers = format!("127.0.0.1:{silent}");
     env.write_config();
     assert_findings(&env, &[], &["kafka_unreachable", "wal_unlimited"]);
-    assert_within(began.elapsed(), Duration::from_secs(100));
     env.brokers = env.kafka.brokers();
     env.settings.url = good.replace(&env.database, "no_such_database");
     env.write_config();

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use crate::backfill::{commit_times, measured};
 use crate::support::servers::{self, Postgres};
 use crate::support::test_env::{EVENTS, Invariant, OUTBOX, POSITIONS, TestEnv};
-use crate::support::timeouts::assert_within;
 use crate::support::worker::{CommandOutput, Worker};
 use crate::support::{eventually, within};
 
@@ -531,7 +530,7 @@ fn locked_rows_are_left_for_the_next_pass() {
     reader
         .batch_execute("BEGIN; SELECT FROM outbox_event WHERE revision = 3 FOR UPDATE")
         .unwrap();
-    let began = Instant::now();
+    // The lock is held until `prune` has ended.
     let output = prune(&env, &[]);
     assert!(
         output
@@ -540,7 +539,6 @@ fn locked_rows_are_left_for_the_next_pass() {
         "{}",
         output.stdout
     );
-    assert_within(began.elapsed(), Duration::from_secs(100));
     worker.stop(); // no newer watermark
     // A row that is updated while prune waits for it is checked again.
     let mut writer = env.connect();

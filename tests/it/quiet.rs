@@ -76,15 +76,14 @@ fn a_changed_publication_is_refused_although_nothing_is_written() {
     });
     let refused = started.map(|(mut env, worker, change, expected)| {
         env.sql(&change.replace("$P", &env.publication));
-        (env, worker, expected, Instant::now())
+        (env, worker, expected)
     });
-    for (_bed, mut worker, expected, changed) in refused {
+    for (_env, mut worker, expected) in refused {
         let message = worker.wait_for_refusal("publication");
         assert!(
             message.contains(expected),
             "{message} does not say {expected:?}"
         );
-        assert_within(changed.elapsed(), Duration::from_secs(30));
         assert_eq!(worker.get("/readyz").0, 503);
     }
 }
@@ -224,13 +223,11 @@ fn a_change_of_the_publication_that_waits_for_the_worker_is_released() {
     let mut changing = env.connect();
     let publication = env.publication.clone();
     let change = std::thread::spawn(move || {
-        let asked = Instant::now();
         changing
             .batch_execute(&format!(
                 "ALTER PUBLICATION {publication} DROP TABLE outbox_event"
             ))
             .unwrap();
-        asked.elapsed()
     });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     eventually("the change waits", || {
@@ -238,8 +235,11 @@ fn a_change_of_the_publication_that_waits_for_the_worker_is_released() {
     });
     env.insert(2, 10); // never streamed
     let after: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
-    let took = change.join().unwrap();
-    assert_within(took, Duration::from_secs(20));
+    // There is no other standby, so only the worker can release the commit.
+    eventually("the change is released", || {
+        change.is_finished().then_some(())
+    });
+    change.join().unwrap();
     worker.wait_for_refusal("publication");
     assert!(
         env.positions().1 < u64::from(after),

@@ -13,7 +13,6 @@ use crate::monitoring::wait_for_metric;
 use crate::support::oracle::{self, Committed, Topic};
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv};
-use crate::support::timeouts::assert_within;
 use crate::support::worker::Worker;
 use crate::support::{env_number, eventually};
 
@@ -215,11 +214,13 @@ fn terminated_sessions_are_reopened() {
     worker.stop();
 }
 
-/// Restarts PostgreSQL with a fast shutdown, and asserts that the worker does not delay it.
+/// With this setting, no timeout on either side ends a replication connection during a test.
+const NO_SENDER_TIMEOUT: &str = "wal_sender_timeout=1h";
+
+/// Restarts a server that has [`NO_SENDER_TIMEOUT`] with a fast shutdown, which never completes if
+/// the worker holds it up.
 fn fast_restart(env: &mut TestEnv, worker: &mut Worker) {
-    let asked = Instant::now();
     env.postgres.stop("fast");
-    assert_within(asked.elapsed(), HANG);
     env.postgres.start_again();
     env.client = env.connect();
     assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
@@ -228,7 +229,7 @@ fn fast_restart(env: &mut TestEnv, worker: &mut Worker) {
 #[apply(test)]
 #[before_release]
 fn a_fast_shutdown_does_not_wait_for_an_idle_worker() {
-    let mut env = own_postgres(&[]);
+    let mut env = own_postgres(&[NO_SENDER_TIMEOUT]);
     env.init();
     let mut worker = env.start_and_deliver(10);
     fast_restart(&mut env, &mut worker);
@@ -241,7 +242,7 @@ fn a_fast_shutdown_does_not_wait_for_an_idle_worker() {
 #[apply(test)]
 #[before_release]
 fn a_fast_shutdown_does_not_wait_for_a_backlog() {
-    let mut env = own_postgres(&[]);
+    let mut env = own_postgres(&[NO_SENDER_TIMEOUT]);
     // Slow the worker down, so that the shutdown happens in the middle of the backlog.
     env.settings.properties = "\"linger.ms\" = 50".to_owned();
     env.settings.worker = "window_events = 200".to_owned();
@@ -264,7 +265,10 @@ fn a_fast_shutdown_does_not_wait_for_a_backlog() {
 #[apply(test)]
 #[before_release]
 fn a_fast_shutdown_does_not_wait_while_kafka_is_down() {
-    let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), Arc::new(Kafka::start(&[])));
+    let mut env = TestEnv::on(
+        Arc::new(Postgres::start(&[NO_SENDER_TIMEOUT])),
+        Arc::new(Kafka::start(&[])),
+    );
     env.init();
     let mut worker = env.start_streaming();
     env.insert(1, 10);
@@ -626,12 +630,18 @@ fn a_wildcard_in_synchronous_standby_names_causes_no_deadlock() {
     });
     // Each commit waits for a synchronous standby. The worker is one, so its confirmation releases
     // the commit.
-    for _ in 0..5 {
-        let asked = Instant::now();
-        env.sql("SET statement_timeout = '100s'");
-        env.insert(1, 10);
-        assert_within(asked.elapsed(), Duration::from_secs(90));
-    }
+    let mut writer = env.connect();
+    let commits = std::thread::spawn(move || {
+        let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+                      SELECT $1, generate_series(1, 10), 'OrderPaid', '{}'";
+        for key in 1..=5_i64 {
+            writer.execute(insert, &[&key]).unwrap();
+        }
+    });
+    eventually("the commits are released", || {
+        commits.is_finished().then_some(())
+    });
+    commits.join().unwrap();
     env.sql("SET synchronous_commit = local");
     env.insert(1, 10);
     wait_until_confirmed(&mut env);

@@ -14,7 +14,6 @@ use crate::support::servers::{
     Kafka, Postgres, ROOT, no_oldest_kafka, no_postgres_19, shared_kafka, shared_postgres,
 };
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
-use crate::support::timeouts::assert_within;
 use crate::support::verification::verify;
 use crate::support::worker::{self, Worker};
 use crate::usage_errors::server_with_passwords;
@@ -422,13 +421,12 @@ fn nothing_is_left(env: &mut TestEnv, before: &[String]) {
     assert_eq!(env.inventory(), before);
 }
 
-/// Asserts that `init --wait 3` times out promptly with exit code 4, and reports the PID.
+/// Asserts that `init --wait 3` gives up on a session that never ends its transaction, with exit
+/// code 4 and the session's PID.
 fn gives_up(env: &mut TestEnv, pid: i32) {
     let before = env.inventory();
-    let began = Instant::now();
     let output = env.run(&["init", "--wait", "3"]);
     assert_eq!(output.code, Some(4), "{output:#?}");
-    assert_within(began.elapsed(), Duration::from_secs(100));
     let last = output.stderr.lines().last().unwrap();
     assert!(
         last.contains(&format!("PID {pid} (postgres")),

@@ -2,7 +2,6 @@
 //! tables, and pollers.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use outbox_tailer::internal::default_partition;
 
@@ -359,7 +358,7 @@ fn commit_timestamps_order_recovered_events_until_an_event_is_updated() {
 fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
     const TABLES: usize = 8;
     let mut env = TestEnv::with(
-        servers::shared_postgres(),
+        Arc::new(Postgres::start(&["log_statement=all"])),
         servers::shared_kafka(),
         "CREATE SCHEMA \"Sales App\"",
         &[],
@@ -368,7 +367,6 @@ fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
         &[Invariant::Topic, Invariant::PositionBehindTopic],
         "the test's own slot covers only one table",
     );
-    // The idle interval is longer than everything else that a backfill does.
     env.settings.worker = "idle_interval_ms = 3000".to_owned();
     for n in 0..TABLES {
         env.sql(&format!(
@@ -388,22 +386,14 @@ fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
         env.sql(&format!("INSERT INTO \"Sales App\".\"Outbox.{n}\" (order_id, revision, event_type, payload) VALUES ({n}, 1, 'x', '{{}}')"));
     }
     env.topic.wait_for_count(TABLES);
-    // A busy machine slows down some runs, but one wait per table would slow down all of them.
-    eventually(
-        "a backfill takes less than half of the tables' intervals",
-        || {
-            let began = std::time::Instant::now();
-            let output = env.run_ok(&["backfill"]);
-            assert!(
-                output
-                    .stdout
-                    .contains(&format!("published {TABLES} events")),
-                "{}",
-                output.stdout
-            );
-            (began.elapsed() < Duration::from_secs(3 * TABLES as u64 / 2)).then_some(())
-        },
-    );
+    let before = env.postgres.log().len();
+    let output = env.run_ok(&["backfill"]);
+    let published = format!("published {TABLES} events");
+    assert!(output.stdout.contains(&published), "{output:#?}");
+    // Each wait is for the end of the WAL, which `backfill` reads after it has taken a snapshot.
+    let log = env.postgres.log().split_off(before);
+    let waits = log.matches(": SELECT pg_current_wal_insert_lsn()\n");
+    assert_eq!(waits.count(), 1);
     for name in ["\"Sales App\".\"Outbox.3\"", "Sales App.\"Outbox.3\""] {
         assert_eq!(
             env.run_ok(&["backfill", "--dry-run", "--table", name])

@@ -1,24 +1,27 @@
 //! The work of `recover` grows no faster than the number of tables and topics.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
 
 use super::{drop_slot, recovers};
+use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
+const FETCH: i16 = 1;
 const LIST_OFFSETS: i16 = 2;
 const CREATE_TOPICS: i16 = 19;
 
 #[derive(Debug)]
 struct Work {
     statements: usize,
-    /// The number of ListOffsets requests.
-    reads: usize,
-    time: Duration,
+    /// The number of sequential and index scans of the outbox tables.
+    scans: i64,
+    /// The number of Kafka requests, by API key.
+    requests: BTreeMap<i16, usize>,
 }
 
 /// Recovers one published and one missing event for each table and topic. Any table can route to
@@ -71,27 +74,29 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
     env.client = env.connect();
 
     let proxy = KafkaProxy::start(&env.brokers);
-    let reads = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&reads);
+    let requests = Arc::new(Mutex::new(BTreeMap::new()));
+    let counted = Arc::clone(&requests);
     proxy.set_rule(move |request| {
-        counted.fetch_add(
-            usize::from(request.api_key == LIST_OFFSETS),
-            Ordering::Relaxed,
-        );
+        *counted.lock().unwrap().entry(request.api_key).or_default() += 1;
         Action::Forward
     });
     env.brokers = proxy.brokers();
     env.write_config();
     let statements = |env: &TestEnv| env.postgres.log().matches("LOG:  ").count();
+    env.sql("SELECT pg_stat_reset()");
     let before = statements(&env);
-    let began = Instant::now();
     let output = recovers(&env, &[]);
-    let time = began.elapsed();
+    let statements = statements(&env) - before;
     assert!(output.stdout.contains(&published), "{output:#?}");
+    // A backend reports its statistics when it exits.
+    let sessions = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'outbox-tailer'";
+    eventually("the sessions have ended", || {
+        (env.value::<i64>(sessions) == 0).then_some(())
+    });
     let work = Work {
-        statements: statements(&env) - before,
-        reads: reads.load(Ordering::Relaxed),
-        time,
+        statements,
+        scans: env.value("SELECT sum(seq_scan + idx_scan)::bigint FROM pg_stat_user_tables WHERE schemaname = 'public'"),
+        requests: requests.lock().unwrap().clone(),
     };
     eprintln!("tables={tables} topics={topics} {work:?}");
     work
@@ -102,7 +107,10 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
 fn the_number_of_statements_and_requests_is_linear() {
     let work = recover(servers::shared_kafka(), 50, 20);
     // One statement for each pair of tables would be 2,450; one request for each table and topic 1,000.
-    assert!(work.statements < 50 * 45 && work.reads < 50, "{work:?}");
+    assert!(
+        work.statements < 50 * 45 && work.requests[&LIST_OFFSETS] < 50,
+        "{work:?}"
+    );
 }
 
 #[apply(test)]
@@ -150,14 +158,28 @@ fn missing_topics_are_checked_and_created_in_batches() {
 
 #[apply(test)]
 #[before_release]
-fn two_hundred_tables_take_less_than_30_seconds() {
+fn each_of_two_hundred_tables_takes_few_statements_and_scans() {
     let work = recover(servers::shared_kafka(), 200, 1);
-    assert!(work.time < Duration::from_secs(30), "{work:?}");
+    // One statement or scan for each pair of tables would be 39,800.
+    assert!(
+        work.statements < 200 * 30 && work.scans < 200 * 10,
+        "{work:?}"
+    );
+    assert!(work.requests[&LIST_OFFSETS] < 50, "{work:?}");
 }
 
 #[apply(test)]
 #[before_release]
-fn a_thousand_topics_take_less_than_30_seconds() {
+fn each_of_a_thousand_topics_takes_few_requests_and_no_statement() {
     let work = recover(Arc::new(Kafka::start_for_load(&[])), 1, 1000);
-    assert!(work.time < Duration::from_secs(30), "{work:?}");
+    assert!(work.statements < 200 && work.scans < 10, "{work:?}");
+    // Topics are read in batches, but each has its own Produce and several Metadata requests.
+    assert!(
+        work.requests[&LIST_OFFSETS] + work.requests[&FETCH] < 500,
+        "{work:?}"
+    );
+    assert!(
+        work.requests.values().sum::<usize>() < 1000 * 10,
+        "{work:?}"
+    );
 }
