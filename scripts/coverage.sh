@@ -16,7 +16,8 @@ mkdir -p "$out/profiles"
 # share them (%m), so the updates must be atomic.
 export LLVM_PROFILE_FILE=$out/profiles/%c%m.profraw RUSTC_WORKSPACE_WRAPPER=$out/rustc OUTBOX_TAILER_PROGRAM=$out/outbox-tailer
 cat >"$RUSTC_WORKSPACE_WRAPPER" <<'END'
-#!/bin/sh
+#!/usr/bin/env bash
+# sh would drop the variable CARGO_BIN_EXE_outbox-tailer because of its hyphen.
 [ "$CARGO_CRATE_NAME" = outbox_tailer ] || exec "$@"
 exec "$@" -C instrument-coverage -C llvm-args=-runtime-counter-relocation -C llvm-args=-instrprof-atomic-counter-update-all
 END
@@ -32,6 +33,7 @@ status=0
 export SEEDS=${SEEDS:-200} # instrumented histories are slow
 "${test[@]}" "${targets[@]}" || status=$?
 if [ -n "${ALL:-}" ]; then OUTBOX_SHARD=1/1 "${test[@]}" --test it || status=$?; fi
+rm -f default_*.profraw # from the few tests that start the program without the script above
 
 "$tools/bin/llvm-profdata" merge --sparse --output "$out/merged.profdata" "$out"/profiles/*.profraw
 "$tools/bin/llvm-cov" export --format lcov --skip-functions --instr-profile "$out/merged.profdata" \
