@@ -21,13 +21,13 @@ use crate::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::catalog::row_filters;
 use crate::catalog::slot::read_slot;
 use crate::config::{Config, TableConfig};
+use crate::core::event::prefix_name;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::{SqlSession, replication, sql_error};
 use crate::setup::locks::{COMPATIBLE_WITH_ALTER, execute_with_retry};
 use crate::setup::migrations;
-use crate::setup::tables::Source;
 use crate::signals::interruptible;
 use crate::state::audit::{self, AuditAction};
 use crate::state::diagnosis;
@@ -101,6 +101,21 @@ struct TableChanges {
     removed: Vec<Source>,
     /// An error for each table that matches a pattern and cannot be added.
     left_out: Vec<Error>,
+}
+
+/// A table or a prefix that the position row records.
+pub(super) enum Source {
+    Table(String),
+    Prefix(String),
+}
+
+impl Source {
+    fn name(&self) -> String {
+        match self {
+            Source::Table(name) => name.clone(),
+            Source::Prefix(prefix) => prefix_name(prefix),
+        }
+    }
 }
 
 impl Init<'_> {

@@ -10,32 +10,16 @@ use crate::catalog::descriptor::Descriptor;
 use crate::catalog::slot::read_slot;
 use crate::config::{self, Config, DroppedTable, qualified};
 use crate::core::Diagnostic;
-use crate::core::event::prefix_name;
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::sql_error;
 use crate::setup::existing_rows::restricted;
 use crate::setup::guard::{Cleared, Step};
-use crate::setup::init::Init;
+use crate::setup::init::{Init, Source};
 use crate::setup::locks::lock_command;
 use crate::state::audit::AuditAction;
 use crate::state::position;
-
-/// A table or a prefix that the position row records.
-pub(super) enum Source {
-    Table(String),
-    Prefix(String),
-}
-
-impl Source {
-    pub(super) fn name(&self) -> String {
-        match self {
-            Source::Table(name) => name.clone(),
-            Source::Prefix(prefix) => prefix_name(prefix),
-        }
-    }
-}
 
 impl Init<'_> {
     /// Stops streaming a source. Fails while any of its events is in the slot or is parked.

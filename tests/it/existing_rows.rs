@@ -250,7 +250,9 @@ fn assert_starts_again(mut env: TestEnv, fault: &str, change: fn(&mut TestEnv)) 
     env.sql(fault);
     add_section(&mut env, "outbox_event", "");
     assert_ne!(env.run_retrying_timeouts(INIT).code, Some(0));
-    assert!(env.topic.count() > 0);
+    eventually("some rows are published", || {
+        (env.topic.count() > 0).then_some(())
+    });
     env.sql(
         "UPDATE outbox_event SET payload = '{}';
          ALTER TABLE outbox_tailer.not_streamed DROP CONSTRAINT IF EXISTS fails",
