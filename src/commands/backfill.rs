@@ -310,14 +310,13 @@ fn apply_table_and_topic(config: &Config, args: &BackfillArgs) -> Result<Config>
     Ok(config)
 }
 
-/// Returns the selection arguments and the topic settings as JSON. A run resumes an earlier one only
-/// if this value is equal.
+/// Returns the selection arguments as JSON. A run resumes an earlier one only if this value is
+/// equal.
 fn selection(config: &Config, args: &BackfillArgs) -> Value {
     let tables: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
-    let routes = Vec::from_iter(config.tables.iter().map(|table| table.topic.route()));
     let rows = &args.selection;
     json!({
-        "tables": tables, "routes": routes, "topic": args.topic, "keys": rows.key, "from_key": rows.from_key, "to_key": rows.to_key,
+        "tables": tables, "topic": args.topic, "keys": rows.key, "from_key": rows.from_key, "to_key": rows.to_key,
         "ids": rows.id, "from_revision": rows.from_revision, "to_revision": rows.to_revision,
         "since": rows.since, "until": rows.until, "time_column": rows.time_column, "not_streamed": args.not_streamed,
     })

@@ -45,7 +45,7 @@ fn failed(e: tokio_postgres::Error) -> Error {
 
 impl BackfillRun {
     /// Resumes the last backfill of this selection, or starts a new one if that has finished, its
-    /// destination has lost records, or `again` is set.
+    /// destination has changed or lost records, or `again` is set.
     ///
     /// An advisory lock excludes other processes until the SQL session ends. Fails with a usage
     /// error if one holds it.
@@ -74,7 +74,12 @@ impl BackfillRun {
             .await
             .map_err(failed)?;
         let last = last.map(|row| (row.get::<_, i64>(0), row.get::<_, Value>(1)));
-        if let Some((id, detail)) = last.filter(|(_, detail)| detail["done"] != true && !again) {
+        let routes = Value::from_iter(config.tables.iter().map(|table| table.topic.route()));
+        // Earlier releases did not record the topic settings.
+        let is_resumable = |(_, detail): &(i64, Value)| {
+            detail["done"] != true && detail.get("routes").is_none_or(|known| *known == routes)
+        };
+        if let Some((id, detail)) = last.filter(is_resumable).filter(|_| !again) {
             let run = BackfillRun::read(id, &detail);
             if run.destination.is_intact(&config.kafka).await? {
                 return Ok(run);
@@ -82,7 +87,10 @@ impl BackfillRun {
         }
         let insert = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, 'backfill', $2) RETURNING id";
         let row = client
-            .query_one(insert, &[&slot, &json!({ "selection": selection })])
+            .query_one(
+                insert,
+                &[&slot, &json!({ "routes": routes, "selection": selection })],
+            )
             .await
             .map_err(failed)?;
         Ok(BackfillRun {
