@@ -176,7 +176,8 @@ fn main() {
     let shard = std::env::var("OUTBOX_SHARD").ok();
     let is_default_run = shard.is_none() && arguments.filter.is_none();
     let is_selected = |test: &&'static Test| match (&arguments.filter, &shard) {
-        (Some(_), _) => !arguments.is_filtered_out(&trial(test, true)),
+        _ if arguments.is_filtered_out(&trial(test, true)) => false,
+        (Some(_), _) => true,
         (None, Some(shard)) => test.is_in_shard(shard),
         (None, None) => !test.before_release,
     };
