@@ -81,7 +81,9 @@ pub fn assert_every_command_ran() {
         Vec::from_iter(names.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()));
     assert!(names.contains(&"recover"), "{help}");
     let ran = ARGUMENTS.lock().unwrap();
-    names.retain(|name| !ran.contains(*name) && !["", "help", "manual"].contains(name));
+    // The tests of `demo` in `steady.rs` start the program without this module.
+    let unseen = ["", "help", "manual", "demo"];
+    names.retain(|name| !ran.contains(*name) && !unseen.contains(name));
     assert!(names.is_empty(), "no test has run the commands {names:?}");
 }
 
