@@ -97,7 +97,6 @@ pub(crate) async fn start_after_poller(
         cause: Some(why),
         position: None,
         is_slot_intact: false,
-        is_slot_readable: false,
         automatic: None,
     };
     run_recovery(init, args, &context, Some(backlog), false).await
@@ -155,7 +154,7 @@ async fn replace_slot(
         );
     }
     let mut reader = postgres::connect(&config.postgres).await?;
-    if let Some(position) = context.position.filter(|_| context.is_slot_readable) {
+    if let Some(position) = context.position.filter(|_| context.is_slot_intact) {
         recovery
             .check_deleted_events(&mut reader.client, &now, context, position)
             .await?;

@@ -16,7 +16,7 @@ use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::ownership::OwnershipPhase;
 use crate::postgres::replication::ReplicationSession;
 use crate::postgres::{self, SqlSession, sql_error};
-use crate::recovery::context::{AutomaticRun, RecoveryContext, is_slot_readable};
+use crate::recovery::context::{AutomaticRun, RecoveryContext};
 use crate::recovery::decline::declined;
 use crate::recovery::options::RecoverOptions;
 use crate::recovery::replace_slot;
@@ -127,7 +127,6 @@ impl AdmittedRecovery {
         let context = RecoveryContext {
             position: row.map(|row| witness.iter().fold(row.confirmed, |p, w| p.min(w.position))),
             is_slot_intact: snapshot.start().is_ok(),
-            is_slot_readable: is_slot_readable(&snapshot),
             cause: Some(Error::refusal(Refusal::Gap, gap.cause())),
             automatic: Some(AutomaticRun {
                 loss,

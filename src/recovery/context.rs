@@ -30,9 +30,6 @@ pub(crate) struct RecoveryContext {
     pub position: Option<Lsn>,
     /// Whether the slot could still stream from the position.
     pub is_slot_intact: bool,
-    /// Whether the slot can be decoded, even if only from a later LSN. It can then hold the only
-    /// copy of an event.
-    pub is_slot_readable: bool,
     /// Set if a worker recovers by itself.
     pub automatic: Option<AutomaticRun>,
 }
@@ -43,11 +40,6 @@ pub(crate) struct AutomaticRun {
     pub loss: HistoryLoss,
     /// Whether `prune` could explain deleted rows.
     pub may_be_pruned: bool,
-}
-
-pub(super) fn is_slot_readable(snapshot: &StateSnapshot<'_>) -> bool {
-    let slot = snapshot.slot.as_ref();
-    slot.is_some_and(|slot| slot.confirmed.is_some() && slot.lost("").is_none())
 }
 
 fn identity_error(what: &str) -> Error {
@@ -93,7 +85,6 @@ impl RecoveryContext {
         let start = snapshot.holder().map_or_else(|| snapshot.start(), Err);
         let is_modified_externally = matches!(start, Err(StartProblem::ModifiedExternally(_)));
         let is_whole = start.is_ok();
-        let is_slot_readable = is_slot_readable(&snapshot);
         let refusal = snapshot.row.as_ref().and_then(|row| row.refusal.as_ref());
         let unmet = refusal.filter(|refusal| refusal.is_last_event_missing());
         let why = match start {
@@ -152,7 +143,6 @@ impl RecoveryContext {
             cause: why,
             position,
             is_slot_intact: is_whole,
-            is_slot_readable,
             automatic: None,
         })
     }

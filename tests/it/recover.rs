@@ -1051,22 +1051,3 @@ fn recover_works_on_postgresql_14() {
     let mut worker = env.start();
     assert_eq!(assert_resumes(&mut env, &mut worker), 0);
 }
-
-#[apply(test)]
-fn an_advanced_slot_that_has_the_only_copy_of_an_event_is_kept() {
-    let mut env = TestEnv::new();
-    env.init();
-    env.insert(1, 1);
-    let slot = env.slot.clone();
-    env.sql(&format!(
-        "SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())"
-    ));
-    env.insert(2, 1);
-    env.sql("DELETE FROM outbox_event WHERE order_id = 2");
-    let before = env.positions();
-    let output = env.run_retrying_timeouts(&["recover"]);
-    assert_eq!(output.code, Some(2), "{output:#?}");
-    let found = format!("1 event is in replication slot {slot} but no longer in the outbox table");
-    assert!(output.stderr.contains(&found), "{output:#?}");
-    assert_eq!(env.positions(), before);
-}
