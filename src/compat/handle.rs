@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::core::driver::{IgnoreReason, Outcome};
-use crate::core::progress::{InFlight, Position, Seq};
+use crate::core::progress::{InFlight, Seq};
 use crate::core::relay::PendingState;
 use crate::core::router::{Record, Topic, TopicMetadata, Unpublishable};
 use crate::core::routing::RouterOptions;
@@ -51,13 +51,12 @@ pub struct Checks {
     pub texts: bool,
 }
 
+#[deprecated(note = "use `Relay::from_sources` and `Relay::read`")]
 impl Relay {
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn new(tables: Vec<Table>, skip: BTreeSet<(EventPosition, String)>) -> Self {
         Self::checking(tables, skip, Checks::default())
     }
 
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn checking(
         tables: Vec<Table>,
         skip: BTreeSet<(EventPosition, String)>,
@@ -76,7 +75,6 @@ impl Relay {
         Self::of(sources, skip, checks)
     }
 
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn of(sources: Sources, skip: BTreeSet<(EventPosition, String)>, checks: Checks) -> Self {
         let options = RouterOptions {
             skips: skip,
@@ -95,7 +93,6 @@ impl Relay {
     /// # Panics
     /// Panics if an acknowledgement names an event that is not in flight.
     #[inline]
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn handle<'a>(&'a mut self, input: Input<'a>) -> Result<Option<Output<'a>>, RelayError> {
         match input {
             Input::Wal(bytes) => return self.wal(bytes, Duration::ZERO),
@@ -168,14 +165,12 @@ impl Relay {
     }
 
     /// Returns whether `on_poison` applies to an event that cannot be published.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn sets_aside(&self, poison: &UnpublishableEvent) -> bool {
         self.driver.quarantines(poison)
     }
 
     /// Marks the event of the last message to be parked or dead-lettered when that message is
     /// passed again.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn refuse(&mut self, poison: UnpublishableEvent) {
         self.pending
             .iter_mut()
@@ -187,13 +182,11 @@ impl Relay {
         );
     }
 
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn meet(&mut self, topic: TopicMetadata) {
         self.driver.router.add_topic(topic);
     }
 
     /// Blocks the events of a partition until [`Relay::release`] is called.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn hold(&mut self, topic: &str, partition: i32) {
         self.driver.window.blocked.extend(
             self.driver
@@ -204,7 +197,6 @@ impl Relay {
         );
     }
 
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn release(&mut self, topic: &str, partition: i32) {
         if let Some(topic) = self.driver.router.topics.find(topic) {
             self.driver.window.blocked.remove(&(topic, partition));
@@ -212,19 +204,16 @@ impl Relay {
     }
 
     /// Returns whether the pending event's partition is still blocked.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn is_held(&self) -> bool {
         self.driver.is_blocked()
     }
 
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn table_name(&self, event: InFlight) -> String {
         self.driver.router.table_name(event.table)
     }
 
     /// Describes an in-flight event that the broker has rejected. `event_id` is the value of its
     /// record's first header.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn poison(
         &self,
         seq: Seq,
@@ -235,65 +224,51 @@ impl Relay {
         self.driver.poison(seq, event_id, key, why)
     }
 
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn last_position(&self) -> Lsn {
         self.published()
     }
 
-    /// Returns the highest position before which every event is acknowledged.
-    #[deprecated(note = "the worker no longer uses it")]
-    pub fn confirmable(&self) -> Option<Position> {
-        self.driver.progress().confirmable()
-    }
-
     /// Returns the sequence number of the oldest unacknowledged event, or of the next event if none
     /// is in flight.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn oldest(&self) -> Seq {
         self.driver.progress().oldest()
     }
 
     /// Returns the number of events and positions in the queue, starting at the oldest
     /// unacknowledged event.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn queued(&self) -> usize {
         self.driver.progress().queued()
     }
 
     /// Returns the number of unacknowledged events.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn in_flight_events(&self) -> usize {
         self.driver.progress().in_flight_events()
     }
 
     /// Returns the total size of the unacknowledged events.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn in_flight_bytes(&self) -> usize {
         self.driver.progress().in_flight_bytes()
     }
 
     /// Returns the event with sequence number `seq`, unless it is already acknowledged.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn in_flight(&self, seq: Seq) -> Option<InFlight> {
         self.driver.progress().in_flight(seq)
     }
 
     /// Returns all unacknowledged events, oldest first.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn all_in_flight(&self) -> impl Iterator<Item = InFlight> {
         self.driver.progress().all_in_flight()
     }
 
     /// Returns the oldest unacknowledged event.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn front(&self) -> Option<InFlight> {
         self.driver.progress().front()
     }
 }
 
+#[deprecated(note = "the worker no longer uses it")]
 impl SessionState {
     /// Processes the payload of one XLogData message, as [`Relay::handle`] does.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn wal<'a>(
         &'a mut self,
         lsn: Lsn,
@@ -305,7 +280,6 @@ impl SessionState {
     }
 
     /// Returns whether the open Kafka transaction has lasted long enough, or is full.
-    #[deprecated(note = "the worker no longer uses it")]
     pub fn is_commit_due(&self, now: Duration) -> bool {
         self.relay.driver.window.is_commit_due(now)
     }

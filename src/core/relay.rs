@@ -17,17 +17,19 @@ use replay::{EarlierOutcome, ReplayState};
 
 pub use crate::compat::handle::{Checks, Input, Output};
 pub use crate::compat::route::Table;
-use crate::core::driver::{Driver, IgnoreReason, Outcome};
+use crate::core::driver::Driver;
+#[doc(inline)]
+pub use crate::core::driver::{IgnoreReason, Outcome};
 use crate::core::event_position::{EventPosition, Lsn, RowPosition};
 use crate::core::logical::MessageSource;
 use crate::core::outbox::Owner;
 use crate::core::pgoutput::logical::LogicalMessage;
 use crate::core::pgoutput::{self, Begin, Commit, Message, Relation, Tuple};
 use crate::core::plan::Sources;
-use crate::core::progress::Position;
+use crate::core::progress::{Position, Seq};
 use crate::core::published::{LastPublished, ReplayFilter};
 use crate::core::quarantine::Quarantine;
-use crate::core::router::Unpublishable;
+use crate::core::router::{TopicMetadata, Unpublishable};
 pub use crate::core::routing::UnpublishableEvent;
 use crate::core::routing::{Router, RouterOptions};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
@@ -103,17 +105,20 @@ pub enum Wait {
 
 /// Turns the messages of one replication stream into events.
 ///
-/// Whenever the driver has capacity, call `resume` if [`Relay::waiting_for`] reports a pending
-/// event, and otherwise call `read` with the next message. The relay keeps a copy of a pending
-/// event, so no message is passed twice. Send each record that these calls return, and pass its
-/// delivery report to the driver. The end of a commit becomes confirmable once all earlier records
-/// are acknowledged.
+/// Create one with [`Relay::from_sources`] for each `START_REPLICATION`. Pass it each XLogData
+/// message with [`Relay::read`], and each keepalive with [`Relay::keepalive`]. Send the record of
+/// each [`Outcome::Publish`] in order, and call [`Relay::acknowledge`] when the broker has stored it.
+/// Confirm only [`Relay::confirmable`] to the slot.
+///
+/// After [`Outcome::NeedsTopic`], call [`Relay::add_topic`] and [`Relay::resume`] before the next
+/// message. After an error, [`Outcome::Unpublishable`] or a failed delivery, drop the relay and the
+/// producer, and stream again from the confirmed position.
 ///
 /// ```
 /// use std::time::Duration;
 ///
-/// use outbox_tailer::core::driver::{Outcome, Report};
 /// use outbox_tailer::core::pgoutput::{Begin, Commit, encode};
+/// use outbox_tailer::core::relay::Outcome;
 /// use outbox_tailer::core::router::{Limits, TopicMetadata};
 /// use outbox_tailer::core::topics::TopicPattern;
 /// use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources};
@@ -123,7 +128,7 @@ pub enum Wait {
 /// let limits = Limits { topic: None, client: 1_000_000, compressed: false };
 /// let topic = TopicMetadata { name: "orders".into(), partitions: 3, limits };
 /// let sources = Sources::new(vec![Source::new(outbox, oid)], vec![topic]);
-/// let mut relay = Relay::with_options(sources, Default::default(), true);
+/// let mut relay = Relay::from_sources(sources);
 ///
 /// // The server sends these messages for a transaction that inserts one row.
 /// let columns = ["id", "aggregateid", "payload"].map(|name| (name, 25, -1));
@@ -145,10 +150,10 @@ pub enum Wait {
 ///         sent.push(seq);
 ///     }
 /// }
-/// assert_eq!(relay.driver.progress().confirmable(), None);
+/// assert_eq!(relay.confirmable(), None);
 ///
-/// relay.driver.report(Report::Acked(sent[0])).unwrap();
-/// assert_eq!(relay.driver.progress().confirmable().unwrap().lsn, Lsn::from(60));
+/// relay.acknowledge(sent[0]);
+/// assert_eq!(relay.confirmable().unwrap().lsn, Lsn::from(60));
 /// # Ok::<(), RelayError>(())
 /// ```
 #[non_exhaustive]
@@ -226,6 +231,30 @@ pub(crate) enum PendingState {
 }
 
 impl Relay {
+    /// Creates a relay that publishes these tables. It does not limit the records in flight, and
+    /// returns an unpublishable event whatever the table's `on_poison` is.
+    pub fn from_sources(sources: Sources) -> Self {
+        Self::with_options(sources, RouterOptions::default(), true)
+    }
+
+    /// Adds the topic that [`Outcome::NeedsTopic`] has asked for.
+    pub fn add_topic(&mut self, topic: TopicMetadata) {
+        self.driver.router.add_topic(topic);
+    }
+
+    /// Notes that the broker has stored a record on all in-sync replicas.
+    ///
+    /// # Panics
+    /// Panics if the record is not in flight.
+    pub fn acknowledge(&mut self, seq: Seq) {
+        self.driver.window.acknowledge(seq);
+    }
+
+    /// Returns the highest position before which every event is acknowledged.
+    pub fn confirmable(&self) -> Option<Position> {
+        self.driver.progress().confirmable()
+    }
+
     /// Creates a relay whose driver has no in-flight limits yet. With `check_names`, a row of a
     /// renamed table is an error.
     #[doc(hidden)]
@@ -383,7 +412,6 @@ impl Relay {
     /// # Panics
     /// Panics if an earlier event is still pending or was unpublishable, because the stream would
     /// skip it. Also panics on an event that follows a failed delivery.
-    #[doc(hidden)]
     pub fn read<'a>(
         &'a mut self,
         bytes: &'a [u8],
@@ -429,7 +457,6 @@ impl Relay {
     ///
     /// # Panics
     /// Panics if no event is pending.
-    #[doc(hidden)]
     pub fn resume(&mut self, now: Duration) -> Outcome<'_> {
         let pending = self
             .pending
@@ -480,7 +507,6 @@ impl Relay {
 
     /// Processes a primary keepalive, which means that the server has sent everything before
     /// `wal_end`.
-    #[doc(hidden)]
     pub fn keepalive(&mut self, wal_end: Lsn) -> Result<(), RelayError> {
         // Inside a transaction the server may have sent only part of it.
         if self.transaction.is_none() && !self.driver.has_failed() {
