@@ -23,6 +23,7 @@
 pub mod avro;
 #[doc(hidden)]
 pub mod batches;
+mod calendar;
 mod compose;
 pub mod convert;
 pub mod dead_letter;

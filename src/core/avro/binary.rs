@@ -1,5 +1,9 @@
 //! Avro's variable-length integers, and the text formats of binary values.
 
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+use uuid::Uuid;
+
 /// Appends an `int` or a `long`: zig-zag coded, in groups of seven bits.
 #[inline]
 pub(super) fn write_long(value: i64, out: &mut Vec<u8>) {
@@ -61,36 +65,12 @@ pub(super) fn set_length(at: usize, out: &mut Vec<u8>) {
     set_count(at, out.len() - at - 1, out);
 }
 
-const NOT_A_DIGIT: u8 = 0xff;
-
-/// Returns a table of the value of each digit in `alphabets`.
-const fn digit_values(alphabets: [&[u8]; 2]) -> [u8; 256] {
-    let mut values = [NOT_A_DIGIT; 256];
-    let mut value = 0;
-    while value < alphabets[0].len() {
-        values[alphabets[0][value] as usize] = value as u8;
-        values[alphabets[1][value] as usize] = value as u8;
-        value += 1;
-    }
-    values
-}
-
-const BASE64: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-const BASE64_URL: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-static BASE64_VALUES: [u8; 256] = digit_values([BASE64, BASE64_URL]);
-static HEX_VALUES: [u8; 256] = digit_values([b"0123456789abcdef", b"0123456789ABCDEF"]);
-
-#[inline]
-fn hex_byte(high: u8, low: u8) -> Option<u8> {
-    let (high, low) = (HEX_VALUES[usize::from(high)], HEX_VALUES[usize::from(low)]);
-    (high | low != NOT_A_DIGIT).then_some(high << 4 | low)
-}
-
 /// Appends the bytes that pairs of hexadecimal digits denote.
 pub(super) fn from_hex(text: &str, out: &mut Vec<u8>) -> Option<()> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
     let (pairs, rest) = text.as_bytes().as_chunks::<2>();
     for [high, low] in pairs {
-        out.push(hex_byte(*high, *low)?);
+        out.push((digit(high)? << 4 | digit(low)?) as u8);
     }
     rest.is_empty().then_some(())
 }
@@ -98,42 +78,23 @@ pub(super) fn from_hex(text: &str, out: &mut Vec<u8>) -> Option<()> {
 /// Appends the bytes that base64 denotes, in either alphabet of RFC 4648. Padding is optional, and
 /// line breaks are skipped, because PostgreSQL's `encode` inserts them.
 pub(super) fn from_base64(text: &str, out: &mut Vec<u8>) -> Option<()> {
-    let (mut bits, mut count, mut padding) = (0_u32, 0, 0);
-    for byte in text.bytes() {
-        match (byte, BASE64_VALUES[usize::from(byte)]) {
-            (b'\n' | b'\r', _) => {}
-            (b'=', _) => padding += 1,
-            (_, value) if value == NOT_A_DIGIT || padding > 0 => return None,
-            (_, value) => {
-                bits = bits << 6 | u32::from(value);
-                count += 6;
-                if count >= 8 {
-                    count -= 8;
-                    out.push((bits >> count) as u8);
-                    bits &= (1 << count) - 1;
-                }
-            }
-        }
-    }
-    (count < 6 && bits == 0 && (padding == 0 || padding == count / 2)).then_some(())
+    let standard = text.bytes().filter_map(|byte| match byte {
+        b'\n' | b'\r' => None,
+        b'-' => Some(b'+'),
+        b'_' => Some(b'/'),
+        other => Some(other),
+    });
+    let text = Vec::from_iter(standard);
+    let engine = if text.ends_with(b"=") {
+        &STANDARD
+    } else {
+        &STANDARD_NO_PAD
+    };
+    engine.decode_vec(text, out).ok()
 }
 
-/// Parses a UUID in the format of RFC 9562, in either case.
-#[inline]
+/// Parses a UUID in the hyphenated format of RFC 9562, in either case.
 pub(super) fn parse_uuid(text: &str) -> Option<[u8; 16]> {
-    const PAIRS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
-    let text: &[u8; 36] = text.as_bytes().try_into().ok()?;
-    let mut bytes = [0; 16];
-    for (byte, at) in bytes.iter_mut().zip(PAIRS) {
-        *byte = hex_byte(text[at], text[at + 1])?;
-    }
-    ([text[8], text[13], text[18], text[23]] == *b"----").then_some(bytes)
-}
-
-pub(super) fn format_uuid(bytes: [u8; 16]) -> String {
-    let mut text = format!("{:032x}", u128::from_be_bytes(bytes));
-    for at in [8, 13, 18, 23] {
-        text.insert(at, '-');
-    }
-    text
+    let uuid = Uuid::try_parse(text).ok()?;
+    (text.len() == uuid::fmt::Hyphenated::LENGTH).then_some(uuid.into_bytes())
 }

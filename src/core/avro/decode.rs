@@ -2,7 +2,7 @@
 
 use std::fmt::{Debug, Write as _};
 
-use super::binary::{format_uuid, read_long};
+use super::binary::read_long;
 use super::error::AvroError;
 use super::limits::{MAX_DEPTH, decoded_bytes_for};
 use super::node::TypeNode;
@@ -201,7 +201,7 @@ impl<'a> DatumDecoder<'a> {
             }
             AvroType::BinaryUuid(size) => {
                 let bytes = self.bytes(*size)?.try_into().ok()?;
-                self.push_string(&format_uuid(bytes));
+                self.push_string(&uuid::Uuid::from_bytes(bytes).to_string());
             }
             AvroType::Date => {
                 let days = self.int()?;

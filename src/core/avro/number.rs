@@ -1,11 +1,12 @@
 //! Converts between decimal text and integers exactly, without floating point.
 
+use num_bigint::{BigInt, Sign};
+
 use super::failure::Misfit;
 use super::limits::MAX_DIGITS;
 
-/// The number of decimal digits that always fit in a `u64`, and the power of ten with as many zeros.
-const GROUP_DIGITS: usize = 19;
-const GROUP: u64 = 10_u64.pow(GROUP_DIGITS as u32);
+/// The maximum number of digits of a `long`.
+const LONG_DIGITS: usize = 19;
 
 /// The parts of a JSON number.
 pub(super) struct DecimalText<'a> {
@@ -78,52 +79,23 @@ impl<'a> DecimalText<'a> {
         size: Option<usize>,
         out: &mut Vec<u8>,
     ) -> Result<(), Misfit> {
-        // The least significant limb is first. The last one in use is zero, and holds the sign.
-        let mut limbs = [0_u64; MAX_DIGITS / GROUP_DIGITS + 2];
-        let mut used = 1;
-        let mut append = |group: u64, factor: u64| {
-            let mut carry = u128::from(group);
-            for limb in &mut limbs[..used] {
-                carry += u128::from(*limb) * u128::from(factor);
-                *limb = carry as u64;
-                carry >>= 64;
-            }
-            used += usize::from(limbs[used - 1] != 0);
+        let sign = if self.is_negative {
+            Sign::Minus
+        } else {
+            Sign::Plus
         };
-        let (mut group, mut factor) = (0, 1);
-        for digit in self.unscaled(scale, precision)? {
-            (group, factor) = (group * 10 + u64::from(digit), factor * 10);
-            if factor == GROUP {
-                append(group, factor);
-                (group, factor) = (0, 1);
-            }
-        }
-        append(group, factor);
-        let limbs = &mut limbs[..used];
-        if self.is_negative {
-            negate(limbs);
-        }
-        let sign = limbs[used - 1];
-        let sign_bits = match limbs.iter().rposition(|limb| *limb != sign) {
-            Some(at) => (used - 1 - at) * 64 + (limbs[at] ^ sign).leading_zeros() as usize,
-            None => used * 64,
+        let digits = Vec::from_iter(self.unscaled(scale, precision)?);
+        let unscaled = BigInt::from_radix_be(sign, &digits, 10).expect("the digits are decimal");
+        let bytes = unscaled.to_signed_bytes_be();
+        let padding = size.map_or(Some(0), |size| size.checked_sub(bytes.len()));
+        let extension = if unscaled.sign() == Sign::Minus {
+            0xff
+        } else {
+            0
         };
-        let needed = (used * 64 - sign_bits) / 8 + 1;
-        let size = size.unwrap_or(needed);
-        if size < needed {
-            return Err(Misfit::Range);
-        }
-        let byte = |at: usize| (limbs.get(at / 8).unwrap_or(&sign) >> (at % 8 * 8)) as u8;
-        out.extend((0..size).rev().map(byte));
+        out.resize(out.len() + padding.ok_or(Misfit::Range)?, extension);
+        out.extend(bytes);
         Ok(())
-    }
-}
-
-/// Negates a two's-complement integer whose least significant limb is first.
-fn negate(limbs: &mut [u64]) {
-    let mut carry = true;
-    for limb in limbs {
-        (*limb, carry) = (!*limb).overflowing_add(u64::from(carry));
     }
 }
 
@@ -132,7 +104,7 @@ fn negate(limbs: &mut [u64]) {
 pub(super) fn to_long(text: &str) -> Result<i64, Misfit> {
     text.parse().or_else(|_| {
         let number = DecimalText::new(text);
-        let digits = number.unscaled(0, GROUP_DIGITS)?;
+        let digits = number.unscaled(0, LONG_DIGITS)?;
         let value = digits.fold(0, |sum, digit| sum * 10 + i128::from(digit));
         i64::try_from(if number.is_negative { -value } else { value }).map_err(|_| Misfit::Range)
     })
@@ -142,31 +114,15 @@ pub(super) fn to_long(text: &str) -> Result<i64, Misfit> {
 /// number. Returns `None` if the integer is empty or too long.
 pub(super) fn format_decimal(bytes: &[u8], scale: i64) -> Option<String> {
     let is_negative = *bytes.first().filter(|_| bytes.len() <= MAX_DIGITS)? >= 0x80;
-    let sign = if is_negative { u64::MAX } else { 0 };
-    let limb = |bytes: &[u8]| bytes.iter().fold(sign, |sum, b| sum << 8 | u64::from(*b));
-    let mut limbs: Vec<u64> = bytes.rchunks(8).map(limb).collect();
-    if is_negative {
-        negate(&mut limbs);
-    }
-    let mut digits = String::new();
-    while limbs.iter().any(|limb| *limb != 0) {
-        let mut rest = 0_u128;
-        for limb in limbs.iter_mut().rev() {
-            rest = rest << 64 | u128::from(*limb);
-            *limb = (rest / u128::from(GROUP)) as u64;
-            rest %= u128::from(GROUP);
-        }
-        digits.insert_str(0, &format!("{rest:0GROUP_DIGITS$}"));
-    }
-    let digits = digits.trim_start_matches('0');
+    let digits = BigInt::from_signed_bytes_be(bytes).magnitude().to_string();
     let sign = if is_negative { "-" } else { "" };
     Some(match usize::try_from(scale) {
-        Ok(0) => format!("{sign}{digits:0>1}"),
+        Ok(0) => format!("{sign}{digits}"),
         Ok(scale @ ..=MAX_DIGITS) => {
             let digits = format!("{digits:0>width$}", width = scale + 1);
             let (whole, fraction) = digits.split_at(digits.len() - scale);
             format!("{sign}{whole}.{fraction}")
         }
-        _ => format!("{sign}{digits:0>1}e{}", -i128::from(scale)),
+        _ => format!("{sign}{digits}e{}", -i128::from(scale)),
     })
 }

@@ -4,6 +4,7 @@
 
 use super::failure::Misfit;
 use super::types::Resolution;
+use crate::core::calendar::{civil, first_of_month};
 
 const SECONDS_PER_DAY: i64 = 86_400;
 
@@ -81,15 +82,6 @@ impl TimeText<'_> {
     }
 }
 
-/// Returns the days from 1970 to the first day of a month of the proleptic Gregorian calendar.
-/// Month 13 is January of the next year.
-fn first_of_month(year: i64, month: i64) -> i64 {
-    // Years that begin in March end with the leap day.
-    let year = year - i64::from(month <= 2);
-    let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
-    year * 365 + leap_days + (153 * ((month + 9) % 12) + 2) / 5 - 719_468
-}
-
 pub(super) fn parse_date(text: &str) -> Result<i64, Misfit> {
     let mut text = TimeText(text.as_bytes());
     let days = text.date();
@@ -126,10 +118,7 @@ pub(super) fn format_date(days: i64) -> Option<String> {
     if !(first_of_month(0, 1)..first_of_month(10_000, 1)).contains(&days) {
         return None;
     }
-    let estimate = 1970 + days * 400 / 146_097;
-    let year = (0..=estimate + 1).rfind(|year| first_of_month(*year, 1) <= days)?;
-    let month = (1..=12).rfind(|month| first_of_month(year, *month) <= days)?;
-    let day = days - first_of_month(year, month) + 1;
+    let (year, month, day) = civil(days);
     Some(format!("{year:04}-{month:02}-{day:02}"))
 }
 

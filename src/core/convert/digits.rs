@@ -1,6 +1,7 @@
 //! Formats numbers as Java does.
 
 use super::text;
+use num_bigint::{BigInt, Sign};
 use std::io::Write;
 
 /// Appends an integer in decimal, like `Integer.toString()`.
@@ -158,53 +159,14 @@ impl<'a> Decimal<'a> {
 
     /// Appends the Base64 encoding of the unscaled value's `BigInteger.toByteArray()`.
     pub(super) fn base64(&self, out: &mut Vec<u8>) {
-        text::base64(&self.bytes(), out);
-    }
-
-    /// Returns the unscaled value in big-endian two's complement, in the fewest bytes that preserve
-    /// the sign.
-    fn bytes(&self) -> Vec<u8> {
-        let mut bytes = self.magnitude();
-        if self.negative {
-            let mut carry = true;
-            for byte in &mut bytes {
-                let (value, over) = (!*byte).overflowing_add(u8::from(carry));
-                (*byte, carry) = (value, over);
-            }
-        }
-        // Remove redundant sign-extension bytes.
-        while let [.., before, last] = bytes[..] {
-            let sign = if before & 0x80 == 0 { 0 } else { 0xff };
-            if last != sign {
-                break;
-            }
-            bytes.pop();
-        }
-        bytes.reverse();
-        bytes
-    }
-
-    /// Returns the absolute unscaled value in little-endian order, padded with zero bytes to leave
-    /// space for the sign.
-    fn magnitude(&self) -> Vec<u8> {
-        const DIGITS: usize = 9;
-        let digits: Vec<u8> = self.whole.iter().chain(self.fraction).copied().collect();
-        let mut limbs: Vec<u32> = Vec::with_capacity(digits.len() / DIGITS + 1);
-        for chunk in digits.chunks(DIGITS) {
-            let factor = 10u64.pow(chunk.len() as u32);
-            let mut carry = chunk
-                .iter()
-                .fold(0, |sum, digit| sum * 10 + u64::from(digit - b'0'));
-            for limb in &mut limbs {
-                carry += u64::from(*limb) * factor;
-                *limb = carry as u32;
-                carry >>= 32;
-            }
-            if carry > 0 {
-                limbs.push(carry as u32);
-            }
-        }
-        limbs.push(0);
-        limbs.into_iter().flat_map(u32::to_le_bytes).collect()
+        let sign = if self.negative {
+            Sign::Minus
+        } else {
+            Sign::Plus
+        };
+        let digits = self.whole.iter().chain(self.fraction);
+        let digits = Vec::from_iter(digits.map(|digit| digit - b'0'));
+        let unscaled = BigInt::from_radix_be(sign, &digits, 10).expect("the digits are decimal");
+        text::base64(&unscaled.to_signed_bytes_be(), out);
     }
 }

@@ -1,5 +1,8 @@
 //! Encodes and decodes strings as Java's libraries do.
 
+use base64::Engine;
+use base64::engine::general_purpose::{GeneralPurpose, NO_PAD, STANDARD};
+
 /// Returns whether Jackson escapes this byte: a quote, a backslash, a control character, or the
 /// first byte of a character that needs a surrogate pair.
 const fn needs_escape(byte: u8) -> bool {
@@ -170,48 +173,20 @@ pub(super) fn quoted(text: &[u8], out: &mut Vec<u8>) {
 
 /// Appends base64 in the standard alphabet, with padding (RFC 4648, section 4).
 pub(in crate::core) fn base64(bytes: &[u8], out: &mut Vec<u8>) {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    out.reserve(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let byte = |at: usize| u32::from(chunk.get(at).copied().unwrap_or(0));
-        let all = byte(0) << 16 | byte(1) << 8 | byte(2);
-        let digit = |at: usize| {
-            if at <= chunk.len() {
-                DIGITS[(all >> (18 - 6 * at) & 63) as usize]
-            } else {
-                b'='
-            }
-        };
-        out.extend([0, 1, 2, 3].map(digit));
-    }
+    out.extend_from_slice(STANDARD.encode(bytes).as_bytes());
 }
 
 /// Decodes base64 in the standard alphabet, with or without padding (RFC 4648, section 4).
 pub(in crate::core) fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
+    const UNPADDED: GeneralPurpose = GeneralPurpose::new(
+        &base64::alphabet::STANDARD,
+        NO_PAD.with_decode_allow_trailing_bits(true),
+    );
     let digits = match text {
         [digits @ .., b'=', b'='] | [digits @ .., b'='] if text.len().is_multiple_of(4) => digits,
         _ => text,
     };
-    let mut bytes = Vec::with_capacity(digits.len() / 4 * 3 + 2);
-    for chunk in digits.chunks(4) {
-        let mut all = 0;
-        for (at, digit) in chunk.iter().enumerate() {
-            let value = match digit {
-                b'A'..=b'Z' => digit - b'A',
-                b'a'..=b'z' => digit - b'a' + 26,
-                b'0'..=b'9' => digit - b'0' + 52,
-                b'+' => 62,
-                b'/' => 63,
-                _ => return None,
-            };
-            all |= u32::from(value) << (18 - 6 * at);
-        }
-        if chunk.len() == 1 {
-            return None;
-        }
-        bytes.extend_from_slice(&all.to_be_bytes()[1..chunk.len()]);
-    }
-    Some(bytes)
+    UNPADDED.decode(digits).ok()
 }
 
 /// Decodes the text output of a `bytea`, in either `bytea_output` format.

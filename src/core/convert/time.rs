@@ -2,6 +2,7 @@
 
 use super::column::{Column, ScalarType};
 use super::format::{ConvertError, Unit, excerpt};
+use crate::core::calendar::{civil, first_of_month, month_and_day};
 use std::io::Write;
 
 const MICROS_PER_DAY: i64 = 86_400_000_000;
@@ -144,8 +145,7 @@ fn number(digits: &[u8]) -> Option<i64> {
     )
 }
 
-/// Converts a date such as `2025-03-01` to days since 1970, with Howard Hinnant's
-/// `days_from_civil`.
+/// Converts a date such as `2025-03-01` to days since 1970.
 fn day(text: &[u8], bc: bool) -> Option<i64> {
     let mut parts = text.split(|&byte| byte == b'-');
     let [year, month, day] = [parts.next()?, parts.next()?, parts.next()?].map(number);
@@ -155,23 +155,7 @@ fn day(text: &[u8], bc: bool) -> Option<i64> {
     if parts.next().is_some() || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }
-    let year = if bc { 1 - year } else { year } - i64::from(month <= 2);
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    Some(
-        year * 365 + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + of_year
-            - 719_468,
-    )
-}
-
-/// Converts days since 1970 to year, month and day.
-fn civil(days: i64) -> (i64, i64, i64) {
-    let days = days + 719_468;
-    let era = days.div_euclid(146_097);
-    let of_era = days.rem_euclid(146_097);
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let (month, day) =
-        month_and_day(of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100));
-    (year_of_era + era * 400 + i64::from(month <= 2), month, day)
+    Some(first_of_month(if bc { 1 - year } else { year }, month) + day - 1)
 }
 
 /// Converts days since 1970 to a date in the calendar of `java.util.Date`: Julian before 15 October
@@ -188,13 +172,6 @@ fn java_civil(days: i64) -> (i64, i64, i64) {
     let (month, day) = month_and_day(of_era - 365 * year_of_era);
     let year = year_of_era + era * 4 + i64::from(month <= 2);
     (if year < 1 { 1 - year } else { year }, month, day)
-}
-
-/// Converts days since 1 March to month and day.
-fn month_and_day(days: i64) -> (i64, i64) {
-    let month = (5 * days + 2) / 153;
-    let day = days - (153 * month + 2) / 5 + 1;
-    (if month < 10 { month + 3 } else { month - 9 }, day)
 }
 
 /// Parses a time such as `08:00:00.123456+01:30` into microseconds since midnight and the zone
