@@ -23,6 +23,7 @@ mod registry;
 mod secret;
 mod size;
 mod text;
+pub(crate) mod tls;
 mod tls_mode;
 pub(crate) mod token;
 mod validation;

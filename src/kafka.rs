@@ -14,6 +14,7 @@
 //! - [`offsets`]: detects topics that have lost acknowledged records.
 //! - [`polled_producer`]: librdkafka's producer and the thread that polls it.
 //! - [`reader`]: reads topics from given offsets. [`groups`]: reads the offsets of consumer groups.
+//! - [`registry`]: the client of the schema registry, and the parser of its Avro schemas.
 //! - [`tools`]: builds the commands for Kafka's own tools that hints suggest.
 //! - [`witness`]: the copy of the position that is stored outside the database.
 
@@ -33,6 +34,7 @@ pub(crate) mod polled_producer;
 pub(crate) mod previous_prefix;
 pub(crate) mod producer;
 pub(crate) mod reader;
+pub(crate) mod registry;
 pub(crate) mod rejections;
 pub(crate) mod retention;
 pub(crate) mod statistics;

@@ -30,23 +30,16 @@
 //! - `compat`: old paths and deprecated entry points of the library, which this crate does not use.
 //! - `error`: the error type. `output`: results, notes and progress. `signals`: Ctrl-C and SIGTERM.
 //! - `config`: settings from the file, the environment and flags.
-//! - `tls`: OpenSSL contexts, from the certificate files.
-//! - `avro`: parses Avro schemas. `registry`: the client that fetches them from a schema registry.
-//! - `postgres`: SQL connections and the replication connection.
-//! - `kafka`: the producer, consumers, metadata requests and the witness.
-//! - `catalog`: system catalog queries about the publication, its tables, the slot and the server.
-//! - `ownership`: whether the pollers or the stream deliver a row.
-//! - `state`: the worker's own tables: position, audit records, watermarks and parked events.
-//! - `stored`: reads the rows of an outbox table, republishes them, and finds them in topics.
-//! - `verification`: compares the stored rows with the records in their topics.
-//! - `prune`: deletes the rows that are known to be in Kafka.
+//! - `kafka`: the producer, consumers, metadata requests, the witness and the schema registry.
+//! - `postgres`: SQL connections, the replication connection and system catalog queries.
+//! - `state`: the worker's own tables, such as the position row, and whether a row is delivered.
+//! - `outbox`: the rows that an outbox table still holds: republishes, verifies and prunes them.
 //! - `setup`: creates, changes and removes the publication, slot, position row and cutover trigger.
 //! - `recovery`: replaces a lost slot, after publishing the missing events.
 //! - `debezium`: translates a connector's configuration.
-//! - `inspect`: the checks of `outbox-tailer check`.
+//! - `check`: the checks of `outbox-tailer check`.
 //! - `worker`: runs streaming sessions, and serves metrics, health checks and the status page.
-//! - `cli`: the command line. `commands`: one file for each command.
-//! - `terminal`: standard output and standard error. `program`: logging, signals and exit codes.
+//! - `cli`: the command line, with one file for each command.
 //! - `internal`: items beyond the library that the binary and `tests/` use.
 #![warn(unreachable_pub)]
 #![cfg_attr(
@@ -60,53 +53,33 @@ pub mod core;
 pub use compat::relay;
 
 #[cfg(feature = "worker")]
-mod avro;
-#[cfg(feature = "worker")]
-mod catalog;
+mod check;
 #[cfg(feature = "worker")]
 mod cli;
-#[cfg(feature = "worker")]
-mod commands;
 #[cfg(feature = "worker")]
 mod config;
 #[cfg(feature = "worker")]
 mod debezium;
 #[cfg(feature = "worker")]
 mod error;
-#[cfg(feature = "worker")]
-mod inspect;
 #[doc(hidden)]
 #[cfg(feature = "worker")]
 pub mod internal;
 #[cfg(feature = "worker")]
 mod kafka;
 #[cfg(feature = "worker")]
-mod output;
+mod outbox;
 #[cfg(feature = "worker")]
-mod ownership;
+mod output;
 #[cfg(feature = "worker")]
 mod postgres;
 #[cfg(feature = "worker")]
-mod program;
-#[cfg(feature = "worker")]
-mod prune;
-#[cfg(feature = "worker")]
 mod recovery;
-#[cfg(feature = "worker")]
-mod registry;
 #[cfg(feature = "worker")]
 mod setup;
 #[cfg(feature = "worker")]
 mod signals;
 #[cfg(feature = "worker")]
 mod state;
-#[cfg(feature = "worker")]
-mod stored;
-#[cfg(feature = "worker")]
-mod terminal;
-#[cfg(feature = "worker")]
-mod tls;
-#[cfg(feature = "worker")]
-mod verification;
 #[cfg(feature = "worker")]
 mod worker;

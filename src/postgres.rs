@@ -1,5 +1,6 @@
 //! All connections to PostgreSQL: SQL sessions and replication sessions.
 
+pub(crate) mod catalog;
 pub(crate) mod credentials;
 pub(crate) mod encoding;
 pub(crate) mod endpoint;

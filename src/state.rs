@@ -15,6 +15,7 @@ pub(crate) mod key_schemas;
 pub(crate) mod lost_topics;
 pub(crate) mod not_streamed;
 pub(crate) mod notes;
+pub(crate) mod ownership;
 pub(crate) mod parked;
 pub(crate) mod position;
 pub(crate) mod prefixes;

@@ -68,18 +68,6 @@ fn only_the_state_module_queries_the_workers_tables() {
             .next()
             .unwrap()
             .replace("DELETE FROM", "");
-        let is_ownership = path == Path::new("src/ownership.rs");
-        let text = if is_ownership {
-            text.replace("outbox_tailer.ownership", "")
-        } else {
-            text
-        };
-        // The ownership module checks whether the slot that owns a table is still set up.
-        let text = if is_ownership {
-            text.replace("EXISTS (SELECT FROM outbox_tailer.position p", "")
-        } else {
-            text
-        };
         let queried = ["FROM", "JOIN", "INSERT INTO", "UPDATE"]
             .into_iter()
             .find(|verb| text.contains(&format!("{verb} outbox_tailer.")));
@@ -114,34 +102,9 @@ fn only_the_state_module_uses_audit_action_names() {
 }
 
 /// The top-level modules in dependency order: each may only use those listed before it.
-const LAYERS: [&str; 27] = [
-    "core",
-    "compat",
-    "error",
-    "output",
-    "signals",
-    "config",
-    "tls",
-    "avro",
-    "registry",
-    "postgres",
-    "kafka",
-    "catalog",
-    "ownership",
-    "state",
-    "stored",
-    "verification",
-    "prune",
-    "setup",
-    "recovery",
-    "debezium",
-    "inspect",
-    "worker",
-    "cli",
-    "commands",
-    "terminal",
-    "program",
-    "internal",
+const LAYERS: [&str; 17] = [
+    "core", "compat", "error", "output", "signals", "config", "kafka", "postgres", "state",
+    "outbox", "setup", "recovery", "debezium", "check", "worker", "cli", "internal",
 ];
 
 /// Returns a file's module path, such as `core::relay` for `src/core/relay.rs`.
@@ -411,16 +374,16 @@ fn new_public_core_types_are_non_exhaustive() {
 /// Finds the warnings whose name follows their severity in the code, which is how most are written.
 #[test]
 fn check_can_accept_every_warning() {
-    let list = fs::read_to_string("src/commands/check/accepted.rs").unwrap();
+    let list = fs::read_to_string("src/cli/commands/check/accepted.rs").unwrap();
     let mut warnings = 0;
-    for (path, text) in files_outside("src/commands") {
+    for (path, text) in files_outside("src/cli/commands") {
         let code = text.split("#[cfg(test)]").next().unwrap().replace(' ', "");
         for before in ["Finding::warning(\"", "Severity::Warning,\""] {
             for rest in code.split(before).skip(1) {
                 let name = rest.split('"').next().unwrap();
                 assert!(
                     list.contains(&format!("    \"{name}\",")),
-                    "{}: add {name} to WARNINGS in src/commands/check/accepted.rs",
+                    "{}: add {name} to WARNINGS in src/cli/commands/check/accepted.rs",
                     path.display()
                 );
                 warnings += 1;

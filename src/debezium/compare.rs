@@ -15,7 +15,6 @@ use tokio::runtime::Handle;
 use tokio_postgres::{Client, Row};
 
 use super::differences::RecordDifference;
-use crate::catalog::columns::read_columns;
 use crate::config::{Config, KafkaConfig, TableConfig, qualified};
 use crate::core::avro::schema_id;
 use crate::core::convert::{Column, Format};
@@ -29,14 +28,15 @@ use crate::core::topics::TopicPattern;
 use crate::core::{Outbox, RelayError, Source, Sources};
 use crate::error::{Error, Result};
 use crate::kafka;
-use crate::output::visible;
-use crate::postgres::sql_error;
-use crate::stored::reading::{self, text};
-use crate::stored::records::{
+use crate::outbox::reading::{self, text};
+use crate::outbox::records::{
     NoRecord, RecordBuilder, RecordHeader, headers_of, is_event_header, unlimited_topic,
 };
-use crate::stored::schemas::SchemaFetcher;
-use crate::stored::topic::{ReadStart, read_topic};
+use crate::outbox::schemas::SchemaFetcher;
+use crate::outbox::topic::{ReadStart, read_topic};
+use crate::output::visible;
+use crate::postgres::catalog::columns::read_columns;
+use crate::postgres::sql_error;
 
 /// The number of newest rows per table to compare.
 const ROWS: i64 = 100;

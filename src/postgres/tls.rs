@@ -5,10 +5,10 @@ mod stream;
 
 use std::path::Path;
 
+use crate::config::tls::{client_context, load_cas};
 use crate::config::{TlsConfig, TlsMode};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
-use crate::tls::{client_context, load_cas};
 
 pub(crate) use stream::{BufferedTlsStream, TlsConnector, configuration_error};
 

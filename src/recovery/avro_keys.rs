@@ -5,11 +5,11 @@ use std::collections::HashMap;
 
 use crate::core::schemas::InputKind;
 use crate::error::Result;
+use crate::outbox::digest::Digest;
+use crate::outbox::fingerprints::{avro_fingerprint, event_digest};
+use crate::outbox::record_schemas::{KeyTexts, RecordSchemas, key_schema_id};
+use crate::outbox::records::RecordIdentity;
 use crate::recovery::sightings::Sightings;
-use crate::stored::digest::Digest;
-use crate::stored::fingerprints::{avro_fingerprint, event_digest};
-use crate::stored::record_schemas::{KeyTexts, RecordSchemas, key_schema_id};
-use crate::stored::records::RecordIdentity;
 
 /// Call `add_row` for each unproven row with an Avro key, and then `fingerprints` for each record.
 #[derive(Default)]

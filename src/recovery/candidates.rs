@@ -5,13 +5,13 @@ use std::pin::pin;
 
 use tokio_postgres::Transaction;
 
-use crate::catalog::event::output;
 use crate::error::Result;
+use crate::outbox::digest::digest_of;
+use crate::outbox::reading;
+use crate::postgres::catalog::event::output;
 use crate::recovery::Recovery;
 use crate::recovery::missing::UnprovenRows;
 use crate::recovery::sightings::Candidate;
-use crate::stored::digest::digest_of;
-use crate::stored::reading;
 
 /// Identifies the version of row `r` that a snapshot sees.
 const PLACE: &str = "(r.tableoid::text || r.ctid::text)";

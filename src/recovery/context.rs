@@ -2,13 +2,13 @@
 
 use tokio_postgres::Client;
 
-use crate::catalog::descriptor::Descriptor;
 use crate::config::Config;
 use crate::core::fork::HistoryLoss;
 use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness;
+use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::replication::ReplicationSession;
 use crate::postgres::sql_error;
 use crate::recovery::options::RecoverOptions;

@@ -11,20 +11,20 @@ use crate::core::recovery::{Decline, Evidence, approve};
 use crate::core::{Diagnostic, quote};
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka;
-use crate::ownership::Ownership;
+use crate::kafka::registry::RegistryErrorKind;
+use crate::outbox::deletes::{numbers_consecutively, unexplained_deletes};
+use crate::outbox::digest::digest_of;
+use crate::outbox::order::EventOrder;
+use crate::outbox::reading;
+use crate::outbox::reused_ids::{NumberedTable, ReusedIds, numbered_tables};
+use crate::outbox::schemas::SchemaFetcher;
 use crate::recovery::Recovery;
 use crate::recovery::context::{AutomaticRun, RecoveryContext};
 use crate::recovery::decline::declined;
 use crate::recovery::deliveries::Delivery;
-use crate::registry::RegistryErrorKind;
 use crate::state::audit::AuditAction;
+use crate::state::ownership::Ownership;
 use crate::state::recovery::rewritten_since_position;
-use crate::stored::deletes::{numbers_consecutively, unexplained_deletes};
-use crate::stored::digest::digest_of;
-use crate::stored::order::EventOrder;
-use crate::stored::reading;
-use crate::stored::reused_ids::{NumberedTable, ReusedIds, numbered_tables};
-use crate::stored::schemas::SchemaFetcher;
 
 impl Recovery<'_> {
     /// Makes the order check stricter than for an operator, who vouches for the `order` column.

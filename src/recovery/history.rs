@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
-use crate::catalog::slot::database;
 use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::previous_prefix::PreviousPrefix;
 use crate::kafka::witness::{self, WitnessRecord};
+use crate::outbox::offsets::{high_watermarks, wait_until_stable};
+use crate::outbox::reused_ids::{ReusedIds, find_reused_ids, numbered_tables, routed_topics};
 use crate::output::note;
 use crate::postgres::SqlSession;
+use crate::postgres::catalog::slot::database;
 use crate::recovery::Recovery;
 use crate::recovery::context::RecoveryContext;
 use crate::state::facts;
 use crate::state::forks::Forks;
-use crate::stored::offsets::{high_watermarks, wait_until_stable};
-use crate::stored::reused_ids::{ReusedIds, find_reused_ids, numbered_tables, routed_topics};
 
 impl Recovery<'_> {
     /// Fences earlier producers of this slot, and determines where the database might have lost published events.

@@ -6,12 +6,18 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio_postgres::Transaction;
 
-use crate::catalog::event::has_updates;
 use crate::core::Diagnostic;
 use crate::core::fork::{RowOrigin, is_random_id};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
+use crate::outbox::deletes::numbers_consecutively;
+use crate::outbox::digest::{Digest, digest_of};
+use crate::outbox::gaps::NumberGaps;
+use crate::outbox::reading;
+use crate::outbox::rows::StoredTable;
+use crate::outbox::topics::check_topic_count;
 use crate::output::{ProgressMeter, note};
+use crate::postgres::catalog::event::has_updates;
 use crate::recovery::avro_keys::AvroKeySearch;
 use crate::recovery::deliveries::Delivery;
 use crate::recovery::sightings::{Candidate, Sightings};
@@ -20,12 +26,6 @@ use crate::state::audit;
 use crate::state::forks::{CLOCK_SKEW, full_xid};
 use crate::state::position;
 use crate::state::standing::Standing;
-use crate::stored::deletes::numbers_consecutively;
-use crate::stored::digest::{Digest, digest_of};
-use crate::stored::gaps::NumberGaps;
-use crate::stored::reading;
-use crate::stored::rows::StoredTable;
-use crate::stored::topics::check_topic_count;
 
 /// The stored rows that are not known to be in Kafka, and what the topics show about them.
 #[derive(Default)]

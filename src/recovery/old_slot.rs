@@ -6,18 +6,18 @@ use std::time::Duration;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::{Client, Transaction};
 
-use crate::catalog::descriptor::{Descriptor, is_recreated};
-use crate::catalog::slot::read_slot;
 use crate::config::{Config, DroppedTable};
 use crate::core::plural::counted_as;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Destructive, ErrorKind, Refusal, Result};
+use crate::outbox::{reading, slot_changes};
 use crate::output::note;
+use crate::postgres::catalog::descriptor::{Descriptor, is_recreated};
+use crate::postgres::catalog::slot::read_slot;
 use crate::postgres::{self, sql_error};
 use crate::recovery::Recovery;
 use crate::recovery::context::RecoveryContext;
 use crate::state::consistent_point;
-use crate::stored::{reading, slot_changes};
 
 /// The SQLSTATEs of a slot that no retry can decode: its publication was recreated (before
 /// PostgreSQL 18), it was invalidated, or a WAL segment or a timeline history file is missing.

@@ -8,11 +8,11 @@ use crate::core::pgoutput::texts::marked;
 use crate::core::quarantine::Disposition;
 use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
+use crate::outbox::digest::digest_of;
+use crate::outbox::reading;
+use crate::outbox::schemas::WITHOUT_SCHEMA;
 use crate::output::{ProgressMeter, note};
 use crate::recovery::Recovery;
-use crate::stored::digest::digest_of;
-use crate::stored::reading;
-use crate::stored::schemas::WITHOUT_SCHEMA;
 
 /// One run reports at most this many unpublishable events.
 const NAMED_MAX: usize = 1000;

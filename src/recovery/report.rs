@@ -8,12 +8,12 @@ use crate::core::hazards::Hazards;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote;
 use crate::error::{Error, Result};
+use crate::outbox::gaps::MissingRange;
+use crate::outbox::reused_ids::ReusedIds;
 use crate::output::{print, visible};
 use crate::recovery::messages::LostMessages;
 use crate::recovery::options::RecoverOptions;
 use crate::state::expired;
-use crate::stored::gaps::MissingRange;
-use crate::stored::reused_ids::ReusedIds;
 
 /// The text report lists at most this many gaps; `--json` lists all.
 const SHOWN_GAPS: usize = 20;

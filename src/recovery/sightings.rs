@@ -6,10 +6,10 @@ use std::sync::Arc;
 use crate::core::avro::{AvroSchema, schema_id};
 use crate::core::fork::{Fork, RecordOrigin, RowOrigin, proves};
 use crate::error::Result;
+use crate::outbox::digest::{Digest, digest};
+use crate::outbox::matching::{Comparable, Match, assign};
+use crate::outbox::record_schemas::RecordSchemas;
 use crate::recovery::deliveries::{Deliveries, Delivery};
-use crate::stored::digest::{Digest, digest};
-use crate::stored::matching::{Comparable, Match, assign};
-use crate::stored::record_schemas::RecordSchemas;
 
 /// A row to which a record with its fingerprint might belong.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
+use crate::outbox::digest::Digest;
 use crate::output::note;
-use crate::stored::digest::Digest;
 
 /// An error suggests at most this many of the keys that share an id.
 const KEYS_SHOWN: usize = 20;

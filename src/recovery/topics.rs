@@ -10,14 +10,14 @@ use crate::config::KafkaConfig;
 use crate::core::Outbox;
 use crate::error::{Error, Result};
 use crate::kafka::{self, TopicDescription};
+use crate::outbox::digest::fingerprint;
+use crate::outbox::record_schemas::{KeyTexts, RecordSchemas};
+use crate::outbox::records::{RecordIdentity, headers_of};
+use crate::outbox::reused_ids::has_column_timestamps;
+use crate::outbox::topic::{ReadStart, TopicReader, header, origin};
 use crate::output::note;
 use crate::recovery::Recovery;
 use crate::recovery::missing::UnprovenRows;
-use crate::stored::digest::fingerprint;
-use crate::stored::record_schemas::{KeyTexts, RecordSchemas};
-use crate::stored::records::{RecordIdentity, headers_of};
-use crate::stored::reused_ids::has_column_timestamps;
-use crate::stored::topic::{ReadStart, TopicReader, header, origin};
 
 /// How to scan one topic.
 struct TopicScan {

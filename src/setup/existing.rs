@@ -8,8 +8,8 @@ use serde_json::json;
 use crate::core::plural::counted;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
+use crate::outbox::slot_changes;
 use crate::output::{out_sql, outln};
-use crate::ownership;
 use crate::postgres::{self, replication, sql_error};
 use crate::setup::first_position::create_position_row;
 use crate::setup::guard::{Cleared, Step, undelivered};
@@ -17,8 +17,8 @@ use crate::setup::init::Init;
 use crate::setup::publication::publication_may_be_newer;
 use crate::state::audit::AuditAction;
 use crate::state::not_streamed;
+use crate::state::ownership;
 use crate::state::position::{self, PositionRow};
-use crate::stored::slot_changes;
 
 impl Init<'_> {
     /// Adopts an existing slot: creates a position row at its confirmed_flush_lsn, and records the

@@ -2,16 +2,16 @@
 
 use tokio_postgres::GenericClient;
 
-use crate::catalog::descriptor::Descriptor;
 use crate::config::{Config, TableConfig};
 use crate::core::plural::counted;
 use crate::error::{Error, Result};
+use crate::outbox::existing_rows::{self, ExistingRows};
 use crate::output::{note, outln};
+use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::sql_error;
 use crate::setup::first_position::record_not_streamed;
 use crate::setup::init::{Init, InitOptions, SetupOutcome};
 use crate::state::{expired, not_streamed};
-use crate::stored::existing_rows::{self, ExistingRows};
 
 /// The hint for a table that has rows, if neither option was given.
 pub(crate) const CHOICES: &str = "add --publish-existing to publish the existing rows first, or --from-now to leave them unpublished and record their ids";

@@ -2,15 +2,15 @@
 
 use tokio_postgres::GenericClient;
 
-use crate::catalog::descriptor::Descriptor;
-use crate::catalog::event::EventSql;
-use crate::catalog::members::MemberSql;
-use crate::catalog::row_filters::RowFilters;
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::Lsn;
 use crate::core::start_check::System;
 use crate::error::{Error, Result};
 use crate::kafka::witness;
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::event::EventSql;
+use crate::postgres::catalog::members::MemberSql;
+use crate::postgres::catalog::row_filters::RowFilters;
 use crate::postgres::sql_error;
 use crate::state::{not_streamed, position};
 

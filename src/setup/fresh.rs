@@ -6,22 +6,22 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 use tokio_postgres::IsolationLevel;
 
-use crate::catalog::descriptor::Descriptor;
-use crate::catalog::slot::read_slot;
 use crate::config::qualified;
 use crate::core::Diagnostic;
 use crate::core::plural::counted_as;
 use crate::error::{Error, Result};
+use crate::outbox::order::{EventOrder, order_of};
 use crate::output::{out_sql, outln};
-use crate::ownership::{self, POLLERS_COLUMN};
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::slot::read_slot;
 use crate::postgres::{replication, sql_error};
 use crate::setup::existing_rows::{CHOICES, NotStreamedChange, Policy};
 use crate::setup::first_position::create_position_row;
 use crate::setup::init::{Init, SetupOutcome};
 use crate::setup::locks::{lock_command, lock_out_writers};
 use crate::state::audit::AuditAction;
+use crate::state::ownership::{self, POLLERS_COLUMN};
 use crate::state::{not_streamed, position};
-use crate::stored::order::{EventOrder, order_of};
 
 pub(crate) use crate::setup::open_transactions::{OpenTransaction, open_transactions};
 

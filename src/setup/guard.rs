@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
-use crate::catalog::descriptor::Descriptor;
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::outbox::reading::disable_timeouts;
+use crate::outbox::slot_changes;
+use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::{self, sql_error};
 use crate::setup::errors::no_position_row;
 use crate::setup::locks::lock_out_writers;
@@ -20,8 +22,6 @@ use crate::setup::teardown::teardown_sql;
 use crate::state::position::{self, PositionRow};
 use crate::state::slot_state::SlotState;
 use crate::state::{diagnosis, quarantine, tables};
-use crate::stored::reading::disable_timeouts;
-use crate::stored::slot_changes;
 
 /// A destructive step, which determines the events that must have been delivered.
 #[derive(Clone, Copy)]

@@ -16,15 +16,15 @@ use serde_json::json;
 use tokio::time::Instant;
 use tokio_postgres::GenericClient;
 
-use crate::catalog::columns::check_columns;
-use crate::catalog::descriptor::{Descriptor, check_table_kinds};
-use crate::catalog::row_filters;
-use crate::catalog::slot::read_slot;
 use crate::config::{Config, TableConfig};
 use crate::core::event::prefix_name;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln, print_lines};
+use crate::postgres::catalog::columns::check_columns;
+use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
+use crate::postgres::catalog::row_filters;
+use crate::postgres::catalog::slot::read_slot;
 use crate::postgres::{SqlSession, replication, sql_error};
 use crate::setup::locks::{COMPATIBLE_WITH_ALTER, execute_with_retry};
 use crate::setup::migrations;
@@ -83,7 +83,7 @@ pub(crate) struct Init<'a> {
     /// The epoch for a new position row. It is greater than the epoch of any existing witness
     /// record.
     pub epoch: i64,
-    /// The ownership column, if the slot is being created for a cutover (see [`crate::ownership`]).
+    /// The ownership column, if the slot is being created for a cutover (see [`crate::state::ownership`]).
     pub ownership_column: Option<&'a str>,
 }
 

@@ -7,18 +7,18 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::catalog::slot::read_slot;
 use crate::config;
 use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::topics::is_other_cluster;
 use crate::kafka::{self, witness};
+use crate::outbox::topics::{too_many_topics, topics_of_rows};
 use crate::output::{note, outln};
+use crate::postgres::catalog::slot::read_slot;
 use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
 use crate::state::audit::{self, AuditAction};
 use crate::state::{lost_topics, position};
-use crate::stored::topics::{too_many_topics, topics_of_rows};
 
 impl Init<'_> {
     /// Checks that Kafka would accept every missing topic, before any of them is created.

@@ -6,10 +6,10 @@ use std::time::Duration;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, GenericClient, SimpleQueryMessage};
 
-use crate::catalog::descriptor::table_parameters;
 use crate::config::{TableConfig, qualified};
 use crate::error::{Error, Result};
 use crate::output::Waiter;
+use crate::postgres::catalog::descriptor::table_parameters;
 use crate::postgres::sql_error;
 
 pub(crate) fn lock_command(tables: &[TableConfig]) -> String {

@@ -10,12 +10,12 @@ use tokio_postgres::types::PgLsn;
 
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
+use crate::outbox::reading::disable_timeouts;
 use crate::output::Waiter;
 use crate::postgres::{replication, sql_error};
 use crate::setup::init::Init;
 use crate::setup::open_transactions::{OpenTransaction, open_transactions};
 use crate::signals::interrupted;
-use crate::stored::reading::disable_timeouts;
 
 /// A temporary replication slot, which the server drops when its session ends.
 pub(crate) struct TemporarySlot {

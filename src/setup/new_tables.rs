@@ -13,12 +13,14 @@ use serde_json::json;
 use tokio::time::timeout;
 use tokio_postgres::Transaction;
 
-use crate::catalog::descriptor::Descriptor;
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::Diagnostic;
 use crate::core::plural::counted;
 use crate::error::{Error, Result};
+use crate::outbox::existing_rows::{ExistingRows, faulty_table};
+use crate::outbox::reading::disable_timeouts;
 use crate::output::{Waiter, out_sql, outln};
+use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::sql_error;
 use crate::setup::existing_rows::{
     CHOICES, NotStreamedChange, Policy, fail_with_all, is_matched, restricted,
@@ -28,8 +30,6 @@ use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, lock_ta
 use crate::setup::tables::store_descriptor;
 use crate::state::audit::AuditAction;
 use crate::state::{not_streamed, position};
-use crate::stored::existing_rows::{ExistingRows, faulty_table};
-use crate::stored::reading::disable_timeouts;
 
 /// How many tables that match a pattern are locked and added at a time.
 const BATCH_TABLES: usize = 50;

@@ -2,19 +2,19 @@
 
 use tokio_postgres::types::Json;
 
-use crate::catalog::descriptor::Descriptor;
-use crate::catalog::row_filters::RowFilters;
-use crate::catalog::slot::{database, read_slot};
 use crate::config::{TableConfig, qualified};
 use crate::core::Diagnostic;
 use crate::core::event::prefix_name;
 use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
-use crate::ownership;
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::row_filters::RowFilters;
+use crate::postgres::catalog::slot::{database, read_slot};
 use crate::postgres::sql_error;
 use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::existing_rows::{CHOICES, fail_with_all};
 use crate::setup::init::Init;
+use crate::state::ownership;
 use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
 use crate::state::{audit, diagnosis, tables};

@@ -4,10 +4,10 @@
 use serde_json::json;
 use tokio_postgres::Client;
 
-use crate::catalog::descriptor::Descriptor;
 use crate::core::Diagnostic;
 use crate::core::quote;
 use crate::error::{Error, Result};
+use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::sql_error;
 use crate::state::audit::SlotOrigin;
 

@@ -6,13 +6,13 @@ use postgres_protocol::escape::escape_identifier;
 use serde_json::json;
 use tokio_postgres::GenericClient;
 
-use crate::catalog::descriptor::Descriptor;
-use crate::catalog::slot::read_slot;
 use crate::config::{self, Config, DroppedTable, qualified};
 use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::slot::read_slot;
 use crate::postgres::sql_error;
 use crate::setup::existing_rows::restricted;
 use crate::setup::guard::{Cleared, Step};

@@ -3,10 +3,10 @@
 use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::Client;
 
-use crate::catalog::descriptor::{Descriptor, table_parameters};
 use crate::config::Config;
 use crate::error::Result;
 use crate::output::outln;
+use crate::postgres::catalog::descriptor::{Descriptor, table_parameters};
 use crate::postgres::sql_error;
 use crate::state::not_streamed::{self, published_rows};
 use crate::state::{notes, position, quarantine, verification, watermark};

@@ -10,15 +10,15 @@ use tokio_postgres::GenericClient;
 use tokio_postgres::error::SqlState;
 
 use self::dependents::{Dependency, Dependent, dependents};
-use crate::catalog::delayed::DELAYED_STATUS;
-use crate::catalog::descriptor::Descriptor;
 use crate::config::{TableConfig, qualified};
 use crate::core::Diagnostic;
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED};
 use crate::core::quote;
 use crate::error::{Error, Result};
-use crate::ownership::{OwnerColumn, midnight};
+use crate::postgres::catalog::delayed::DELAYED_STATUS;
+use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::sql_error;
+use crate::state::ownership::{OwnerColumn, midnight};
 
 /// The trigger's name. PostgreSQL fires triggers in name order, so the `~` makes this one fire
 /// last.

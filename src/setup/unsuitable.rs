@@ -3,14 +3,14 @@
 
 use tokio_postgres::Client;
 
-use crate::catalog::columns::check_columns;
-use crate::catalog::descriptor::{Descriptor, describe};
 use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Result};
+use crate::outbox::existing_rows::about_table;
+use crate::postgres::catalog::columns::check_columns;
+use crate::postgres::catalog::descriptor::{Descriptor, describe};
 use crate::postgres::sql_error;
 use crate::state::position;
-use crate::stored::existing_rows::about_table;
 
 /// Returns the configuration without the unsuitable tables, and an error for each of them. A first
 /// setup keeps all tables, and so fails.

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
-use crate::catalog::descriptor::Descriptor;
-use crate::catalog::row_filters::RowFilters;
 use crate::config::TableConfig;
 use crate::error::Result;
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::row_filters::RowFilters;
 use crate::state::heap::Heap;
 use crate::state::position::PositionRow;
 use crate::state::slot_state::SlotState;

@@ -6,7 +6,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::Client;
 
-use crate::catalog::slot::read_slot;
 use crate::config::Config;
 use crate::core::start_check::consistent_point::{
     ConsistencyCheck, ConsistencyGap, Signal, Verdict,
@@ -14,6 +13,7 @@ use crate::core::start_check::consistent_point::{
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
 use crate::output::{Waiter, note};
+use crate::postgres::catalog::slot::read_slot;
 use crate::postgres::replication::{Preamble, ReplicationSession, ReplicationStream};
 use crate::postgres::{self, SqlSession, sql_error};
 use crate::state::position;

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::catalog::descriptor::{Descriptor, DescriptorDiff, PublicationMember};
 use crate::config::{Config, WitnessConfig};
 use crate::core::start_check::{
     Checkpoint, Facts, Server, Slot, Start, StartError, check_history, check_start,
 };
 use crate::error::Refusal;
 use crate::kafka::{ClusterMetadata, check_partition_counts};
+use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, PublicationMember};
 use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
 use crate::state::snapshot::StateSnapshot;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use tokio_postgres::GenericClient;
 
-use crate::catalog::delayed;
-use crate::catalog::descriptor::Descriptor;
-use crate::catalog::members::MemberSql;
 use crate::config::TableConfig;
 use crate::error::{Error, Result};
+use crate::postgres::catalog::delayed;
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::members::MemberSql;
 use crate::postgres::sql_error;
 use crate::state::position::PositionRow;
 

@@ -10,8 +10,8 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::types::Json;
 use tokio_postgres::{Error, GenericClient};
 
-use crate::catalog::event::{EventSql, output};
 use crate::error::{self, Refusal};
+use crate::postgres::catalog::event::{EventSql, output};
 use crate::postgres::sql_error;
 
 /// The hint that accompanies any message about events that were not streamed.

@@ -10,21 +10,21 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::types::Json;
 use tokio_postgres::{Client, GenericClient};
 
-use crate::catalog::descriptor::{Descriptor, PartitionDefinition};
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::start_check::System;
 use crate::error::{Error, Refusal, Result};
-use crate::ownership;
+use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition};
 use crate::postgres::encoding::storable_json;
 use crate::postgres::sql_error;
+use crate::state::ownership;
 use crate::state::refusal::LastRefusal;
 use crate::state::{audit, prefixes, watermark};
 
 mod row;
 mod view;
 
-pub(crate) use crate::catalog::descriptor::describe;
+pub(crate) use crate::postgres::catalog::descriptor::describe;
 pub(crate) use row::{PositionRow, Seal, read, read_to_migrate};
 pub(crate) use view::{PositionView, publications, read_view};
 

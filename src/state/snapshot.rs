@@ -2,15 +2,15 @@
 
 use tokio_postgres::Client;
 
-use crate::catalog::descriptor::{Descriptor, describe};
-use crate::catalog::slot::{database, read_slot};
 use crate::config::Config;
 use crate::core::start_check::{Server, Slot};
 use crate::error::{Error, Result};
 use crate::kafka::witness::{self, WitnessRecord};
-use crate::ownership::{Ownership, OwnershipPhase};
+use crate::postgres::catalog::descriptor::{Descriptor, describe};
+use crate::postgres::catalog::slot::{database, read_slot};
 use crate::postgres::replication::ReplicationSession;
 use crate::state::facts::{identify, identify_by_sql};
+use crate::state::ownership::{Ownership, OwnershipPhase};
 use crate::state::position::{self, PositionRow};
 use crate::state::{audit, refusal, schema};
 

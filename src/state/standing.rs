@@ -11,15 +11,15 @@ use postgres_protocol::escape::escape_literal;
 use serde::Serialize;
 use tokio_postgres::{GenericClient, Row};
 
-use crate::catalog::event::{EventSql, output};
-use crate::catalog::members::MemberSql;
 use crate::config::{TableConfig, qualified};
 use crate::core::convert::Format;
 use crate::core::fork::is_random_id;
 use crate::error::Result;
-use crate::ownership::{OwnerColumn, Ownership, OwnershipPhase};
+use crate::postgres::catalog::event::{EventSql, output};
+use crate::postgres::catalog::members::MemberSql;
 use crate::postgres::sql_error;
 use crate::state::not_streamed::Entries;
+use crate::state::ownership::{OwnerColumn, Ownership, OwnershipPhase};
 use crate::state::quarantine;
 
 /// What is known about the delivery of a stored row. If several apply, the first one counts.

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_postgres::{Client, Row};
 
-use crate::catalog::descriptor::Descriptor;
 use crate::config::{Config, DroppedTable, TableConfig, TableMatches};
 use crate::core::Diagnostic;
 use crate::core::plural::counted_as;
 use crate::core::quote::{self, Command};
 use crate::error::Result;
 use crate::output::note;
+use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::{self, sql_error};
 use crate::state::{position, schema};
 

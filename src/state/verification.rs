@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::GenericClient;
 use tokio_postgres::types::Json;
 
-use crate::catalog::columns::read_columns;
 use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
 use crate::core::plural::counted_as;
 use crate::core::quote::Command;
 use crate::error::{Error, Result};
+use crate::postgres::catalog::columns::read_columns;
 use crate::postgres::sql_error;
 
 /// A table that passes have covered. With another id column it counts as another table, because

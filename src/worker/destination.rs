@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_postgres::Client;
 
-use crate::catalog::descriptor::Descriptor;
-use crate::catalog::tables::{add_unstored, tables};
 use crate::config::Config;
 use crate::core::routing::RouterOptions;
 use crate::core::{EventPosition, Relay, Sources};
 use crate::error::Result;
 use crate::kafka::{self, ClusterMetadata, Producer, WatchedTopics};
-use crate::ownership::Ownership;
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::tables::{add_unstored, tables};
+use crate::state::ownership::Ownership;
 use crate::state::position;
 use crate::worker::observe::PartitionCounts;
 use crate::worker::task::AbortOnDrop;

@@ -11,11 +11,11 @@ use tokio::time::sleep;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::catalog::descriptor::Descriptor;
-use crate::catalog::slot::PREPARE_TEST_DECODING_SQL;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::output::Waiter;
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::slot::PREPARE_TEST_DECODING_SQL;
 use crate::postgres::sql_error;
 use crate::state::position;
 

@@ -10,17 +10,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::catalog::slot::unconfirmed_bytes;
-use crate::catalog::tables::topic;
 use crate::config::{Config, KafkaConfig};
 use crate::core::Diagnostic;
 use crate::core::router::TopicMetadata;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::{self, ClusterMetadata, MetadataClient, TopicDescription, WatchedTopics};
+use crate::outbox::topics::topics_of_rows;
 use crate::output::{Throttle, bytes, seconds};
+use crate::postgres::catalog::slot::unconfirmed_bytes;
+use crate::postgres::catalog::tables::topic;
 use crate::postgres::{self, SqlSession};
 use crate::state::position;
-use crate::stored::topics::topics_of_rows;
 use crate::worker::task::AbortOnDrop;
 
 /// How often Kafka is polled for a missing topic.

@@ -13,11 +13,11 @@ use crate::core::hazards::Hazard;
 use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
 use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::outbox::publisher::{Publisher, producer};
 use crate::postgres::replication::ReplicationStream;
 use crate::state::expired;
 use crate::state::parked::{self, ParkedCopy, ParkedKey, ParkedStore};
 use crate::state::quarantine::{self, batch_len};
-use crate::stored::publisher::{Publisher, producer};
 use crate::worker::observe::{SharedStatus, WorkerState};
 use crate::worker::retried::RetryRecord;
 

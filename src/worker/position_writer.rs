@@ -11,16 +11,16 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_postgres::Statement;
 use tokio_postgres::error::SqlState;
 
-use crate::catalog::descriptor::{
-    DDL_IN_PROGRESS_SQL, Descriptor, descriptor_with_prefixes_sql, table_parameters,
-};
-use crate::catalog::synchronous_standby::SyncCommitTracker;
 use crate::config::Config;
 use crate::core::fallback::ServerProgress;
 use crate::core::quarantine::{Quarantine, QuarantinedEvent};
 use crate::core::session_state::Advance;
 use crate::core::{EventPosition, Lsn};
 use crate::error::{Error, Result};
+use crate::postgres::catalog::descriptor::{
+    DDL_IN_PROGRESS_SQL, Descriptor, descriptor_with_prefixes_sql, table_parameters,
+};
+use crate::postgres::catalog::synchronous_standby::SyncCommitTracker;
 use crate::postgres::{STATEMENT_TIMEOUT, SqlSession, sql_error};
 use crate::state::position::{FROM_SQL, MOVE_SQL};
 use crate::state::quarantine::{self, ADOPT_SQL, DISCARD_STAGED_SQL};

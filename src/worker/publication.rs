@@ -1,8 +1,8 @@
 //! Compares the publication with its recorded definition before a session starts.
 
-use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::postgres::{SqlSession, sql_error};
 use crate::state::problem::StartProblem;
 use crate::state::{diagnosis, position, tables};

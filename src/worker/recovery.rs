@@ -6,14 +6,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::check::Purpose;
+use crate::check::postgres::{require_privileges, require_replication};
 use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
 use crate::core::recovery::retry_delay;
 use crate::core::startup::Startup;
 use crate::error::{DECLINE_REASON, DECLINED, Error, ErrorKind, Result};
-use crate::inspect::Purpose;
-use crate::inspect::postgres::{require_privileges, require_replication};
 use crate::recovery::{AdmittedRecovery, RecoveryReport};
 use crate::signals;
 use crate::state::tables::{Scope, expand_connecting};

@@ -10,11 +10,11 @@ use crate::config::{Config, WitnessConfig};
 use crate::core::start_check::Server;
 use crate::error::{Error, Result};
 use crate::kafka::witness;
+use crate::outbox::offsets::high_watermarks;
+use crate::outbox::reused_ids::{find_reused_ids, numbered_tables, routed_topics};
+use crate::outbox::unproven::PassedWatermark;
 use crate::state::forks::Forks;
 use crate::state::position::PositionRow;
-use crate::stored::offsets::high_watermarks;
-use crate::stored::reused_ids::{find_reused_ids, numbered_tables, routed_topics};
-use crate::stored::unproven::PassedWatermark;
 use crate::worker::task::AbortOnDrop;
 
 /// The longest that one request to Kafka may delay a start.

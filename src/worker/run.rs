@@ -8,9 +8,9 @@ use tokio::sync::watch;
 
 use crate::config::{Config, WitnessConfig};
 use crate::error::{ErrorKind, Refusal, Result};
+use crate::outbox::prune;
 use crate::output::Throttle;
 use crate::postgres::{self, tls};
-use crate::prune;
 use crate::signals;
 use crate::state::quarantine;
 use crate::worker::hangup;

@@ -9,14 +9,14 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::check::schemas::warnings;
 use crate::config::Config;
 use crate::core::schemas::{SchemaCache, SchemaName, SchemaRequest, SchemaVersion, UnfitSchema};
 use crate::core::{Diagnostic, Lsn, UnpublishableEvent, quote};
 use crate::error::{Error, Result, poison_error};
-use crate::inspect::schemas::warnings;
+use crate::kafka::registry::RegistryErrorKind;
+use crate::outbox::schemas::{FetchError, Purpose, SchemaFetcher};
 use crate::output::{Throttle, seconds};
-use crate::registry::RegistryErrorKind;
-use crate::stored::schemas::{FetchError, Purpose, SchemaFetcher};
 use crate::worker::observe::SharedStatus;
 use crate::worker::task::AbortOnDrop;
 

@@ -5,12 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::catalog::columns::check_columns;
-use crate::catalog::row_filters;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::ClusterMetadata;
 use crate::postgres::SqlSession;
+use crate::postgres::catalog::columns::check_columns;
+use crate::postgres::catalog::row_filters;
 use crate::postgres::replication::ReplicationSession;
 use crate::state::problem::StartProblem;
 use crate::state::snapshot::StateSnapshot;

@@ -9,11 +9,11 @@ use crate::config::{Config, VerifyConfig};
 use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind, Result};
+use crate::outbox::verification::pass::{self, PassReport};
 use crate::output::Throttle;
 use crate::postgres;
 use crate::state::tables::{self, Scope};
 use crate::state::{position, verification};
-use crate::verification::pass::{self, PassReport};
 use crate::worker::observe::SharedStatus;
 
 /// How often the verifier checks the worker's state.

@@ -7,13 +7,13 @@ use serde_json::Value;
 use tokio_postgres::types::Json;
 use tokio_postgres::{Client, GenericClient};
 
-use crate::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
 use crate::config::Config;
 use crate::core::router::Partitioner;
 use crate::core::start_check::Persisted;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::topics::{ClusterMetadata, check_partition_counts, kafka_changed};
+use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
 use crate::postgres::sql_error;
 use crate::state::refusal::LastRefusal;
 use crate::state::{audit, schema};

@@ -16,10 +16,10 @@ use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
+use crate::check::worker::document::{Quantiles, StagePositions, WorkerStatus};
 use crate::config::Config;
 use crate::core::hazards::Hazard;
 use crate::core::quote;
-use crate::inspect::worker::document::{Quantiles, StagePositions, WorkerStatus};
 use crate::worker::observe::latency::LatencyHistogram;
 use crate::worker::observe::sampler::Sampler;
 use crate::worker::observe::{SharedStatus, StatusSnapshot, TrackedEvent, WorkerState};

@@ -11,11 +11,11 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::registry::Registry;
 
+use crate::check::worker::document::SlotMetrics;
 use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::fallback::FallbackReason;
 use crate::core::hazards::Hazard;
 use crate::error::Refusal;
-use crate::inspect::worker::document::SlotMetrics;
 use crate::state::verification::VerificationStatus;
 use crate::worker::observe::entries::EntryCounts;
 use crate::worker::observe::latency::BOUNDS_S;

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use tokio::time::{sleep, timeout};
 
+use crate::check::worker::document::{HistoryPoint, SlotMetrics};
+use crate::check::{self, Finding};
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::inspect::worker::document::{HistoryPoint, SlotMetrics};
-use crate::inspect::{self, Finding};
 use crate::postgres::{self, SqlSession};
 use crate::state::not_streamed::{self, NotStreamedCount};
 use crate::state::tables::{self, Scope};
@@ -329,7 +329,7 @@ impl Sampler {
     pub(crate) async fn refresh_findings(self: Arc<Self>, config: Config) {
         sleep(INTERVAL).await; // do not compete with the startup queries
         loop {
-            let findings = inspect::postgres::for_worker(&config).await;
+            let findings = check::postgres::for_worker(&config).await;
             // Recheck sooner while there are findings, because an operator may be fixing them.
             let pause = if findings.is_empty() {
                 FINDINGS_INTERVAL

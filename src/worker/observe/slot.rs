@@ -8,8 +8,8 @@ use tokio_postgres::Client;
 use crate::core::Lsn;
 use crate::core::start_check::WORKER_NAME;
 use crate::error::Result;
-use crate::ownership::{Ownership, OwnershipPhase};
 use crate::postgres::sql_error;
+use crate::state::ownership::{Ownership, OwnershipPhase};
 use crate::state::position::{self, PositionView};
 
 /// The worker does not immediately confirm less than this much WAL that contains no events.

@@ -6,12 +6,12 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 use tokio_postgres::types::{Json, ToSql};
 
-use crate::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::core::Lsn;
 use crate::core::pgoutput::texts;
 use crate::core::quarantine::{Disposition, QuarantinedEvent};
 use crate::core::session_state::Advance;
 use crate::error::{Error, Result};
+use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::postgres::sql_error;
 use crate::postgres::time::system_time;
 use crate::state::parked;

@@ -8,8 +8,8 @@
 
 use tokio_postgres::{Client, Error};
 
-use crate::catalog::slot::PREPARE_TEST_DECODING_SQL;
 use crate::core::Lsn;
+use crate::postgres::catalog::slot::PREPARE_TEST_DECODING_SQL;
 
 /// Lists the transactions that are running, or are committed and waiting. A transaction id lock is
 /// released only after the transaction has become visible, and all locks are read at one moment

@@ -3,12 +3,12 @@
 
 use tokio::time::Instant;
 
-use crate::catalog::synchronous_standby::{
-    SYNC_STANDBY_WARNING, SyncCommitTracker, WAITING_SQL, WaitingCommits, matches_worker,
-};
 use crate::core::Lsn;
 use crate::core::session_state::IDLE_ADVANCE_BYTES;
 use crate::error::Result;
+use crate::postgres::catalog::synchronous_standby::{
+    SYNC_STANDBY_WARNING, SyncCommitTracker, WAITING_SQL, WaitingCommits, matches_worker,
+};
 use crate::state::position::WAITERS_LOCK;
 use crate::worker::position_writer::{AdvanceError, POLL_INTERVAL, PositionStore};
 

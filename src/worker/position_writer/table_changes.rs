@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use crate::catalog::descriptor::Descriptor;
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Error, Result};
+use crate::postgres::catalog::descriptor::Descriptor;
 use crate::state::{position, quarantine, tables};
 use crate::worker::position_writer::{AdvanceError, PositionStore, WriterEvent, is_busy};
 

@@ -1,0 +1,238 @@
+//! Tries the configuration on stored rows and against the topics' settings, to find [`Hazard`]s
+//! before anything is published.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::timeout;
+use tokio_postgres::Client;
+
+use crate::check::finding::{Finding, Severity, error_text};
+use crate::config::{Config, TableConfig, qualified};
+use crate::core::driver::{Driver, Outcome};
+use crate::core::event::Time;
+use crate::core::hazards::{Hazard, Hazards};
+use crate::core::routing::{Router, RouterOptions};
+use crate::core::row::{Event, EventOrigin, RawRow};
+use crate::core::{Source, Sources, quote};
+use crate::error::{Error, Result};
+use crate::kafka;
+use crate::outbox::reading::{self, unreadable};
+use crate::outbox::records::unlimited_topic;
+use crate::outbox::rows::StoredTable;
+use crate::outbox::topics::topics_of_matching_rows;
+use crate::output::{note, visible};
+use crate::postgres;
+use crate::postgres::catalog::columns::read_columns;
+use crate::postgres::catalog::row_filters::RowFilters;
+use crate::postgres::catalog::slot::read_slot;
+use crate::postgres::time::{now_ms, postgres_micros};
+use crate::state::audit;
+use crate::state::position::PositionRow;
+use crate::state::watermark::Watermark;
+
+/// The number of rows that are tried in each table, and the time limit for all tables.
+const ROWS: u32 = 1000;
+const TIME_LIMIT: Duration = Duration::from_secs(15);
+
+/// Prints findings as the warnings of a command that continues.
+pub(crate) fn warn(findings: Vec<Finding>) {
+    for Finding { found, fix, .. } in findings {
+        note(&visible(&format!("warning: {found}; {fix}")));
+    }
+}
+
+fn finding(hazard: Hazard, found: String) -> Finding {
+    let needed = "events that reach the consumers";
+    Finding::warning(hazard.name(), found, needed, hazard.fix())
+}
+
+/// Works like [`try_rows`], and also reports the prefixes that look like patterns.
+pub(crate) async fn check(
+    config: &Config,
+    due: impl Fn(&TableConfig) -> Option<String>,
+) -> Vec<Finding> {
+    let mut findings = try_rows(config, due).await;
+    for prefix in (config.prefixes.iter()).filter_map(|entry| entry.prefix.as_deref()) {
+        if prefix.contains(['*', '%', '?']) || prefix.contains(".+") {
+            let found = format!(
+                "prefix {} looks like a pattern but is taken literally, so messages with any other prefix are ignored and cannot be recovered",
+                quote::value(prefix)
+            );
+            findings.push(finding(Hazard::IgnoredPrefix, found));
+        }
+    }
+    findings
+}
+
+/// Works like [`check`] for the rows that `init` could publish, and for the backlog of a stopped
+/// worker. A running worker may have published its recent rows in time, and reports the others itself.
+pub(crate) async fn check_stream(config: &Config, row: Option<&PositionRow>) -> Vec<Finding> {
+    let backlog = async {
+        let row = row.filter(|_| config.tables.iter().any(has_time_column))?;
+        let sql = postgres::connect(&config.postgres).await.ok()?;
+        let (client, slot) = (&sql.client, &config.postgres.slot);
+        let found = read_slot(client, slot).await.ok()?;
+        if found.is_some_and(|slot| slot.active_pid.is_some()) {
+            return None;
+        }
+        let found = Watermark::find(client, slot, row.confirmed, Duration::ZERO).await;
+        Some(match found.ok()? {
+            Some(watermark) => format!("NOT ({})", watermark.covers("r")),
+            // No worker has run since the last command, so take the rows that are newer than that.
+            None => audit::IS_NEWER_SQL.to_owned(),
+        })
+    };
+    let backlog = backlog.await;
+    let due = |table: &TableConfig| match row.and_then(|row| row.descriptor.table(&table.name())) {
+        Some(_) => backlog.clone(),
+        None => Some("true".to_owned()),
+    };
+    check(config, due).await
+}
+
+fn has_time_column(table: &TableConfig) -> bool {
+    matches!(table.timestamp, Time::Column(..))
+}
+
+/// Builds the records of a sample of each table. `due` returns the SQL condition for the rows that
+/// would be published now, if there are any: the age of the others does not matter.
+pub(crate) async fn try_rows(
+    config: &Config,
+    due: impl Fn(&TableConfig) -> Option<String>,
+) -> Vec<Finding> {
+    let mut trials = Vec::new();
+    for table in &config.tables {
+        if table.member(&table.payload).is_some() {
+            trials.push((table, Hazard::MissingPayload, "true".to_owned()));
+        }
+        let due = due(table).filter(|_| has_time_column(table));
+        trials.extend(due.map(|due| (table, Hazard::ExpiredTimestamp, due)));
+    }
+    if trials.is_empty() {
+        return Vec::new();
+    }
+    let mut trial = Trial {
+        config,
+        retention_ms: BTreeMap::new(),
+        found: Hazards::default(),
+    };
+    let tried = Box::pin(async {
+        let mut sql = postgres::connect(&config.postgres).await?;
+        let limit = format!("SET statement_timeout = {}", TIME_LIMIT.as_millis());
+        sql.client.batch_execute(&limit).await.map_err(unreadable)?;
+        let mut result = Ok(());
+        for (table, hazard, condition) in &trials {
+            result = result.and(
+                trial
+                    .table(&mut sql.client, table, *hazard, condition)
+                    .await,
+            );
+        }
+        result
+    });
+    let tried = timeout(TIME_LIMIT, tried).await;
+    let tried = tried.unwrap_or_else(|_| Err(Error::transient("the time limit was reached")));
+    let untried = tried.err().map(|error| {
+        Finding::new(
+            Severity::Note,
+            "rows_untried",
+            format!(
+                "the payloads and timestamps of the stored rows were not all tried: {}",
+                error_text(&error)
+            ),
+            "the SELECT privilege on the outbox table, and the topics' settings",
+            "the worker reports such problems when it publishes",
+        )
+    });
+    let found = Hazard::ALL.into_iter().filter_map(|hazard| {
+        let summary = trial.found.summary(hazard)?;
+        Some(finding(
+            hazard,
+            format!("in a sample of the stored rows, {summary}"),
+        ))
+    });
+    found.chain(untried).collect()
+}
+
+struct Trial<'a> {
+    config: &'a Config,
+    /// The retention of the topics that Kafka has been asked about.
+    retention_ms: BTreeMap<String, Option<i64>>,
+    found: Hazards,
+}
+
+impl Trial<'_> {
+    async fn table(
+        &mut self,
+        client: &mut Client,
+        table: &TableConfig,
+        hazard: Hazard,
+        condition: &str,
+    ) -> Result<()> {
+        let config = self.config;
+        let client = &client.transaction().await.map_err(unreadable)?;
+        let oid = client
+            .query_one("SELECT to_regclass($1)::oid", &[&qualified(table)])
+            .await;
+        let Some(oid) = oid.map_err(unreadable)?.get(0) else {
+            return Ok(()); // other checks report that
+        };
+        let filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
+        let mut stored = StoredTable::describe(client, table, oid).await?;
+        if config.postgres.row_filter {
+            stored = stored.with_row_filters(&filters);
+        }
+        let from = &stored.from;
+        stored.from = format!("(SELECT r.* FROM {from} WHERE {condition} LIMIT {ROWS}) r");
+        stored.order.clear();
+        let mut source = Source::new(table.outbox.clone(), oid);
+        source.columns = read_columns(client, table).await?;
+        (source.outbox.key_schema, source.outbox.payload_schema) = (None, None);
+        let mut sources = Sources::new(vec![source], Vec::new());
+        if hazard == Hazard::ExpiredTimestamp {
+            let topics =
+                topics_of_matching_rows(client, config, &stored.topic, &stored.from, "true");
+            let mut topics = Vec::from_iter(topics.await?);
+            topics.retain(|topic| !self.retention_ms.contains_key(topic));
+            if !topics.is_empty() {
+                let found = kafka::existing_topics(&config.kafka, topics).await?;
+                self.retention_ms.extend(found.retention_ms());
+            }
+            sources.retention_ms.clone_from(&self.retention_ms);
+        }
+        let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
+        driver.clock_ms = now_ms();
+        let Some(Ok(format)) = driver.router.bind(stored.relation()) else {
+            return Ok(());
+        };
+        let mut has_payload = false;
+        let mut rows = pin!(reading::rows(client, &stored.select("true")).await?);
+        let mut number = 0;
+        while let Some(row) = reading::next(&mut rows).await? {
+            number += 1;
+            let values = stored.values(&row);
+            let origin = EventOrigin::stored(number, postgres_micros(SystemTime::now()));
+            let Some(event) = Event::new(&format, RawRow::Values(&values), origin) else {
+                continue;
+            };
+            let missing = driver.hazards.count(Hazard::MissingPayload);
+            let has_value = loop {
+                match driver.submit(&event, Duration::ZERO) {
+                    Outcome::NeedsTopic(name) => {
+                        driver.router.add_topic(unlimited_topic(name, i32::MAX))
+                    }
+                    Outcome::Publish { record, .. } => break record.value.is_some(),
+                    _ => break false,
+                }
+            };
+            has_payload |= has_value && driver.hazards.count(Hazard::MissingPayload) == missing;
+        }
+        // If other rows have the member, its name is right.
+        if hazard == Hazard::ExpiredTimestamp || !has_payload {
+            self.found.add(driver.hazards.only(hazard));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,828 @@
+//! Command-line arguments. The doc comments on the clap types are the text of `--help`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::builder::{PossibleValue, PossibleValuesParser};
+use clap::{Args, Parser, Subcommand};
+
+use crate::check::Purpose;
+use crate::check::postgres::OLD_TRANSACTION_SECONDS;
+use crate::config::{Overrides, duration};
+use crate::outbox::selection::Selection;
+use crate::outbox::verification::verdict::Verdict;
+use crate::recovery::RecoverOptions;
+use crate::setup::init::InitOptions;
+use crate::setup::trigger::FlagColumn;
+
+/// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.
+#[derive(Debug, Parser)]
+#[command(version, after_help = EXIT_CODES)]
+pub struct Cli {
+    #[command(flatten)]
+    pub common: GlobalArgs,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+const EXIT_CODES: &str = "\
+For examples of a command, run: outbox-tailer help COMMAND
+
+Exit codes: 0 success; 1 internal error; 2 configuration or usage error (the publication and the slot are unchanged); \
+3 refusal (publishing is halted because events might be missing or an event cannot be published), or check, verify or locate found a fault; \
+4 a server or another resource was unavailable; 5 terminated by a second signal; 6 lagging (status), only warnings (check), or incomplete (verify, locate).";
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Global options")]
+pub struct GlobalArgs {
+    /// Configuration file [default: outbox-tailer.toml in the current directory, then in
+    /// /etc/outbox-tailer]
+    #[arg(
+        long,
+        short,
+        global = true,
+        env = "OUTBOX_TAILER_CONFIG",
+        hide_env_values = true,
+        value_name = "FILE"
+    )]
+    pub config: Option<PathBuf>,
+    /// PostgreSQL connection string
+    #[arg(long, global = true, value_name = "URL")]
+    pub database_url: Option<String>,
+    /// Kafka bootstrap brokers, as host:port,host:port
+    #[arg(long, global = true, value_name = "LIST")]
+    pub brokers: Option<String>,
+    /// Name of the replication slot
+    #[arg(long, global = true, value_name = "NAME")]
+    pub slot: Option<String>,
+    /// Name of the publication
+    #[arg(long, global = true, value_name = "NAME")]
+    pub publication: Option<String>,
+    /// Log output format
+    #[arg(long, global = true, env = "OUTBOX_TAILER_LOG_FORMAT", hide_env_values = true, value_enum, default_value_t = LogFormat::Auto, value_name = "FORMAT")]
+    pub log_format: LogFormat,
+    /// Log level: error, warn, info, debug, trace or off [default: info for run, otherwise warn]
+    #[arg(
+        long,
+        global = true,
+        env = "OUTBOX_TAILER_LOG",
+        hide_env_values = true,
+        value_name = "LEVEL"
+    )]
+    pub log: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum LogFormat {
+    Auto,
+    Text,
+    Json,
+}
+
+impl GlobalArgs {
+    pub fn overrides(&self) -> Overrides {
+        Overrides {
+            url: self.database_url.clone(),
+            brokers: self.brokers.clone(),
+            slot: self.slot.clone(),
+            publication: self.publication.clone(),
+            exit_on_refusal: false,
+        }
+    }
+}
+
+/// Builds the "Examples" section of a command's help.
+macro_rules! examples {
+    ($($line:literal),+ $(,)?) => { concat!("Examples:" $(, "\n  outbox-tailer ", $line)+) };
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Run the worker: publish committed outbox events to Kafka until stopped
+    #[command(after_help = examples!["run", "--log-format json run"])]
+    Run(RunArgs),
+    /// Create the publication, the replication slot and the position row; run it again after adding
+    /// or changing outbox tables
+    #[command(after_help = concat!(
+        examples!["init --dry-run", "init --worker-role tailer", "init --publish-existing", "init --from-now"],
+        "\n\nTo connect as a role other than the configured one, without exposing the password to `ps`:\n  ",
+        "OUTBOX_TAILER_DATABASE_URL=postgres://owner:secret@localhost/shop \\
+    outbox-tailer init"
+    ))]
+    Init(InitArgs),
+    /// Skip an event that cannot be published, so that the worker can resume
+    #[command(after_help = examples!["skip 4711 --reason 'a test'"])]
+    Skip(SkipArgs),
+    /// List, retry or discard events that were parked or dead-lettered because they could not be
+    /// published
+    #[command(after_help = examples!["parked", "parked --retry", "parked --retry 42", "parked --give-up 4711 --reason 'a test'"])]
+    Parked(ParkedArgs),
+    /// Check the PostgreSQL and Kafka setup and suggest fixes, without changing anything
+    #[command(after_help = examples!["check", "check --for run", "check --json", "check --accept wal_unlimited"])]
+    Check(CheckArgs),
+    /// Show the state of the replication slot, the stored position, Kafka and the worker
+    #[command(after_help = examples!["status", "status --watch", "status --json"])]
+    Status(StatusArgs),
+    /// Print the next Kafka records to be published, without consuming them from the slot
+    #[command(after_help = examples!["peek", "peek --key 42 --limit 1", "peek --json"])]
+    Peek(PeekArgs),
+    /// Compare the outbox tables with the Kafka topics, to prove that the events were delivered
+    #[command(after_help = examples!["verify", "verify --id 4711", "verify --json --limit 1000"])]
+    Verify(Box<VerifyArgs>),
+    /// Republish the events that verify finds missing from their topic
+    #[command(after_help = examples!["repair --dry-run", "repair", "repair --key 42 --different"])]
+    Repair(Box<RepairArgs>),
+    /// Show where one event, or each event of one key, is in Kafka, or why it is not there
+    #[command(after_help = examples!["locate --id 4711", "locate --key 42 --group billing", "locate --id 4711 --at '2026-01-31 12:00'"])]
+    Locate(LocateArgs),
+    /// List the events that continuous verification could not verify, or release them for pruning
+    #[command(after_help = examples!["unverified", "unverified --release --verdict retention --reason 'older than the topic'"])]
+    Unverified(UnverifiedArgs),
+    /// Migrate from pollers to WAL streaming; the pollers can keep running
+    #[command(after_help = examples!["cutover --dry-run", "cutover", "cutover --flag status --pending NEW --delivered SENT", "cutover --after-id 100"])]
+    Cutover(CutoverArgs),
+    /// Undo a cutover, so that the pollers publish the outbox again
+    #[command(after_help = examples!["handback --dry-run", "handback"])]
+    Handback(HandbackArgs),
+    /// Publish the events that were missed because the slot was invalidated, dropped or advanced,
+    /// and create a new slot
+    #[command(after_help = examples!["recover --dry-run", "recover", "recover --skip 4711"])]
+    Recover(RecoverArgs),
+    /// Republish events that are still stored in the outbox tables
+    #[command(after_help = concat!(
+        examples!["backfill --dry-run", "backfill --key 42 --topic orders.replay", "backfill --since '2026-01-31 12:00'"],
+        "\n\nWrite values as PostgreSQL prints them. Times are in UTC unless they include a time zone."
+    ))]
+    Backfill(Box<BackfillArgs>),
+    /// Delete old outbox rows that have been published to Kafka
+    #[command(after_help = examples!["prune --dry-run", "prune --retention 12h"])]
+    Prune(PruneArgs),
+    /// Migrate from Debezium: translate the connector's configuration and take over its replication
+    /// slot
+    #[command(after_help = examples![
+        "--brokers localhost:9092 adopt connector.json --write outbox-tailer.toml",
+        "--config outbox-tailer.toml adopt connector.json",
+    ])]
+    Adopt(AdoptArgs),
+    /// Move streaming to another PostgreSQL server, for a major upgrade, a copy, or a dump and
+    /// restore
+    #[command(after_help = examples!["handover --seal", "handover --accept"])]
+    Handover(HandoverArgs),
+    /// Resume streaming after a gap in the slot's history, without publishing the missed events
+    #[command(after_help = examples!["accept-gap --dry-run", "accept-gap --reason 'test orders'"])]
+    AcceptGap(AcceptGapArgs),
+    /// Drop the replication slot, the publication and the position row
+    #[command(after_help = examples!["drop --dry-run", "drop"])]
+    Drop(DropArgs),
+    /// Run a demo in a temporary database and topic, which are dropped at the end
+    #[command(after_help = examples![
+        "--database-url postgres://postgres@localhost/postgres --brokers localhost:9092 demo --events 500",
+        "--database-url postgres://postgres@localhost/postgres demo",
+    ])]
+    Demo(DemoArgs),
+    /// Write man pages and shell completions for bash, zsh and fish
+    #[command(after_help = examples!["manual ~/.local/share"])]
+    Manual(ManualArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct RunArgs {
+    /// Exit with code 3 when the worker halts with a refusal, instead of staying up and reporting
+    /// not ready
+    #[arg(long)]
+    pub exit_on_refusal: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct InitArgs {
+    /// Print the SQL statements without running them
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Publish only new events, and not the rows that are already in the outbox
+    #[arg(long)]
+    pub from_now: bool,
+    /// First publish the rows that are already in a table that is being added, each key in order
+    #[arg(long, conflicts_with_all = ["from_now", "adopt_slot"])]
+    pub publish_existing: bool,
+    /// Publish existing rows even if the order of a key's rows is unknown
+    #[arg(long, conflicts_with_all = ["from_now", "adopt_slot"])]
+    pub any_order: bool,
+    /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
+    #[arg(long, value_name = "ROLE")]
+    pub worker_role: Option<String>,
+    /// Take over an existing pgoutput slot, starting at its confirmed_flush_lsn
+    #[arg(long, value_name = "NAME")]
+    pub adopt_slot: Option<String>,
+    /// Recreate the slot and the position row. Events that are not yet published are skipped
+    #[arg(long)]
+    pub start_over: bool,
+    /// Remove a prefix that is no longer configured even if the slot still holds its messages
+    #[arg(long)]
+    pub abandon_messages: bool,
+    /// Accept the current Kafka cluster, partition counts and partitioner in place of the recorded ones
+    #[arg(long)]
+    pub accept_kafka: bool,
+    /// Accept that this topic has lost events, so that prune resumes deleting their rows; do
+    /// nothing else
+    #[arg(long, value_name = "TOPIC")]
+    #[arg(conflicts_with_all = ["from_now", "adopt_slot", "start_over", "accept_kafka", "sample"])]
+    #[arg(conflicts_with_all = ["publish_existing", "any_order", "worker_role", "json"])]
+    pub accept_lost_topic: Option<String>,
+    /// Seconds to wait for locks and for older transactions
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+    /// Also create the sample tables sales_order and outbox_event
+    #[arg(long)]
+    pub sample: bool,
+    /// Print the result as a JSON object, and the steps on standard error
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl From<InitArgs> for InitOptions {
+    fn from(args: InitArgs) -> Self {
+        let InitArgs {
+            dry_run,
+            from_now,
+            publish_existing,
+            any_order,
+            worker_role,
+            adopt_slot,
+            start_over,
+            abandon_messages,
+            accept_kafka,
+            accept_lost_topic,
+            wait,
+            sample,
+            json,
+        } = args;
+        Self {
+            dry_run,
+            from_now,
+            publish_existing,
+            any_order,
+            worker_role,
+            adopt_slot,
+            start_over,
+            abandon_messages,
+            accept_kafka,
+            accept_lost_topic,
+            wait,
+            sample,
+            json,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct SkipArgs {
+    /// ID of the event, as printed by status or in the worker's log
+    #[arg(allow_negative_numbers = true)]
+    pub event_id: String,
+    /// Reason to store in the audit record
+    #[arg(long, default_value = "")]
+    pub reason: String,
+}
+
+#[derive(Debug, Args)]
+pub struct ParkedArgs {
+    /// Ask the worker to retry the parked events of this key [default: all keys]
+    #[arg(long, value_name = "KEY", num_args = 0..=1, allow_negative_numbers = true)]
+    pub retry: Option<Option<String>>,
+    /// Discard this event permanently, and retry the other parked events of its key
+    #[arg(
+        long,
+        value_name = "EVENT_ID",
+        conflicts_with = "retry",
+        allow_negative_numbers = true
+    )]
+    pub give_up: Option<String>,
+    /// Reason to store in the audit record
+    #[arg(long, default_value = "", requires = "give_up")]
+    pub reason: String,
+    /// Seconds to wait for the worker
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+    /// Print one JSON object per event
+    #[arg(long, conflicts_with_all = ["retry", "give_up"])]
+    pub json: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct CheckArgs {
+    /// Print the result as a JSON object
+    #[arg(long)]
+    pub json: bool,
+    /// Do not let warnings with this name affect the exit code; can be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub accept: Vec<String>,
+    /// Also check that the role has the privileges for this command; cutover also covers handback,
+    /// accept-gap, adopt and handover [default: init before setup, run afterwards]
+    #[arg(long = "for", value_enum, value_name = "COMMAND")]
+    pub purpose: Option<Purpose>,
+    /// With `--for cutover`: timestamp column that pollers set when they publish a row [default:
+    /// published_at]
+    #[arg(long, value_name = "NAME")]
+    pub column: Option<String>,
+    #[command(flatten)]
+    pub flag: FlagArgs,
+    /// Report transactions that have been open for at least this many seconds
+    #[arg(long, default_value_t = OLD_TRANSACTION_SECONDS, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(..=31_536_000))]
+    pub old_transaction: u64,
+}
+
+impl clap::ValueEnum for Purpose {
+    fn value_variants<'a>() -> &'a [Self] {
+        &[
+            Self::Init,
+            Self::Run,
+            Self::Skip,
+            Self::Prune,
+            Self::Verify,
+            Self::Backfill,
+            Self::Recover,
+            Self::Cutover,
+        ]
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        let named = PossibleValue::new;
+        Some(match self {
+            Self::Init => named("init"),
+            Self::Run => named("run").aliases(["status", "peek"]),
+            Self::Skip => named("skip").aliases(["parked", "unverified"]),
+            Self::Prune => named("prune"),
+            Self::Verify => named("verify").alias("locate"),
+            Self::Backfill => named("backfill").alias("repair"),
+            Self::Recover => named("recover"),
+            Self::Cutover => {
+                named("cutover").aliases(["handback", "accept-gap", "adopt", "handover"])
+            }
+        })
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct StatusArgs {
+    /// Print the status as a JSON object
+    #[arg(long)]
+    pub json: bool,
+    /// Refresh at this interval, or every 2 seconds if no value is given
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2")]
+    pub watch: Option<u64>,
+    /// Report LAGGING, with exit code 6, when the lag reaches this many seconds
+    #[arg(long, default_value_t = 60, value_name = "N")]
+    pub lag_seconds: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct PeekArgs {
+    /// Maximum number of records to print
+    #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub limit: u64,
+    /// Print only records with this key
+    #[arg(long, value_name = "K", allow_negative_numbers = true)]
+    pub key: Option<String>,
+    /// Print one JSON object per record
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct CutoverArgs {
+    /// Timestamp column that pollers set when they publish a row; a repeated cutover reuses the
+    /// previous one [default: published_at]
+    #[arg(long, value_name = "NAME")]
+    pub column: Option<String>,
+    #[command(flatten)]
+    pub flag: FlagArgs,
+    /// Confirm that pollers select rows by the timestamp column only, even if the table has a
+    /// status column or the previous cutover used --flag
+    #[arg(long, conflicts_with = "flag")]
+    pub no_flag: bool,
+    /// Publish the pending rows that stopped pollers left behind
+    #[arg(long)]
+    pub drain: bool,
+    /// For a poller that tracks its progress by ID and is stopped: the last ID that it published
+    #[arg(long, value_name = "ID", conflicts_with_all = ["column", "flag", "drain", "for_good"])]
+    pub after_id: Option<String>,
+    /// Column that --after-id refers to [default: the configured id column]
+    #[arg(long, value_name = "NAME", requires = "after_id")]
+    pub id_column: Option<String>,
+    /// Remove the cutover trigger, so that the pollers' timestamp column can be dropped; handback
+    /// is then impossible
+    #[arg(long, conflicts_with_all = ["flag", "drain"])]
+    pub for_good: bool,
+    /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
+    #[arg(long, value_name = "ROLE")]
+    pub worker_role: Option<String>,
+    /// Print the planned steps without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Seconds to wait for locks and for older transactions
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct FlagArgs {
+    /// Flag or status column by which pollers select rows; the cutover trigger also sets it
+    #[arg(long, value_name = "NAME")]
+    pub flag: Option<String>,
+    /// Value of the --flag column in an unpublished row
+    #[arg(long, default_value = "false", value_name = "VALUE", requires = "flag")]
+    pub pending: String,
+    /// Value that pollers write to the --flag column after publishing a row
+    #[arg(long, default_value = "true", value_name = "VALUE", requires = "flag")]
+    pub delivered: String,
+}
+
+impl FlagArgs {
+    pub(crate) fn to_flag(&self) -> Option<FlagColumn> {
+        Some(FlagColumn {
+            column: self.flag.clone()?,
+            pending: self.pending.clone(),
+            delivered: self.delivered.clone(),
+        })
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct HandbackArgs {
+    /// Print the planned steps without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Seconds to wait for a worker and for locks; there is no limit once new events are being held
+    /// back for the pollers
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct RecoverArgs {
+    /// Report which events would be published and which are unrecoverable, without changing
+    /// anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Print the result as a JSON object on the last line
+    #[arg(long)]
+    pub json: bool,
+    /// Maximum number of events to publish per second
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub rate: Option<u32>,
+    /// Skip an event that cannot be published; can be repeated. Append /KEY if the ID is not unique
+    #[arg(long, value_name = "EVENT_ID")]
+    pub skip: Vec<String>,
+    /// Search each topic from its beginning for published events; this also finds the events of old
+    /// rows that were updated later
+    #[arg(long)]
+    pub whole_topic: bool,
+    /// Also publish old events that might already have been published, at the risk of duplicates
+    #[arg(long)]
+    pub repeat_unproven: bool,
+    /// Accept a different or restored PostgreSQL server in place of the recorded one
+    #[arg(long)]
+    pub accept_identity: bool,
+    /// Replace the slot although the logical decoding messages in the gap cannot be recovered
+    #[arg(long)]
+    pub abandon_messages: bool,
+    /// Seconds to wait for locks and for older transactions
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+impl From<RecoverArgs> for RecoverOptions {
+    fn from(args: RecoverArgs) -> Self {
+        let RecoverArgs {
+            dry_run,
+            json,
+            rate,
+            skip,
+            whole_topic,
+            repeat_unproven,
+            accept_identity,
+            abandon_messages,
+            wait,
+        } = args;
+        Self {
+            dry_run,
+            json,
+            rate,
+            skip,
+            whole_topic,
+            repeat_unproven,
+            accept_identity,
+            abandon_messages,
+            wait,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, Args)]
+pub struct SelectionArgs {
+    /// Select only events from this table [default: all]
+    #[arg(long, value_name = "NAME")]
+    pub table: Option<String>,
+    /// Select only events with this key; can be repeated
+    #[arg(long, value_name = "KEY")]
+    pub key: Vec<String>,
+    /// Select only keys greater than or equal to this one
+    #[arg(long, value_name = "KEY")]
+    pub from_key: Option<String>,
+    /// Select only keys less than or equal to this one
+    #[arg(long, value_name = "KEY")]
+    pub to_key: Option<String>,
+    /// Select only the event with this ID; can be repeated
+    #[arg(long, value_name = "EVENT_ID")]
+    pub id: Vec<String>,
+    #[arg(skip)]
+    pub id_keys: Vec<String>,
+    /// Select only events whose `order` column is at least this value
+    #[arg(long, value_name = "N")]
+    pub from_revision: Option<String>,
+    /// Select only events whose `order` column is at most this value
+    #[arg(long, value_name = "N")]
+    pub to_revision: Option<String>,
+    /// Select only events written at or after this time
+    #[arg(long, value_name = "TIME")]
+    pub since: Option<String>,
+    /// Select only events written before this time
+    #[arg(long, value_name = "TIME")]
+    pub until: Option<String>,
+    /// Timestamp column for --since and --until [default: the commit time, which requires
+    /// track_commit_timestamp]
+    #[arg(long, value_name = "NAME")]
+    pub time_column: Option<String>,
+}
+
+impl From<SelectionArgs> for Selection {
+    fn from(args: SelectionArgs) -> Self {
+        Self {
+            table: args.table,
+            key: args.key,
+            from_key: args.from_key,
+            to_key: args.to_key,
+            id: args.id,
+            id_keys: args.id_keys,
+            from_revision: args.from_revision,
+            to_revision: args.to_revision,
+            since: args.since,
+            until: args.until,
+            time_column: args.time_column,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    #[command(flatten)]
+    pub selection: SelectionArgs,
+    /// Maximum number of events to list for each verdict and reason
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(..=100_000))]
+    pub limit: u32,
+    /// Print the result as a JSON object
+    #[arg(long)]
+    pub json: bool,
+    /// Seconds to wait for the worker to catch up, and again for open Kafka transactions to end
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct LocateArgs {
+    /// ID of the event to find
+    #[arg(
+        long,
+        value_name = "EVENT_ID",
+        required_unless_present = "key",
+        allow_negative_numbers = true
+    )]
+    pub id: Option<String>,
+    /// Key whose events to find; with --id, the key of that event
+    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
+    pub key: Option<String>,
+    /// Search only for events from this table [default: all]
+    #[arg(long, value_name = "NAME")]
+    pub table: Option<String>,
+    /// Approximate time of the event, where the search starts [default: from its row]
+    #[arg(long, value_name = "TIME", requires = "id")]
+    pub at: Option<String>,
+    /// Also show whether this consumer group has committed past each record
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub group: Option<String>,
+    /// Read every partition from its beginning, to find all copies
+    #[arg(long, conflicts_with = "at")]
+    pub whole_topic: bool,
+    /// Maximum number of a key's newest events to list
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    pub limit: u32,
+    /// Print the result as a JSON object
+    #[arg(long)]
+    pub json: bool,
+    /// Seconds to wait for the worker to catch up if a record is not found
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct UnverifiedArgs {
+    /// Select only events from this table [default: all]
+    #[arg(long, value_name = "NAME")]
+    pub table: Option<String>,
+    /// Select only the event with this ID; can be repeated
+    #[arg(long, value_name = "EVENT_ID", allow_negative_numbers = true)]
+    pub id: Vec<String>,
+    /// Select only events with this verdict or reason, such as missing or retention; can be repeated
+    #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(Verdict::unverified_names()), hide_possible_values = true)]
+    pub verdict: Vec<String>,
+    /// Let prune delete the rows of the selected events, although they are not verified
+    #[arg(long, requires = "reason")]
+    pub release: bool,
+    /// Reason to store in the audit record
+    #[arg(long, requires = "release")]
+    pub reason: Option<String>,
+    /// Maximum number of events to list
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(..=100_000))]
+    pub limit: u32,
+    /// Print the list as a JSON object
+    #[arg(long, conflicts_with = "release")]
+    pub json: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct RepairArgs {
+    #[command(flatten)]
+    pub selection: SelectionArgs,
+    /// Also republish the events whose record differs from their row
+    #[arg(long)]
+    pub different: bool,
+    /// Maximum number of events to publish per second
+    #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..))]
+    pub rate: u32,
+    /// List the events without publishing them
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Seconds to wait for the worker to catch up, and again for open Kafka transactions to end
+    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+#[derive(Debug, Args, Default)]
+pub struct BackfillArgs {
+    #[command(flatten)]
+    pub selection: SelectionArgs,
+    /// Select only events that accept-gap or init --from-now skipped
+    #[arg(long, conflicts_with = "topic")]
+    pub not_streamed: bool,
+    /// Publish the events with these IDs although an operator has skipped them
+    #[arg(long, requires = "id")]
+    pub include_skipped: bool,
+    /// Publish to this topic instead of the configured one
+    #[arg(long, value_name = "NAME")]
+    pub topic: Option<String>,
+    /// Maximum number of events to publish per second
+    #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..))]
+    pub rate: u32,
+    /// Restart an interrupted backfill from the beginning instead of resuming it
+    #[arg(long)]
+    pub again: bool,
+    /// Count the events without publishing them
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Print the result as a JSON object
+    #[arg(long)]
+    pub json: bool,
+    /// Seconds to wait for the worker to publish the events committed before this command started
+    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct PruneArgs {
+    /// Keep events newer than this; a number followed by s, min, h or d [default: prune.retention,
+    /// or 7d]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    pub retention: Option<Duration>,
+    /// Maximum number of rows to delete
+    #[arg(long, value_name = "N")]
+    pub max_rows: Option<u64>,
+    /// Number of rows to delete per transaction
+    #[arg(long, default_value_t = 5_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub batch_rows: u32,
+    /// Milliseconds to pause after each transaction
+    #[arg(long, default_value_t = 100, value_name = "MS")]
+    pub pause_ms: u64,
+    /// Count the rows without deleting them
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Print the result as a JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct AcceptGapArgs {
+    /// Reason to store in the audit record
+    #[arg(long, default_value = "")]
+    pub reason: String,
+    /// Seconds to wait for transactions that write to the outbox
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+    /// Report where streaming would resume and which events would be skipped, without changing
+    /// anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Print the result as a JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Args, Default)]
+pub struct AdoptArgs {
+    /// Debezium connector configuration: Kafka Connect JSON or properties, a Strimzi
+    /// KafkaConnector, or Debezium Server's application.properties
+    #[arg(value_name = "CONNECTOR_FILE")]
+    pub connector: PathBuf,
+    /// Kafka Connect worker configuration, whose converters apply if the connector sets none
+    #[arg(long, value_name = "FILE")]
+    pub worker: Option<PathBuf>,
+    /// Write the translated configuration to this file, which must not exist
+    #[arg(long, value_name = "FILE")]
+    pub write: Option<PathBuf>,
+    /// Take over despite the listed differences from the connector's behaviour
+    #[arg(long)]
+    pub accept_differences: bool,
+    /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
+    #[arg(long, value_name = "ROLE")]
+    pub worker_role: Option<String>,
+    /// Print the planned steps without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Seconds to wait for Debezium to confirm its position to the slot, and again for the
+    /// connector to be stopped
+    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("side").required(true))]
+pub struct HandoverArgs {
+    /// On the old server, after stopping writes to the outbox: publish the remaining events and end
+    /// streaming there
+    #[arg(long, group = "side")]
+    pub seal: bool,
+    /// On the new server: publish any missing events and resume streaming there
+    #[arg(long, group = "side")]
+    pub accept: bool,
+    /// Skip an event that cannot be published; can be repeated
+    #[arg(long, value_name = "EVENT_ID", conflicts_with = "seal")]
+    pub skip: Vec<String>,
+    /// Also publish old events that might already have been published, at the risk of duplicates
+    #[arg(long, conflicts_with = "seal")]
+    pub repeat_unproven: bool,
+    /// Create a slot although logical decoding messages emitted since the seal cannot be recovered
+    #[arg(long, conflicts_with = "seal")]
+    pub abandon_messages: bool,
+    /// Print the planned steps without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Seconds to wait for locks and for the remaining events to be published
+    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct DropArgs {
+    /// Keep the replication slot, so that Debezium can resume from it
+    #[arg(long, conflicts_with = "give_up_undelivered")]
+    pub keep_slot: bool,
+    /// Drop the slot even if it has unpublished events; give the slot's name to confirm
+    #[arg(long, value_name = "SLOT")]
+    pub give_up_undelivered: Option<String>,
+    /// Reason to store in the audit record
+    #[arg(long, default_value = "")]
+    pub reason: String,
+    /// Seconds to wait for transactions that write to the outbox
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+    /// Print the SQL statements without running them
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct DemoArgs {
+    /// Stop after this many events [default: run until Ctrl-C]
+    #[arg(long, value_name = "N")]
+    pub events: Option<u64>,
+    /// Events per second; 0 means no limit
+    #[arg(long, default_value_t = 200, value_name = "N")]
+    pub rate: u32,
+}
+
+#[derive(Debug, Args)]
+pub struct ManualArgs {
+    /// Data directory that shells and `man` search, such as ~/.local/share
+    #[arg(value_name = "DIRECTORY")]
+    pub directory: PathBuf,
+}

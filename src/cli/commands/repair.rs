@@ -1,0 +1,111 @@
+//! `repair`: republishes exactly the events that `verify` finds missing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::backfill::backfill;
+use crate::cli::args::{BackfillArgs, RepairArgs, SelectionArgs};
+use crate::config::Config;
+use crate::core::Diagnostic;
+use crate::core::plural::counted;
+use crate::error::{Error, Refusal, Result};
+use crate::outbox::verification;
+use crate::outbox::verification::summary::NamedEvent;
+use crate::outbox::verification::verdict::Verdict;
+use crate::output::{outln, print};
+
+/// The ids go into one SQL statement and one audit record, which limits their number.
+const EVENTS_MAX: usize = 100_000;
+
+pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
+    config.require_table("repair")?;
+    let selection = args.selection.clone().into();
+    let summary = verification::verify(
+        config,
+        &selection,
+        Duration::from_secs(args.wait),
+        EVENTS_MAX,
+    )
+    .await?;
+    let is_repaired = |verdict: Verdict| {
+        verdict == Verdict::Missing
+            || (args.different
+                && (verdict.class() == "different" || verdict == Verdict::RowUpdated))
+    };
+    let count = summary.count(is_repaired);
+    if count > EVENTS_MAX as u64 {
+        return Err(Error::usage(
+            Diagnostic::new(format!("{count} events need repair, but one run is limited to {EVENTS_MAX}"))
+                .with_hint("select fewer events with --from-key and --to-key, or republish all with `outbox-tailer backfill`"),
+        ));
+    }
+    let others = summary.count(|verdict| {
+        !is_repaired(verdict) && (verdict.is_discrepancy() || verdict.is_inconclusive())
+    });
+    if others > 0 {
+        outln!(
+            "not republishing {} with another verdict; run `outbox-tailer verify` for details",
+            counted(others, "event")
+        );
+    }
+    print(&summary.unmatched_lines())?;
+    if count == 0 {
+        outln!(
+            "nothing to repair among {}",
+            counted(summary.count(|_| true), "event")
+        );
+    }
+
+    let mut events: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for (verdict, group) in summary
+        .verdicts
+        .iter()
+        .filter(|(verdict, _)| is_repaired(**verdict))
+    {
+        for event in &group.named {
+            let late = if event.has_newer {
+                "; it will arrive after newer events with its key"
+            } else {
+                ""
+            };
+            outln!("{}: {event}{late}", verdict.class().replace('_', " "));
+            events.entry(&event.table).or_default().push(event);
+        }
+    }
+    let identity = |event: &NamedEvent| (event.id.clone(), event.key.clone().unwrap_or_default());
+    let mut unrepaired = 0;
+    for (table, events) in events {
+        let (id, id_keys) = events.iter().copied().map(identity).unzip();
+        let backfill_args = BackfillArgs {
+            selection: SelectionArgs {
+                table: Some(table.to_owned()),
+                id,
+                id_keys,
+                ..args.selection.clone()
+            },
+            not_streamed: false,
+            include_skipped: false,
+            topic: None,
+            rate: args.rate,
+            again: true,
+            dry_run: args.dry_run,
+            json: false,
+            wait: args.wait,
+        };
+        // A count would not do: rows that share an id and a key could make up for an omitted event.
+        let published = BTreeSet::from_iter(backfill(config, &backfill_args).await?);
+        for event in events {
+            if !args.dry_run && !published.contains(&identity(event)) {
+                outln!("not republished: {event}");
+                unrepaired += 1;
+            }
+        }
+    }
+    if unrepaired > 0 {
+        let problem = Diagnostic::new(format!("could not republish {unrepaired} of {}", counted(count, "event")))
+            .with_detail("the rows were deleted or changed after the comparison, or backfill omits them")
+            .with_hint("save the list of events above, because `outbox-tailer verify` cannot report a deleted row");
+        return Err(Error::refusal(Refusal::Gap, problem));
+    }
+    Ok(())
+}

@@ -1,0 +1,269 @@
+//! Parses the command line, sets up logs and signals, maps errors to exit codes.
+
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{CommandFactory as _, FromArgMatches as _, ValueEnum as _};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+
+use crate::check::Purpose;
+use crate::cli::args::{Cli, Command, GlobalArgs, LogFormat};
+use crate::cli::commands::{
+    accept_gap, adopt, backfill, check, cutover, demo, drop, handback, handover, init, locate,
+    manual, parked, peek, prune, recover, repair, skip, status, unverified, verify,
+};
+use crate::cli::terminal::logs::{EscapedFields, EscapedJson};
+use crate::cli::terminal::{Terminal, suggestions};
+use crate::config::{self, Config, Overrides};
+use crate::error::{Error, Result};
+use crate::output::{self, Sink as _, visible};
+use crate::signals;
+use crate::state::tables::{Scope, expand_connecting, with_expanded};
+use crate::worker::run;
+
+/// Exit code after a second signal.
+const FORCED: i32 = 5;
+
+/// Runs the command that the command line names.
+pub fn main() -> ExitCode {
+    let matches = Cli::command().get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
+    let name = matches.subcommand_name().unwrap_or_default();
+    if Purpose::from_str(name, false).is_ok() {
+        crate::postgres::errors::COMMAND.get_or_init(|| name.to_owned());
+    }
+    if !matches!(cli.command, Command::Run(_)) {
+        output::set_sink(if prints_data(&cli.command) {
+            &Terminal::Data
+        } else {
+            &Terminal::Text
+        });
+    }
+    repeat_options_in_suggestions(&cli.common);
+    let result = set_up_logs(&cli).and_then(|()| {
+        let runtime = match cli.command {
+            // One thread reads the connection and handles its rows, which avoids cross-thread wakeups.
+            Command::Run(_) | Command::Verify(_) => tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build(),
+            _ => tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(2)
+                .enable_all()
+                .build(),
+        };
+        let runtime =
+            runtime.map_err(|e| Error::bug("could not start the async runtime").with_source(e))?;
+        let result = runtime.block_on(command(cli));
+        // A blocked call into librdkafka must not hold up the exit.
+        runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+        result
+    });
+    match result {
+        Ok(code) => ExitCode::from(code),
+        Err(error) => {
+            say(&error.line());
+            ExitCode::from(error.exit_code())
+        }
+    }
+}
+
+/// Runs the command and returns its exit code.
+async fn command(cli: Cli) -> Result<u8> {
+    if changes_something(&cli.command) {
+        signals::install_handlers()?;
+    }
+    if let Command::Demo(args) = &cli.command {
+        return demo::demo(&cli.common, args, stop_on_signals()?)
+            .await
+            .map(|()| 0);
+    }
+    if let Command::Adopt(args) = &cli.command {
+        return adopt::adopt(&cli.common, args).await.map(|()| 0);
+    }
+    if let Command::Manual(args) = &cli.command {
+        return manual::manual(args).map(|()| 0);
+    }
+    let mut overrides = cli.common.overrides();
+    if let Command::Run(args) = &cli.command {
+        signals::handle_hangups()?;
+        overrides.exit_on_refusal = args.exit_on_refusal;
+    }
+    let file = configuration_file(&cli, &overrides)?;
+    let config: Config = config::load(file.as_deref(), config::environment(), &overrides)?;
+    // `run`, `init`, `check` and `status` expand the table patterns themselves.
+    let expanded = async || expand_connecting(&config, Scope::Streamed).await;
+    match cli.command {
+        Command::Run(_) => run::run(&config, stop_on_signals()?).await?,
+        Command::Init(args) => init::init(&config, &args.into()).await?,
+        Command::Parked(args) => parked::parked(&config, &args).await?,
+        Command::Skip(args) => skip::skip(&config, &args).await?,
+        Command::Check(args) => return check::check(&config, &args).await,
+        Command::Status(args) => return status::status(&config, &args).await,
+        Command::Verify(args) => {
+            let run = async |config: &Config| verify::verify(config, &args).await;
+            return with_expanded(&config, Scope::Streamed, run).await;
+        }
+        Command::Locate(args) => {
+            let run = async |config: &Config| locate::locate(config, &args).await;
+            return with_expanded(&config, Scope::Streamed, run).await;
+        }
+        Command::Unverified(args) => unverified::unverified(&expanded().await?, &args).await?,
+        Command::Repair(args) => {
+            let run = async |config: &Config| repair::repair(config, &args).await;
+            with_expanded(&config, Scope::Streamed, run).await?;
+        }
+        Command::Peek(args) => peek::peek(&expanded().await?, &args).await?,
+        Command::Cutover(args) => cutover::cutover(&expanded().await?, &args).await?,
+        Command::Handback(args) => handback::handback(&expanded().await?, &args).await?,
+        Command::Recover(args) => {
+            let options = args.into();
+            let run = async |config: &Config| recover::recover(config, &options).await;
+            with_expanded(&config, Scope::Streamed, run).await?;
+        }
+        Command::Backfill(args) => _ = backfill::backfill(&expanded().await?, &args).await?,
+        Command::Prune(args) => {
+            let run = async |config: &Config| prune::prune(config, &args).await;
+            with_expanded(&config, Scope::Streamed, run).await?;
+        }
+        Command::AcceptGap(args) => accept_gap::accept_gap(&expanded().await?, &args).await?,
+        Command::Drop(args) => drop::drop_slot(&expanded().await?, &args).await?,
+        Command::Handover(args) => handover::handover(&expanded().await?, &args).await?,
+        Command::Demo(_) | Command::Adopt(_) | Command::Manual(_) => unreachable!("handled above"),
+    }
+    Ok(0)
+}
+
+/// Makes suggested commands address the same stream. `--database-url` is left out, because it can
+/// contain a password.
+fn repeat_options_in_suggestions(args: &GlobalArgs) {
+    // A file that the environment names applies to the next command too.
+    let inherited = std::env::var_os("OUTBOX_TAILER_CONFIG").map(PathBuf::from);
+    let config = args.config.as_ref().filter(|_| args.config != inherited);
+    let options = [
+        ("--config", config.and_then(|path| path.to_str())),
+        ("--slot", args.slot.as_deref()),
+        ("--publication", args.publication.as_deref()),
+    ];
+    suggestions::set_options(
+        options
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?))),
+    );
+}
+
+/// Returns whether the command's standard output is JSON, event data or a manual page.
+fn prints_data(command: &Command) -> bool {
+    match command {
+        Command::Peek(_) | Command::Manual(_) => true,
+        Command::Init(args) => args.json,
+        Command::Parked(args) => args.json,
+        Command::Check(args) => args.json,
+        Command::Verify(args) => args.json,
+        Command::Locate(args) => args.json,
+        Command::Unverified(args) => args.json,
+        Command::Status(args) => args.json,
+        Command::Recover(args) => args.json,
+        Command::Backfill(args) => args.json,
+        Command::Prune(args) => args.json,
+        Command::AcceptGap(args) => args.json,
+        _ => false,
+    }
+}
+
+/// Returns whether Ctrl-C should print that the command can be rerun. `run` and `demo` handle
+/// signals themselves.
+fn changes_something(command: &Command) -> bool {
+    use Command::{Check, Demo, Locate, Manual, Peek, Run, Status, Verify};
+    !matches!(
+        command,
+        Run(_) | Demo(_) | Check(_) | Status(_) | Verify(_) | Locate(_) | Peek(_) | Manual(_)
+    )
+}
+
+/// Returns the file that `--config` names, else the one in the current directory, else the one
+/// in `/etc/outbox-tailer`.
+fn configuration_file(cli: &Cli, overrides: &Overrides) -> Result<Option<PathBuf>> {
+    if let Some(named) = &cli.common.config {
+        return Ok(Some(named.clone()));
+    }
+    let environment: Vec<_> = config::environment().collect();
+    let found = config::find_config_file(&config::SEARCH_DIRECTORIES, &environment, overrides)?;
+    if let Some(path) = &found {
+        let line = match path.strip_prefix(".") {
+            Ok(name) => format!(
+                "using configuration file {} in the current directory",
+                name.display()
+            ),
+            Err(_) => format!("using configuration file {}", path.display()),
+        };
+        match cli.command {
+            Command::Run(_) => tracing::info!("{line}"),
+            _ => say(&line),
+        }
+    }
+    Ok(found)
+}
+
+/// Returns a flag that the first SIGTERM or SIGINT sets. The second signal exits at once.
+fn stop_on_signals() -> Result<watch::Receiver<bool>> {
+    let failed = |e| Error::bug("could not install signal handlers").with_source(e);
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    let (stop, stopped) = watch::channel(false);
+    tokio::spawn(async move {
+        for forced in [false, true] {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            if forced {
+                say(
+                    "forced to stop by a second signal; unconfirmed events are published again at the next start",
+                );
+                std::process::exit(FORCED);
+            }
+            let _ = stop.send(true);
+            signals::notify_waiters(); // interrupts the `init` step of `demo`
+        }
+    });
+    Ok(stopped)
+}
+
+fn say(line: &str) {
+    Terminal::Text.note(&format!("outbox-tailer: {}", visible(line)));
+}
+
+fn set_up_logs(cli: &Cli) -> Result<()> {
+    // Commands print their own progress, so only the worker logs at the info level.
+    let default = if matches!(cli.command, Command::Run(_)) {
+        "info"
+    } else {
+        "warn"
+    };
+    let given = cli
+        .common
+        .log
+        .as_deref()
+        .filter(|given| !given.trim().is_empty());
+    let filter = config::log_filter(given.unwrap_or(default))?;
+    let logs = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_target(false)
+        // Otherwise a failed write to stderr is reported on stderr, which panics.
+        .log_internal_errors(false);
+    match cli.common.log_format {
+        LogFormat::Json => logs
+            .json()
+            .flatten_event(true)
+            .with_writer(|| EscapedJson)
+            .init(),
+        LogFormat::Auto | LogFormat::Text => logs
+            .with_ansi(std::io::stderr().is_terminal())
+            .fmt_fields(EscapedFields)
+            .init(),
+    }
+    Ok(())
+}

@@ -1,0 +1,269 @@
+//! Fetches and compiles schemas. The resources and error codes are those of Confluent's Schema
+//! Registry API reference.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use hyper::StatusCode;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+
+use super::error::RegistryError;
+use super::error::RegistryErrorKind::{Denied, NotFound, Unavailable, Unusable};
+use super::http::HttpClient;
+use crate::config::RegistryConfig;
+use crate::core::avro::AvroSchema;
+use crate::core::subject::context_of;
+use crate::core::{Diagnostic, quote};
+use crate::kafka::registry::avro::{MAX_SCHEMA_BYTES, compile};
+
+/// The maximum number of schemas that one schema refers to, directly or not.
+const MAX_REFERENCES: usize = 200;
+
+/// The bytes that are escaped in a path segment: all but the unreserved ones of RFC 3986.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
+
+/// One version of a subject.
+#[derive(Debug, Clone)]
+pub struct RegisteredSchema {
+    pub id: u32,
+    pub version: u32,
+    pub schema: Arc<AvroSchema>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SchemaResponse {
+    /// The response for an id has neither this nor `version`.
+    id: Option<u32>,
+    version: Option<u32>,
+    /// This has the prefix of a context if the registry has found the subject in one.
+    subject: Option<String>,
+    /// This is absent for Avro.
+    schema_type: Option<String>,
+    schema: String,
+    references: Option<Vec<SchemaReference>>,
+}
+
+impl SchemaResponse {
+    /// Puts each unqualified reference in the schema's own context. `requested` is the subject in the request.
+    fn qualified(mut self, requested: &str) -> Self {
+        let context = match self.subject.as_deref().map(context_of) {
+            None | Some("") => context_of(requested),
+            Some(context) => context,
+        };
+        for reference in self.references.iter_mut().flatten() {
+            if context_of(&reference.subject).is_empty() {
+                reference.subject.insert_str(0, context);
+            }
+        }
+        self
+    }
+}
+
+#[derive(Deserialize, Clone, PartialEq, Eq, Hash)]
+struct SchemaReference {
+    subject: String,
+    /// The latest version is -1.
+    version: i32,
+}
+
+impl SchemaReference {
+    fn name(&self) -> String {
+        version_name(&self.subject, self.version.try_into().ok())
+    }
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct ErrorResponse {
+    error_code: u32,
+    message: String,
+}
+
+/// Reads schemas from the registry. Clones share their state.
+#[derive(Clone)]
+pub struct RegistryClient {
+    http: Arc<HttpClient>,
+    /// The index of the URL to try first.
+    preferred: Arc<AtomicUsize>,
+}
+
+impl RegistryClient {
+    /// Creates a client, without any I/O.
+    pub fn new(config: &RegistryConfig) -> Self {
+        RegistryClient {
+            http: Arc::new(HttpClient::new(config.clone())),
+            preferred: Arc::default(),
+        }
+    }
+
+    /// Fetches a version of a subject, even if it is soft-deleted, or the latest version for `None`.
+    pub async fn by_subject(
+        &self,
+        subject: &str,
+        version: Option<u32>,
+    ) -> Result<RegisteredSchema, RegistryError> {
+        let fetch = async {
+            let response = self.get(&version_resource(subject, version)).await;
+            let response = response.map_err(|error| match error.kind {
+                NotFound => NotFound.because(error.diagnostic.with_hint("register the schema")),
+                _ => error,
+            })?;
+            let (Some(id), Some(version)) = (response.id, response.version) else {
+                return Err(Unavailable.because("the response lacks the id or the version"));
+            };
+            let schema = self.compile(response.qualified(subject)).await?;
+            Ok(RegisteredSchema {
+                id,
+                version,
+                schema,
+            })
+        };
+        let what = || format!("could not load {}", version_name(subject, version));
+        fetch.await.map_err(|error| error.within(what()))
+    }
+
+    /// Fetches the schema that has this id in the context of `subject`. Each context has its own ids.
+    pub async fn by_id(&self, id: u32, subject: &str) -> Result<Arc<AvroSchema>, RegistryError> {
+        let query = match context_of(subject) {
+            "" => String::new(),
+            context => format!("?subject={}", utf8_percent_encode(context, ESCAPED)),
+        };
+        let fetch = async {
+            let response = self.get(&format!("/schemas/ids/{id}{query}")).await?;
+            self.compile(response.qualified(subject)).await
+        };
+        let what = || format!("could not load the schema with id {id}");
+        fetch.await.map_err(|error| error.within(what()))
+    }
+
+    /// Fetches the schemas that `root` refers to, depth first, and compiles it.
+    async fn compile(&self, root: SchemaResponse) -> Result<Arc<AvroSchema>, RegistryError> {
+        let mut bytes = root.schema.len();
+        let mut seen = HashSet::new();
+        // Each schema in `complete` follows those that it refers to, so the root is last.
+        let (mut open, mut complete) = (vec![(String::new(), root)], Vec::new());
+        while let Some((_, last)) = open.last_mut() {
+            let Some(reference) = last.references.as_mut().and_then(Vec::pop) else {
+                complete.extend(open.pop().map(|(name, response)| (name, response.schema)));
+                continue;
+            };
+            if !seen.insert(reference.clone()) {
+                continue;
+            }
+            if seen.len() > MAX_REFERENCES || bytes > MAX_SCHEMA_BYTES {
+                return Err(Unusable.because(format!(
+                    "its references exceed the limit of {MAX_REFERENCES} schemas or {} MiB",
+                    MAX_SCHEMA_BYTES >> 20
+                )));
+            }
+            let response = self.referenced(&reference).await?;
+            bytes += response.schema.len();
+            open.push((reference.name(), response));
+        }
+        let (_, root) = complete.pop().unwrap_or_default();
+        // A large schema takes long enough to delay the other tasks.
+        let compiled = tokio::task::spawn_blocking(move || compile(&root, &complete)).await;
+        let compiled = compiled.map_err(|e| Unusable.because(e.to_string()))?;
+        compiled.map(Arc::new).map_err(|why| Unusable.because(why))
+    }
+
+    async fn referenced(
+        &self,
+        reference: &SchemaReference,
+    ) -> Result<SchemaResponse, RegistryError> {
+        let resource = version_resource(&reference.subject, reference.version.try_into().ok());
+        let response = self.get(&resource).await.map_err(|mut error| {
+            if error.kind == NotFound {
+                error.kind = Unusable;
+            }
+            error.within(format!("it refers to {}", reference.name()))
+        })?;
+        Ok(response.qualified(&reference.subject))
+    }
+
+    /// Requests a schema from each instance in turn, until one is available.
+    async fn get(&self, resource: &str) -> Result<SchemaResponse, RegistryError> {
+        let urls = &self.http.config.urls;
+        let first = self.preferred.load(Ordering::Relaxed);
+        let mut outages = Vec::new();
+        for at in (first..urls.len()).chain(0..first) {
+            let response = self.http.get(&urls[at], resource).await;
+            let result = response.and_then(|(status, body)| interpret(status, &body));
+            match result.map_err(|error| error.within(format!("schema registry {}", urls[at]))) {
+                Err(error) if error.kind == Unavailable => outages.push(error.diagnostic.cause()),
+                result => {
+                    self.preferred.store(at, Ordering::Relaxed);
+                    return result;
+                }
+            }
+        }
+        let hint = "check that the registry is running, and that schema_registry.url is its URL";
+        Err(Unavailable.because(Diagnostic::new(outages.join("; ")).with_hint(hint)))
+    }
+}
+
+fn version_resource(subject: &str, version: Option<u32>) -> String {
+    let subject = utf8_percent_encode(subject, ESCAPED);
+    match version {
+        // Consumers can still read the id of a soft-deleted version.
+        Some(version) => format!("/subjects/{subject}/versions/{version}?deleted=true"),
+        None => format!("/subjects/{subject}/versions/latest"),
+    }
+}
+
+fn version_name(subject: &str, version: Option<u32>) -> String {
+    let subject = quote::value(&start_of(subject));
+    match version {
+        Some(version) => format!("version {version} of subject {subject}"),
+        None => format!("the latest version of subject {subject}"),
+    }
+}
+
+fn start_of(text: &str) -> String {
+    text.chars().take(300).collect()
+}
+
+/// Parses a response, or classifies its error.
+fn interpret(status: StatusCode, body: &[u8]) -> Result<SchemaResponse, RegistryError> {
+    if status == StatusCode::OK {
+        let response: SchemaResponse = serde_json::from_slice(body)
+            .map_err(|_| Unavailable.because("the response is not a schema in JSON"))?;
+        return match response.schema_type.as_deref() {
+            None | Some("AVRO") => Ok(response),
+            Some(other) => Err(Unusable.because(format!(
+                "the schema's type is {}, not AVRO",
+                quote::value(&start_of(other))
+            ))),
+        };
+    }
+    let error: ErrorResponse = serde_json::from_slice(body).unwrap_or_default();
+    let answered = Diagnostic::new(format!("it answered HTTP {status}"));
+    let explained = match error.message.as_str() {
+        "" => answered.clone(),
+        message => answered
+            .clone()
+            .with_detail(quote::text(&start_of(message))),
+    };
+    Err(match (status.as_u16(), error.error_code) {
+        (404, 40401) => NotFound.because("the subject does not exist"),
+        (404, 40402) => NotFound.because("the version does not exist"),
+        (404, 40403) => NotFound.because("the schema does not exist"),
+        // The body is not shown, because a gateway might quote the credentials in it.
+        (401, _) => Denied.because(
+            answered.with_hint("check the user and password, or the token, in [schema_registry]"),
+        ),
+        (403, _) => {
+            Denied.because(answered.with_hint("allow these credentials to read the subject"))
+        }
+        (400 | 414 | 422, _) => Unusable.because(explained),
+        // Any other 404 comes from a proxy or a wrong path, and says nothing about the subject.
+        _ => Unavailable.because(explained),
+    })
+}

@@ -1,0 +1,31 @@
+//! Works with the rows that the outbox tables still hold: reads them in order, republishes them,
+//! compares them with the topics ([`verification`]) and deletes the delivered ones ([`prune`]).
+
+pub(crate) mod catch_up;
+pub(crate) mod clearing;
+pub(crate) mod deletes;
+pub(crate) mod digest;
+pub(crate) mod existing_rows;
+pub(crate) mod fingerprints;
+pub(crate) mod gaps;
+pub(crate) mod key_versions;
+pub(crate) mod matching;
+pub(crate) mod offsets;
+pub(crate) mod omitted;
+pub(crate) mod order;
+mod order_check;
+pub(crate) mod prune;
+pub(crate) mod publisher;
+pub(crate) mod reading;
+pub(crate) mod record_schemas;
+pub(crate) mod records;
+pub(crate) mod reused_ids;
+pub(crate) mod rows;
+pub(crate) mod schemas;
+pub(crate) mod selection;
+pub(crate) mod slot_changes;
+pub(crate) mod topic;
+pub(crate) mod topics;
+pub(crate) mod unconvertible;
+pub(crate) mod unproven;
+pub(crate) mod verification;

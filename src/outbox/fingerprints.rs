@@ -1,0 +1,171 @@
+//! Computes the hashes by which a stored event's record is found and compared.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use postgres_protocol::escape::escape_identifier;
+use tokio_postgres::Row;
+
+use crate::core::avro::AvroSchema;
+use crate::core::pgoutput::Relation;
+use crate::core::router::Record;
+use crate::core::row::EventOrigin;
+use crate::core::schemas::InputKind;
+use crate::core::{Outbox, Source, Sources};
+use crate::outbox::digest::{Digest, digest, fingerprint};
+use crate::outbox::reading::text;
+use crate::outbox::record_schemas::value_encodings;
+use crate::outbox::records::{NoRecord, RecordBuilder, RecordIdentity, unlimited_topic};
+use crate::outbox::rows::StoredTable;
+
+/// Identifies the record of a row.
+pub(crate) struct RowFingerprint {
+    pub topic: String,
+    pub digest: Digest,
+    /// If the key is encoded as Avro, the [`event_digest`] and the kind of the key.
+    pub avro_key: Option<(Digest, InputKind)>,
+}
+
+/// Returns the hash of a record's topic and event id.
+pub(crate) fn event_digest(identity: RecordIdentity<'_>) -> Digest {
+    digest([Some(identity.topic.as_bytes()), identity.id])
+}
+
+/// Returns the fingerprint of an event with an Avro key. It has the text of the key column, because
+/// the bytes in the record depend on the schema version.
+pub(crate) fn avro_fingerprint(event: Digest, key_text: &[u8]) -> Digest {
+    digest([Some(&event[..]), Some(key_text)])
+}
+
+/// Builds the parts of one table's records by which they are recognized.
+pub(crate) struct Fingerprinter {
+    /// Builds only a [`RecordIdentity`], so that an event is found whatever has become of its payload.
+    builder: RecordBuilder,
+    /// Builds whole records, but encodes no Avro.
+    value_builder: RecordBuilder,
+    id_header: [String; 1],
+    has_ids: bool,
+    columns: Vec<String>,
+    /// The kind of the keys, if they are encoded as Avro.
+    pub avro_keys: Option<InputKind>,
+}
+
+impl Fingerprinter {
+    pub(crate) fn new(source: &Source, table: &StoredTable) -> Self {
+        let full = &source.outbox;
+        let outbox = Outbox {
+            id: full.id.clone(),
+            id_header: full.id_header.clone(),
+            header_form: full.header_form,
+            key: full.key.clone(),
+            key_form: full.key_form,
+            null_key: full.null_key,
+            payload: full.id.clone(), // every record needs one
+            ..Outbox::new(&full.schema, &full.table, full.topic.clone())
+        };
+        let find = |name: &str| table.columns.iter().find(|column| column.name == name);
+        let columns = [&table.columns[table.key_at], &table.columns[table.id_at]]
+            .into_iter()
+            .chain(full.topic.columns().filter_map(find));
+        let relation = Relation {
+            columns: columns.cloned().collect(),
+            ..table.relation()
+        };
+        let columns = relation.columns.iter();
+        let columns = columns
+            .map(|column| format!("r.{}", escape_identifier(&column.name)))
+            .collect();
+        let builder = |outbox, relation| {
+            let source = Source {
+                columns: source.columns.clone(),
+                ..Source::new(outbox, table.oid)
+            };
+            let builder = RecordBuilder::new(Sources::new(vec![source], Vec::new()), relation);
+            builder.expect("a stored table has its configured columns")
+        };
+        let plain = Outbox {
+            key_schema: None,
+            payload_schema: None,
+            ..full.clone()
+        };
+        let value_builder = builder(plain, table.relation());
+        let builder = builder(outbox, relation);
+        Fingerprinter {
+            avro_keys: full.key_schema.as_ref().map(|_| builder.key_kind()),
+            builder,
+            value_builder,
+            id_header: [full.id_header.clone()],
+            has_ids: full.has_ids(&source.columns),
+            columns,
+        }
+    }
+
+    /// Returns whether the table's records carry an event id by which they can be found.
+    pub(crate) fn has_ids(&self) -> bool {
+        self.has_ids
+    }
+
+    /// Returns the SQL select list that [`Fingerprinter::read`] needs: the key, the id, then the
+    /// columns of the topic.
+    pub(crate) fn select_list(&self) -> String {
+        Vec::from_iter(self.columns.iter().map(|column| text(column))).join(", ")
+    }
+
+    /// Returns the fingerprint of a row's record, or `None` if the row is unpublishable. `first` is
+    /// the index in `row` of the first of [`Fingerprinter::select_list`].
+    pub(crate) fn read(&mut self, row: &Row, first: usize) -> Option<RowFingerprint> {
+        let values = Vec::from_iter((0..self.columns.len()).map(|at| row.get(first + at)));
+        let (id_header, avro_keys) = (&self.id_header, self.avro_keys);
+        with_record(&mut self.builder, &values, |record| {
+            let key = record.has_key.then_some(record.key);
+            let headers = record.headers.iter().copied();
+            let identity = RecordIdentity::new(record.topic, key, headers, id_header);
+            let kind = avro_keys.filter(|_| record.has_key);
+            let avro_key = kind.map(|kind| (event_digest(identity), kind));
+            RowFingerprint {
+                topic: record.topic.to_owned(),
+                digest: match avro_key {
+                    Some((event, _)) => avro_fingerprint(event, values[0].unwrap_or_default()),
+                    None => fingerprint(identity),
+                },
+                avro_key,
+            }
+        })
+    }
+
+    /// Returns the hashes of a row's value: as it is, and encoded with each of these schemas. An
+    /// unpublishable row has none.
+    pub(crate) fn values(
+        &mut self,
+        row: &[Option<&[u8]>],
+        schemas: &BTreeMap<u32, &[Arc<AvroSchema>]>,
+    ) -> Box<[Digest]> {
+        let kind = self.value_builder.value_kind();
+        let name = self.value_builder.record_name(row).unwrap_or_default();
+        let hashes = with_record(&mut self.value_builder, row, |record| {
+            let mut hashes = vec![digest([record.value])];
+            for (payload, (id, schemas)) in record.value.into_iter().cycle().zip(schemas) {
+                let encoded = value_encodings(kind, payload, &name, schemas, *id);
+                hashes.extend(encoded.map(|value| digest([Some(&value[..])])));
+            }
+            hashes.into_boxed_slice()
+        });
+        hashes.unwrap_or_default()
+    }
+}
+
+/// Passes the record of a row to `read`. Returns `None` if the row is unpublishable.
+fn with_record<T>(
+    builder: &mut RecordBuilder,
+    row: &[Option<&[u8]>],
+    read: impl FnOnce(Record<'_>) -> T,
+) -> Option<T> {
+    loop {
+        match builder.build(row, EventOrigin::stored(1, 0)) {
+            Ok(record) => return Some(read(record)),
+            Err(NoRecord::NeedsTopic(name)) => builder.add_topic(unlimited_topic(name, 1)),
+            Err(NoRecord::NeedsSchema(_)) => unreachable!("the builder encodes no Avro"),
+            Err(NoRecord::Unpublishable(_)) => return None,
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Detects events that were deleted from the outbox table before they were published.
+//!
+//! Such events cannot be recovered. If each key's events are numbered consecutively, they show as
+//! gaps in the numbers.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use serde::Serialize;
+use tokio_postgres::GenericClient;
+
+use crate::error::Result;
+use crate::outbox::reading::text;
+use crate::outbox::rows::StoredTable;
+use crate::output::note;
+use crate::postgres::sql_error;
+use crate::state::standing::Standing;
+
+/// An inclusive range of one key's event numbers that are neither in the table nor in the topic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct MissingRange {
+    pub table: String,
+    pub key: String,
+    pub from: i64,
+    pub to: i64,
+}
+
+/// A table with more gaps than this is not analyzed.
+const GAPS_MAX: usize = 100_000;
+
+/// The gaps in one table's event numbers, indexed by key and by the first number after the gap.
+#[derive(Debug, Default)]
+pub(crate) struct NumberGaps(BTreeMap<(Vec<u8>, i64), NumberGap>);
+
+#[derive(Debug, Default)]
+struct NumberGap {
+    /// The last event number before the gap, or `None` if the table holds none.
+    after: Option<i64>,
+    /// Whether `prune` keeps that row although it deletes later ones.
+    is_after_kept: bool,
+    /// The numbers in the gap that were found in the topic, as ranges because most are consecutive.
+    published: Vec<(i64, i64)>,
+}
+
+impl NumberGaps {
+    /// Finds the gaps in the event numbers that precede the rows matching `condition`.
+    pub(crate) async fn read(
+        client: &impl GenericClient,
+        table: &StoredTable,
+        condition: &str,
+    ) -> Result<Self> {
+        let (Some(_), [number]) = (&table.number_header, &*table.order) else {
+            return Ok(NumberGaps::default());
+        };
+        let is_kept = table.standings.any("true", |standing| match standing {
+            Standing::Parked
+            | Standing::Skipped
+            | Standing::PartialDeadLetter
+            | Standing::Pollers
+            | Standing::NotStreamed
+            | Standing::DeadLetter
+            | Standing::Bypassed
+            | Standing::Disputed => true,
+            Standing::Polled | Standing::Unproven | Standing::Acknowledged => false,
+        });
+        // If most numbers are not their predecessor plus one, the column is not a per-key counter,
+        // and no gaps are reported.
+        let sql = format!(
+            "WITH rows AS MATERIALIZED (
+               SELECT * FROM (
+                 SELECT {key} AS key, {number}::bigint AS number, {condition} AS wanted,
+                        lag({number}::bigint) OVER events AS before, lag({is_kept}, 1, false) OVER events AS is_kept
+                 FROM {} WHERE {key} IS NOT NULL AND {number} IS NOT NULL
+                 WINDOW events AS (PARTITION BY {key} ORDER BY {number})) all_rows
+               WHERE wanted),
+             shape AS (SELECT count(*) FILTER (WHERE number > before + 1) AS gaps, count(before) AS followers FROM rows)
+             SELECT {}, rows.before, rows.number, rows.is_kept FROM rows, shape
+             WHERE rows.number > coalesce(rows.before, 0) + 1 AND (shape.gaps < 100 OR shape.gaps * 2 < shape.followers)
+             LIMIT {}",
+            table.from,
+            text("rows.key"),
+            GAPS_MAX + 1,
+            key = table.key
+        );
+        let rows = client
+            .query(&sql, &[])
+            .await
+            .map_err(|e| sql_error("could not check for gaps in the event numbers", e))?;
+        if rows.len() > GAPS_MAX {
+            note(&format!(
+                "table {} has too many gaps in its per-key event numbers to determine which events are missing",
+                table.name
+            ));
+            return Ok(NumberGaps::default());
+        }
+        let gap = |row: &tokio_postgres::Row| {
+            (
+                (row.get(0), row.get(2)),
+                NumberGap {
+                    after: row.get(1),
+                    is_after_kept: row.get(3),
+                    published: Vec::new(),
+                },
+            )
+        };
+        Ok(NumberGaps(rows.iter().map(gap).collect()))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the keys that have gaps.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.keys().map(|(key, _)| &key[..])
+    }
+
+    /// Records that the event with this key and number is in the topic.
+    pub(crate) fn published(&mut self, key: &[u8], number: i64) {
+        let next = self
+            .0
+            .range_mut((Excluded((key.to_vec(), number)), Unbounded))
+            .next();
+        let Some(((_, _), gap)) = next.filter(|((of, _), _)| of == key) else {
+            return;
+        };
+        if gap.after.is_some_and(|after| number <= after) {
+            return;
+        }
+        match gap.published.last_mut() {
+            Some((from, to)) if (*from..=*to).contains(&number) => {}
+            Some((_, to)) if *to + 1 == number => *to = number,
+            _ => gap.published.push((number, number)),
+        }
+    }
+
+    /// Returns the numbers that are in neither the table nor the topic. If `is_complete`, the topic
+    /// still holds everything ever published, so the numbers before a key's first known one are
+    /// missing too.
+    pub(crate) fn missing(&mut self, table: &str, is_complete: bool) -> Vec<MissingRange> {
+        let mut missing = Vec::new();
+        for (&(ref key, end), gap) in &mut self.0 {
+            gap.published.sort_unstable();
+            let first = gap.published.first().map(|(from, _)| *from);
+            let known = gap
+                .after
+                .filter(|_| is_complete || !gap.is_after_kept)
+                .map(|after| after + 1)
+                .or(if is_complete { Some(1) } else { first });
+            let Some(mut next) = known else { continue };
+            for (from, to) in gap.published.iter().copied().chain([(end, end)]) {
+                if from > next {
+                    let key = String::from_utf8_lossy(key).into_owned();
+                    missing.push(MissingRange {
+                        table: table.to_owned(),
+                        key,
+                        from: next,
+                        to: from - 1,
+                    });
+                }
+                next = next.max(to + 1);
+            }
+        }
+        missing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(
+        after: Option<i64>,
+        end: i64,
+        published: &[i64],
+        whole: bool,
+        expected: &[(i64, i64)],
+    ) {
+        let mut gaps = NumberGaps(
+            [(
+                (b"k".to_vec(), end),
+                NumberGap {
+                    after,
+                    ..NumberGap::default()
+                },
+            )]
+            .into(),
+        );
+        published
+            .iter()
+            .for_each(|number| gaps.published(b"k", *number));
+        gaps.published(b"other", 1);
+        let found: Vec<_> = gaps
+            .missing("t", whole)
+            .iter()
+            .map(|m| (m.from, m.to))
+            .collect();
+        assert_eq!(found, expected, "({after:?}, {end}) without {published:?}");
+    }
+
+    #[test]
+    fn numbers_in_neither_table_nor_topic_are_missing() {
+        check(Some(3), 7, &[], false, &[(4, 6)]);
+        check(Some(3), 7, &[1, 2, 3, 4, 7, 8], false, &[(5, 6)]);
+        check(Some(3), 7, &[5, 4, 5, 6], false, &[]);
+        check(Some(3), 9, &[6, 5], false, &[(4, 4), (7, 8)]);
+    }
+
+    #[test]
+    fn numbers_before_the_first_known_one_are_missing_only_if_the_topic_is_complete() {
+        check(None, 7, &[], false, &[]);
+        check(None, 7, &[4, 5], false, &[(6, 6)]);
+        check(None, 7, &[4, 5], true, &[(1, 3), (6, 6)]);
+        check(None, 7, &[], true, &[(1, 6)]);
+    }
+}

@@ -1,0 +1,87 @@
+//! Reads the end offsets of topics, and finds open Kafka transactions that hide records from a `read_committed` consumer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+
+use crate::config::KafkaConfig;
+use crate::error::{Error, Result};
+use crate::outbox::topic::TopicReader;
+use crate::output::Waiter;
+
+/// The end offset of each partition, by topic. A topic that does not exist has no partitions.
+pub(crate) type EndOffsets = BTreeMap<String, Vec<i64>>;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns the high watermarks of the `required` topics, and of those `optional` topics that can be
+/// described.
+pub(crate) async fn high_watermarks(
+    kafka: &KafkaConfig,
+    required: BTreeSet<String>,
+    optional: BTreeSet<String>,
+) -> Result<EndOffsets> {
+    let kafka = kafka.clone();
+    let read = spawn_blocking(move || {
+        TopicReader::uncommitted(&kafka)?.end_offsets(required.union(&optional), |topic, e| {
+            tracing::debug!("{}", e.line());
+            if required.contains(topic) {
+                Err(e)
+            } else {
+                Ok(())
+            }
+        })
+    });
+    read.await
+        .map_err(|e| Error::bug("the task that reads end offsets failed").with_source(e))?
+}
+
+/// Waits until every record below `ends` is committed or aborted. If that takes longer than `limit`, returns a description of a
+/// partition in which a transaction is still open.
+///
+/// A `read_committed` consumer reads only up to the last stable offset: the first offset of the oldest open transaction of any
+/// producer (Kafka's manual, consumer setting `isolation.level`). Committed records after it are hidden, too.
+pub(crate) async fn wait_until_stable(
+    kafka: &KafkaConfig,
+    mut ends: EndOffsets,
+    limit: Duration,
+) -> Result<Option<String>> {
+    let mut waiting = Waiter::new(limit);
+    let mut reader = TopicReader::new(kafka)?;
+    let open = loop {
+        let polled =
+            spawn_blocking(move || (first_unstable(&reader, &mut ends), reader, ends)).await;
+        let open;
+        (open, reader, ends) = polled.map_err(|e| {
+            Error::bug("the task that reads last stable offsets failed").with_source(e)
+        })?;
+        match open {
+            Ok(Some(open)) if !waiting.has_timed_out() => {
+                if waiting.needs_note(Duration::from_secs(2)) {
+                    waiting.note_once("transaction", || format!("waiting: {open}"));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            open => break open,
+        }
+    };
+    spawn_blocking(move || drop(reader)); // destroying a client blocks
+    open
+}
+
+/// Removes the topics without open transactions from `ends`, and describes the first partition that
+/// has one.
+fn first_unstable(reader: &TopicReader, ends: &mut EndOffsets) -> Result<Option<String>> {
+    let mut first = None;
+    for (topic, stable) in reader.end_offsets(ends.keys(), |_, e| Err(e))? {
+        match stable.iter().zip(&ends[&topic]).position(|(stable, end)| stable < end) {
+            None => drop(ends.remove(&topic)),
+            Some(partition) => drop(first.get_or_insert(format!(
+                "an open Kafka transaction hides the records from offset {} in partition {partition} of topic {topic}",
+                stable[partition]
+            ))),
+        }
+    }
+    Ok(first)
+}

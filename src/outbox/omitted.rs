@@ -1,0 +1,114 @@
+//! Counts the selected rows that `backfill` publishes, and those that it omits because the stream did not publish them either.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use tokio_postgres::Client;
+
+use crate::error::Result;
+use crate::outbox::rows::StoredTable;
+use crate::outbox::selection::selection_error;
+use crate::state::standing::Standing;
+
+/// The JSON key and the description of each reason to omit a row.
+const REASONS: [(&str, &str); 7] = [
+    (
+        "delayed",
+        "meant for later; to publish them now, run backfill without the delayed setting",
+    ),
+    (
+        "dead_letter",
+        "dead letters, which backfill does not republish; if the dead-letter topic has lost them, the rows are the last copy (`outbox-tailer parked` lists them)",
+    ),
+    (
+        "parked",
+        "parked; `outbox-tailer parked --retry` publishes them",
+    ),
+    (
+        "skipped",
+        "skipped by an operator; outbox_tailer.audit has their ids, and --id with --include-skipped publishes them",
+    ),
+    ("no_id_or_key", "the id or the key is NULL"),
+    ("not_utf8", "the id cannot be converted to UTF-8"),
+    (
+        "pollers",
+        "poller-owned rows that the pollers have not published yet",
+    ),
+];
+
+/// Returns the reason why `backfill` omits a row with this standing.
+pub(crate) fn omission(standing: Standing, includes_skipped: bool) -> Option<&'static str> {
+    match standing {
+        Standing::Parked => Some("parked"),
+        Standing::Skipped => Some("skipped").filter(|_| !includes_skipped),
+        Standing::DeadLetter | Standing::PartialDeadLetter => Some("dead_letter"),
+        Standing::Pollers | Standing::Bypassed => Some("pollers"),
+        Standing::NotStreamed
+        | Standing::Polled
+        | Standing::Unproven
+        | Standing::Disputed
+        | Standing::Acknowledged => None,
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct BackfillCounts {
+    /// The number of rows to publish.
+    pub events: u64,
+    omitted: BTreeMap<String, u64>,
+}
+
+impl BackfillCounts {
+    /// Counts the rows of `table` that match `condition`. A condition that compares a column with a
+    /// value of another type is a usage error.
+    pub(crate) async fn add(
+        &mut self,
+        client: &Client,
+        table: &StoredTable,
+        condition: &str,
+        includes_skipped: bool,
+    ) -> Result<()> {
+        let StoredTable {
+            id,
+            key,
+            from,
+            is_delayed,
+            ..
+        } = table;
+        let is_readable = table.without_unconvertible("true");
+        let sql = format!(
+            "SELECT {is_delayed}, {}, CASE WHEN {id} IS NULL OR {key} IS NULL THEN 'no_id_or_key'
+                                           WHEN NOT ({is_readable}) THEN 'not_utf8' END, count(*)
+             FROM {from} WHERE {condition} GROUP BY 1, 2, 3",
+            table.standings.sql("true")
+        );
+        for group in client.query(&sql, &[]).await.map_err(selection_error)? {
+            let reason = match group.get(0) {
+                true => Some("delayed"),
+                false => omission(Standing::of(&group, 1), includes_skipped).or(group.get(2)),
+            };
+            let count = match reason {
+                None => &mut self.events,
+                Some(reason) => self.omitted.entry(reason.to_owned()).or_default(),
+            };
+            *count += group.get::<_, i64>(3).unsigned_abs();
+        }
+        Ok(())
+    }
+
+    /// Returns the number of omitted rows for every reason.
+    pub(crate) fn omitted_json(&self) -> Value {
+        REASONS
+            .iter()
+            .map(|(key, _)| (*key, self.omitted.get(*key).copied().unwrap_or(0)))
+            .collect()
+    }
+
+    /// Returns one line of output for each reason for which rows were omitted.
+    pub(crate) fn omitted_lines(&self) -> String {
+        let line = |(key, why): &(&str, &str)| {
+            Some(format!("omitted {}: {why}\n", self.omitted.get(*key)?))
+        };
+        REASONS.iter().filter_map(line).collect()
+    }
+}

@@ -1,0 +1,628 @@
+//! Publishes stored rows and parked copies through the same driver as the worker.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use serde_json::json;
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_postgres::{Client, Row};
+
+use crate::config::Config;
+use crate::core::driver::{DeliveryFault, Driver, Goal, NextStep, Outcome, Report};
+use crate::core::hazards::{Hazard, Hazards};
+use crate::core::logical::MessageSource;
+use crate::core::pgoutput::{Message, Relation, decode};
+use crate::core::quarantine::QuarantinedEvent;
+use crate::core::router::Unpublishable;
+use crate::core::routing::{Router, RouterOptions};
+use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
+use crate::core::window::WindowLimits;
+use crate::core::{Diagnostic, Sources, UnpublishableEvent, quote};
+use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::kafka::offsets::UnstoredOffsets;
+use crate::kafka::transactions::{
+    CommitOutcome, EncodedWitness, TRANSACTION_MAX, transactional_id,
+};
+use crate::kafka::{self, ClusterMetadata, Producer};
+use crate::outbox::rows::StoredTable;
+use crate::outbox::schemas::{Purpose, SchemaFetcher};
+use crate::output::{Waiter, note};
+use crate::postgres;
+use crate::postgres::catalog::tables::topic;
+use crate::postgres::time::{now_ms, postgres_micros};
+use crate::state::facts::identify_by_sql;
+use crate::state::parked::ParkedCopy;
+use crate::state::position;
+
+mod commit_mark;
+mod resend;
+mod staging;
+
+pub(crate) use commit_mark::CommitMark;
+use commit_mark::CommitMarker;
+use resend::{QueuedRow, Resend};
+
+/// How long to wait for the brokers to learn of a newly created topic.
+const NEW_TOPIC_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for Kafka before printing a note about the delay.
+const NOTE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The longest delay that the rate limiter compensates for by sending faster.
+const CATCH_UP_MAX: Duration = Duration::from_millis(100);
+
+/// Creates a producer for stored rows. With `delivery = "exactly_once"`, `purpose` is appended to
+/// its `transactional.id`, so on first use it fences other producers with that purpose. The
+/// worker's purpose is "".
+pub(crate) async fn producer(
+    config: &Config,
+    client: &Client,
+    purpose: &str,
+) -> Result<(Producer, ClusterMetadata)> {
+    let mut id = None;
+    if config.kafka.exactly_once {
+        let server = identify_by_sql(client).await?;
+        let prefix = &config.kafka.transactional_id_prefix;
+        id = Some(
+            transactional_id(prefix, &server.system.identifier, &config.postgres.slot) + purpose,
+        );
+    }
+    Producer::with_transactions(&config.kafka, &config.worker, config.topics(), id).await
+}
+
+/// Publishes stored rows in the order in which they are given.
+pub(crate) struct Publisher {
+    driver: Driver,
+    producer: Producer,
+    schemas: SchemaFetcher,
+    config: Config,
+    began: Instant,
+    /// The number of rows that were sent or parked.
+    rows: u64,
+    /// The outbox tables, and the topics that have been resolved so far.
+    sources: Sources,
+    /// The row format of each table, by table OID.
+    formats: BTreeMap<u32, Arc<RowFormat>>,
+    /// Topics that cannot be created, each with the reason.
+    rejected_topics: Vec<(String, String)>,
+    resend: Resend,
+    /// Whether rows are only routed, to find unpublishable ones, and not sent.
+    only_checks: bool,
+    partition_counts: BTreeMap<String, i32>,
+    reports: Vec<Report>,
+    /// Whether other producers have been fenced yet. `None` unless `delivery = "exactly_once"`.
+    fenced: Option<bool>,
+    /// The rate limit: the minimum interval between events, and when the next one is due.
+    pace: Option<(Duration, Instant)>,
+    marker: Option<CommitMarker>,
+    /// The hazards of the rows before number `next_hazard_row`, so that a resent row counts once.
+    pub hazards: Hazards,
+    next_hazard_row: u64,
+}
+
+impl Publisher {
+    /// Creates a publisher that sends at most `rate` events per second.
+    pub(crate) fn new(
+        config: &Config,
+        sources: Sources,
+        mut producer: Producer,
+        rate: Option<u32>,
+    ) -> Self {
+        let began = Instant::now();
+        Publisher {
+            driver: new_driver(config, &sources, Some(&mut producer), false),
+            fenced: config.kafka.exactly_once.then_some(false),
+            producer,
+            schemas: SchemaFetcher::new(config),
+            config: config.clone(),
+            began,
+            rows: 0,
+            sources,
+            formats: BTreeMap::new(),
+            rejected_topics: Vec::new(),
+            resend: Resend::default(),
+            only_checks: false,
+            partition_counts: BTreeMap::new(),
+            reports: Vec::new(),
+            marker: None,
+            hazards: Hazards::default(),
+            next_hazard_row: 0,
+            pace: rate.map(|rate| (Duration::from_secs(1) / rate.max(1), began)),
+        }
+    }
+
+    /// Sends one row as soon as the in-flight window has capacity. Returns a refusal if the event
+    /// is unpublishable, and a transient error if the producer failed.
+    pub(crate) async fn publish(&mut self, table: &StoredTable, row: &Row) -> Result<()> {
+        let values = table.values(row).into_iter();
+        self.publish_values(
+            table,
+            values.map(|value| value.map(<[u8]>::to_vec)).collect(),
+        )
+        .await
+    }
+
+    /// Works like [`Publisher::publish`], for values in the order of [`StoredTable::values`].
+    pub(crate) async fn publish_values(
+        &mut self,
+        table: &StoredTable,
+        values: Vec<Option<Vec<u8>>>,
+    ) -> Result<()> {
+        self.keep_pace().await;
+        if !self.formats.contains_key(&table.oid) {
+            let format = self.bind(table.relation())?;
+            self.formats.insert(table.oid, Arc::new(format));
+        }
+        self.resend.pending.push_back(QueuedRow {
+            format: Arc::clone(&self.formats[&table.oid]),
+            values,
+        });
+        self.send_pending(false).await
+    }
+
+    fn bind(&self, relation: Relation) -> Result<RowFormat> {
+        let table = format!("{}.{}", relation.schema, relation.name);
+        let format = self
+            .driver
+            .router
+            .bind(relation)
+            .ok_or_else(|| Error::bug(format!("{table} is not a configured outbox table")))?;
+        format.map_err(|why| {
+            Error::refusal(
+                Refusal::Columns,
+                format!("rows of {} cannot be published: {why}", quote::text(&table)),
+            )
+        })
+    }
+
+    /// Publishes parked events and waits for their acknowledgement, without resending. If Kafka
+    /// transactions are used, the events and `witness` share one. Returns how many leading events
+    /// were delivered, even after an error.
+    pub(crate) async fn publish_parked(
+        &mut self,
+        parked: &[ParkedCopy],
+        witness: Option<EncodedWitness>,
+    ) -> (usize, Result<()>) {
+        let before = self.rows;
+        let mut result = self.submit_parked(parked).await;
+        // After an error, a Kafka transaction is left uncommitted. Without one, the earlier events
+        // are already in flight and are awaited.
+        if result.is_ok() || self.fenced.is_none() {
+            result = result.and(self.wait(Goal::Drained, witness).await);
+        }
+        (
+            usize::try_from(self.acknowledged().saturating_sub(before)).unwrap_or(0),
+            result,
+        )
+    }
+
+    async fn submit_parked(&mut self, parked: &[ParkedCopy]) -> Result<()> {
+        let mut messages = MessageSource::new(&self.driver.router);
+        for event in parked {
+            let Ok(Message::Relation(relation)) = decode(&event.relation) else {
+                return Err(Error::bug(
+                    "could not decode the column definitions of a parked event",
+                ));
+            };
+            let Ok(Message::Insert { new, .. }) = decode(&event.message) else {
+                return Err(Error::bug("could not decode the values of a parked event"));
+            };
+            let (format, row) = match messages.find_by_id(relation.oid) {
+                Some(prefix) => messages.parked_row(&self.driver.router, prefix, new),
+                None => (Arc::new(self.bind(relation)?), new),
+            };
+            self.submit(
+                &format,
+                RawRow::Tuple(row),
+                event.committed_at,
+                Goal::RoomWithoutCommit,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Begins a batch, each of whose Kafka transactions includes a [`CommitMark`] with this topic and
+    /// key. The publisher must have been flushed.
+    pub(crate) fn mark_commits(&mut self, topic: &str, key: &str, batch: String) {
+        self.marker = Some(CommitMarker {
+            topic: topic.to_owned(),
+            key: key.to_owned(),
+            batch,
+            rows_before: self.rows,
+            quarantined: Vec::new(),
+        });
+    }
+
+    /// Commits the Kafka transaction if it has been open long enough. Call this periodically while
+    /// nothing is published, or the broker aborts the transaction.
+    pub(crate) async fn commit_if_due(&mut self) -> Result<()> {
+        if self.driver.window.is_commit_due(self.began.elapsed()) {
+            self.flush().await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Fences other producers with the same `transactional.id`, unless that is already done. It
+    /// must precede the first event.
+    pub(crate) async fn fence(&mut self) -> Result<()> {
+        if self.fenced == Some(false) {
+            let mut fence = std::pin::pin!(self.producer.fence());
+            while timeout(NOTE_INTERVAL, &mut fence)
+                .await
+                .ok()
+                .transpose()?
+                .is_none()
+            {
+                self.producer.check()?;
+                note(
+                    "waiting for Kafka's transaction coordinator, which does not answer; run `outbox-tailer check` to see why",
+                );
+            }
+            self.fenced = Some(true);
+        }
+        Ok(())
+    }
+
+    /// Takes delivery reports and commits Kafka transactions until the driver has reached `goal`.
+    async fn wait(&mut self, goal: Goal, mut witness: Option<EncodedWitness>) -> Result<()> {
+        loop {
+            self.take_reports()?;
+            match self.driver.next_step(goal, self.began.elapsed()) {
+                NextStep::Done => return Ok(()),
+                NextStep::Failed => {
+                    return Err(Error::transient(
+                        "nothing can be published after a failed delivery",
+                    ));
+                }
+                NextStep::Commit => self.commit(witness.take()).await?,
+                NextStep::AwaitReport => {
+                    self.producer.dispatch(false);
+                    if timeout(NOTE_INTERVAL, self.producer.reported())
+                        .await
+                        .is_err()
+                    {
+                        self.producer.check()?;
+                        note("waiting for Kafka to acknowledge the events in flight");
+                    }
+                }
+            }
+        }
+    }
+
+    async fn commit(&mut self, witness: Option<EncodedWitness>) -> Result<()> {
+        let mark = self
+            .marker
+            .as_ref()
+            .map(|marker| marker.encode(self.rows, self.offsets().marks));
+        let mut commit = self.producer.commit(witness.or(mark));
+        let done = loop {
+            match timeout(NOTE_INTERVAL, commit.done()).await {
+                Ok(done) => break done,
+                Err(_) => {
+                    self.producer.check()?;
+                    note("waiting for Kafka to commit the transaction");
+                }
+            }
+        };
+        self.take_reports()?; // delivery reports explain a rejection better than the commit error
+        if done? == CommitOutcome::NeedsNewEpoch {
+            self.producer.replace_client(&self.config.kafka)?;
+            self.fenced = Some(false);
+        }
+        self.driver.window.committed();
+        Ok(())
+    }
+
+    /// Waits for the goal `room`, then submits a row. Returns the event if it was quarantined.
+    async fn submit(
+        &mut self,
+        format: &RowFormat,
+        row: RawRow<'_>,
+        committed_at: SystemTime,
+        room: Goal,
+    ) -> Result<Option<Arc<QuarantinedEvent>>> {
+        let origin = EventOrigin::stored(self.rows + 1, postgres_micros(committed_at));
+        let event = Event::new(format, row, origin).ok_or_else(|| {
+            Error::bug("a stored row does not match its table's column definitions")
+        })?;
+        let quarantined = loop {
+            self.wait(room, None).await?;
+            self.fence().await?;
+            self.driver.clock_ms = now_ms();
+            let (seq, record, quarantined) = match self.driver.submit(&event, self.began.elapsed())
+            {
+                Outcome::Publish { seq, record } => (seq, record, None),
+                Outcome::DeadLetter { seq, record, event } => (seq, record, Some(event)),
+                Outcome::Parked(event) => break Some(event),
+                Outcome::Unpublishable(poison) => return Err(self.not_routed(&poison)),
+                Outcome::Ignored(reason) => unreachable!("a stored row is ignored: {reason:?}"),
+                Outcome::Blocked { .. } => continue,
+                Outcome::NeedsTopic(topic) => {
+                    self.add_topics([topic].into()).await?;
+                    continue;
+                }
+                Outcome::NeedsSchema(request) => {
+                    let schema =
+                        (self.schemas).fetch_to_publish(&request.name, Purpose::StoredRows);
+                    let schema = schema.await;
+                    let schema = schema.map_err(|error| {
+                        let table = self.driver.router.table_name(event.table());
+                        error.into_error_of(&table, &event.name())
+                    })?;
+                    (self.driver.router.schemas).add(request.name, schema, request.commit_lsn);
+                    continue;
+                }
+            };
+            if self.only_checks {
+                self.driver
+                    .report(Report::Acked(seq))
+                    .expect("an acknowledgement cannot fail");
+            } else {
+                self.producer.send(seq, &record);
+                self.count_hazards();
+                self.producer.dispatch(true);
+            }
+            break quarantined;
+        };
+        self.rows += 1;
+        if let (Some(marker), Some(_)) = (&mut self.marker, &quarantined) {
+            marker.quarantined.push(self.rows);
+        }
+        Ok(quarantined)
+    }
+
+    /// Counts the hazards of the row that is about to be dispatched, and warns of a new one.
+    fn count_hazards(&mut self) {
+        let found = std::mem::take(&mut self.driver.hazards);
+        if !found.is_empty() && self.rows >= self.next_hazard_row {
+            self.next_hazard_row = self.rows + 1;
+            for warning in self.hazards.add(found) {
+                tracing::warn!("{warning}");
+            }
+        }
+    }
+
+    /// Returns the number of rows whose timestamp was past their topic's retention when they were sent.
+    pub(crate) fn expired(&self) -> u64 {
+        self.hazards.count(Hazard::ExpiredTimestamp)
+    }
+
+    /// Returns the refusal for an event that has no record. A stored row can be older than its schema.
+    fn not_routed(&self, event: &UnpublishableEvent) -> Error {
+        let error = unpublishable_error(event);
+        let mut tables = self.config.tables.iter();
+        let table = tables.find(|table| table.name() == event.table);
+        let table = table.filter(|_| matches!(event.why, Unpublishable::Refused(_)));
+        let setting = match table.map(|table| (&table.payload_schema, &table.key_schema)) {
+            Some((Some(_), Some(_))) => "payload_schema_version or key_schema_version",
+            Some((Some(_), None)) => "payload_schema_version",
+            Some((None, Some(_))) => "key_schema_version",
+            _ => return error,
+        };
+        let hint = format!(
+            "if the event fits another version of that schema, set {setting} to that version for this command"
+        );
+        Error::new(error.kind, error.diagnostic().with_hint(hint)).with_detail(error.detail)
+    }
+
+    /// Returns whether more events can be published, which is false after a failed delivery.
+    pub(crate) fn is_usable(&self) -> bool {
+        !self.driver.has_failed()
+    }
+
+    /// Resolves new topics in one batch, and records their partition counts as the worker does.
+    /// Returns a transient error if a topic does not exist and cannot be created.
+    pub(crate) async fn add_topics(&mut self, topics: BTreeSet<String>) -> Result<()> {
+        let config = &self.config;
+        let named = self.config.topics();
+        let is_new =
+            |topic: &String| !named.contains(topic) && !self.partition_counts.contains_key(topic);
+        let mut topics: Vec<String> = topics.into_iter().filter(is_new).collect();
+        if topics.is_empty() {
+            return Ok(());
+        }
+        let mut found = kafka::existing_topics(&config.kafka, topics.clone()).await?;
+        let mut missing = topics.clone();
+        missing.retain(|topic| !found.topics.contains_key(topic));
+        let rejected = kafka::collisions(&config.kafka, &missing).await;
+        topics.retain(|topic| !rejected.contains_key(topic));
+        missing.retain(|topic| !rejected.contains_key(topic));
+        for (topic, why) in rejected {
+            self.driver.router.reject_topic(topic.clone(), why.clone());
+            self.rejected_topics.push((topic, why));
+        }
+        if !missing.is_empty() {
+            kafka::create_topics(&config.kafka, &missing).await?;
+            found = fetch_new_topics(config, topics).await?;
+        }
+        let slot = &config.postgres.slot;
+        let mut sql = postgres::connect(&config.postgres).await?;
+        let row = position::read(&sql.client, slot).await?;
+        let mut counts = BTreeMap::new();
+        for (name, facts) in &found.topics {
+            let partitions = match &row {
+                Some(row) if row.partitions.contains_key(name) => row.partitions[name],
+                Some(row) => {
+                    position::pin_partition_count(
+                        &mut sql.client,
+                        slot,
+                        row.epoch,
+                        name,
+                        facts.partitions,
+                    )
+                    .await?
+                }
+                None => facts.partitions,
+            };
+            counts.insert(name.clone(), partitions);
+        }
+        kafka::check_partition_counts(None, &counts, &found)?;
+        let limit = self.producer.max_message_bytes;
+        for (name, facts) in &found.topics {
+            let topic = topic(config, name, counts[name], facts.max_message_bytes, limit);
+            self.producer.add_topic(&topic);
+            self.driver.router.add_topic(topic.clone());
+            self.sources.topics.push(topic);
+        }
+        self.driver.router.retention_ms.extend(found.retention_ms());
+        self.sources.retention_ms.extend(found.retention_ms());
+        self.partition_counts.extend(counts);
+        Ok(())
+    }
+
+    /// Returns the partition count that the partitioner uses for each topic that
+    /// [`Publisher::add_topics`] resolved.
+    pub(crate) fn partition_counts(&self) -> &BTreeMap<String, i32> {
+        &self.partition_counts
+    }
+
+    /// Waits until every event is acknowledged.
+    pub(crate) async fn flush(&mut self) -> Result<()> {
+        self.send_pending(true).await?;
+        for report in self.driver.unexpanded.take_reports() {
+            tracing::warn!("{report}");
+        }
+        if let objects @ 1.. = std::mem::take(&mut self.driver.ambiguous_objects) {
+            tracing::warn!(
+                objects,
+                "published objects that fit several branches of a union"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the highest acknowledged offset of each topic, and the topics whose offsets went back.
+    pub(crate) fn offsets(&self) -> UnstoredOffsets {
+        self.producer.offsets().unstored()
+    }
+
+    /// Returns the number of rows that were sent or parked.
+    pub(crate) fn rows(&self) -> u64 {
+        self.rows
+    }
+
+    /// Returns the number of leading rows that have all been acknowledged.
+    pub(crate) fn acknowledged(&self) -> u64 {
+        self.driver
+            .progress()
+            .front()
+            .map_or(self.rows, |oldest| u64::from(oldest.place.commit_lsn) - 1)
+    }
+
+    async fn keep_pace(&mut self) {
+        let Some((pause, due)) = &mut self.pace else {
+            return;
+        };
+        let now = Instant::now();
+        // Timers have a resolution of one millisecond, so a few events are sent at a time.
+        if *due > now + Duration::from_millis(2) {
+            sleep_until(*due).await;
+        }
+        // Compensate for oversleeping, but not for a long stall.
+        *due = (*due).max(now - CATCH_UP_MAX) + *pause;
+    }
+
+    fn take_reports(&mut self) -> Result<()> {
+        if self.only_checks {
+            return Ok(());
+        }
+        self.producer.take_reports(&mut self.reports);
+        let reported = self
+            .reports
+            .drain(..)
+            .try_for_each(|report| self.driver.report(report));
+        let Err(fault) = reported else {
+            self.producer.dispatch(true);
+            return Ok(());
+        };
+        self.prepare_resend(&fault);
+        self.producer.purge();
+        Err(failed(fault, &self.producer))
+    }
+}
+
+/// Creates a driver. Without a producer it has no in-flight limits and uses no Kafka transactions.
+fn new_driver(
+    config: &Config,
+    sources: &Sources,
+    producer: Option<&mut Producer>,
+    apply_on_poison: bool,
+) -> Driver {
+    // A parked copy can hold a value that could not be converted to UTF-8.
+    let router = Router::new(
+        sources.clone(),
+        RouterOptions {
+            check_text: true,
+            apply_on_poison,
+            ..RouterOptions::default()
+        },
+    );
+    let Some(producer) = producer else {
+        return Driver::new(router, None);
+    };
+    sources
+        .topics
+        .iter()
+        .for_each(|topic| producer.add_topic(topic));
+    let (events, bytes) = kafka::window(&config.kafka, &config.worker);
+    let limits = WindowLimits {
+        events,
+        bytes,
+        alone_over_bytes: producer.alone_over_bytes,
+        knows_topic_limits: producer.knows_limits,
+    };
+    let mut driver = Driver::new(router, Some(limits));
+    if config.kafka.exactly_once {
+        driver.window.use_transactions(TRANSACTION_MAX);
+    }
+    driver
+}
+
+/// Fetches the metadata of `topics`. If `kafka.new_topics` is set, waits for a broker that does not
+/// know all of them yet.
+async fn fetch_new_topics(config: &Config, topics: Vec<String>) -> Result<ClusterMetadata> {
+    let waiting = Waiter::new(NEW_TOPIC_TIMEOUT);
+    loop {
+        let missing = match kafka::preflight(&config.kafka, topics.clone()).await {
+            Err(e) if e.kind == ErrorKind::Transient && config.kafka.new_topics.is_some() => e,
+            found => return found,
+        };
+        waiting
+            .pause(Duration::from_millis(100), || missing.line())
+            .await?;
+    }
+}
+
+fn failed(fault: DeliveryFault, producer: &Producer) -> Error {
+    match fault {
+        DeliveryFault::Event(poison) | DeliveryFault::ToSetAside(poison) => unpublishable_error(&poison),
+        DeliveryFault::Batch(reason) => Error::transient(
+            Diagnostic::new("the broker rejected a batch without identifying the event at fault")
+                .with_detail(reason)
+                .with_hint("grant the DescribeConfigs ACL on the topic, so that its size limit can be read"),
+        ),
+        DeliveryFault::Delivery(why) => Error::transient(producer.diagnose(why)),
+        DeliveryFault::Unknown(seq) => Error::bug(format!("received a delivery report for event {seq}, which is not in flight")),
+    }
+}
+
+/// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
+fn unpublishable_error(unpublishable: &UnpublishableEvent) -> Error {
+    let UnpublishableEvent {
+        event_id,
+        table,
+        key,
+        why,
+        ..
+    } = unpublishable;
+    let id = quote::value(event_id);
+    let key = quote::value(key.as_deref().unwrap_or("NULL"));
+    let text = format!(
+        "event {id} of table {} (key {key}) cannot be published: {why}",
+        quote::text(table)
+    );
+    Error::refusal(Refusal::Poison, text)
+        .with_detail(json!({ "event_id": event_id, "table": table, "why": why.to_string() }))
+}

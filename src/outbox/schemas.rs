@@ -1,0 +1,307 @@
+//! Fetches the schemas that the router requests, and keeps the keys of a slot with one schema.
+
+use std::sync::Arc;
+
+use serde_json::json;
+use tokio_postgres::error::SqlState;
+
+use crate::config::{Config, PostgresConfig};
+use crate::core::schemas::{SchemaName, SchemaVersion};
+use crate::core::{Diagnostic, quote};
+use crate::error::{Error, Result};
+use crate::kafka::registry::{RegistryClient, RegistryError, RegistryErrorKind};
+use crate::postgres;
+use crate::state::key_schemas::{self, KeySchema};
+
+/// A key in an error's detail: the table and the id of an event for which the registry has no schema.
+pub(crate) const WITHOUT_SCHEMA: &str = "without_schema";
+
+/// The reason why a schema was not fetched.
+#[derive(Debug)]
+pub(crate) enum FetchError {
+    Registry(RegistryError),
+    Other(Error),
+}
+
+impl FetchError {
+    pub(crate) fn is(&self, kind: RegistryErrorKind) -> bool {
+        matches!(self, FetchError::Registry(error) if error.kind == kind)
+    }
+
+    pub(crate) fn into_error(self) -> Error {
+        match self {
+            FetchError::Registry(error) => Error::transient(*error.diagnostic),
+            FetchError::Other(error) => error,
+        }
+    }
+
+    /// Converts the error. If the registry has no usable schema for this event, the error names the
+    /// event, also under [`WITHOUT_SCHEMA`] in its JSON detail.
+    pub(crate) fn into_error_of(self, table: &str, event_id: &str) -> Error {
+        let kinds = [RegistryErrorKind::NotFound, RegistryErrorKind::Unusable];
+        let id = quote::value(event_id);
+        match self {
+            FetchError::Registry(error) if kinds.contains(&error.kind) => {
+                let message = format!(
+                    "event {id} of table {} has no usable schema",
+                    quote::text(table)
+                );
+                Error::transient(*error.within(message).diagnostic)
+                    .with_detail(json!({ WITHOUT_SCHEMA: [table, event_id] }))
+            }
+            other => other.into_error(),
+        }
+    }
+}
+
+impl From<Error> for FetchError {
+    fn from(error: Error) -> Self {
+        FetchError::Other(error)
+    }
+}
+
+/// The purpose for which a schema is fetched.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Stream,
+    /// A command's `key_schema_version` must not change the version that the stream continues with.
+    StoredRows,
+}
+
+/// Fetches schemas by their subject. It has no cache, and does not retry.
+#[derive(Clone)]
+pub(crate) struct SchemaFetcher {
+    registry: Option<RegistryClient>,
+    postgres: PostgresConfig,
+    key_length_prefix: Option<bool>,
+}
+
+impl SchemaFetcher {
+    pub(crate) fn new(config: &Config) -> Self {
+        SchemaFetcher {
+            registry: config.schema_registry.as_ref().map(RegistryClient::new),
+            postgres: config.postgres.clone(),
+            key_length_prefix: (config.schema_registry.as_ref())
+                .and_then(|registry| registry.key_length_prefix),
+        }
+    }
+
+    pub(crate) fn registry(&self) -> Result<&RegistryClient> {
+        let missing = || Error::bug("a schema is needed, but no registry is configured");
+        self.registry.as_ref().ok_or_else(missing)
+    }
+
+    /// Returns the schema that the worker would use. This changes nothing.
+    pub(crate) async fn fetch(&self, name: &SchemaName) -> Result<SchemaVersion, FetchError> {
+        if name.is_key {
+            let recorded = self.recorded(&name.subject).await?;
+            return self.fetch_key(name, recorded).await;
+        }
+        self.fetch_version(&name.subject, name.version).await
+    }
+
+    /// Returns the schema that gives keys the same bytes as the `recorded` one, unless the
+    /// configuration asks for a change.
+    pub(crate) async fn fetch_key(
+        &self,
+        name: &SchemaName,
+        recorded: Option<KeySchema>,
+    ) -> Result<SchemaVersion, FetchError> {
+        let version = name.version.or(recorded.map(|key| key.version));
+        let fetched = self.fetch_version(&name.subject, version).await;
+        let mut schema = match (fetched, recorded.filter(|key| version == Some(key.version))) {
+            // The id of a permanently deleted version lasts while another subject has the same schema.
+            (Err(error), Some(used)) if error.is(RegistryErrorKind::NotFound) => {
+                let avro = self.registry()?.by_id(used.id, &name.subject).await;
+                SchemaVersion {
+                    id: used.id,
+                    version: used.version,
+                    avro: avro.map_err(|e| match e.kind {
+                        RegistryErrorKind::NotFound => error,
+                        _ => FetchError::Registry(e),
+                    })?,
+                }
+            }
+            (fetched, _) => fetched?,
+        };
+        let had_prefix = recorded.is_some_and(|key| key.id == schema.id && !key.omits_length);
+        if schema.avro.is_bytes() && self.key_length_prefix.unwrap_or(had_prefix) {
+            schema.avro = Arc::new(schema.avro.with_length_prefix());
+        }
+        Ok(schema)
+    }
+
+    /// Describes the deletion of a schema that is in use, or of its whole subject, if that has happened.
+    pub(crate) async fn deletion(
+        &self,
+        name: &SchemaName,
+        id: u32,
+    ) -> Result<Option<Diagnostic>, FetchError> {
+        let is_missing = |error: Option<RegistryError>| match error {
+            Some(error) if error.kind == RegistryErrorKind::NotFound => Ok(true),
+            Some(error) if error.kind != RegistryErrorKind::Unusable => {
+                Err(FetchError::Registry(error))
+            }
+            _ => Ok(false),
+        };
+        let (registry, subject) = (self.registry()?, &name.subject);
+        let (what, effect) = if is_missing(registry.by_id(id, subject).await.err())? {
+            ("that id", "consumers cannot read the records that have it")
+        } else if is_missing(registry.by_subject(subject, None).await.err())? {
+            (
+                "that subject",
+                "consumers cannot read the records once the id is deleted permanently",
+            )
+        } else {
+            return Ok(None);
+        };
+        let message = format!(
+            "records get schema id {id} from {name}, but the registry no longer has {what}"
+        );
+        let hint = match name.is_key {
+            true => {
+                "register the schema again; if it gets another id, set key_schema_version to its version and restart the worker"
+            }
+            false => "register the schema again, and update payload_schema_version if that is set",
+        };
+        Ok(Some(
+            Diagnostic::new(message).with_detail(effect).with_hint(hint),
+        ))
+    }
+
+    /// Works like [`SchemaFetcher::fetch`], and records the schema of a key before it is used.
+    pub(crate) async fn fetch_to_publish(
+        &self,
+        name: &SchemaName,
+        purpose: Purpose,
+    ) -> Result<SchemaVersion, FetchError> {
+        let schema = if name.is_key {
+            self.fetch_and_record(name, purpose).await?
+        } else {
+            self.fetch(name).await?
+        };
+        // The worker logs these together with its other findings.
+        if purpose == Purpose::StoredRows {
+            let warnings = [length_prefix(name, &schema), ambiguity(name, &schema)];
+            for warning in warnings.into_iter().flatten() {
+                tracing::warn!("{warning}");
+            }
+        }
+        Ok(schema)
+    }
+
+    async fn fetch_and_record(
+        &self,
+        name: &SchemaName,
+        purpose: Purpose,
+    ) -> Result<SchemaVersion, FetchError> {
+        let (slot, subject) = (&self.postgres.slot, &name.subject);
+        let mut sql = postgres::connect(&self.postgres).await?;
+        loop {
+            let recorded = key_schemas::read(&sql.client, slot, subject).await?;
+            let schema = self.fetch_key(name, recorded).await?;
+            let used = KeySchema {
+                version: schema.version,
+                id: schema.id,
+                omits_length: omits_length(&schema),
+            };
+            if recorded == Some(used) {
+                return Ok(schema);
+            }
+            if let Some(old) = recorded.filter(|_| purpose == Purpose::StoredRows) {
+                if let Some(change) = key_change(subject, old, &schema) {
+                    tracing::warn!("{change}");
+                }
+                return Ok(schema);
+            }
+            match key_schemas::replace(&mut sql.client, slot, subject, recorded, used).await {
+                Ok(true) => {}
+                Ok(false) => continue,
+                // The role of a command need not write notes. The worker records the schema at its first key.
+                Err(e) if e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) => {
+                    tracing::warn!(subject, version = used.version, "{}", e.line());
+                }
+                Err(e) => return Err(e.into()),
+            }
+            if let Some(change) = recorded.and_then(|old| key_change(subject, old, &schema)) {
+                tracing::warn!("{change}");
+            }
+            if recorded.is_none() && name.version.is_none() && used.version > 1 {
+                tracing::warn!("{}", first_use(subject, used));
+            }
+            return Ok(schema);
+        }
+    }
+
+    /// Returns the schema with which the slot has published the keys of a subject.
+    pub(crate) async fn recorded(&self, subject: &str) -> Result<Option<KeySchema>> {
+        let sql = postgres::connect(&self.postgres).await?;
+        key_schemas::read(&sql.client, &self.postgres.slot, subject).await
+    }
+
+    /// Fetches a version of a subject, or the latest one.
+    pub(crate) async fn fetch_version(
+        &self,
+        subject: &str,
+        version: Option<u32>,
+    ) -> Result<SchemaVersion, FetchError> {
+        let found = self.registry()?.by_subject(subject, version).await;
+        let found = found.map_err(FetchError::Registry)?;
+        Ok(SchemaVersion {
+            id: found.id,
+            version: found.version,
+            avro: found.schema,
+        })
+    }
+}
+
+/// Describes the risk of starting with the latest of several versions. The slot has no record of
+/// keys that another producer, or a slot that was dropped, has published.
+fn first_use(subject: &str, used: KeySchema) -> Diagnostic {
+    Diagnostic::new(format!(
+        "the keys of subject {} use version {} (schema id {}) from now on",
+        quote::value(subject),
+        used.version,
+        used.id
+    ))
+    .with_detail("if the topic has keys of an earlier version, they move to other partitions")
+    .with_hint("in that case, set key_schema_version to that version")
+}
+
+fn omits_length(schema: &SchemaVersion) -> bool {
+    schema.avro.is_bytes() && !schema.avro.has_length_prefix()
+}
+
+/// Describes the effect of encoding keys with `new` after `old`, unless their bytes stay the same.
+pub(crate) fn key_change(subject: &str, old: KeySchema, new: &SchemaVersion) -> Option<Diagnostic> {
+    let change = match (old.omits_length, omits_length(new)) {
+        _ if old.id != new.id => format!(
+            "change from version {} (schema id {}) to version {} (schema id {})",
+            old.version, old.id, new.version, new.id
+        ),
+        (false, true) => "lose their length prefix".to_owned(),
+        (true, false) => "get a length prefix".to_owned(),
+        _ => return None,
+    };
+    let message = format!("the keys of subject {} {change}", quote::value(subject));
+    Some(Diagnostic::new(message).with_detail("keys move to other partitions, so a new event can be consumed before an older one with the same key, and compaction treats them as different keys"))
+}
+
+/// Describes the effect of a length prefix, if the keys have one.
+pub(crate) fn length_prefix(name: &SchemaName, schema: &SchemaVersion) -> Option<Diagnostic> {
+    schema.avro.has_length_prefix().then(|| {
+        Diagnostic::new(format!("the keys of {name} keep their length prefix, so that they stay in their partitions"))
+            .with_detail("Confluent's deserializers read that prefix as part of the key")
+            .with_hint("to remove it, stop the worker, let the consumers catch up, and set schema_registry.key_length_prefix = false")
+    })
+}
+
+/// Names the branches of the schema's unions that can be confused, if there are any.
+pub(crate) fn ambiguity(name: &SchemaName, schema: &SchemaVersion) -> Option<Diagnostic> {
+    let pairs = schema.avro.confusable_branches(name.is_record_named);
+    (!pairs.is_empty()).then(|| {
+        Diagnostic::new(format!("in {name}, one object can fit both {}", pairs.join(", or both ")))
+            .with_detail("it becomes the record with fewer fields, which might be the wrong one, and is unpublishable if they have equally many")
+            .with_hint("set payload_record if the union is the root of a payload's schema; otherwise wrap the object in the name of its record")
+    })
+}

@@ -1,0 +1,135 @@
+//! Finds the topics that stored rows are routed to, for tables whose topic depends on a column.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+
+use futures_util::TryStreamExt as _;
+use postgres_protocol::escape::escape_identifier;
+use tokio_postgres::GenericClient;
+use tokio_postgres::types::ToSql;
+
+use crate::config::{Config, TableConfig};
+use crate::core::outbox::ColumnName;
+use crate::core::plural::counted;
+use crate::core::topics::TopicPattern;
+use crate::error::{Error, Refusal, Result};
+use crate::outbox::reading::{text, unreadable};
+use crate::postgres::catalog::members::MemberSql;
+
+/// The number of rows that are sampled from each table, because an outbox can hold millions.
+const SAMPLE_ROWS: u32 = 100_000;
+
+/// Returns the topics that a sample of the stored rows is routed to, except those that the
+/// configuration names. Rows without a valid topic are ignored.
+pub(crate) async fn topics_of_rows(
+    client: &impl GenericClient,
+    config: &Config,
+) -> Result<BTreeSet<String>> {
+    let named = config.topics();
+    let mut topics = BTreeSet::new();
+    for table in config
+        .tables
+        .iter()
+        .filter(|table| table.topic.fixed().is_none())
+    {
+        topics.extend(topics_of(client, table).await?);
+    }
+    topics.retain(|topic| !named.contains(topic));
+    Ok(topics)
+}
+
+/// Returns the SQL select list of the columns that determine a table's topic. A role may have the
+/// SELECT privilege on only these.
+pub(crate) fn topic_columns(table: &TableConfig) -> String {
+    let column = |name: &str| {
+        let member = table.member(&ColumnName::new(name));
+        let container = member.and_then(|member| member.column.as_ref()?.0.first());
+        escape_identifier(container.map_or(name, String::as_str))
+    };
+    let columns: BTreeSet<String> = table.topic.columns().map(column).collect();
+    Vec::from_iter(columns).join(", ")
+}
+
+async fn topics_of(client: &impl GenericClient, table: &TableConfig) -> Result<BTreeSet<String>> {
+    let members = MemberSql::read(client, table).await?;
+    let from = members.topic_sample(table, "", SAMPLE_ROWS);
+    let mut topics = BTreeSet::new();
+    for_each_topic(client, &table.topic, &from, "true", |topic| {
+        topics.insert(topic);
+        Ok(())
+    })
+    .await?;
+    Ok(topics)
+}
+
+/// Returns the topics of all rows that match `condition`. `from` is the table with the alias `r`.
+/// Returns a refusal if they exceed `kafka.topics_max`.
+pub(crate) async fn topics_of_matching_rows(
+    client: &impl GenericClient,
+    config: &Config,
+    topic: &TopicPattern,
+    from: &str,
+    condition: &str,
+) -> Result<BTreeSet<String>> {
+    if let Some(fixed) = topic.fixed() {
+        return Ok([fixed.to_owned()].into());
+    }
+    let mut topics = BTreeSet::new();
+    for_each_topic(client, topic, from, condition, |topic| {
+        topics.insert(topic);
+        check_topic_count(config, &topics)
+    })
+    .await?;
+    Ok(topics)
+}
+
+async fn for_each_topic(
+    client: &impl GenericClient,
+    topic: &TopicPattern,
+    from: &str,
+    condition: &str,
+    mut take: impl FnMut(String) -> Result<()>,
+) -> Result<()> {
+    let columns: Vec<String> = topic
+        .columns()
+        .map(|column| text(&format!("r.{}", escape_identifier(column))))
+        .collect();
+    let sql = format!(
+        "SELECT DISTINCT {} FROM {from} WHERE {condition}",
+        columns.join(", ")
+    );
+    let none: [&(dyn ToSql + Sync); 0] = [];
+    let mut rows = pin!(client.query_raw(&sql, none).await.map_err(unreadable)?);
+    while let Some(row) = rows.try_next().await.map_err(unreadable)? {
+        if let Ok(topic) = topic.topic((0..columns.len()).map(|at| row.get(at))) {
+            take(topic.into_owned())?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns a refusal if the topics, not counting those that the configuration names, exceed
+/// `kafka.topics_max`.
+pub(crate) fn check_topic_count(config: &Config, topics: &BTreeSet<String>) -> Result<()> {
+    if topics.len() <= config.kafka.topics_max {
+        return Ok(());
+    }
+    let named = config.topics();
+    let others = topics.iter().filter(|topic| !named.contains(topic)).count();
+    if others <= config.kafka.topics_max {
+        return Ok(());
+    }
+    Err(Error::refusal(
+        Refusal::Kafka,
+        too_many_topics(config, others),
+    ))
+}
+
+/// Returns the error message for stored rows whose topics exceed `kafka.topics_max`.
+pub(crate) fn too_many_topics(config: &Config, topics: usize) -> String {
+    format!(
+        "the stored rows are routed to {}, which exceeds kafka.topics_max ({}); check that `topic` in [[outbox]] uses the right column",
+        counted(topics, "topic"),
+        config.kafka.topics_max
+    )
+}

@@ -1,0 +1,186 @@
+//! Reduces a record to hashes, in the same way whether it was built from a row or read from Kafka.
+
+use std::hash::{BuildHasher as _, Hash, Hasher, RandomState};
+
+use bytemuck::{Pod, Zeroable};
+use polymur_hash::PolymurHash;
+use tokio_postgres::Client;
+
+use crate::config::Config;
+use crate::core::Diagnostic;
+use crate::error::{Error, Result};
+use crate::outbox::records::{REPUBLISHED_HEADER, RecordHeader, RecordIdentity, is_event_header};
+use crate::postgres::catalog::columns::read_columns;
+
+/// The hashes of a record. Two different inputs of `n` bytes have equal hashes with a
+/// probability of at most `n` × 2^-60, whatever they contain (PolymurHash's universality proof).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+#[repr(C)]
+pub(super) struct Fingerprint {
+    /// The hash of the [`RecordIdentity`], by which a row finds its records.
+    pub identity: u64,
+    pub value: u64,
+    pub headers: u64,
+}
+
+/// Hashes with a key that is random for each run, so that no event can be crafted to collide.
+pub(super) struct RecordHasher {
+    function: PolymurHash,
+    id_headers: Vec<String>,
+    /// Whether the value is part of the identity, because some table's id header is not unique.
+    is_identified_by_value: bool,
+}
+
+impl RecordHasher {
+    pub(super) async fn new(client: &Client, config: &Config) -> Result<Self> {
+        let mut is_identified_by_value = false;
+        for table in &config.tables {
+            is_identified_by_value |= !table.has_ids(&read_columns(client, table).await?);
+        }
+        if is_identified_by_value && config.uses_avro() {
+            return Err(Error::usage(
+                Diagnostic::new("Avro records cannot be compared with their rows")
+                    .with_detail(
+                        "a table has a bytea id, of which its records contain only the length",
+                    )
+                    .with_hint("set header_format = \"text\" in [[outbox]]"),
+            ));
+        }
+        let mut id_headers =
+            Vec::from_iter(config.tables.iter().map(|table| table.id_header.clone()));
+        id_headers.sort_unstable();
+        id_headers.dedup();
+        Ok(RecordHasher {
+            function: random_function(),
+            id_headers,
+            is_identified_by_value,
+        })
+    }
+
+    pub(super) fn hash(&self, value: impl Hash) -> u64 {
+        let mut hasher = BufferedHasher::new(&self.function);
+        value.hash(&mut hasher);
+        hasher.finish()
+    }
+
+    /// Hashes a record's value without copying it.
+    pub(super) fn hash_value(&self, value: Option<&[u8]>) -> u64 {
+        value.map_or(0, |bytes| self.function.hash(bytes))
+    }
+
+    /// Returns the record's fingerprint, and whether `backfill` or `repair` published the record.
+    pub(super) fn fingerprint<'a>(
+        &self,
+        topic: &str,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+        headers: impl Iterator<Item = RecordHeader<'a>>,
+    ) -> (Fingerprint, bool) {
+        let mut is_republished = false;
+        let mut headers_hash = BufferedHasher::new(&self.function);
+        let mut headers = headers
+            .inspect(|(name, _)| is_republished |= *name == REPUBLISHED_HEADER)
+            .filter(|(name, _)| is_event_header(name))
+            .inspect(|header| header.hash(&mut headers_hash));
+        let identity = RecordIdentity::new(topic, key, &mut headers, &self.id_headers);
+        headers.for_each(drop);
+        let value = self.hash_value(value);
+        let tie_breaker = (self.is_identified_by_value || identity.id.is_none()).then_some(value);
+        let identity = self.hash((identity, tie_breaker));
+        (
+            Fingerprint {
+                identity,
+                value,
+                headers: headers_hash.finish(),
+            },
+            is_republished,
+        )
+    }
+}
+
+fn random_function() -> PolymurHash {
+    let random = RandomState::new();
+    PolymurHash::from_u64x2_seed(random.hash_one(0), random.hash_one(1))
+}
+
+/// Joins the writes of a [`Hash`] implementation into one input, without allocating if it is short.
+struct BufferedHasher<'a> {
+    function: &'a PolymurHash,
+    short: [u8; 160],
+    len: usize,
+    /// The whole input, once it no longer fits in `short`.
+    long: Vec<u8>,
+}
+
+impl<'a> BufferedHasher<'a> {
+    fn new(function: &'a PolymurHash) -> Self {
+        BufferedHasher {
+            function,
+            short: [0; _],
+            len: 0,
+            long: Vec::new(),
+        }
+    }
+
+    #[inline(never)]
+    fn write_long(&mut self, bytes: &[u8]) {
+        if self.long.is_empty() {
+            self.long.extend_from_slice(&self.short[..self.len]);
+        }
+        self.long.extend_from_slice(bytes);
+    }
+}
+
+impl Hasher for BufferedHasher<'_> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) {
+        match self.short.get_mut(self.len..self.len + bytes.len()) {
+            Some(free) => free.copy_from_slice(bytes),
+            None => self.write_long(bytes),
+        }
+        self.len += bytes.len();
+    }
+
+    /// Writes a length, usually as one byte.
+    #[inline]
+    fn write_usize(&mut self, number: usize) {
+        match u8::try_from(number) {
+            Ok(small) if small < u8::MAX => self.write(&[small]),
+            _ => {
+                self.write(&[u8::MAX]);
+                self.write(&number.to_ne_bytes());
+            }
+        }
+    }
+
+    fn finish(&self) -> u64 {
+        let input = self.short.get(..self.len).unwrap_or(&self.long);
+        self.function.hash(input)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn every_byte_of_a_short_or_long_value_changes_the_hash() {
+        let hasher = RecordHasher {
+            function: random_function(),
+            id_headers: Vec::new(),
+            is_identified_by_value: false,
+        };
+        let mut hashes = HashSet::new();
+        for len in [1, 79, 80, 159, 160, 254, 255, 500] {
+            for changed in 0..2 * len {
+                let mut bytes = vec![0_u8; 2 * len];
+                bytes[changed] = 1;
+                assert!(hashes.insert(hasher.hash(bytes.split_at(len))));
+                assert!(hashes.insert(hasher.hash_value(Some(&bytes))));
+            }
+        }
+        assert_ne!(hasher.hash_value(None), hasher.hash_value(Some(b"")));
+    }
+}
