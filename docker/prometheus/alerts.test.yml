@@ -1,4 +1,4 @@
-# promtool test rules alerts.test.yml. Samples are one minute apart. `tests/it/alerts.rs` runs this file.
+# promtool test rules alerts.test.yml. Samples are one minute apart. `tests/it/monitoring/alerts.rs` runs this file.
 
 rule_files:
   - alerts.yml

@@ -123,7 +123,7 @@ fn every_alert_has_its_section_in_the_runbook() {
     );
 }
 
-/// `tests/it/alerts.rs` runs these rule tests with `promtool`.
+/// `tests/it/monitoring/alerts.rs` runs these rule tests with `promtool`.
 #[test]
 fn every_alert_has_a_test_in_which_it_fires() {
     let tests = read("docker/prometheus/alerts.test.yml");

@@ -1,4 +1,4 @@
-//! Parses the alert rules, the dashboard and the exporter's queries. `tests/it/alerts.rs` includes
+//! Parses the alert rules, the dashboard and the exporter's queries. `tests/it/monitoring/alerts.rs` includes
 //! this module too.
 
 use std::collections::{BTreeMap, BTreeSet};

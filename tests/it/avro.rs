@@ -13,7 +13,7 @@ use outbox_tailer::core::router::partition;
 use outbox_tailer::core::schemas::{SchemaCache, SchemaName, SchemaVersion};
 use serde_json::{Value, json};
 
-use crate::monitoring::scrape;
+use crate::monitoring::metrics::scrape;
 use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
 use crate::support::registry::Registry;

@@ -12,7 +12,7 @@ mod surface;
 use std::ffi::OsStr;
 use std::process::{Command, Stdio};
 
-use crate::prune::watermark_passed;
+use crate::outbox::prune::watermark_passed;
 use crate::support::eventually;
 use crate::support::released::{self, missing as no_release};
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};

@@ -165,7 +165,7 @@ fn prepare_section(
     }
     match (page, heading) {
         ("README.md", "outbox-tailer") => stage.reset(TABLE),
-        ("docs/frameworks.md", "Recipes") => stage.reset(crate::frameworks::TABLES),
+        ("docs/frameworks.md", "Recipes") => stage.reset(crate::migration::frameworks::TABLES),
         ("docs/frameworks.md", "MassTransit" | "Spring Modulith") => {
             stage.sql("DROP PUBLICATION outbox_tailer");
         }

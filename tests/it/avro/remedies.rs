@@ -6,14 +6,14 @@ use super::stored::{json, lose_slot_and_watermarks};
 use super::{
     BOTH, V1, V2, configure, environment_with, finding, framed, insert, publish, record, register,
 };
-use crate::monitoring::scrape;
-use crate::recover::delete_records;
+use crate::monitoring::metrics::scrape;
+use crate::outbox::recover::delete_records;
+use crate::outbox::verify::produce;
 use crate::support::eventually;
 use crate::support::registry::Registry;
 use crate::support::test_env::POSITIONS;
 use crate::support::verification::{named, verify};
 use crate::support::worker::Worker;
-use crate::verify::produce;
 
 /// Waits until the worker's findings include one with this name and text, or until they do not.
 fn wait_for_finding(worker: &mut Worker, name: &str, text: Option<&str>) {

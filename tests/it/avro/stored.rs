@@ -5,14 +5,14 @@ use serde_json::Value;
 
 use super::{BOTH, KEY_V1, KEY_V2, V1, V2, V3};
 use super::{configure, environment, environment_with, finding, framed, insert, publish, register};
-use crate::recover::delete_records;
+use crate::outbox::recover::delete_records;
+use crate::outbox::verify::produce;
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::registry::Registry;
 use crate::support::servers::{self, no_apicurio};
 use crate::support::test_env::{OUTBOX, POSITIONS, TestEnv};
 use crate::support::verification::{named, sorted, verify};
-use crate::verify::produce;
 
 const KEYS: i64 = 6;
 

@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::surface::{self, Observations, expect, expect_at_least};
 use super::{shop, stored};
-use crate::continuous_verification::next_pass;
-use crate::prune::watermark_passed;
+use crate::outbox::continuous_verification::next_pass;
+use crate::outbox::prune::watermark_passed;
 use crate::support::oracle::Topic;
 use crate::support::registry::Registry;
 use crate::support::servers::{self, ROOT};
@@ -121,7 +121,7 @@ fn record() {
     wait_for(&env, &["missing"]);
     watermark_passed(&mut env);
     worker.stop();
-    crate::recover::delete_records(&env, 0);
+    crate::outbox::recover::delete_records(&env, 0);
 
     enable_verification(&mut env);
     env.wait_slot_released();
@@ -147,7 +147,7 @@ fn record() {
     next_pass(&mut env);
     worker.stop();
 
-    crate::lost_topics::delete(&refund_topic(&env));
+    crate::faults::lost_topics::delete(&refund_topic(&env));
     create_refund_topic(&env);
     let mut worker = env.start_streaming();
     let noted = "SELECT EXISTS (SELECT FROM outbox_tailer.watermark WHERE slot LIKE '%/lost/%')";

@@ -297,7 +297,7 @@ pub fn restore_topic(env: &TestEnv, file: Fixture) {
         ),
         timestamp_ms: None,
     };
-    crate::verify::produce(
+    crate::outbox::verify::produce(
         &env.topic,
         &Vec::from_iter(records.into_iter().map(message)),
     );

@@ -55,7 +55,7 @@ fn the_configurations_of_81b2427_load_from_a_file_and_from_variables() {
     let url = absent_server(&folder);
     std::fs::write(folder.join("url"), &url).unwrap();
     std::fs::write(folder.join("secret"), "secret").unwrap();
-    crate::tls::certify("tailer", None).write(&folder, "tls");
+    crate::security::tls::certify("tailer", None).write(&folder, "tls");
     let all = read("configurations.toml")
         .replace("{url}", &url)
         .replace("{folder}", folder.to_str().unwrap())

@@ -1,0 +1,229 @@
+//! Kills the worker at each point between a commit and its confirmation. A proxy holds back the
+//! next message, so that the kill happens exactly at that point.
+
+use crate::faults::servers_fail::{wait_until_confirmed, wait_until_sent};
+use crate::support::eventually;
+use crate::support::proxy::Direction::{ToClient, ToServer};
+use crate::support::proxy::Fault::{Cut, Hold};
+use crate::support::proxy::Proxy;
+use crate::support::servers;
+use crate::support::test_env::TestEnv;
+use crate::support::worker::Worker;
+
+/// Bytes that identify the startup message of an SQL session and of a walsender session,
+/// respectively.
+pub const SQL: &str = "lock_timeout";
+pub const STREAM: &str = "replication\0database";
+
+/// Routes the worker's PostgreSQL connections, but not the test's, through a proxy.
+pub fn postgres_through_a_proxy(env: &mut TestEnv) -> Proxy {
+    let proxy = Proxy::start(env.postgres.port);
+    let from = format!(":{}/", env.postgres.port);
+    let to = format!(":{}/", proxy.port);
+    env.settings.url = env.settings.url.replace(&from, &to);
+    // Turn off the metrics sampler. Its session also names the slot, which some tests use to find
+    // the worker's session.
+    env.settings.observe = "listen = 'off'".to_owned();
+    env.write_config();
+    proxy
+}
+
+/// Routes the worker's Kafka connections, but not the test's, through a proxy.
+pub fn kafka_through_a_proxy() -> (TestEnv, Proxy) {
+    let (kafka, proxy) = servers::shared_kafka_through_a_proxy();
+    let mut env = TestEnv::on(servers::shared_postgres(), kafka);
+    env.init();
+    env.brokers = format!("127.0.0.1:{}", proxy.port);
+    env.write_config();
+    (env, proxy)
+}
+
+pub fn insert_with_payload(env: &mut TestEnv, key: i64, text: &str) {
+    let sql = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+               VALUES ($1, (SELECT coalesce(max(revision), 0) + 1 FROM outbox_event WHERE order_id = $1), 'OrderPaid', to_jsonb($2::text))";
+    env.client.execute(sql, &[&key, &text]).unwrap();
+}
+
+/// Starts a worker, and waits until it has published and confirmed ten events.
+fn delivering(env: &mut TestEnv) -> Worker {
+    env.start_and_deliver(10)
+}
+
+/// Kills the worker and discards the bytes that the proxy holds. Asserts that the next worker
+/// publishes `repeats` duplicates.
+fn kill_and_restart(env: &mut TestEnv, proxy: &Proxy, worker: &mut Worker, repeats: usize) {
+    worker.kill();
+    proxy.cut_all();
+    proxy.heal();
+    let mut next = env.start_streaming();
+    env.insert(2, 1);
+    assert_eq!(wait_until_confirmed(env), repeats);
+    next.stop();
+}
+
+/// Returns bytes of the statement that moves the position: the slot name, followed by the length of the epoch.
+fn position_write(env: &TestEnv) -> String {
+    format!("{}\0\0\0\x08", env.slot)
+}
+
+fn last_end(env: &mut TestEnv) -> u64 {
+    env.committed().events.last().unwrap().end_lsn
+}
+
+#[apply(test)]
+fn a_kill_before_the_append_causes_no_duplicates() {
+    let (mut env, proxy) = kafka_through_a_proxy();
+    let mut worker = delivering(&mut env);
+    proxy.inject_fault("", Hold(ToServer));
+    env.insert(1, 100);
+    wait_until_sent(&mut env);
+    proxy.wait_for_faults(1);
+    assert_eq!(env.topic.count(), 10);
+    kill_and_restart(&mut env, &proxy, &mut worker, 0);
+}
+
+#[apply(test)]
+fn a_kill_between_the_append_and_its_acknowledgement_duplicates_that_event() {
+    let (mut env, proxy) = kafka_through_a_proxy();
+    let mut worker = delivering(&mut env);
+    proxy.inject_on(ToServer, "a marked event", Hold(ToClient));
+    insert_with_payload(&mut env, 1, "a marked event");
+    env.topic.wait_for_count(11);
+    proxy.wait_for_faults(1);
+    assert!(env.positions().1 < last_end(&mut env));
+    kill_and_restart(&mut env, &proxy, &mut worker, 1);
+}
+
+/// The first event of each partition is acknowledged before the next event is sent.
+#[apply(test)]
+fn a_kill_after_some_acknowledgements_of_a_transaction_duplicates_all_of_it() {
+    let (mut env, proxy) = kafka_through_a_proxy();
+    let mut worker = env.start_streaming();
+    proxy.inject_on(ToServer, "a marked event", Hold(ToClient));
+    env.sql("BEGIN");
+    env.insert(1, 1);
+    insert_with_payload(&mut env, 2, "a marked event");
+    env.sql("COMMIT");
+    env.topic.wait_for_count(2);
+    proxy.wait_for_faults(1);
+    assert!(env.positions().1 < last_end(&mut env));
+    kill_and_restart(&mut env, &proxy, &mut worker, 2);
+}
+
+#[apply(test)]
+fn a_kill_before_the_position_is_written_duplicates_the_acknowledged_events() {
+    let mut env = TestEnv::new();
+    env.init();
+    let mut worker = delivering(&mut env);
+    let mut other = env.connect();
+    let mut lock = other.transaction().unwrap();
+    // This lock assigns no xid. Every new slot on the shared server would wait for a transaction
+    // that has one.
+    lock.batch_execute("LOCK TABLE outbox_tailer.position IN SHARE MODE")
+        .unwrap();
+    env.insert(1, 50);
+    env.wait_delivered();
+    let waiting =
+        "FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()";
+    let waits = format!("SELECT count(*) {waiting}");
+    eventually("the write waits for the lock", || {
+        (env.value::<i64>(&waits) == 1).then_some(())
+    });
+    worker.kill();
+    // The server would execute the statement of a dead client once the lock is free. On a busy machine `lock_timeout`
+    // may have ended it already.
+    env.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"));
+    eventually("the write is cancelled", || {
+        (env.value::<i64>(&waits) == 0).then_some(())
+    });
+    lock.rollback().unwrap();
+    let mut next = env.start_streaming();
+    assert_eq!(wait_until_confirmed(&mut env), 50);
+    next.stop();
+}
+
+#[apply(test)]
+fn a_kill_while_the_position_write_is_in_transit_duplicates_its_events() {
+    let mut env = TestEnv::new();
+    env.init();
+    let proxy = postgres_through_a_proxy(&mut env);
+    let mut worker = delivering(&mut env);
+    proxy.inject_on(ToServer, &position_write(&env), Hold(ToServer));
+    env.insert(1, 10);
+    env.wait_delivered();
+    proxy.wait_for_faults(1);
+    kill_and_restart(&mut env, &proxy, &mut worker, 10);
+}
+
+#[apply(test)]
+fn a_kill_before_the_position_write_is_answered_causes_no_duplicates() {
+    let mut env = TestEnv::new();
+    env.init();
+    let proxy = postgres_through_a_proxy(&mut env);
+    let mut worker = delivering(&mut env);
+    proxy.inject_on(ToServer, &position_write(&env), Hold(ToClient));
+    env.insert(1, 10);
+    let end = last_end(&mut env);
+    eventually("the position is written", || {
+        (env.positions().1 >= end).then_some(())
+    });
+    proxy.wait_for_faults(1);
+    assert!(
+        env.positions().0 < end,
+        "the slot was confirmed before the worker saw the result of the write"
+    );
+    kill_and_restart(&mut env, &proxy, &mut worker, 0);
+}
+
+#[apply(test)]
+fn the_worker_recovers_from_a_position_write_cut_off_in_transit() {
+    position_write_cut_off(Cut(ToServer, 0), 10);
+}
+
+#[apply(test)]
+fn a_position_write_whose_response_is_cut_off_causes_no_duplicates() {
+    position_write_cut_off(Cut(ToClient, 0), 0);
+}
+
+fn position_write_cut_off(cut: crate::support::proxy::Fault, repeats: usize) {
+    let mut env = TestEnv::new();
+    env.init();
+    let proxy = postgres_through_a_proxy(&mut env);
+    let mut worker = delivering(&mut env);
+    proxy.inject_on(ToServer, &position_write(&env), cut);
+    env.insert(1, 10);
+    proxy.wait_for_faults(1);
+    worker.wait_for_session(2);
+    assert_eq!(wait_until_confirmed(&mut env), repeats);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_kill_between_the_position_write_and_the_confirmation_causes_no_duplicates() {
+    let mut env = TestEnv::new();
+    env.init();
+    let proxy = postgres_through_a_proxy(&mut env);
+    let mut worker = delivering(&mut env);
+    proxy.inject_fault(STREAM, Hold(ToServer));
+    env.insert(1, 10);
+    let end = last_end(&mut env);
+    eventually("the position is written", || {
+        (env.positions().1 >= end).then_some(())
+    });
+    proxy.wait_for_faults(1);
+    assert!(env.positions().0 < end);
+    kill_and_restart(&mut env, &proxy, &mut worker, 0);
+}
+
+#[apply(test)]
+fn a_kill_after_the_confirmation_causes_no_duplicates() {
+    let mut env = TestEnv::new();
+    env.init();
+    for _ in 0..2 {
+        delivering(&mut env).kill();
+    }
+    let mut worker = env.start_streaming();
+    env.insert(1, 1);
+    assert_eq!(wait_until_confirmed(&mut env), 0);
+    worker.stop();
+}

@@ -1,0 +1,140 @@
+//! Rows that are not streamed and payloads that are not expanded are counted, logged and shown.
+
+use serde_json::Value;
+
+use crate::security::quoting::{insert, text_outbox};
+use crate::support::eventually;
+use crate::support::test_env::TestEnv;
+use crate::support::worker::Worker;
+
+fn json(env: &TestEnv, command: &str) -> Value {
+    serde_json::from_str(&env.run(&[command, "--json"]).stdout).unwrap()
+}
+
+fn wait_for_metric(worker: &mut Worker, line: &str) {
+    eventually(line, || {
+        worker
+            .get("/metrics")
+            .1
+            .contains(&format!("\noutbox_tailer_{line}\n"))
+            .then_some(())
+    });
+}
+
+#[apply(test)]
+#[before_release]
+fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
+    let mut env = text_outbox("");
+    let before = env.run(&["check"]);
+    assert!(
+        !before.stdout.contains("not_streamed")
+            && !env.run(&["status"]).stdout.contains("not_streamed")
+    );
+    env.insert(1, 1);
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'x', '{}')");
+    let rows: i64 = env.value("SELECT count(*) FROM outbox_event");
+    env.settings.outbox += &format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\n",
+        env.topic.name
+    );
+    env.write_config();
+    let added = env.run_ok(&["init", "--from-now"]).stdout;
+    assert!(
+        added.contains(&format!(
+            "{rows} rows that are already in the outbox table will not be published"
+        )),
+        "{added}"
+    );
+    assert_eq!(env.run(&["check"]).code, before.code);
+
+    let is_reported = |env: &TestEnv, events: i64, is_exact: bool| {
+        let status = eventually("PostgreSQL answers", || {
+            Some(json(env, "status")).filter(|s| s["slot"].is_object())
+        });
+        assert_eq!(status["not_streamed_events"], events, "{status:#}");
+        assert_eq!(status["not_streamed_is_exact"], is_exact);
+        assert_eq!(
+            env.run(&["status"])
+                .stdout
+                .contains(&format!("{events} events were not streamed")),
+            events > 0
+        );
+        let check = json(env, "check");
+        let note = check["notes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|note| note["name"] == "not_streamed");
+        assert_eq!(note.is_some(), events > 0, "{check:#}");
+    };
+    is_reported(&env, rows, true);
+    // The worker's documented grants do not include the table.
+    let role = env.log_in_as_tailer();
+    is_reported(&env, rows, false);
+    let mut worker = env.start_streaming();
+    wait_for_metric(&mut worker, &format!("not_streamed_events {rows}.0"));
+
+    env.log_in_as("postgres");
+    env.run_ok(&["backfill", "--not-streamed"]);
+    is_reported(&env, 0, true);
+    env.log_in_as(&role);
+    is_reported(&env, 0, false);
+    wait_for_metric(&mut worker, "not_streamed_events 0.0");
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_payload_that_cannot_be_expanded_keeps_its_bytes_and_is_reported() {
+    let nested = |levels: usize| format!("{}1{}", "{\"a\":".repeat(levels), "}".repeat(levels));
+    let cases = [
+        ("too_deep", nested(1001), "nested too deeply"),
+        (
+            "too_long",
+            format!("{{\"a\":0.{}}}", "1".repeat(1000)),
+            "more than 1000 digits",
+        ),
+        ("invalid_json", "{\"a\":".to_owned(), "not valid JSON"),
+        ("no_schema", "{\"a\":[1,\"b\"]}".to_owned(), "mixes types"),
+    ];
+    let mut env = text_outbox("payload_format = 'expanded'");
+    let mut worker = env.start_streaming();
+    insert(&mut env, "at_the_limit", "k", &nested(1000));
+    insert(&mut env, "text", "k", "no object");
+    cases
+        .iter()
+        .for_each(|(id, payload, _)| insert(&mut env, id, "k", payload));
+    let messages = env.topic.wait_for_count(2 + cases.len());
+    assert_eq!(messages[0].value(), nested(1000));
+    for ((_, payload, _), message) in cases.iter().zip(&messages[2..]) {
+        assert_eq!(message.value(), Value::from(payload.as_str()).to_string());
+    }
+    assert!(
+        worker
+            .get("/metrics")
+            .1
+            .contains("unexpanded_payloads_total")
+    );
+    for (reason, _, why) in &cases {
+        wait_for_metric(
+            &mut worker,
+            &format!("unexpanded_payloads_total{{reason=\"{reason}\"}} 1"),
+        );
+        let line = worker.wait_for_log(&format!("the payload of event {reason} of public.texts"));
+        assert!(
+            line["level"] == "WARN" && line["message"].as_str().unwrap().contains(why),
+            "{line}"
+        );
+    }
+    eventually("status shows them", || {
+        env.run(&["status"])
+            .stdout
+            .contains("4 payloads were published as a string")
+            .then_some(())
+    });
+    let backfill = env.run_ok(&["backfill", "--id", "too_deep"]);
+    assert!(
+        backfill.stderr.contains("nested too deeply"),
+        "{backfill:#?}"
+    );
+    worker.stop();
+}

@@ -1,0 +1,396 @@
+//! Parking and `parked --retry` under stress: large rows, changed tables, kills, and a broker that does not answer.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use outbox_tailer::core::router::partition;
+
+use crate::delivery::quarantine::configure_on_poison;
+use crate::faults::refusals::{insert_large, small_limit};
+use crate::security::quoting::{insert, insert_too_large, text_outbox};
+use crate::support::eventually;
+use crate::support::kafka_proxy::{Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, POLICY_VIOLATION};
+use crate::support::servers::free_port;
+use crate::support::test_env::{EVENTS, TestEnv};
+use crate::support::worker::Worker;
+
+const MIB: u64 = 1 << 20;
+
+fn start(env: &mut TestEnv) -> Worker {
+    configure_on_poison(env, "park_key");
+    env.init();
+    env.log_in_as_tailer();
+    env.start_and_deliver(2)
+}
+
+fn wait_for_parked(env: &mut TestEnv, events: i64) {
+    let sql = format!(
+        "SELECT count(*) FROM outbox_tailer.set_aside WHERE way = 'parked' AND slot = '{}'",
+        env.slot
+    );
+    eventually(&format!("{events} events are parked"), || {
+        (env.value::<i64>(&sql) == events).then_some(())
+    });
+}
+
+/// Raises the topic's limit and retries. The broker may apply the new limit a moment after it was set.
+fn retry_all(env: &TestEnv) {
+    env.topic.set("max.message.bytes", "3000000");
+    eventually("the retry succeeds", || {
+        (env.run(&["parked", "--retry"]).code == Some(0)).then_some(())
+    });
+}
+
+fn insert_2_mb_rows(env: &mut TestEnv, rows: i64) {
+    env.sql(&format!(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         SELECT 2, n, 'Large', to_jsonb(repeat('x', 2000000)) FROM generate_series(1, {rows}) n"
+    ));
+}
+
+#[apply(test)]
+#[before_release]
+fn a_transaction_of_large_rows_is_parked_and_retried_in_bounded_memory() {
+    let mut env = small_limit("");
+    let mut worker = start(&mut env);
+    env.exempt(EVENTS, "reading every row twice more would take too long");
+    let idle = worker.peak_rss_bytes();
+    insert_2_mb_rows(&mut env, 70);
+    wait_for_parked(&mut env, 70);
+    let parking = worker.peak_rss_bytes() - idle;
+    retry_all(&env);
+    let retrying = worker.peak_rss_bytes() - idle;
+    eprintln!(
+        "idle {} MiB, parking +{} MiB, retrying +{} MiB",
+        idle / MIB,
+        parking / MIB,
+        retrying / MIB
+    );
+    assert!(retrying < 100 * MIB);
+    assert_eq!(env.topic.count(), 72);
+    worker.stop();
+}
+
+#[apply(test)]
+fn rows_that_a_killed_worker_has_staged_are_invisible_and_parked_once() {
+    let mut env = small_limit("");
+    env.settings.worker = "window_events = 10".to_owned();
+    let mut worker = start(&mut env);
+    let mut other = env.connect();
+    let mut lock = other.transaction().unwrap();
+    lock.batch_execute("SELECT FROM outbox_tailer.position FOR UPDATE")
+        .unwrap();
+    insert_large(&mut env);
+    env.insert(2, 50);
+    let all = "SELECT count(*) FROM outbox_tailer.set_aside";
+    eventually("rows are staged", || {
+        (env.value::<i64>(all) > 0).then_some(())
+    });
+    assert_eq!(
+        env.run_ok(&["parked"]).stdout,
+        "no events are parked or dead-lettered\n"
+    );
+    worker.kill();
+    env.terminate("client backend");
+    lock.rollback().unwrap();
+    let mut worker = env.start_streaming();
+    wait_for_parked(&mut env, 51);
+    assert_eq!(env.value::<i64>(all), 51);
+    retry_all(&env);
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
+    worker.stop();
+}
+
+#[apply(test)]
+fn decoding_stops_when_unwritten_parked_rows_fill_the_window() {
+    let mut env = small_limit("");
+    env.settings.worker = "window_events = 10".to_owned();
+    let mut worker = start(&mut env);
+    insert_large(&mut env);
+    wait_for_parked(&mut env, 1);
+    let mut other = env.connect();
+    let mut lock = other.transaction().unwrap();
+    lock.batch_execute("LOCK outbox_tailer.set_aside IN SHARE MODE")
+        .unwrap();
+    worker.signal("STOP"); // so that it finds many rows in one read
+    env.insert(2, 100);
+    let end: String = env.value("SELECT pg_current_wal_flush_lsn()::text");
+    let sent = format!(
+        "SELECT count(*) > 0 FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid
+         WHERE database = current_database() AND sent_lsn >= '{end}'"
+    );
+    eventually("the rows are sent", || {
+        env.value::<bool>(&sent).then_some(())
+    });
+    worker.signal("CONT");
+    let parked = eventually("more rows are parked", || {
+        let metrics = worker.get("/metrics").1;
+        let count = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("outbox_tailer_parked_events "))?;
+        count.parse::<f64>().ok().filter(|count| *count > 10.0)
+    });
+    assert_eq!(parked, 11.0);
+    lock.rollback().unwrap();
+    wait_for_parked(&mut env, 101);
+    retry_all(&env);
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
+    worker.stop();
+}
+
+/// Parks event 1, alters the table, and restarts the worker with the new columns as headers.
+fn parked_before(change: &str, headers: &[&str]) -> (TestEnv, Worker) {
+    let mut env = text_outbox("on_poison = 'park_key'");
+    env.log_in_as_tailer();
+    let mut worker = env.start_streaming();
+    insert_too_large(&mut env, "1", "a");
+    wait_for_parked(&mut env, 1);
+    worker.stop();
+    env.sql(&format!("ALTER TABLE texts {change}"));
+    let headers: Vec<_> = headers
+        .iter()
+        .map(|name| format!("{{ name = '{name}', column = '{name}' }}"))
+        .collect();
+    env.settings.outbox += &format!("headers = [{}]\n", headers.join(", "));
+    env.write_config();
+    let worker = env.start_streaming();
+    (env, worker)
+}
+
+#[apply(test)]
+fn a_header_column_that_was_added_after_parking_has_the_value_of_the_row() {
+    let change = "ADD kind text, ADD tenant text NOT NULL DEFAULT 'a \"b\", {c}', ADD tags int[] DEFAULT '{1,2}'";
+    let (env, mut worker) = parked_before(change, &["kind", "tenant", "tags"]);
+    retry_all(&env);
+    let event = env.topic.wait_for_count(1).remove(0);
+    assert_eq!(event.header("kind"), None);
+    assert_eq!(event.header("tenant").as_deref(), Some("a \"b\", {c}"));
+    assert_eq!(event.header("tags").as_deref(), Some("{1,2}"));
+    worker.stop();
+}
+
+fn only_its_key_stays_parked(change: &str) {
+    let (mut env, mut worker) = parked_before(change, &["kind"]);
+    env.topic.set("max.message.bytes", "3000000");
+    let retried = env.run(&["parked", "--retry", "--wait", "100"]);
+    assert_eq!(retried.code, Some(3), "{retried:#?}");
+    assert!(
+        retried.stdout.contains("no column \"kind\"") && retried.stdout.contains("missing_columns"),
+        "{retried:#?}"
+    );
+    insert(&mut env, "2", "b", "{}");
+    assert_eq!(env.topic.wait_for_count(1)[0].key(), "b");
+    worker.stop();
+    env.settings.outbox += "missing_columns = 'ignore'\n";
+    env.write_config();
+    let mut worker = env.start_streaming();
+    retry_all(&env);
+    env.topic.wait_for_count(2);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_renamed_header_column_keeps_only_its_key_parked() {
+    only_its_key_stays_parked("RENAME type TO kind");
+}
+
+#[apply(test)]
+#[before_release]
+fn a_header_column_with_a_volatile_default_keeps_only_its_key_parked() {
+    only_its_key_stays_parked("ADD kind uuid DEFAULT gen_random_uuid()");
+}
+
+#[apply(test)]
+fn an_event_just_below_the_limit_of_the_client_stays_parked_and_other_keys_continue() {
+    const CLIENT_LIMIT: usize = 1_004_096;
+    let mut env = text_outbox("on_poison = 'park_key'\nheaders = []");
+    env.settings.properties = "'compression.type' = 'lz4'".to_owned();
+    env.write_config();
+    let mut worker = env.start_streaming();
+    insert(&mut env, "1", "a", &"x".repeat(CLIENT_LIMIT - 14));
+    wait_for_parked(&mut env, 1);
+    let retried = env.run(&["parked", "--retry", "--wait", "50"]);
+    assert_eq!(retried.code, Some(3), "{retried:#?}");
+    insert(&mut env, "2", "b", "{}");
+    assert_eq!(env.topic.wait_for_count(1)[0].key(), "b");
+    worker.stop();
+}
+
+fn exactly_once() -> (TestEnv, Worker) {
+    let mut env = small_limit("");
+    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    let worker = start(&mut env);
+    (env, worker)
+}
+
+/// The worker is killed after Kafka has committed event 25, and before the database has deleted it.
+#[apply(test)]
+fn a_kill_during_an_exactly_once_retry_duplicates_nothing() {
+    let (mut env, mut worker) = exactly_once();
+    let first = insert_large(&mut env);
+    env.insert(2, 40);
+    let last: String = env.value(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         VALUES (2, 1000, 'Large', to_jsonb(repeat('x', 200000))) RETURNING event_id::text",
+    );
+    wait_for_parked(&mut env, 42);
+    env.sql(
+        "CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN OLD; END';
+         CREATE TRIGGER wait BEFORE DELETE ON outbox_tailer.set_aside FOR EACH ROW WHEN (OLD.ordinal = 25) EXECUTE FUNCTION wait();
+         SELECT pg_advisory_lock(1)",
+    );
+    env.skipped_ids.extend([first.clone(), last.clone()]);
+    env.log_in_as("postgres");
+    env.run(&["parked", "--give-up", &first, "--wait", "0"]);
+    let waiting =
+        "FROM pg_stat_activity WHERE wait_event = 'advisory' AND datname = current_database()";
+    eventually("the DELETE waits", || {
+        env.value::<bool>(&format!("SELECT count(*) > 0 {waiting}"))
+            .then_some(())
+    });
+    worker.kill();
+    env.sql(&format!(
+        "SELECT pg_terminate_backend(pid, 100000) {waiting}; SELECT pg_advisory_unlock(1)"
+    ));
+    let mut worker = env.start_streaming();
+    wait_for_parked(&mut env, 1);
+    env.run_ok(&["parked", "--give-up", &last, "--wait", "100"]);
+    assert_eq!(env.wait_delivered_except_skipped().1.duplicates, 0);
+    worker.stop();
+}
+
+/// A standby that has not received the retry holds the same rows as the ones that this test restores.
+#[apply(test)]
+#[before_release]
+fn an_exactly_once_retry_that_the_database_has_lost_is_not_repeated() {
+    let (mut env, mut worker) = exactly_once();
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         SELECT key, n, 'Paid', to_jsonb(repeat('x', CASE n WHEN 1 THEN 200000 ELSE 1 END))
+         FROM generate_series(1, 5) n, generate_series(2, 4) key ORDER BY n",
+    );
+    wait_for_parked(&mut env, 15);
+    env.sql("CREATE TABLE standby AS TABLE outbox_tailer.set_aside");
+    retry_all(&env);
+    worker.stop();
+    env.sql("INSERT INTO outbox_tailer.set_aside OVERRIDING SYSTEM VALUE TABLE standby");
+    env.insert(3, 2);
+    let mut worker = env.start_streaming();
+    wait_for_parked(&mut env, 17);
+    retry_all(&env);
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
+    worker.stop();
+}
+
+/// Starts a retry of key 2, whose partition answers with `error` while the returned flag is set.
+fn failing_retry(error: i16) -> (TestEnv, Worker, Arc<AtomicBool>) {
+    let mut env = small_limit("");
+    let proxy = KafkaProxy::start(&env.brokers);
+    env.brokers = proxy.brokers();
+    env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
+    env.sql(&format!(
+        "ALTER DATABASE {} SET wal_sender_timeout = '6s'",
+        env.database
+    ));
+    let worker = start(&mut env);
+    insert_large(&mut env);
+    env.insert(2, 3);
+    wait_for_parked(&mut env, 4);
+    let fails = Arc::new(AtomicBool::new(true));
+    let topic = env.topic.name.clone();
+    let flag = Arc::clone(&fails);
+    proxy.set_rule(move |request| match request.batch_for(&topic) {
+        Some(batch) if batch.partition == partition(b"2", 6) && flag.load(Ordering::Relaxed) => {
+            Action::Reject(error)
+        }
+        _ => Action::Forward,
+    });
+    // Skipping the first event retries the others.
+    env.log_in_as("postgres");
+    let first: String =
+        env.value("SELECT event_id FROM outbox_tailer.set_aside ORDER BY id LIMIT 1");
+    env.run(&["parked", "--give-up", &first, "--wait", "0"]);
+    env.skipped_ids.insert(first);
+    (env, worker, fails)
+}
+
+#[apply(test)]
+#[before_release]
+fn a_retry_that_waits_for_kafka_is_not_ready_keeps_its_stream_and_stops_on_sigterm() {
+    let (mut env, mut worker, fails) = failing_retry(NOT_LEADER_OR_FOLLOWER);
+    let names_the_retry = |text: &str| text.contains("the parked events that are being retried");
+    eventually("the worker is not ready", || {
+        let (code, text) = worker.get("/readyz");
+        (code == 503 && names_the_retry(&text)).then_some(())
+    });
+    let status = env.run(&["status"]);
+    assert!(
+        status.code != Some(0) && names_the_retry(&status.stdout),
+        "{status:#?}"
+    );
+    // The retry has now lasted longer than wal_sender_timeout.
+    assert!(env.value::<bool>(&format!(
+        "SELECT active FROM pg_replication_slots WHERE slot_name = '{}'",
+        env.slot
+    )));
+    worker.stop();
+    fails.store(false, Ordering::Relaxed);
+    let mut worker = env.start_streaming();
+    wait_for_parked(&mut env, 0);
+    env.wait_delivered_except_skipped();
+    worker.stop();
+}
+
+fn a_failed_retry_does_not_halt_the_stream(error: i16, reason: &str) {
+    let (mut env, mut worker, fails) = failing_retry(error);
+    worker.wait_for_log("still parked");
+    let listed = env.run_ok(&["parked"]).stdout;
+    assert!(
+        listed.starts_with("3 parked") && listed.contains(reason),
+        "{listed}"
+    );
+    env.insert(1, 1);
+    env.topic.wait_for_count(3);
+    fails.store(false, Ordering::Relaxed);
+    retry_all(&env);
+    env.wait_delivered_except_skipped();
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn a_key_that_the_broker_rejects_stays_parked_and_other_keys_continue() {
+    a_failed_retry_does_not_halt_the_stream(POLICY_VIOLATION, "POLICY_VIOLATION");
+}
+
+#[apply(test)]
+#[before_release]
+fn a_key_whose_partition_has_no_leader_stays_parked_and_other_keys_continue() {
+    a_failed_retry_does_not_halt_the_stream(NOT_LEADER_OR_FOLLOWER, "within 60 s");
+}
+
+#[apply(test)]
+fn an_id_with_a_newline_is_listed_differently_from_one_with_a_backslash() {
+    let mut env = text_outbox("on_poison = 'park_key'");
+    let mut worker = env.start_streaming();
+    insert_too_large(&mut env, "a\nb", "1");
+    insert_too_large(&mut env, r"a\nb", "2");
+    wait_for_parked(&mut env, 2);
+    let listed = env.run_ok(&["parked"]).stdout;
+    assert!(
+        listed.contains(r"$'a\012b' of public.texts, key 1"),
+        "{listed}"
+    );
+    assert!(
+        listed.contains(r" 'a\nb' of public.texts, key 2"),
+        "{listed}"
+    );
+    let left = env
+        .run_ok(&["parked", "--give-up", "a\nb", "--wait", "100"])
+        .stdout;
+    assert!(
+        left.starts_with("1 parked") && left.contains("key 2"),
+        "{left}"
+    );
+    worker.stop();
+}

@@ -1,0 +1,210 @@
+//! Several slots split one outbox, each with a publication that has a row filter on the key.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::faults::servers_fail::wait_for_more_events;
+use crate::outbox::prune::{calm, stored, watermark_passed};
+use crate::support::eventually;
+use crate::support::servers::ROOT;
+use crate::support::test_env::{Load, TestEnv};
+use crate::support::worker::{self, CommandOutput, Worker};
+
+/// The slot and configuration file of one of the two workers.
+struct Share {
+    slot: String,
+    config: PathBuf,
+}
+
+impl Share {
+    fn new(env: &TestEnv, number: usize) -> Self {
+        let name = format!("{}_{number}", env.publication);
+        let text = std::fs::read_to_string(&env.config).unwrap();
+        let text = text
+            .replace(
+                &format!("slot = {:?}", env.slot),
+                &format!("slot = {name:?}\nrow_filter = true"),
+            )
+            .replace(
+                &format!("publication = {:?}", env.publication),
+                &format!("publication = {name:?}"),
+            );
+        let config = env.config.with_file_name(format!("{number}.toml"));
+        std::fs::write(&config, text).unwrap();
+        Share { slot: name, config }
+    }
+
+    fn run(&self, arguments: &[&str]) -> CommandOutput {
+        let ended = worker::run(&self.config, arguments);
+        assert_eq!(
+            ended.code,
+            Some(0),
+            "{arguments:?}: {}{}",
+            ended.stdout,
+            ended.stderr
+        );
+        ended
+    }
+
+    fn streaming(&self) -> Worker {
+        let mut worker = Worker::start(&self.config, &[]);
+        worker.wait_until_streaming();
+        worker
+    }
+}
+
+/// Returns the SQL blocks of `docs/scaling.md`, with the test's object names substituted.
+fn statements(env: &TestEnv) -> Vec<String> {
+    let manual = std::fs::read_to_string(format!("{ROOT}/docs/scaling.md")).unwrap();
+    let blocks = manual
+        .split("```sql\n")
+        .skip(1)
+        .map(|block| block.split("```").next().unwrap());
+    let names = |block: &str| {
+        let block = block.replace("TABLE outbox ", "TABLE outbox_event ");
+        let block = block.replace("'outbox_tailer'", &format!("'{}'", env.slot));
+        block
+            .replace("outbox_0", &format!("{}_0", env.publication))
+            .replace("outbox_1", &format!("{}_1", env.publication))
+    };
+    blocks.map(names).collect()
+}
+
+/// Inserts events for 20 keys, which are spread over both workers.
+fn insert(env: &mut TestEnv) {
+    (1000..1020).for_each(|key| env.insert(key, 2));
+}
+
+fn prune(share: &Share) {
+    share.run(&["prune", "--retention", "0s", "--pause-ms", "0"]);
+}
+
+#[apply(test)]
+fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
+    let mut env = calm();
+    env.use_separate_publication();
+    env.init();
+    let mut alone = env.start_streaming();
+    let load = Load::start(&env, 3, Duration::from_millis(4));
+    wait_for_more_events(&env, 100);
+    let [publications, wait, copy, record] = &statements(&env)[..] else {
+        panic!("the manual has four")
+    };
+    eventually("the outbox can be locked", || {
+        let done = env.client.batch_execute(publications);
+        done.or_else(|e| env.client.batch_execute("ROLLBACK").and(Err(e)))
+            .ok()
+    });
+    env.sql(wait);
+    alone.stop();
+    eventually("the slot is released", || {
+        env.client.batch_execute(copy).ok()
+    });
+    let shares = [0, 1].map(|number| Share::new(&env, number));
+    for share in &shares {
+        share.run(&["init", "--adopt-slot", &share.slot]);
+    }
+    let [mut first, mut second] = shares.each_ref().map(Share::streaming);
+    env.sql(record);
+    let one = env.slot.clone();
+    let dropped = env.run(&["drop", "--give-up-undelivered", &one]);
+    assert_eq!(
+        dropped.code,
+        Some(0),
+        "{}{}",
+        dropped.stdout,
+        dropped.stderr
+    );
+    wait_for_more_events(&env, 200);
+    load.stop();
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
+
+    // Rows are pruned once both slots have passed them, including rows from before the split.
+    env.slot.clone_from(&shares[0].slot);
+    watermark_passed(&mut env);
+    eventually("everything is pruned", || {
+        prune(&shares[0]);
+        stored(&mut env).is_empty().then_some(())
+    });
+    second.stop();
+    let before = env.topic.count();
+    insert(&mut env);
+    let ours = "SELECT count(*) FROM outbox_event WHERE hashint8(order_id) & 1 = 0";
+    let ours: i64 = env.value(ours);
+    assert!((1..40).contains(&ours), "{ours} of 40");
+    eventually("the first has delivered its events", || {
+        (env.topic.count() == before + ours).then_some(())
+    });
+    watermark_passed(&mut env);
+    prune(&shares[0]);
+    assert_eq!(stored(&mut env).len(), 40);
+
+    // After losing its slot, the first worker recovers only its own events.
+    first.stop();
+    insert(&mut env);
+    let drop = format!("SELECT pg_drop_replication_slot('{}')", shares[0].slot);
+    eventually("the slot can be dropped", || {
+        env.client.batch_execute(&drop).ok()
+    }); // once the server has released it
+    let recovered = shares[0].run(&["recover"]);
+    assert!(
+        recovered
+            .stdout
+            .contains(&format!("published {ours} events")),
+        "{}",
+        recovered.stdout
+    );
+    let [mut first, mut second] = shares.each_ref().map(Share::streaming);
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
+
+    // check reports rows that no remaining row filter covers.
+    second.stop();
+    let active = format!(
+        "SELECT active FROM pg_replication_slots WHERE slot_name = '{}'",
+        shares[1].slot
+    );
+    eventually("the slot is inactive", || {
+        (!env.value::<bool>(&active)).then_some(())
+    });
+    shares[1].run(&["drop", "--give-up-undelivered", &shares[1].slot]);
+    let found = worker::run(&shares[0].config, &["check"]);
+    assert!(found.stdout.contains("row_filter_gap"), "{}", found.stdout);
+    first.stop();
+}
+
+#[apply(test)]
+fn a_row_filter_is_accepted_only_if_configured_and_every_event_has_a_key() {
+    let mut env = TestEnv::new();
+    let publication = env.publication.clone();
+    let make =
+        |filter: &str| format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event {filter}");
+    env.sql(&make("WHERE (hashint8(order_id) & 1 = 0)"));
+    env.assert_usage_error(
+        &["init"],
+        &[
+            "has a row filter on table public.outbox_event",
+            "postgres.row_filter",
+        ],
+    );
+    env.settings.postgres = "row_filter = true".to_owned();
+    env.write_config();
+    env.sql(&format!("DROP PUBLICATION {publication}"));
+    env.assert_usage_error(&["init"], &["does not exist", "create it yourself"]);
+    env.sql(&make(""));
+    env.assert_usage_error(
+        &["init"],
+        &["has no row filter on table public.outbox_event"],
+    );
+    env.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL");
+    let message = env.assert_usage_error(
+        &["init"],
+        &["column order_id of table public.outbox_event allows NULL"],
+    );
+    env.sql(message.line().split('`').nth(1).expect("a statement"));
+    env.sql(&format!(
+        "DROP PUBLICATION {publication}; {}",
+        make("WHERE (hashint8(order_id) & 1 = 0)")
+    ));
+    let created = env.run(&["init"]);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
+}

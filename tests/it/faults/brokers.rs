@@ -1,0 +1,167 @@
+//! A cluster of three brokers, with replication factor 3 and `min.insync.replicas=2`, in which
+//! brokers are killed, frozen and restarted, and lose the leadership of their partitions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::delivery::exactly_once::VISIBLE_LATER;
+use crate::faults::servers_fail::{wait_for_more_events, wait_until_confirmed};
+use crate::support::servers::{self, Kafka};
+use crate::support::test_env::{Invariant, Load, TestEnv};
+use crate::support::{env_number, eventually, oracle};
+
+fn cluster() -> (Vec<Arc<Kafka>>, TestEnv) {
+    let brokers = Kafka::cluster(&[]);
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&brokers[0]));
+    env.init();
+    (brokers, env)
+}
+
+/// Waits until the partition with the fewest in-sync replicas has `replicas` of them.
+fn wait_for_isr(env: &TestEnv, replicas: usize) {
+    eventually("the replicas are in sync", || {
+        oracle::replicas_in_sync(&env.topic).filter(|least| *least == replicas)
+    });
+}
+
+fn wait_for_leadership(env: &TestEnv, broker: &Kafka, expected: bool) {
+    eventually("the leaders have moved", || {
+        (oracle::led_by(&env.topic, broker.port)?.is_empty() != expected).then_some(())
+    });
+}
+
+/// Each broker in turn fails under load and returns as a leader, so its partitions move twice. The
+/// session must survive, and duplicates are allowed only after the producer has bumped its epoch.
+#[apply(test)]
+#[before_release]
+fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
+    const TERM: usize = 0;
+    const KILL: usize = 1;
+    let (brokers, mut env) = cluster();
+    // Every sample asks each partition's leader for its end offset.
+    env.exempt(
+        &[Invariant::PositionBehindTopic],
+        "a resumed or new leader may report a stale end offset",
+    );
+    // Makes librdkafka log its epoch bumps.
+    env.settings.properties = "debug = 'eos'".to_owned();
+    env.write_config();
+    let mut worker = env.start_with(&["--log", "debug"]);
+    worker.wait_until_streaming();
+    let load = Load::start(&env, 3, Duration::from_millis(2));
+    // After nine rounds, every broker has had every fault.
+    for round in 0..usize::try_from(env_number("OUTBOX_BROKER_FAULTS", 3)).unwrap() {
+        let broker = &brokers[round % 3];
+        let fault = (round + round / 3) % 3;
+        wait_for_leadership(&env, broker, true);
+        wait_for_more_events(&env, 100);
+        match fault {
+            TERM => broker.stop("TERM"),
+            KILL => broker.stop("KILL"),
+            _ => broker.signal("STOP"),
+        }
+        wait_for_leadership(&env, broker, false);
+        wait_for_more_events(&env, 100);
+        match fault {
+            TERM | KILL => broker.start_again(),
+            _ => broker.signal("CONT"),
+        }
+        wait_for_isr(&env, 3);
+    }
+    wait_for_more_events(&env, 100);
+    load.stop();
+    let repeats = wait_until_confirmed(&mut env);
+    assert!(
+        worker.logged("session ended").is_empty(),
+        "{:#?}",
+        worker.logged("session ended")
+    );
+    // After an epoch bump, librdkafka resends unacknowledged records as new ones
+    // (`rd_kafka_toppar_pid_change`).
+    let epochs = worker.logged("-> DrainBump");
+    assert!(
+        repeats == 0 || !epochs.is_empty(),
+        "{repeats} duplicates, although the producer is idempotent"
+    );
+    worker.stop();
+}
+
+#[apply(test)]
+fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
+    // Killing two of three brokers would also lose the controller quorum, so the topic requires all
+    // three replicas instead.
+    let (brokers, mut env) = cluster();
+    env.topic.set("min.insync.replicas", "3");
+    let mut worker = env.start_and_deliver(10);
+    brokers[2].stop("KILL");
+    wait_for_isr(&env, 2);
+    // The missing acknowledgement must be reported even if it began during a complete outage.
+    let rest = &brokers[..2];
+    rest.iter().for_each(|broker| broker.signal("STOP"));
+    env.insert(1, 100);
+    worker.wait_for_log("does not answer");
+    // The event must already be overdue when the brokers answer again.
+    eventually("the oldest event is late", || {
+        let metrics = worker.get("/metrics").1;
+        let late = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("outbox_tailer_oldest_unacknowledged_seconds "))?;
+        (late.parse::<f64>().unwrap() > 10.0).then_some(())
+    });
+    rest.iter().for_each(|broker| broker.signal("CONT"));
+    let message = worker.wait_for_log("has not acknowledged the oldest event");
+    assert_eq!(message["ready"], false);
+    let end = env.committed().events.last().unwrap().end_lsn;
+    assert!(env.positions().1 < end);
+    brokers[2].start_again();
+    worker.wait_for_log("Kafka acknowledges events again");
+    eventually("it is ready", || {
+        (worker.get("/readyz").0 == 200).then_some(())
+    });
+    wait_until_confirmed(&mut env);
+    worker.stop();
+}
+
+/// A client reports an error for a stopped bootstrap server, although it needs only the others.
+#[apply(test)]
+#[before_release]
+fn commands_and_starts_succeed_while_one_broker_is_down() {
+    let (brokers, mut env) = cluster();
+    env.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
+    env.brokers = Vec::from_iter(brokers.iter().map(|b| format!("127.0.0.1:{}", b.port))).join(",");
+    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    env.settings.worker = "idle_interval_ms = 100".to_owned();
+    env.write_config();
+    env.start_and_deliver(5).stop();
+    brokers[2].stop("TERM");
+    wait_for_isr(&env, 2);
+    for _ in 0..3 {
+        let mut worker = env.start_and_deliver(5);
+        assert!(
+            worker.logged("could not read").is_empty(),
+            "{:#?}",
+            worker.log()
+        );
+        for command in [
+            "verify",
+            "locate --key 1",
+            "repair",
+            "status",
+            "check",
+            "peek",
+            "parked",
+            "init",
+            "prune --retention 1d",
+            "backfill --key 1 --dry-run",
+        ] {
+            let output = env.run(&Vec::from_iter(command.split(' ')));
+            assert!(matches!(output.code, Some(0 | 6)), "{command}: {output:#?}");
+        }
+        worker.stop();
+    }
+    env.insert(1, 5);
+    env.wait_slot_released();
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    env.run_ok(&["recover"]);
+    env.wait_delivered();
+}

@@ -1,0 +1,506 @@
+//! The database loses published events and issues their ids again. The new events equal the lost ones in key, id and payload.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use crate::migration::handover::restored;
+use crate::support::eventually;
+use crate::support::oracle::Topic;
+use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::worker::{self, CommandOutput};
+
+pub const IDENTITY: &str = "bigint GENERATED ALWAYS AS IDENTITY";
+const NO_WITNESS: &str = "kind = 'none'";
+const WARNING: &str = "consumers that deduplicate by id will drop new events";
+/// The numbers of events that the database keeps and loses in the failure.
+pub const KEPT: usize = 10;
+const LOST: usize = 60;
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Failure {
+    Promotion,
+    PromotionWithSlot,
+    /// A base backup is started as it is, on the same timeline.
+    Restore,
+    /// A base backup is recovered to a new timeline.
+    PointInTime,
+}
+
+pub fn environment(id: &str, witness: &str, delivery: &str) -> TestEnv {
+    let table = format!(
+        "CREATE TABLE outbox_event (event_id {id} PRIMARY KEY, order_id bigint NOT NULL, revision bigint NOT NULL,
+           event_type text NOT NULL, payload jsonb NOT NULL, UNIQUE (order_id, revision))"
+    );
+    let mut env = TestEnv::with(
+        Arc::new(Postgres::start(&[])),
+        servers::shared_kafka(),
+        &table,
+        &[],
+    );
+    env.exempt(EVENTS, "two histories share one topic");
+    env.exempt(POSITIONS, "there are two slots and two rows");
+    env.settings.witness = witness.to_owned();
+    env.settings.kafka = format!("delivery = '{delivery}'");
+    env.write_config();
+    env.init();
+    env
+}
+
+/// Inserts events, and waits until the position has passed them.
+fn publish(env: &mut TestEnv, events: usize) {
+    env.sql("BEGIN");
+    env.insert(1, events.try_into().unwrap());
+    let before_commit: String = env.value("SELECT pg_current_wal_insert_lsn()::text");
+    env.sql("COMMIT");
+    let passed = format!("SELECT confirmed_lsn > '{before_commit}' FROM outbox_tailer.position");
+    eventually("the position passes the events", || {
+        env.value::<bool>(&passed).then_some(())
+    });
+}
+
+/// Publishes `KEPT` events and `lost` more, then switches to a server without the latter. Returns
+/// the topic's record count.
+pub fn fail_over(env: &mut TestEnv, failure: Failure, lost: usize) -> usize {
+    let mut worker = env.start_streaming();
+    // A worker that outlives the standby moves the witness past the standby's WAL.
+    let stops_first = failure == Failure::Promotion && lost == 0;
+    let copy = if failure == Failure::PromotionWithSlot {
+        env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+        let settings = [
+            "hot_standby_feedback=on",
+            "primary_slot_name=standby",
+            "sync_replication_slots=on",
+        ];
+        let standby = Postgres::standby_of(&env.postgres, &settings);
+        env.wait_slot_synced(&standby);
+        publish(env, KEPT);
+        stop_when_replayed(env, standby)
+    } else if failure == Failure::Promotion {
+        let standby = Postgres::standby_of(&env.postgres, &[]);
+        publish(env, KEPT);
+        if stops_first {
+            worker.stop();
+        }
+        stop_when_replayed(env, standby)
+    } else {
+        publish(env, KEPT);
+        Postgres::stopped_standby_of(&env.postgres, &[])
+    };
+    if lost > 0 {
+        publish(env, lost);
+    }
+    if !stops_first {
+        worker.stop();
+    }
+    let published = env
+        .value::<i64>("SELECT count(*) FROM outbox_event")
+        .try_into()
+        .unwrap();
+    env.postgres.stop("immediate");
+    match failure {
+        Failure::Restore => std::fs::remove_file(copy.data.join("standby.signal")).unwrap(),
+        Failure::PointInTime => {
+            std::fs::rename(
+                copy.data.join("standby.signal"),
+                copy.data.join("recovery.signal"),
+            )
+            .unwrap();
+            std::fs::write(
+                copy.data.join("postgresql.auto.conf"),
+                "restore_command = 'false'\n",
+            )
+            .unwrap();
+        }
+        Failure::Promotion | Failure::PromotionWithSlot => {}
+    }
+    copy.start_again();
+    if matches!(failure, Failure::Promotion | Failure::PromotionWithSlot) {
+        copy.connect("postgres")
+            .batch_execute("SELECT pg_promote()")
+            .unwrap();
+    }
+    env.move_to(Arc::new(copy));
+    eventually("the server accepts writes", || {
+        (!env.value::<bool>("SELECT pg_is_in_recovery()")).then_some(())
+    });
+    env.topic.wait_for_count(published).len()
+}
+
+fn stop_when_replayed(env: &mut TestEnv, standby: Postgres) -> Postgres {
+    let end: postgres::types::PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
+    let mut client = standby.connect("postgres");
+    eventually("the standby has replayed everything", || {
+        client
+            .query_one("SELECT pg_last_wal_replay_lsn() >= $1", &[&end])
+            .unwrap()
+            .get::<_, bool>(0)
+            .then_some(())
+    });
+    standby.stop("fast");
+    standby
+}
+
+/// Inserts `events` again, with the ids that follow the last stored one. Returns the first of them.
+fn reissue(env: &mut TestEnv, events: usize) -> i64 {
+    // A sequence skips up to 32 values after a crash; without that, the new events equal the lost ones.
+    let last: i64 = env.value(
+        "SELECT setval(pg_get_serial_sequence('outbox_event', 'event_id'), max(event_id)) FROM outbox_event",
+    );
+    env.insert(1, events.try_into().unwrap());
+    last + 1
+}
+
+fn recover(env: &TestEnv, arguments: &[&str]) -> (CommandOutput, Value) {
+    let output = env.run_ok(&[&["recover", "--json", "--wait", "100"], arguments].concat());
+    let report = serde_json::from_str(output.stdout.lines().last().unwrap()).unwrap();
+    (output, report)
+}
+
+fn drop_slot(env: &mut TestEnv) {
+    env.wait_slot_released();
+    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+}
+
+/// Checks that `warning` lists the ids from `first` on, and that its statement moves the sequence past all lost ids.
+fn check_warning(env: &mut TestEnv, warning: &str, first: i64, reused: usize) {
+    let after = |events: usize| first + i64::try_from(events).unwrap();
+    let ids = format!("eused ids: {first} to {}.", after(reused) - 1);
+    assert!(
+        warning.contains(WARNING) && warning.contains(&ids),
+        "{warning}"
+    );
+    let setval = &warning[warning.find("SELECT setval(").unwrap()..];
+    env.sql(setval.split(';').next().unwrap());
+    assert_eq!(
+        env.value::<i64>("SELECT nextval(pg_get_serial_sequence('outbox_event', 'event_id'))"),
+        after(LOST)
+    );
+}
+
+/// Checks that `recover` publishes exactly the new events after `failure`.
+fn check_recovery(failure: Failure, witness: &str, delivery: &str, arguments: &[&str]) {
+    let mut env = environment(IDENTITY, witness, delivery);
+    let before = fail_over(&mut env, failure, LOST);
+    let first = reissue(&mut env, 20);
+    // The worker's refusal rewrites the position row.
+    let mut worker = env.start();
+    worker.wait_for_log("refused: ");
+    env.wait_refusal_recorded();
+    let (ended, report) = recover(&env, arguments);
+    assert_eq!(report["published"], 20, "{ended:#?}");
+    assert_eq!(report["unproven"], 20, "{ended:#?}");
+    assert_eq!(env.topic.wait_for_count(before + 20).len(), before + 20);
+    let logged = worker.wait_for_log(WARNING);
+    assert!(
+        logged["message"]
+            .as_str()
+            .unwrap()
+            .contains(&format!("eused ids: {first} to ")),
+        "{logged}"
+    );
+    assert!(
+        ended.stderr.contains("Possibly reused ids: "),
+        "equal contents are no evidence: {ended:#?}"
+    );
+    check_warning(&mut env, &ended.stderr, first, 20);
+    worker.wait_until_streaming();
+    worker.stop();
+}
+
+#[apply(test)]
+fn recover_publishes_reused_ids_after_a_lagging_standby_is_promoted() {
+    check_recovery(Failure::Promotion, "", "at_least_once", &[]);
+}
+
+#[apply(test)]
+fn recover_publishes_reused_ids_after_a_restore_without_a_witness() {
+    check_recovery(Failure::Restore, NO_WITNESS, "at_least_once", &[]);
+}
+
+#[apply(test)]
+#[before_release]
+fn recover_publishes_reused_ids_after_a_point_in_time_recovery_with_exactly_once() {
+    check_recovery(Failure::PointInTime, "", "exactly_once", &[]);
+}
+
+#[apply(test)]
+#[before_release]
+fn recover_publishes_reused_ids_after_a_promotion_without_a_witness() {
+    check_recovery(Failure::Promotion, NO_WITNESS, "at_least_once", &[]);
+}
+
+#[apply(test)]
+#[before_release]
+fn recover_publishes_reused_ids_after_a_restore_with_exactly_once() {
+    check_recovery(Failure::Restore, "", "exactly_once", &["--accept-identity"]);
+}
+
+#[apply(test)]
+#[before_release]
+fn recover_lists_reused_ids_that_are_members_of_a_json_column() {
+    let mut env = environment(IDENTITY, "", "at_least_once");
+    env.sql(
+        "ALTER TABLE outbox_event ADD meta jsonb;
+         CREATE FUNCTION set_meta() RETURNS trigger LANGUAGE plpgsql AS
+           $$ BEGIN NEW.meta := jsonb_build_object('id', NEW.event_id); RETURN NEW; END $$;
+         CREATE TRIGGER set_meta BEFORE INSERT ON outbox_event FOR EACH ROW EXECUTE FUNCTION set_meta()",
+    );
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nid = 'number'
+         members.number = {{ column = 'meta', path = 'id', type = 'bigint' }}",
+        env.topic.name
+    );
+    env.write_config();
+    fail_over(&mut env, Failure::Promotion, LOST);
+    let first = reissue(&mut env, 20);
+    let (ended, _) = recover(&env, &[]);
+    let ids = format!("Possibly reused ids: {first} to {}.", first + 19);
+    assert!(ended.stderr.contains(&ids), "{ended:#?}");
+}
+
+/// The slot is lost later, when neither the position row nor the witness shows the promotion any more.
+#[apply(test)]
+fn a_worker_that_keeps_its_slot_warns_and_a_later_recover_still_distrusts_the_lost_records() {
+    let mut env = environment(IDENTITY, "", "at_least_once");
+    let before = fail_over(&mut env, Failure::PromotionWithSlot, LOST);
+    let first = reissue(&mut env, 20);
+    let mut worker = env.start_streaming();
+    let logged = worker.wait_for_log(WARNING);
+    publish(&mut env, 1);
+    worker.stop();
+    assert_eq!(env.topic.count(), i64::try_from(before + 21).unwrap());
+    env.insert(1, 5);
+    drop_slot(&mut env);
+    let (ended, report) = recover(&env, &[]);
+    assert!(report["unproven"].as_u64().unwrap() >= 5, "{ended:#?}");
+    let last = (first + 25).to_string();
+    assert_eq!(
+        env.topic
+            .read()
+            .iter()
+            .filter(|message| message.id() == last)
+            .count(),
+        2
+    );
+    check_warning(&mut env, logged["message"].as_str().unwrap(), first, 20);
+}
+
+#[apply(test)]
+fn a_rerun_recognizes_its_own_records_and_a_later_recover_remembers_the_loss() {
+    let mut env = environment(IDENTITY, "", "at_least_once");
+    let before = fail_over(&mut env, Failure::Restore, LOST);
+    reissue(&mut env, 20);
+    let inventory = env.inventory();
+    let (ended, report) = recover(&env, &["--accept-identity", "--dry-run"]);
+    assert_eq!(report["published"], 20, "{ended:#?}");
+    assert_eq!(env.inventory(), inventory);
+
+    // The new slot waits for this transaction, after the events are published.
+    let mut open = env.connect();
+    open.batch_execute("BEGIN; SELECT pg_current_xact_id()")
+        .unwrap();
+    let mut killed = worker::spawn(
+        &env.config,
+        &["recover", "--accept-identity", "--wait", "100"],
+    );
+    env.topic.wait_for_count(before + 20);
+    killed.kill().unwrap();
+    killed.wait().unwrap();
+    open.batch_execute("ROLLBACK").unwrap();
+    let (ended, report) = recover(&env, &["--accept-identity"]);
+    assert_eq!(report["published"], 0, "{ended:#?}");
+
+    env.insert(1, 7);
+    drop_slot(&mut env);
+    let (ended, report) = recover(&env, &[]);
+    assert_eq!(report["published"], 7, "{ended:#?}");
+    assert_eq!(env.topic.read().len(), before + 27);
+}
+
+#[apply(test)]
+fn a_promotion_that_loses_nothing_causes_neither_duplicates_nor_a_warning() {
+    let mut env = environment(IDENTITY, "", "at_least_once");
+    let before = fail_over(&mut env, Failure::Promotion, 0);
+    env.insert(1, 5);
+    let mut worker = env.start();
+    worker.wait_for_refusal("gap");
+    env.wait_refusal_recorded();
+    let (ended, report) = recover(&env, &[]);
+    assert_eq!(report["published"], 5, "{ended:#?}");
+    assert_eq!(env.topic.read().len(), before + 5);
+    worker.wait_until_streaming();
+    worker.stop();
+    assert!(
+        !ended.stderr.contains(WARNING) && worker.logged(WARNING).is_empty(),
+        "{ended:#?}"
+    );
+}
+
+/// No sequence is involved: the application derives the id from the key and the revision.
+#[apply(test)]
+#[before_release]
+fn recover_publishes_derived_ids_too() {
+    let mut env = environment("text", "", "at_least_once");
+    env.sql(
+        "CREATE FUNCTION derive_id() RETURNS trigger LANGUAGE plpgsql AS
+           $$ BEGIN NEW.event_id := md5(NEW.order_id || '/' || NEW.revision); RETURN NEW; END $$;
+         CREATE TRIGGER derive_id BEFORE INSERT ON outbox_event FOR EACH ROW EXECUTE FUNCTION derive_id()",
+    );
+    fail_over(&mut env, Failure::Promotion, LOST);
+    env.insert(1, 20);
+    let (ended, report) = recover(&env, &[]);
+    assert_eq!(report["published"], 20, "{ended:#?}");
+    assert!(!ended.stderr.contains("setval"), "{ended:#?}");
+}
+
+#[apply(test)]
+#[before_release]
+fn a_worker_that_may_not_read_the_outbox_still_prints_the_setval() {
+    let mut env = environment("bigserial", "", "at_least_once");
+    env.log_in_as_tailer();
+    let url = env.settings.url.clone();
+    let port = env.postgres.port.to_string();
+    fail_over(&mut env, Failure::Promotion, LOST);
+    env.settings.url = url.replace(&port, &env.postgres.port.to_string());
+    env.write_config();
+    let mut worker = env.start();
+    let logged = worker.wait_for_log(WARNING);
+    assert!(
+        logged["message"]
+            .as_str()
+            .unwrap()
+            .contains("permission denied"),
+        "{logged}"
+    );
+    assert!(
+        logged["setval"]
+            .as_str()
+            .unwrap()
+            .contains(&format!("greatest({}, ", KEPT + LOST)),
+        "{logged}"
+    );
+    worker.kill();
+}
+
+/// After a logical restore, the old transaction ids and LSNs are meaningless.
+#[apply(test)]
+#[before_release]
+fn recover_publishes_reused_ids_but_not_the_restored_rows_after_a_dump_is_restored() {
+    let mut env = environment(IDENTITY, "", "at_least_once");
+    let mut worker = env.start_streaming();
+    publish(&mut env, KEPT);
+    let copy = restored(&env, "--create");
+    publish(&mut env, LOST);
+    worker.stop();
+    env.move_to(Arc::new(copy));
+    let first = reissue(&mut env, 20);
+    env.sql(&format!(
+        "UPDATE outbox_event SET payload = '[]' WHERE event_id >= {first}"
+    ));
+    let (ended, report) = recover(&env, &["--accept-identity"]);
+    assert!(
+        ended.stderr.contains(" Reused ids: ") && !ended.stderr.contains("Possibly"),
+        "{ended:#?}"
+    );
+    assert_eq!(report["published"], 20, "{ended:#?}");
+    check_warning(&mut env, &ended.stderr, first, 20);
+}
+
+#[apply(test)]
+#[before_release]
+fn without_a_witness_the_worker_warns_on_a_snapshot_that_has_its_slot() {
+    let mut env = environment(IDENTITY, NO_WITNESS, "at_least_once");
+    let deliver = |env: &mut TestEnv, events| {
+        let mut worker = env.start_streaming();
+        publish(env, events);
+        worker.stop();
+        assert!(worker.logged(WARNING).is_empty(), "{:#?}", worker.log());
+        env.postgres.stop("fast");
+    };
+    deliver(&mut env, KEPT);
+    let copy = Postgres::copy_of(&env.postgres);
+    env.postgres.start_again();
+    env.client = env.connect();
+    deliver(&mut env, LOST);
+    copy.start_again();
+    env.move_to(Arc::new(copy));
+    let first = reissue(&mut env, 20);
+    let mut worker = env.start_streaming();
+    let logged = worker.wait_for_log(WARNING);
+    check_warning(&mut env, logged["message"].as_str().unwrap(), first, 20);
+    worker.stop();
+}
+
+/// Neither the rows nor the position row of the promoted server name the topic of the lost events.
+#[apply(test)]
+fn a_topic_that_only_the_lost_history_used_is_searched() {
+    let mut env = environment(IDENTITY, "", "at_least_once");
+    let prefix = env.topic.name.clone();
+    Topic::create_all(
+        &env.brokers,
+        &[format!("{prefix}.OrderPaid"), format!("{prefix}.Lost")],
+        1,
+        &[],
+    );
+    env.settings.outbox =
+        format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{prefix}.{{event_type}}'\n");
+    env.write_config();
+    let mut worker = env.start_streaming();
+    publish(&mut env, KEPT);
+    let standby = Postgres::stopped_standby_of(&env.postgres, &[]);
+    env.sql(&format!(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload) SELECT 2, n, 'Lost', '0' FROM generate_series(1, {LOST}) n"
+    ));
+    Topic::at(&env.brokers, &format!("{prefix}.Lost"), 1).wait_for_count(LOST);
+    worker.stop();
+    promote(&mut env, standby, "immediate");
+    let first = reissue(&mut env, 20);
+    let mut worker = env.start();
+    let logged = worker.wait_for_log("finished checking whether event ids are reused");
+    let warnings = worker.logged(&format!(" Reused ids: {first} to {}.", first + 19));
+    assert_eq!(warnings.len(), 1, "{logged}: {:#?}", worker.log());
+    worker.kill();
+    let (ended, _) = recover(&env, &["--dry-run"]);
+    check_warning(&mut env, &ended.stderr, first, 20);
+}
+
+/// Stops the primary in this mode, and continues with the standby, which is started if it is stopped.
+fn promote(env: &mut TestEnv, standby: Postgres, mode: &str) {
+    env.postgres.stop(mode);
+    if !standby.data.join("postmaster.pid").exists() {
+        standby.start_again();
+    }
+    standby
+        .connect("postgres")
+        .batch_execute("SELECT pg_promote()")
+        .unwrap();
+    env.move_to(Arc::new(standby));
+}
+
+/// The events published between the switchovers must not be mistaken for those of a lost history.
+#[apply(test)]
+#[before_release]
+fn a_switchover_and_a_switchover_back_cause_no_warning() {
+    let mut env = environment(IDENTITY, "", "at_least_once");
+    let settings = [
+        "hot_standby_feedback=on",
+        "primary_slot_name=standby",
+        "sync_replication_slots=on",
+    ];
+    let mut worker = env.start_streaming();
+    for _ in 0..2 {
+        env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+        // The other server rejoins from a base backup.
+        let standby = Postgres::standby_of(&env.postgres, &settings);
+        env.wait_slot_synced(&standby);
+        publish(&mut env, KEPT);
+        worker.stop();
+        promote(&mut env, standby, "fast");
+        worker = env.start_streaming();
+        worker.wait_for_log("finished checking whether event ids are reused");
+        assert!(worker.logged(WARNING).is_empty(), "{:#?}", worker.log());
+    }
+    worker.stop();
+}

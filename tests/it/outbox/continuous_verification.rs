@@ -1,0 +1,402 @@
+//! With `[verify]`, the worker compares new rows with their topics, and `prune` waits for that.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::faults::failovers::{primary_and_standby, promote};
+use crate::monitoring::metrics::wait_for_metric;
+use crate::monitoring::status::assert_incomplete;
+use crate::outbox::prune::{EAGER, calm, prune, stored, watermark_passed};
+use crate::outbox::recover::delete_records;
+use crate::outbox::verify::produce;
+use crate::support::eventually;
+use crate::support::oracle::Message;
+use crate::support::servers::{self, Postgres};
+use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
+
+const EVERY_SECOND: &str = "interval = '1s'";
+
+fn configure(env: &mut TestEnv, verify: &str) {
+    env.settings.worker = format!("{EAGER}\n[verify]\n{verify}");
+    env.write_config();
+}
+
+fn verifying(mut env: TestEnv) -> TestEnv {
+    configure(&mut env, EVERY_SECOND);
+    env
+}
+
+/// Waits for a pass that covers every transaction so far, and returns the result that `status` shows.
+pub fn next_pass(env: &mut TestEnv) -> Value {
+    let xid: i64 = env.value("SELECT pg_current_xact_id()::text::bigint");
+    let passed = format!(
+        "SELECT EXISTS (SELECT FROM outbox_tailer.verification WHERE verified_before > {xid})"
+    );
+    eventually("a pass is complete", || {
+        env.value::<bool>(&passed).then_some(())
+    });
+    status(env)["verification"].take()
+}
+
+fn status(env: &TestEnv) -> Value {
+    eventually("PostgreSQL answers", || {
+        let status: Value = serde_json::from_str(&env.run(&["status", "--json"]).stdout).unwrap();
+        status["errors"]["postgres"].is_null().then_some(status)
+    })
+}
+
+fn finding(env: &TestEnv, purpose: &str, name: &str) -> Option<Value> {
+    let output = env.run_retrying_timeouts(&["check", "--json", "--for", purpose]);
+    let report: Value = serde_json::from_str(&output.stdout).unwrap();
+    let mut findings = ["findings", "notes"]
+        .into_iter()
+        .flat_map(|list| report[list].as_array().unwrap());
+    findings.find(|finding| finding["name"] == name).cloned()
+}
+
+fn unverified_ids(env: &TestEnv) -> Vec<String> {
+    let list: Value = serde_json::from_str(&env.run_ok(&["unverified", "--json"]).stdout).unwrap();
+    let events = list["events"].as_array().unwrap().iter();
+    let mut ids = Vec::from_iter(events.map(|event| event["id"].as_str().unwrap().to_owned()));
+    ids.sort();
+    ids
+}
+
+#[apply(test)]
+fn prune_keeps_a_missing_event_until_it_is_repaired_or_released() {
+    let mut env = calm();
+    env.exempt(EVENTS, "the test edits the topic");
+    env.exempt(POSITIONS, "the test edits the topic");
+    env.init();
+    let note = finding(&env, "prune", "verification_off").unwrap();
+    assert_eq!(note["severity"], "note");
+    let mut worker = env.start_streaming();
+    env.insert(1, 3);
+    env.insert(2, 2);
+    let (lost, left): (Vec<Message>, Vec<Message>) = env
+        .topic
+        .wait_for_count(5)
+        .into_iter()
+        .partition(|message| message.key() == "2");
+    let mut lost = Vec::from_iter(lost.iter().map(Message::id));
+    lost.sort();
+    delete_records(&env, 0);
+    produce(&env.topic, &left);
+    watermark_passed(&mut env);
+    worker.stop();
+
+    // The schema is migrated only for those who turn verification on.
+    let version = "SELECT max(version) FROM outbox_tailer.schema_version";
+    assert_eq!(env.value::<i32>(version), 2);
+    let position = env.positions().1;
+    configure(&mut env, EVERY_SECOND);
+    env.wait_slot_released();
+    env.assert_usage_error(&["run"], &["outbox_tailer.verification", "init"]);
+    assert!(prune(&env, &[]).stdout.contains("no verification pass"));
+    env.run_ok(&["init"]);
+    assert_eq!(
+        (env.value::<i32>(version), env.positions().1),
+        (4, position)
+    );
+
+    // A file without `[verify]` does not lift the restriction.
+    configure(&mut env, "");
+    assert!(prune(&env, &[]).stdout.contains("no verification pass"));
+    assert_eq!(stored(&mut env).len(), 5);
+
+    configure(&mut env, EVERY_SECOND);
+    let owner = env.settings.url.clone();
+    env.log_in_as_tailer();
+    let grants = finding(&env, "run", "privileges").unwrap();
+    env.sql(grants["fix"].as_str().unwrap());
+    let mut worker = env.start_streaming();
+    let result = next_pass(&mut env);
+    assert_eq!(result["unverified_events"], json!({ "missing": 2 }));
+    assert_eq!(result["compared_events"], 5);
+    worker.wait_for_log("2 events could not be verified");
+    wait_for_metric(
+        &mut worker,
+        "unverified_events{verdict=\"missing\"}",
+        |count| count == 2.0,
+    );
+    assert_incomplete(&env, "2 events could not be verified");
+    assert!(finding(&env, "run", "unverified_events").is_some());
+    assert_eq!(unverified_ids(&env), lost);
+
+    env.settings.url = owner;
+    configure(&mut env, "");
+    env.assert_usage_error(&["init"], &["cannot turn continuous verification off"]);
+    configure(&mut env, EVERY_SECOND);
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    assert_eq!(Vec::from_iter(stored(&mut env)), lost);
+
+    env.run_ok(&["repair", "--id", &lost[0]]);
+    assert_eq!(
+        next_pass(&mut env)["unverified_events"],
+        json!({ "missing": 1 })
+    );
+    prune(&env, &[]);
+    assert_eq!(Vec::from_iter(stored(&mut env)), lost[1..]);
+
+    let release = ["unverified", "--release", "--reason", "a test"];
+    let output = env.run(&[&release[..], &["--verdict", "retention"]].concat());
+    assert_eq!(output.code, Some(2), "{output:#?}");
+    env.run_ok(&release);
+    let audited = "SELECT detail->'events'->0->>'id' FROM outbox_tailer.audit WHERE action = 'release-unverified'";
+    assert_eq!(env.value::<String>(audited), lost[1]);
+    assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
+    prune(&env, &[]);
+    assert!(stored(&mut env).is_empty());
+    worker.stop();
+
+    // Rows that no pass has seen are kept, although Kafka has acknowledged them.
+    configure(&mut env, "");
+    let mut worker = env.start_streaming();
+    env.insert(3, 1);
+    watermark_passed(&mut env);
+    assert!(
+        prune(&env, &[])
+            .stdout
+            .contains("newer than the last verification pass")
+    );
+    assert_eq!(stored(&mut env).len(), 1);
+    env.run_ok(&["init"]);
+    prune(&env, &[]);
+    assert!(stored(&mut env).is_empty());
+    worker.stop();
+}
+
+/// At this rate, a pass that read the other producer's records would outlast the test.
+#[apply(test)]
+fn a_pass_reads_only_new_records_and_waits_for_open_transactions() {
+    let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
+    env.exempt(EVENTS, "another producer writes to the topic");
+    configure(&mut env, "interval = '1s'\nrate = 10");
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 1);
+    assert_eq!(next_pass(&mut env)["compared_events"], 1);
+    let mut foreign = env.topic.read().remove(0);
+    foreign.headers.clear();
+    produce(&env.topic, &vec![foreign; 5_000]);
+    next_pass(&mut env);
+    next_pass(&mut env);
+
+    let mut writer = env.connect();
+    let insert = |revision| {
+        format!(
+            "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, {revision}, 'T', '1')"
+        )
+    };
+    writer
+        .batch_execute(&format!("BEGIN; {}; SAVEPOINT s; {}", insert(1), insert(2)))
+        .unwrap();
+    env.insert(1, 1);
+    let waits =
+        "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE query LIKE 'SELECT pg_snapshot_xmin%'
+                                AND query_start > backend_start + interval '1 s')";
+    eventually("a pass waits", || env.value::<bool>(waits).then_some(()));
+    writer
+        .batch_execute(&format!("SAVEPOINT t; {}; COMMIT", insert(3)))
+        .unwrap();
+    let result = next_pass(&mut env);
+    assert_eq!(
+        (&result["compared_events"], &result["unverified_events"]),
+        (&json!(5), &json!({}))
+    );
+    worker.stop();
+}
+
+#[apply(test)]
+fn an_updated_row_is_found_among_the_old_records() {
+    let mut env = verifying(calm());
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 2);
+    next_pass(&mut env);
+    next_pass(&mut env);
+    env.sql("UPDATE outbox_event SET revision = revision");
+    let result = next_pass(&mut env);
+    assert_eq!(
+        (&result["compared_events"], &result["unverified_events"]),
+        (&json!(4), &json!({}))
+    );
+
+    env.sql("BEGIN; DELETE FROM outbox_event; COMMIT");
+    eventually("there is nothing to compare", || {
+        env.sql("BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (pg_current_xact_id()::text::bigint, 1, 'T', '1');
+                 DELETE FROM outbox_event; COMMIT");
+        (next_pass(&mut env)["nothing_to_compare"] == true).then_some(())
+    });
+    eventually("status says so", || {
+        env.run(&["status"])
+            .stdout
+            .contains("nothing to compare")
+            .then_some(())
+    });
+    worker.stop();
+}
+
+#[apply(test)]
+fn events_that_are_published_late_are_verified_then() {
+    let mut env = verifying(calm());
+    env.exempt(EVENTS, "events are parked and backfilled");
+    env.topic.set("max.message.bytes", "10000");
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\non_poison = 'park_key'\n",
+        env.topic.name
+    );
+    env.write_config();
+    env.insert(1, 2);
+    env.init_with(&["--from-now"]);
+    let mut worker = env.start_streaming();
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'T', to_jsonb(repeat('x', 20000)))");
+    let listed = "SELECT coalesce(string_agg(reason, ' ' ORDER BY reason), '') FROM outbox_tailer.unverified";
+    assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
+    assert_eq!(
+        env.value::<String>(listed),
+        "not_streamed not_streamed parked"
+    );
+
+    env.topic.set("max.message.bytes", "100000");
+    eventually("the parked event is published", || {
+        env.run(&["parked", "--retry"]);
+        (env.topic.count() > 0).then_some(())
+    });
+    env.run_ok(&["backfill", "--not-streamed", "--from-revision", "2"]);
+    // This stands for a backfill whose record is lost.
+    env.sql("DELETE FROM outbox_tailer.not_streamed");
+    next_pass(&mut env);
+    assert_eq!(
+        next_pass(&mut env)["unverified_events"],
+        json!({ "missing": 1 })
+    );
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    assert_eq!(
+        env.value::<String>(
+            "SELECT string_agg(order_id || '/' || revision, ' ') FROM outbox_event"
+        ),
+        "1/1"
+    );
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_known_loss_outlasts_another_id_column_and_a_dropped_slot() {
+    let mut env = calm();
+    env.exempt(EVENTS, "the test edits the topic");
+    env.exempt(POSITIONS, "the slot is dropped");
+    let identify_by = |env: &mut TestEnv, id: &str, verify: &str| {
+        env.settings.outbox = format!(
+            "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nid = '{id}'\n",
+            env.topic.name
+        );
+        configure(env, verify);
+    };
+    // This id is too long for a B-tree index, even when compressed.
+    env.sql("ALTER TABLE outbox_event ADD long_id text");
+    identify_by(&mut env, "long_id", "");
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload, long_id)
+             SELECT 1, 1, 'T', '1', string_agg(md5(n::text), '') FROM generate_series(1, 200) n",
+    );
+    watermark_passed(&mut env);
+    worker.stop();
+    delete_records(&env, 0);
+    identify_by(&mut env, "long_id", EVERY_SECOND);
+    env.run_ok(&["init"]);
+    let mut worker = env.start_streaming();
+    assert_eq!(
+        next_pass(&mut env)["unverified_events"],
+        json!({ "missing": 1 })
+    );
+    worker.stop();
+
+    for id in ["long_id", "event_id"] {
+        identify_by(&mut env, id, EVERY_SECOND);
+        prune(&env, &[]);
+        assert_eq!(stored(&mut env).len(), 1);
+    }
+    env.wait_slot_released();
+    assert!(
+        env.run_ok(&["drop"])
+            .stdout
+            .contains("1 event could not be verified")
+    );
+    assert_eq!(unverified_ids(&env).len(), 1);
+    let output = env.run(&["unverified", "--verdict", "misssing"]);
+    assert!(
+        output.code == Some(2) && output.stderr.contains("missing"),
+        "{output:#?}"
+    );
+}
+
+#[apply(test)]
+#[before_release]
+fn kills_under_load_raise_no_alarm_and_every_event_is_compared_once() {
+    for delivery in ["at_least_once", "exactly_once"] {
+        let mut env = calm();
+        env.settings.kafka = format!("delivery = '{delivery}'");
+        configure(&mut env, EVERY_SECOND);
+        env.init();
+        let load = Load::start(&env, 2, Duration::from_millis(10));
+        let mut worker = env.start_streaming();
+        next_pass(&mut env);
+        worker.kill();
+        env.wait_slot_released();
+        let mut worker = env.start_streaming();
+        next_pass(&mut env);
+        load.stop();
+        env.wait_delivered();
+        let result = next_pass(&mut env);
+        assert_eq!(result["unverified_events"], json!({}));
+        assert_eq!(result["compared_events"], stored(&mut env).len());
+        worker.stop();
+    }
+}
+
+#[apply(test)]
+fn a_failover_starts_a_pass_and_a_restart_does_not() {
+    let (mut env, standby) = primary_and_standby(&[
+        "hot_standby_feedback=on",
+        "primary_slot_name=standby",
+        "sync_replication_slots=on",
+    ]);
+    env.reload("SET synchronized_standby_slots = 'standby'");
+    configure(&mut env, "interval = '1d'");
+    env.run_ok(&["init"]);
+    let mut worker = env.start_streaming();
+    let passed =
+        "SELECT EXISTS (SELECT FROM outbox_tailer.verification WHERE finished_at IS NOT NULL)";
+    let mut replica = standby.connect(&env.database);
+    eventually("the standby has the first pass", || {
+        replica
+            .query_one(passed, &[])
+            .ok()?
+            .get::<_, bool>(0)
+            .then_some(())
+    });
+    worker.stop();
+    env.insert(1, 3);
+    let mut worker = env.start_streaming();
+    env.topic.wait_for_count(3);
+    env.wait_slot_synced(&standby);
+    let compared = "SELECT compared_events FROM outbox_tailer.verification";
+    assert_eq!(env.value::<i64>(compared), 0);
+    worker.stop();
+
+    promote(&mut env, standby);
+    env.move_to(Arc::clone(&env.postgres));
+    let mut worker = env.start_streaming();
+    let events: i64 = env.value("SELECT count(*) FROM outbox_event");
+    eventually("a pass has run", || {
+        (env.value::<i64>(compared) == events).then_some(())
+    });
+    worker.stop();
+}

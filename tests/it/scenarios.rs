@@ -1,0 +1,5 @@
+//! Long sequences of events, faults and commands that combine the features.
+
+pub mod combinations;
+pub mod commands_model;
+pub mod unattended_year;

@@ -1,0 +1,260 @@
+//! A pipeline sets a stream up without SQL: `init` grants the worker's privileges, and `check`
+//! accepts named warnings.
+
+use std::io::{BufRead, BufReader};
+
+use serde_json::{Value, json};
+
+use crate::outbox::prune::EAGER;
+use crate::setup::check::{apply_fixes, findings, names};
+use crate::support::eventually;
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::worker;
+
+/// Gives the outbox an owner that is not a superuser, and logs in as it. Returns the name of a
+/// role for the worker, which needs quoting and has no privileges.
+fn with_roles(env: &mut TestEnv, attributes: &str) -> String {
+    let name = env.database.clone();
+    env.sql(&format!(
+        "CREATE ROLE owner_{name} LOGIN REPLICATION; CREATE ROLE \"Worker-{name}\" {attributes};
+         GRANT CREATE ON DATABASE {name} TO owner_{name}; ALTER TABLE outbox_event OWNER TO owner_{name}"
+    ));
+    env.log_in_as(&format!("owner_{name}"));
+    format!("Worker-{name}")
+}
+
+fn init(env: &TestEnv, arguments: &[&str]) -> Value {
+    let output = env.run_ok(&[&["init", "--json", "--wait", "100"], arguments].concat());
+    serde_json::from_str(&output.stdout).unwrap()
+}
+
+/// Returns the role's privileges on tables, as the server lists them.
+fn table_privileges(env: &mut TestEnv, role: &str) -> Vec<String> {
+    let sql =
+        "SELECT c.relname || ' ' || string_agg(a.privilege_type, ',' ORDER BY a.privilege_type)
+               FROM pg_class c, aclexplode(c.relacl) a WHERE pg_get_userbyid(a.grantee)::text = $1
+               GROUP BY c.relname ORDER BY c.relname";
+    let rows = env.client.query(sql, &[&role]).unwrap();
+    rows.iter().map(|row| row.get(0)).collect()
+}
+
+#[track_caller]
+fn assert_may_run(env: &mut TestEnv, role: &str) {
+    env.log_in_as(role);
+    let found = findings(env, &["--for", "run"]);
+    let lacks = [
+        "privileges",
+        "role_replication",
+        "row_security",
+        "unseen_pollers",
+    ];
+    assert!(
+        lacks.iter().all(|name| !names(&found).contains(name)),
+        "{found:#?}"
+    );
+}
+
+#[apply(test)]
+fn init_grants_the_worker_exactly_what_the_configuration_needs() {
+    let mut env = TestEnv::new();
+    let role = with_roles(&mut env, "LOGIN REPLICATION");
+    env.assert_usage_error(
+        &["init", "--worker-role", "no one"],
+        &["\"no one\" does not exist"],
+    );
+    let report = init(&env, &["--worker-role", &role]);
+    env.create_observer();
+    assert_eq!(report["worker_role"]["missing"], json!([]), "{report:#}");
+    assert_eq!(report["database"], env.database);
+    assert_eq!(
+        table_privileges(&mut env, &role),
+        [
+            "audit SELECT",
+            "ownership SELECT,UPDATE",
+            "position SELECT,UPDATE",
+            "schema_version SELECT",
+            "watermark DELETE,INSERT,SELECT"
+        ]
+    );
+    assert_eq!(
+        init(&env, &["--worker-role", &role])["worker_role"]["granted"],
+        json!([])
+    );
+    env.log_in_as(&role);
+    assert_eq!(init(&env, &[])["created"], false);
+    env.start_and_deliver(3).stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn a_later_init_grants_what_new_settings_need() {
+    let mut env = crate::outbox::prune::calm();
+    env.exempt(EVENTS, "the rows are pruned");
+    let role = with_roles(&mut env, "LOGIN REPLICATION");
+    env.settings.postgres = format!("worker_role = '{role}'");
+    env.write_config();
+    init(&env, &[]);
+    env.settings.worker = format!("{EAGER}\n[verify]\ninterval = '1s'\n[prune]\nretention = '1h'");
+    crate::delivery::quarantine::configure_on_poison(&mut env, "park_key");
+    let before = table_privileges(&mut env, &role);
+    let dry = env.run_ok(&["init", "--dry-run"]).stdout;
+    assert!(
+        dry.contains(&format!("ON public.outbox_event TO \"{role}\";")),
+        "{dry}"
+    );
+    assert_eq!(table_privileges(&mut env, &role), before);
+
+    init(&env, &[]);
+    assert!(table_privileges(&mut env, &role).contains(&"outbox_event DELETE,SELECT".to_owned()));
+    assert_may_run(&mut env, &role);
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    let compared = "SELECT compared_events FROM outbox_tailer.verification";
+    eventually("the events are verified", || {
+        (env.value::<i64>(compared) >= 5).then_some(())
+    });
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn init_says_what_the_owner_cannot_grant() {
+    let mut env = TestEnv::new();
+    let role = with_roles(&mut env, "LOGIN");
+    let name = env.database.clone();
+    env.sql(&format!(
+        "REVOKE CONNECT ON DATABASE {name} FROM PUBLIC; GRANT CONNECT ON DATABASE {name} TO owner_{name};
+         ALTER TABLE outbox_event ENABLE ROW LEVEL SECURITY"
+    ));
+    env.settings.worker = "[prune]\nretention = '1h'".to_owned();
+    env.write_config();
+    let report = init(&env, &["--worker-role", &role]);
+    let missing = report["worker_role"]["missing"].as_array().unwrap();
+    let expected = ["privileges", "role_replication", "row_security"];
+    assert_eq!(names(missing), expected.into());
+    assert!(
+        !report["worker_role"]["granted"]
+            .to_string()
+            .contains("CONNECT"),
+        "{report:#}"
+    );
+    let text = env.run_ok(&["init", "--worker-role", &role]).stdout;
+    assert!(
+        text.contains(&format!("ALTER ROLE \"{role}\" REPLICATION;")),
+        "{text}"
+    );
+
+    apply_fixes(&env.postgres.url(&name), missing, &expected);
+    assert_eq!(
+        init(&env, &["--worker-role", &role])["worker_role"]["missing"],
+        json!([])
+    );
+    assert_may_run(&mut env, &role);
+}
+
+#[apply(test)]
+#[before_release]
+fn cutover_grants_the_privileges_before_it_waits_for_the_pollers() {
+    let mut env = TestEnv::new();
+    env.exempt(POSITIONS, "nothing is streamed");
+    env.exempt(EVENTS, "the pollers have not delivered them");
+    env.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
+    env.insert(1, 5);
+    let role = with_roles(&mut env, "LOGIN REPLICATION");
+    env.assert_usage_error(&["cutover", "--worker-role", "no one"], &["does not exist"]);
+    let arguments = ["cutover", "--wait", "100", "--worker-role", &role];
+    let mut cutover = worker::spawn(&env.config, &arguments);
+    let mut lines = BufReader::new(cutover.stdout.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
+    assert!(lines.any(|line| line.starts_with("5 events are still to be delivered")));
+    cutover.kill().unwrap();
+    cutover.wait().unwrap();
+    assert!(
+        table_privileges(&mut env, &role)
+            .iter()
+            .all(|on| !on.starts_with("outbox_event"))
+    );
+    assert_may_run(&mut env, &role);
+}
+
+#[apply(test)]
+#[before_release]
+fn check_accepts_named_warnings_and_still_shows_them() {
+    let mut env = TestEnv::new();
+    env.assert_usage_error(
+        &["check", "--accept", "wal_unlimted"],
+        &["wal_unlimted", "wal_unlimited"],
+    );
+    env.assert_usage_error(
+        &["check", "--accept", "not_set_up"],
+        &["faults cannot be accepted"],
+    );
+    env.init();
+    let all = [
+        "check",
+        "--accept",
+        "wal_unlimited,replication_factor",
+        "--accept",
+        "publication_younger_than_slot",
+    ];
+    let text = eventually("check passes", || {
+        Some(env.run(&all)).filter(|output| output.code == Some(0))
+    })
+    .stdout;
+    assert!(
+        text.contains("warning  wal_unlimited (accepted)\n") && text.ends_with(" accepted)\n"),
+        "{text}"
+    );
+    let some = eventually("check warns", || {
+        Some(env.run(&["check", "--json", "--accept", "wal_unlimited"]))
+            .filter(|output| output.code == Some(6))
+    });
+    let report: Value = serde_json::from_str(&some.stdout).unwrap();
+    let mut found = report["findings"].as_array().unwrap().clone();
+    found.retain(|finding| finding["accepted"] == true);
+    assert_eq!(names(&found), ["wal_unlimited"].into());
+    // A missing configured topic is a fault with the name of a warning.
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}.none'\n",
+        env.database
+    );
+    env.write_config();
+    let fault = env.run(&["check", "--accept", "topic_missing"]);
+    assert!(
+        fault.code == Some(3) && fault.stdout.contains("FAULT  topic_missing\n"),
+        "{fault:#?}"
+    );
+}
+
+#[apply(test)]
+#[before_release]
+fn a_slot_name_that_another_database_has_is_explained_before_and_by_init() {
+    let mut first = TestEnv::new();
+    first.init();
+    let mut env = TestEnv::new();
+    env.slot.clone_from(&first.slot);
+    env.write_config();
+    let suggested = format!("outbox_tailer_{}", env.database);
+    let says = [
+        "all databases of a server share the slot names",
+        &first.database,
+        &suggested,
+    ];
+    let mut faults = findings(&env, &[]);
+    faults.retain(|finding| finding["severity"] == "fault");
+    assert_eq!(names(&faults), ["slot_kind"].into());
+    assert!(
+        says.iter().all(|text| faults[0].to_string().contains(text)),
+        "{faults:#?}"
+    );
+    env.assert_usage_error(&["init"], &says);
+
+    env.slot = suggested;
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
+    assert_eq!(status["database"], env.database);
+    worker.stop();
+}

@@ -1,0 +1,344 @@
+//! Tests Kafka authentication by SCRAM, client certificate and OAUTHBEARER, each against a listener
+//! that requires it.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex, Weak};
+
+use crate::faults::servers_fail::wait_until_confirmed;
+use crate::security::credentials::recipe;
+use crate::setup::usage_errors::TestCa;
+use crate::support::eventually;
+use crate::support::oracle::Topic;
+use crate::support::servers::{self, Kafka, ROOT};
+use crate::support::test_env::TestEnv;
+use crate::support::worker::Worker;
+
+struct AuthenticatingBroker {
+    kafka: Arc<Kafka>,
+    folder: PathBuf,
+    scram: u16,
+    certificate: u16,
+    bearer: u16,
+}
+
+/// Formats a log directory with a SCRAM user, using Kafka's storage tool. Returns the `log.dirs`
+/// setting.
+fn format_log_dir(folder: &Path) -> String {
+    let data = folder.join("data");
+    let settings = format!(
+        "node.id=1\nprocess.roles=broker,controller\ncontroller.quorum.voters=1@127.0.0.1:1\ncontroller.listener.names=CONTROLLER\nlisteners=PLAINTEXT://127.0.0.1:2,CONTROLLER://127.0.0.1:1\nlog.dirs={}\n",
+        data.display()
+    );
+    std::fs::write(folder.join("format.properties"), settings).unwrap();
+    let fetched = Command::new(format!("{ROOT}/scripts/kafka.sh"))
+        .arg("fetch")
+        .output()
+        .unwrap();
+    let libraries = String::from_utf8(fetched.stdout)
+        .unwrap()
+        .trim()
+        .lines()
+        .last()
+        .unwrap()
+        .to_owned();
+    let created = Command::new("java")
+        .args([
+            "-cp",
+            &format!("{libraries}/*"),
+            "kafka.tools.StorageTool",
+            "format",
+            "-t",
+        ])
+        .args(["AAAAAAAAAAAAAAAAAAAAAA", "-c", "format.properties"])
+        .args(["--add-scram", "SCRAM-SHA-512=[name=tailer,password=S3cr3t]"])
+        .current_dir(folder)
+        .output()
+        .unwrap();
+    assert!(
+        created.status.success(),
+        "{}",
+        String::from_utf8_lossy(&created.stderr)
+    );
+    format!("log.dirs={}", data.display())
+}
+
+/// Returns the broker that all concurrently running tests of this file share.
+fn authenticating_broker() -> Arc<AuthenticatingBroker> {
+    static BROKER: Mutex<Weak<AuthenticatingBroker>> = Mutex::new(Weak::new());
+    let mut broker = BROKER
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner);
+    if let Some(broker) = broker.upgrade() {
+        return broker;
+    }
+    let folder = servers::folder("logins");
+    let authority = TestCa::new(&folder, "ca");
+    let (chain, key) = authority.certify("127.0.0.1");
+    let (client_chain, client_key) = authority.certify("tailer");
+    std::fs::write(folder.join("client.crt"), client_chain).unwrap();
+    std::fs::write(folder.join("client.key"), client_key).unwrap();
+    let trusted = std::fs::read_to_string(&authority.file).unwrap();
+    let line = |pem: &str| pem.replace('\n', "\\n");
+    let [scram, certificate, bearer] = [(); 3].map(|()| servers::free_port());
+    let module = "org.apache.kafka.common.security";
+    let kafka = Kafka::start(&[
+        &format_log_dir(&folder),
+        "listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SCRAM:SASL_PLAINTEXT,BEARER:SASL_PLAINTEXT,CERTIFICATE:SSL",
+        &format!(
+            "listeners=PLAINTEXT://127.0.0.1:{{port}},SCRAM://127.0.0.1:{scram},BEARER://127.0.0.1:{bearer},CERTIFICATE://127.0.0.1:{certificate}"
+        ),
+        "listener.name.scram.sasl.enabled.mechanisms=SCRAM-SHA-512",
+        &format!(
+            "listener.name.scram.scram-sha-512.sasl.jaas.config={module}.scram.ScramLoginModule required;"
+        ),
+        // The default handler accepts only unsigned tokens.
+        "listener.name.bearer.sasl.enabled.mechanisms=OAUTHBEARER",
+        &format!(
+            "listener.name.bearer.oauthbearer.sasl.jaas.config={module}.oauthbearer.OAuthBearerLoginModule required unsecuredLoginStringClaim_sub=\"broker\";"
+        ),
+        // The broker closes a connection that has not reauthenticated in time.
+        "listener.name.bearer.oauthbearer.connections.max.reauth.ms=3600000",
+        "listener.name.certificate.ssl.client.auth=required",
+        "listener.name.certificate.ssl.keystore.type=PEM",
+        &format!(
+            "listener.name.certificate.ssl.keystore.certificate.chain={}",
+            line(&chain)
+        ),
+        &format!("listener.name.certificate.ssl.keystore.key={}", line(&key)),
+        "listener.name.certificate.ssl.truststore.type=PEM",
+        &format!(
+            "listener.name.certificate.ssl.truststore.certificates={}",
+            line(&trusted)
+        ),
+    ]);
+    std::fs::write(folder.join("token.sh"), TOKEN).unwrap();
+    let started = Arc::new(AuthenticatingBroker {
+        kafka: Arc::new(kafka),
+        folder,
+        scram,
+        certificate,
+        bearer,
+    });
+    *broker = Arc::downgrade(&started);
+    started
+}
+
+/// A script that prints a token valid for `$1` seconds, and appends a line to the file `$2` for
+/// each run.
+const TOKEN: &str = r#"
+encode() { printf '%s' "$1" | base64 -w 0 | tr '+/' '-_' | tr -d '='; }
+now=$(date +%s)
+[ -z "$2" ] || echo "$now" >>"$2"
+echo "$(encode '{"alg":"none"}').$(encode "{\"sub\":\"tailer\",\"iat\":$now,\"exp\":$((now + $1))}")."
+"#;
+
+impl AuthenticatingBroker {
+    fn env(&self, port: u16, protocol: &str, properties: &str) -> TestEnv {
+        let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&self.kafka));
+        env.settings.properties = format!("'security.protocol' = '{protocol}'\n{properties}");
+        env.settings.witness = format!("topic = '{}'", witness(&env));
+        env.brokers = format!("127.0.0.1:{port}");
+        env
+    }
+
+    fn token(&self) -> String {
+        let script = self.folder.join("token.sh");
+        let made = Command::new("sh")
+            .arg(script)
+            .args(["600", ""])
+            .output()
+            .unwrap();
+        String::from_utf8(made.stdout).unwrap().trim().to_owned()
+    }
+}
+
+fn witness(env: &TestEnv) -> String {
+    format!("witness.{}", env.database)
+}
+
+/// Exercises every Kafka client: `init` creates the witness topic, a worker publishes and writes
+/// the witness record, the next worker reads it, and `check` inspects the cluster.
+fn assert_all_clients_authenticate(env: &mut TestEnv) {
+    env.write_config();
+    env.init();
+    for _ in 0..2 {
+        let mut worker = env.start_streaming();
+        env.insert(1, 10);
+        wait_until_confirmed(env);
+        worker.stop();
+    }
+    let output = env.run(&["check", "--json"]);
+    assert!(!output.stdout.contains("\"kafka_"), "{}", output.stdout);
+}
+
+#[apply(test)]
+fn scram_authentication_works() {
+    let broker = authenticating_broker();
+    let mut env = broker.env(
+        broker.scram,
+        "SASL_PLAINTEXT",
+        "'sasl.mechanism' = 'SCRAM-SHA-512'\n'sasl.username' = 'tailer'",
+    );
+    env.settings.kafka = "sasl_password = 'S3cr3t'".to_owned();
+    assert_all_clients_authenticate(&mut env);
+}
+
+#[apply(test)]
+fn client_certificate_authentication_works() {
+    let broker = authenticating_broker();
+    let file = |name: &str| broker.folder.join(name).display().to_string();
+    let ca = file("ca.crt");
+    let certificate = file("client.crt");
+    let key = file("client.key");
+    let trusted = format!("'ssl.ca.location' = '{ca}'");
+    let shown = format!(
+        "{trusted}\n'ssl.certificate.location' = '{certificate}'\n'ssl.key.location' = '{key}'"
+    );
+    let mut env = broker.env(broker.certificate, "SSL", &trusted);
+    env.write_config();
+    let output = env.run(&["init"]);
+    assert!(
+        output.code == Some(4) && output.line().contains("correct ssl.*"),
+        "{output:#?}"
+    );
+    env.settings.properties = format!("'security.protocol' = 'SSL'\n{shown}");
+    assert_all_clients_authenticate(&mut env);
+}
+
+/// Answers every request with a token, as an authorization server does (RFC 6749, 5.1).
+fn token_endpoint(token: String) -> u16 {
+    let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for connection in listener.incoming() {
+            let mut reader = BufReader::new(connection.unwrap());
+            let mut line = String::new();
+            let mut length = 0;
+            while reader.read_line(&mut line).is_ok_and(|read| read > 2) {
+                if let Some(bytes) = line.to_lowercase().strip_prefix("content-length:") {
+                    length = bytes.trim().parse().unwrap();
+                }
+                line.clear();
+            }
+            let _ = reader.read_exact(&mut vec![0; length]);
+            let body =
+                format!(r#"{{"access_token":"{token}","token_type":"bearer","expires_in":600}}"#);
+            let head = format!(
+                "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+                body.len()
+            );
+            let _ = reader.get_mut().write_all((head + &body).as_bytes());
+        }
+    });
+    port
+}
+
+#[apply(test)]
+fn every_client_fetches_tokens_from_an_oidc_server() {
+    let broker = authenticating_broker();
+    let endpoint = token_endpoint(broker.token());
+    let properties = format!(
+        "'sasl.mechanism' = 'OAUTHBEARER'\n'sasl.oauthbearer.method' = 'oidc'\n'sasl.oauthbearer.client.id' = 'tailer'\n'sasl.oauthbearer.client.secret' = 'S3cr3t'\n'sasl.oauthbearer.token.endpoint.url' = 'http://127.0.0.1:{endpoint}/token'"
+    );
+    let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", &properties);
+    if cfg!(feature = "oidc") {
+        assert_all_clients_authenticate(&mut env);
+    } else {
+        env.write_config();
+        env.assert_usage_error(&["init"], &["--features oidc", "kafka.oauth_token_command"]);
+    }
+}
+
+fn create_witness_topic(env: &TestEnv) -> Topic {
+    Topic::create(
+        &env.kafka.brokers(),
+        &witness(env),
+        1,
+        &[("cleanup.policy", "compact")],
+    )
+}
+
+#[apply(test)]
+fn tokens_from_a_command_are_refreshed_before_they_expire() {
+    let broker = authenticating_broker();
+    let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");
+    let script = broker.folder.join("token.sh");
+    let runs = broker.folder.join(&env.database);
+    env.settings.kafka = format!("oauth_token_command = ['sh', {script:?}, '14', {runs:?}]");
+    env.write_config();
+    let output = env.run(&["init"]);
+    assert!(
+        output.code == Some(2) && output.line().contains("create it manually"),
+        "{output:#?}"
+    );
+    let _witness = create_witness_topic(&env);
+    assert_all_clients_authenticate(&mut env);
+    // The broker closes the connection when a token expires, so the next token must be there before
+    // that.
+    let mut worker = env.start_streaming();
+    let count = || std::fs::read_to_string(&runs).unwrap().lines().count();
+    let before = count();
+    eventually("the token was refreshed", || {
+        env.insert(1, 1);
+        (count() >= before + 2).then_some(())
+    });
+    assert_eq!(wait_until_confirmed(&mut env), 0);
+    assert_eq!(worker.stream_starts().len(), 1, "{:#?}", worker.log());
+    worker.stop();
+    assert!(
+        !format!("{:?}", worker.log()).contains("eyJ"),
+        "a token was printed"
+    );
+}
+
+#[apply(test)]
+fn a_token_from_a_file_is_reread() {
+    let broker = authenticating_broker();
+    let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");
+    let file = broker.folder.join(format!("{}.token", env.database));
+    std::fs::write(&file, "e30.eyJleHAiOjF9.").unwrap(); // expired in 1970
+    env.settings.kafka = format!("oauth_token_file = {file:?}");
+    env.write_config();
+    let _witness = create_witness_topic(&env);
+    let output = env.run(&["init"]);
+    assert!(
+        output.code == Some(4) && output.line().contains("an expired token"),
+        "{output:#?}"
+    );
+    std::fs::write(&file, broker.token() + "\n").unwrap();
+    assert_all_clients_authenticate(&mut env);
+}
+
+/// A module stands in for the signer, and records the session name that it would use.
+#[apply(test)]
+#[before_release]
+fn the_msk_recipe_has_a_fixed_session_name() {
+    let broker = authenticating_broker();
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
+    env.settings.witness = format!("topic = '{}'", witness(&env));
+    env.write_config();
+    env.init();
+    let folder = servers::folder("signer");
+    let module = format!(
+        "import os\n\nclass MSKAuthTokenProvider:\n    @staticmethod\n    def generate_auth_token(region: str) -> tuple[str, int]:\n        \
+         with open({:?}, 'a') as names:\n            print(os.environ.get('AWS_ROLE_SESSION_NAME'), file=names)\n        return {:?}, 0\n",
+        folder.join("names"),
+        broker.token()
+    );
+    std::fs::write(folder.join("aws_msk_iam_sasl_signer.py"), module).unwrap();
+    env.brokers = format!("127.0.0.1:{}", broker.bearer);
+    env.settings.properties = "'security.protocol' = 'SASL_PLAINTEXT'".to_owned();
+    env.settings.kafka = recipe("docs/setup.md", "oauth_token_command", "aws_msk");
+    env.write_config();
+    let path = std::env::var("PATH").unwrap();
+    let variables = [("PYTHONPATH", folder.to_str().unwrap()), ("PATH", &path)];
+    let mut worker = Worker::start_in(&variables, &env.config, &[]);
+    env.insert(1, 10);
+    wait_until_confirmed(&mut env);
+    worker.stop();
+    let names = std::fs::read_to_string(folder.join("names")).unwrap();
+    assert!(names.lines().all(|name| name == "outbox-tailer"), "{names}");
+}

@@ -1,0 +1,798 @@
+//! Tests that `check` reports each fault under its name, that its fixes work, and that it reports
+//! nothing on a correct setup.
+
+use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rdkafka::config::ClientConfig;
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+use serde_json::Value;
+
+use crate::support::eventually;
+use crate::support::oracle::Topic;
+use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
+use crate::support::users::SecuredKafka;
+
+/// Runs `check --json` and returns the findings, after asserting that the exit code matches them
+/// and that stderr is empty.
+pub fn findings(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
+    let output = env.run(&[&["check", "--json"], arguments].concat());
+    assert_eq!(output.stderr, "");
+    let found: Value =
+        serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{e}: {output:#?}"));
+    let found = found["findings"].as_array().unwrap().clone();
+    for finding in &found {
+        for part in ["found", "needed", "fix"] {
+            assert_ne!(finding[part].as_str().unwrap(), "", "{finding:#}");
+        }
+    }
+    let faults: Vec<&Value> = found
+        .iter()
+        .filter(|finding| finding["severity"] == "fault")
+        .collect();
+    let silent = |fault: &&Value| fault["name"].as_str().unwrap().ends_with("_unreachable");
+    let code = match (faults.len(), found.len()) {
+        (0, 0) => 0,
+        (0, _) => 6,
+        _ if faults.iter().all(silent) => 4,
+        _ => 3,
+    };
+    assert_eq!(output.code, Some(code), "{found:#?}");
+    found
+}
+
+pub fn names(findings: &[Value]) -> BTreeSet<&str> {
+    findings
+        .iter()
+        .map(|finding| finding["name"].as_str().unwrap())
+        .collect()
+}
+
+/// Asserts that the set of finding names is exactly `expected`, and returns the findings.
+#[track_caller]
+pub fn assert_findings(env: &TestEnv, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
+    // These findings can be caused by `check`'s short timeouts on a busy machine, so retry if they
+    // are unexpected.
+    const LATE: &[&str] = &[
+        "kafka_unreachable",
+        "kafka_write",
+        "not_checked",
+        "postgres_unreachable",
+        "replicas_in_sync",
+        "topic_broken",
+        "topic_settings_denied",
+        "witness",
+    ];
+    const YOUNGER: &str = "publication_younger_than_slot";
+    let found = eventually("both servers respond in time", || {
+        let found = findings(env, arguments);
+        let is_late = names(&found)
+            .iter()
+            .any(|name| LATE.contains(name) && !expected.contains(name));
+        (!is_late).then_some(found)
+    });
+    let mut named = names(&found);
+    // A new slot begins with the `catalog_xmin` of the server's oldest, which may be another test's.
+    if !expected.contains(&YOUNGER) {
+        named.remove(YOUNGER);
+    }
+    assert_eq!(named, expected.iter().copied().collect(), "{found:#?}");
+    found
+}
+
+/// Runs the fixes of the named findings in psql, as an operator would.
+pub fn apply_fixes(url: &str, findings: &[Value], names: &[&str]) {
+    let meant = findings
+        .iter()
+        .filter(|finding| names.contains(&finding["name"].as_str().unwrap()));
+    let fixes: Vec<&str> = meant
+        .map(|finding| finding["fix"].as_str().unwrap())
+        .collect();
+    let mut psql = Command::new(Postgres::programs().join("psql"))
+        .args(["-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", url])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    psql.stdin
+        .take()
+        .unwrap()
+        .write_all(fixes.join("\n").as_bytes())
+        .unwrap();
+    let output = psql.wait_with_output().unwrap();
+    assert!(
+        output.status.success(),
+        "{}: {fixes:#?}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
+
+/// The setup is PostgreSQL 18 with `max_slot_wal_keep_size` above `max_wal_size`, and three brokers
+/// with replication factor 3 and `min.insync.replicas` 2. All other settings are defaults.
+#[apply(test)]
+fn a_correct_setup_has_no_findings() {
+    let brokers = Kafka::cluster(&[]);
+    let server = Postgres::start(&["max_slot_wal_keep_size=10GB"]);
+    let mut env = TestEnv::on(Arc::new(server), Arc::clone(&brokers[0]));
+    let before = env.inventory();
+    assert_findings(&env, &[], &["not_set_up"]);
+    assert_eq!(env.inventory(), before);
+    env.init();
+    let before = env.inventory();
+    assert_findings(&env, &[], &[]);
+    assert_eq!(env.inventory(), before);
+    // A running worker causes no finding, however fast its position advances.
+    let mut worker = env.start_streaming();
+    let waits = worker.logged("waiting: ").len();
+    let load = Load::start(&env, 2, Duration::from_millis(20));
+    for _ in 0..3 {
+        assert_findings(&env, &[], &[]);
+    }
+    load.stop();
+    worker.stop();
+    env.insert(1, 10);
+    assert_findings(&env, &[], &[]);
+    assert!(worker.logged("waiting: ").len() == waits && worker.logged("session ended").len() == 1);
+}
+
+/// Outbox tables with one fault each. `odd` has no payload column.
+const FAULTY_TABLES: &str = "
+    CREATE TABLE filtered (LIKE outbox_event INCLUDING ALL);
+    CREATE TABLE narrowed (LIKE outbox_event INCLUDING ALL);
+    CREATE TABLE left_out (LIKE outbox_event INCLUDING ALL);
+    ALTER TABLE left_out ALTER order_id DROP NOT NULL;
+    CREATE UNLOGGED TABLE unlogged (LIKE outbox_event INCLUDING ALL);
+    CREATE TABLE parted (LIKE outbox_event, PRIMARY KEY (event_id, order_id)) PARTITION BY HASH (order_id);
+    CREATE TABLE part PARTITION OF parted FOR VALUES WITH (MODULUS 1, REMAINDER 0);
+    CREATE TABLE bare (LIKE outbox_event);
+    CREATE UNIQUE INDEX ON bare (event_id);
+    CREATE TABLE odd (LIKE outbox_event INCLUDING ALL);
+    ALTER TABLE odd DROP payload;
+    CREATE TABLE noise (n int);
+    INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'x', '{}');
+    BEGIN; INSERT INTO noise VALUES (1); PREPARE TRANSACTION 'forgot''ten'";
+
+fn configure(env: &mut TestEnv, tables: &[&str]) {
+    let entry = |table: &&str| {
+        format!(
+            "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n",
+            env.topic.name
+        )
+    };
+    env.settings.outbox = tables.iter().map(entry).collect();
+    env.write_config();
+}
+
+/// Combines every fault of the server's settings with every fault of a publication's tables.
+#[apply(test)]
+fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
+    let settings = [
+        "wal_level=replica",
+        "max_replication_slots=1",
+        "max_wal_senders=0",
+        "idle_replication_slot_timeout=1h",
+        "max_prepared_transactions=5",
+        "autovacuum=off", // its transactions would be reported as old
+    ];
+    let server = Arc::new(Postgres::start(&settings));
+    let mut env = TestEnv::with(Arc::clone(&server), servers::shared_kafka(), OUTBOX, &[]);
+    // There is no standby server, so a synchronous commit would wait forever.
+    env.sql("ALTER ROLE postgres SET synchronous_commit = local");
+    env.client = env.connect();
+    for statement in FAULTY_TABLES.split(';') {
+        env.sql(statement);
+    }
+    let publication = env.publication.clone();
+    env.sql(&format!(
+        "CREATE PUBLICATION {publication} FOR TABLE outbox_event, filtered WHERE (event_type = 'A'),
+           narrowed (event_id, order_id), parted, bare, odd WITH (publish = 'update, delete')"
+    ));
+    env.sql("SELECT pg_create_physical_replication_slot('standby')");
+    env.sql("ALTER SYSTEM SET synchronized_standby_slots = 'standby'");
+    env.reload("SET synchronous_standby_names = '*'");
+    eventually("the settings are in force", || {
+        env.connect()
+            .query_one("SHOW synchronous_standby_names", &[])
+            .unwrap()
+            .get::<_, String>(0)
+            .contains('*')
+            .then_some(())
+    });
+    let mut forgotten = env.connect();
+    forgotten
+        .batch_execute("BEGIN; INSERT INTO noise VALUES (2)")
+        .unwrap();
+    let tables = [
+        "outbox_event",
+        "filtered",
+        "narrowed",
+        "left_out",
+        "unlogged",
+        "parted",
+        "bare",
+        "odd",
+        "gone",
+    ];
+    configure(&mut env, &tables);
+
+    let arguments = ["--old-transaction", "0"];
+    let remain = [
+        "column",
+        "not_set_up",
+        "replication_factor",
+        "rows_before_slot",
+        "table_missing",
+    ];
+    let mended = [
+        "idle_timeout",
+        "nullable_column",
+        "old_transaction",
+        "prepared_transaction",
+        "publication_columns",
+        "publication_excess",
+        "publication_filter",
+        "publication_root",
+        "publication_without_inserts",
+        "publication_without_table",
+        "replica_identity",
+        "replication_slots",
+        "synchronized_standby",
+        "synchronous_standby",
+        "table_kind",
+        "wal_level",
+        "wal_senders",
+        "wal_unlimited",
+    ];
+    let mut found = assert_findings(&env, &arguments, &[&remain[..], &mended].concat());
+    // The finding must also appear for a role without pg_read_all_stats, which cannot see
+    // sync_state.
+    let role = format!("sees_little_{}", env.database);
+    env.sql(&format!("CREATE ROLE {role} LOGIN"));
+    env.log_in_as(&role);
+    assert!(names(&findings(&env, &arguments)).contains("synchronous_standby"));
+    env.log_in_as("postgres");
+    for finding in &mut found {
+        if finding["name"] == "synchronous_standby" {
+            let fix = finding["fix"]
+                .as_str()
+                .unwrap()
+                .replace("<the names of your standbys, or ''>", "''");
+            finding["fix"] = fix.into(); // fill in the fix's placeholder
+        }
+    }
+    apply_fixes(&server.url(&env.database), &found, &mended);
+    server.stop("fast");
+    server.start_again();
+    // The formerly unlogged table can now be added to the publication.
+    let found = assert_findings(
+        &env,
+        &arguments,
+        &[&remain[..], &["publication_without_table"]].concat(),
+    );
+    apply_fixes(&server.url(&env.database), &found, &mended);
+    assert_findings(&env, &arguments, &remain);
+
+    // The remaining findings need a configuration change and `init --from-now`.
+    configure(&mut env, &tables[..7]);
+    let created = env.run(&["init", "--from-now", "--wait", "100"]);
+    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    assert_findings(&env, &arguments, &["replication_factor"]);
+}
+
+/// A fault in the objects that `init` creates: the finding's name, the SQL that causes it, and the
+/// SQL that undoes it.
+struct Fault {
+    name: &'static str,
+    seed: &'static str,
+    undo: &'static str,
+}
+
+/// `{slot}`, `{publication}` and `{topic}` are substituted. `kept_{slot}` is a copy of the slot,
+/// and `kept_position` a copy of the position row.
+const FAULTS: &[Fault] = &[
+    Fault { name: "slot_missing", seed: "SELECT pg_drop_replication_slot('{slot}')", undo: COPY_BACK },
+    Fault {
+        name: "slot_kind",
+        seed: "SELECT pg_drop_replication_slot('{slot}');
+               SELECT pg_create_physical_replication_slot('{slot}')",
+        undo: "SELECT pg_drop_replication_slot('{slot}'); SELECT pg_copy_logical_replication_slot('kept_{slot}', '{slot}')",
+    },
+    Fault {
+        name: "gap",
+        seed: "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 1, 'x', '{}');
+               SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())",
+        undo: "SELECT pg_drop_replication_slot('{slot}'); SELECT pg_copy_logical_replication_slot('kept_{slot}', '{slot}')",
+    },
+    Fault {
+        name: "position_missing",
+        seed: "DELETE FROM outbox_tailer.position",
+        undo: "INSERT INTO outbox_tailer.position SELECT * FROM kept_position",
+    },
+    Fault {
+        name: "identity",
+        seed: "UPDATE outbox_tailer.position SET system_identifier = '1'",
+        undo: RESTORE_POSITION,
+    },
+    Fault {
+        name: "publication_name",
+        seed: "UPDATE outbox_tailer.position SET publication = 'other'",
+        undo: RESTORE_POSITION,
+    },
+    Fault {
+        name: "outbox_tables",
+        seed: "UPDATE outbox_tailer.position SET descriptor = jsonb_set(descriptor, '{tables,public.other}', 'null')",
+        undo: RESTORE_POSITION,
+    },
+    Fault {
+        name: "another_kafka_cluster",
+        seed: "UPDATE outbox_tailer.position SET kafka_cluster = 'other'",
+        undo: RESTORE_POSITION,
+    },
+    Fault {
+        name: "partitions_gone",
+        seed: "UPDATE outbox_tailer.position SET partitions = '{\"{topic}\": 12}'",
+        undo: RESTORE_POSITION,
+    },
+    Fault {
+        name: "partitions_grown",
+        seed: "UPDATE outbox_tailer.position SET partitions = '{\"{topic}\": 3}'",
+        undo: RESTORE_POSITION,
+    },
+    Fault {
+        name: "poison",
+        seed: "UPDATE outbox_tailer.position SET refusal = jsonb_build_object('kind', 'poison', 'message', 'event 1',
+                 'decision', (SELECT max(id) FROM outbox_tailer.audit))",
+        undo: RESTORE_POSITION,
+    },
+    Fault {
+        name: "schema_version",
+        seed: "INSERT INTO outbox_tailer.schema_version VALUES (99)",
+        undo: "DELETE FROM outbox_tailer.schema_version WHERE version = 99",
+    },
+    Fault {
+        name: "publication_changed",
+        seed: "ALTER PUBLICATION {publication} SET (publish = 'insert')",
+        undo: "",
+    },
+];
+
+const COPY_BACK: &str = "SELECT pg_copy_logical_replication_slot('kept_{slot}', '{slot}')";
+const RESTORE_POSITION: &str = "DELETE FROM outbox_tailer.position; INSERT INTO outbox_tailer.position SELECT * FROM kept_position";
+
+#[apply(test)]
+fn faults_of_slot_and_position_are_found() {
+    let mut env = TestEnv::new();
+    env.init();
+    let slot = env.slot.clone();
+    let publication = env.publication.clone();
+    let topic = env.topic.name.clone();
+    let sql = |env: &mut TestEnv, text: &str| {
+        let text = text
+            .replace("{slot}", &slot)
+            .replace("{publication}", &publication);
+        env.sql(&text.replace("{topic}", &topic));
+    };
+    sql(
+        &mut env,
+        "SELECT pg_copy_logical_replication_slot('{slot}', 'kept_{slot}')",
+    );
+    sql(
+        &mut env,
+        "CREATE TABLE kept_position AS SELECT * FROM outbox_tailer.position",
+    );
+    // The shared test servers always cause these warnings.
+    let always = ["replication_factor", "wal_unlimited"];
+    assert_findings(&env, &[], &always);
+    // A copied slot does not have the failover option.
+    sql(&mut env, "SELECT pg_drop_replication_slot('{slot}')");
+    sql(&mut env, COPY_BACK);
+    let found = assert_findings(&env, &[], &[&always[..], &["slot_failover"]].concat());
+    apply_fixes(
+        &format!("{}?replication=database", env.settings.url),
+        &found,
+        &["slot_failover"],
+    );
+    assert_findings(&env, &[], &always);
+
+    env.settings.postgres = "failover = false".to_owned();
+    env.write_config();
+    for Fault { name, seed, undo } in FAULTS {
+        sql(&mut env, seed);
+        let found = assert_findings(&env, &[], &[&always[..], &[name]].concat());
+        assert!(
+            !found
+                .iter()
+                .any(|f| f["fix"].as_str().unwrap().contains("{")),
+            "{found:#?}"
+        );
+        sql(&mut env, undo);
+    }
+    // The problem that stopped the stream is listed before the privileges needed to repair it.
+    let role = format!("sees_little_{}", env.database);
+    sql(&mut env, "SELECT pg_drop_replication_slot('{slot}')");
+    env.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION; GRANT USAGE ON SCHEMA outbox_tailer TO {role}; GRANT SELECT ON ALL TABLES IN SCHEMA outbox_tailer TO {role}"));
+    env.log_in_as(&role);
+    let found = findings(&env, &[]);
+    assert!(
+        found[0]["name"] == "slot_missing" && names(&found).contains("privileges"),
+        "{found:#?}"
+    );
+    assert!(
+        found.iter().any(|found| found["needed"]
+            .as_str()
+            .unwrap()
+            .contains("`outbox-tailer recover`")),
+        "{found:#?}"
+    );
+    env.log_in_as("postgres");
+    sql(&mut env, COPY_BACK);
+    env.run_ok(&["recover", "--wait", "100"]); // the fix of the last fault above
+    env.settings.witness = "topic = 'none'".to_owned();
+    env.write_config();
+    assert_findings(&env, &[], &[&always[..], &["witness_topic"]].concat());
+    env.settings.witness = "kind = 'file'\nfile = '/no/folder/witness'".to_owned();
+    env.write_config();
+    assert_findings(&env, &[], &[&always[..], &["witness"]].concat());
+}
+
+#[apply(test)]
+#[before_release]
+fn an_unreserved_slot_and_a_lost_slot_have_different_findings() {
+    let server = Arc::new(Postgres::start(&["max_slot_wal_keep_size=16MB"]));
+    let mut env = TestEnv::on(server, servers::shared_kafka());
+    assert_eq!(env.run(&["init", "--wait", "100"]).code, Some(0));
+    let always = ["replication_factor", "wal_limit"];
+    assert_findings(&env, &[], &always);
+    for _ in 0..4 {
+        env.insert(1, 1);
+        env.sql("SELECT pg_switch_wal()");
+    }
+    assert_findings(&env, &[], &[&always[..], &["slot_unreserved"]].concat());
+    env.sql("CHECKPOINT");
+    assert_findings(&env, &[], &[&always[..], &["slot_lost"]].concat());
+}
+
+/// Produces a record in the wrong partition for its key, as a different partitioner would.
+fn misplace(topic: &Topic) {
+    let producer: BaseProducer = ClientConfig::new()
+        .set("bootstrap.servers", &topic.brokers)
+        .create()
+        .unwrap();
+    let right = outbox_tailer::core::router::partition(b"1", topic.partitions);
+    let wrong = (right + 1) % topic.partitions;
+    producer
+        .send(
+            BaseRecord::to(&topic.name)
+                .partition(wrong)
+                .key("1")
+                .payload("x"),
+        )
+        .unwrap();
+    producer.flush(Duration::from_secs(20)).unwrap();
+}
+
+#[apply(test)]
+fn faults_of_topics_are_found_and_gone_after_their_fix() {
+    let mut env = TestEnv::new();
+    env.init();
+    let faults = [
+        ("topic_size_limit", "max.message.bytes", "50000"),
+        ("topic_compacted", "cleanup.policy", "compact"),
+        ("unclean_election", "unclean.leader.election.enable", "true"),
+        ("min_insync_replicas", "min.insync.replicas", "2"),
+    ];
+    let brokers = env.kafka.brokers();
+    let topics: Vec<Topic> = faults
+        .iter()
+        .map(|(name, setting, value)| {
+            Topic::create(
+                &brokers,
+                &format!("{}-{name}", env.database),
+                2,
+                &[(setting, value)],
+            )
+        })
+        .collect();
+    misplace(&env.topic);
+    // The tables do not exist either, which causes separate findings.
+    let entry =
+        |(n, topic): (usize, &str)| format!("[[outbox]]\ntable = 'outbox{n}'\ntopic = '{topic}'\n");
+    let of_faults = topics.iter().map(|topic| topic.name.as_str());
+    let all = of_faults.chain([env.topic.name.as_str(), "no-such-topic"]);
+    env.settings.outbox = all.enumerate().map(entry).collect();
+    env.settings.properties = "\"message.max.bytes\" = 40000".to_owned();
+    env.write_config();
+    let of_kafka = |found: &[Value]| {
+        let others = [
+            "table_missing",
+            "outbox_tables",
+            "wal_unlimited",
+            "publication_changed",
+        ];
+        names(found)
+            .into_iter()
+            .filter(|name| !others.contains(name))
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
+    };
+    let remain = [
+        "client_size_limit",
+        "partitioner",
+        "replication_factor",
+        "topic_missing",
+    ];
+    let mut expected: Vec<&str> = faults
+        .iter()
+        .map(|(name, ..)| *name)
+        .chain(remain)
+        .collect();
+    expected.sort_unstable();
+    let found = eventually("all of them are found", || {
+        let found = findings(&env, &[]);
+        (of_kafka(&found) == expected).then_some(found)
+    });
+    // The test broker's distribution has no kafka-configs.sh, so apply each fix through the admin
+    // API.
+    for topic in &topics {
+        let of_topic = found.iter().filter_map(|finding| finding["fix"].as_str());
+        let mut fixes =
+            of_topic.filter(|fix| fix.contains(&format!("--alter --topic {} ", topic.name)));
+        let change = fixes.next().unwrap().split("--add-config ").nth(1).unwrap();
+        let (setting, value) = change.split(' ').next().unwrap().split_once('=').unwrap();
+        topic.set(setting, value);
+    }
+    eventually("the topics are fixed", || {
+        (of_kafka(&findings(&env, &[])) == remain).then_some(())
+    });
+    env.settings.properties = "\"no.such.property\" = 1".to_owned();
+    env.write_config();
+    assert!(names(&findings(&env, &[])).contains("kafka_settings"));
+}
+
+#[apply(test)]
+fn a_missing_topic_is_not_reported_once_its_only_event_is_skipped() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the only event is skipped");
+    let typo = format!("{}.typo", env.topic.name);
+    env.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{event_type}'\n".to_owned();
+    env.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    let id: String = env.value(&format!(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         VALUES (1, 1, '{typo}', '1') RETURNING event_id::text"
+    ));
+    // `check` reports nothing about topics if Kafka times out.
+    let is_reported = |env: &TestEnv| {
+        let found = findings(env, &[]);
+        (!names(&found).contains("kafka_unreachable"))
+            .then(|| names(&found).contains("topic_missing"))
+    };
+    eventually("the topic is reported", || {
+        is_reported(&env).filter(|reported| *reported)
+    });
+    eventually("the event is skipped", || {
+        (env.run(&["skip", &id]).code == Some(0)).then_some(())
+    });
+    assert!(!eventually("Kafka responds in time", || is_reported(&env)));
+    worker.stop();
+}
+
+#[apply(test)]
+fn missing_privileges_are_reported_for_each_command() {
+    let mut env = TestEnv::new();
+    let role = format!("r_{}", env.database);
+    let superuser = env.settings.url.clone();
+    env.sql(&format!("CREATE ROLE {role} LOGIN"));
+    env.log_in_as(&role);
+    let always = ["replication_factor", "wal_unlimited"];
+    env.sql(&format!("ALTER TABLE outbox_event OWNER TO {role}"));
+    let lacks = ["privileges", "role_replication"];
+    let found = assert_findings(&env, &[], &[&always[..], &["not_set_up"], &lacks].concat());
+    apply_fixes(&superuser, &found, &lacks);
+    assert_findings(&env, &[], &[&always[..], &["not_set_up"]].concat());
+    env.init();
+    assert_findings(&env, &[], &always);
+
+    let worker = format!("w_{}", env.database);
+    env.sql(&format!("CREATE ROLE {worker} LOGIN REPLICATION"));
+    env.log_in_as(&worker);
+    for command in ["run", "skip", "prune", "backfill", "recover", "init"] {
+        let found = assert_findings(
+            &env,
+            &["--for", command],
+            &[&always[..], &["privileges"]].concat(),
+        );
+        apply_fixes(&superuser, &found, &["privileges"]);
+        assert_findings(&env, &["--for", command], &always);
+    }
+    let mut worker = env.start_streaming();
+    worker.stop();
+}
+
+#[apply(test)]
+fn missing_kafka_acls_are_reported() {
+    let broker = SecuredKafka::start(&["tailer"], &[]);
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
+    broker.log_in(&mut env, "tailer");
+    let found = assert_findings(
+        &env,
+        &[],
+        &[
+            "kafka_write",
+            "not_set_up",
+            "topic_denied",
+            "wal_unlimited",
+            "witness_topic",
+        ],
+    );
+    let allow = format!(
+        "'User:tailer' --operation Write --operation Describe --operation DescribeConfigs --topic {}",
+        env.topic.name
+    );
+    assert!(
+        found
+            .iter()
+            .any(|finding| finding["fix"].as_str().unwrap().ends_with(&allow)),
+        "{found:#?}"
+    );
+    let write = found
+        .iter()
+        .find(|finding| finding["name"] == "kafka_write")
+        .unwrap();
+    assert_eq!(
+        write["fix"]
+            .as_str()
+            .unwrap()
+            .matches("--operation Write")
+            .count(),
+        2,
+        "for the witness, too: {write}"
+    );
+    env.settings.kafka = "sasl_password = 'wr0ng'".to_owned();
+    env.write_config();
+    let found = assert_findings(&env, &[], &["kafka_refused", "not_set_up", "wal_unlimited"]);
+    assert!(!format!("{found:?}").contains("wr0ng"), "{found:#?}");
+}
+
+/// Listens on a free port and answers every PostgreSQL startup message with `says`. If that is
+/// empty, it never responds.
+fn listener(expected: Vec<u8>) -> u16 {
+    let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        let mut kept = Vec::new();
+        for connection in listener.incoming() {
+            let mut connection = connection.unwrap();
+            if !expected.is_empty() {
+                let mut request = [0; 8192];
+                let asked = connection.read(&mut request).unwrap();
+                if asked == 8 {
+                    connection.write_all(b"N").unwrap(); // no TLS
+                    let _ = connection.read(&mut request);
+                }
+                let _ = connection.write_all(&expected);
+                continue;
+            }
+            kept.push(connection);
+        }
+    });
+    port
+}
+
+#[apply(test)]
+fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
+    let mut env = TestEnv::new();
+    env.init();
+    // It never responds, so `check` ends only if it gives up.
+    let silent = listener(Vec::new());
+    let good = env.settings.url.clone();
+    env.settings.url = format!("postgres://postgres@127.0.0.1:{silent}/x");
+    env.settings.postgres = "connect_timeout_ms = 1000".to_owned();
+    env.write_config();
+    assert_findings(&env, &[], &["postgres_unreachable", "replication_factor"]);
+    env.settings.url = good.clone();
+    env.settings.postgres.clear();
+    env.brokers = format!("127.0.0.1:{silent}");
+    env.write_config();
+    assert_findings(&env, &[], &["kafka_unreachable", "wal_unlimited"]);
+    env.brokers = env.kafka.brokers();
+    env.settings.url = good.replace(&env.database, "no_such_database");
+    env.write_config();
+    assert_findings(&env, &[], &["postgres_refused", "replication_factor"]);
+}
+
+#[apply(test)]
+#[before_release]
+fn standbys_poolers_and_multiple_primaries_are_reported() {
+    let server = Arc::new(Postgres::start(&[]));
+    let mut env = TestEnv::on(Arc::clone(&server), servers::shared_kafka());
+    let other = servers::shared_postgres();
+    // Both servers have the database `postgres`.
+    let both = |first: u16, second: u16| {
+        format!("host=127.0.0.1,127.0.0.1 port={first},{second} user=postgres dbname=postgres")
+    };
+    let mut named = |url: String, expected: &str, exists: bool| {
+        env.settings.url = url;
+        env.write_config();
+        let found = findings(&env, &[]);
+        assert_eq!(
+            names(&found).contains(expected),
+            exists,
+            "{expected}: {found:#?}"
+        );
+    };
+    named(both(server.port, other.port), "several_primaries", true);
+    named(both(server.port, server.port), "several_primaries", false);
+    // This is how PgBouncer rejects the startup parameters `options` and `replication`.
+    let refusal = b"SFATAL\0C08P01\0Munsupported startup parameter: options\0\0";
+    let length = u32::try_from(4 + refusal.len()).unwrap().to_be_bytes();
+    let says = [&b"E"[..], &length, refusal].concat();
+    named(
+        format!("postgres://postgres@127.0.0.1:{}/x", listener(says)),
+        "pooler",
+        true,
+    );
+
+    server.stop("fast");
+    std::fs::write(server.data.join("standby.signal"), "").unwrap();
+    server.start_again();
+    named(server.url("postgres"), "standby_endpoint", true);
+    named(both(server.port, other.port), "standby_endpoint", false);
+}
+
+#[apply(test)]
+fn the_text_output_shows_found_needed_and_fix() {
+    let env = TestEnv::new();
+    let output = eventually("Kafka answers in time", || {
+        Some(env.run(&["check"])).filter(|output| !output.stdout.contains("FAULT  kafka_"))
+    });
+    assert_eq!((output.code, output.stderr.as_str()), (Some(3), ""));
+    let fault = format!(
+        "FAULT  not_set_up\n  found   neither replication slot {} nor its position row exists in database {}",
+        env.slot, env.database
+    );
+    assert!(output.stdout.starts_with(&fault), "{}", output.stdout);
+    for text in [
+        "\n  needed  ",
+        "\n  fix     run `outbox-tailer init`;",
+        "warning  wal_unlimited\n",
+        "\n1 fault, ",
+    ] {
+        assert!(
+            output.stdout.contains(text),
+            "{text:?} is not in {}",
+            output.stdout
+        );
+    }
+}
+
+#[apply(test)]
+fn ids_that_can_repeat_within_a_topic_are_a_warning() {
+    let mut env = crate::outbox::locate::two_tenants();
+    let warning = |env: &TestEnv| {
+        let mut found = findings(env, &[]).into_iter();
+        let found = found.find(|finding| finding["name"] == "repeated_ids")?;
+        assert_eq!(found["severity"], "warning");
+        Some(found["found"].as_str().unwrap().to_owned())
+    };
+    assert!(
+        warning(&env)
+            .unwrap()
+            .contains(" in a.events, b.events, so")
+    );
+    env.sql("ALTER TABLE b.events ALTER id SET DEFAULT nextval('a.events_id_seq')");
+    assert_eq!(warning(&env), None);
+
+    env.sql("DROP SCHEMA b CASCADE; DROP SEQUENCE a.events_id_seq CASCADE");
+    assert_eq!(warning(&env), None);
+    env.sql("ALTER TABLE a.events DROP CONSTRAINT events_pkey, ADD PRIMARY KEY (aggregateid, id)");
+    assert!(warning(&env).unwrap().contains(" in a.events, so"));
+}
