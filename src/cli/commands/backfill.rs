@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_postgres::{Client, IsolationLevel, Portal, Transaction};
 
+use crate::check::Purpose;
 use crate::check::hazards;
+use crate::check::postgres::require_privileges;
 use crate::cli::args::BackfillArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::Lsn;
@@ -70,6 +72,9 @@ pub(crate) async fn backfill(
         return Err(no_position_row(slot));
     };
     check_columns(client, &config.tables).await?;
+    if !args.dry_run {
+        require_privileges(&config, Purpose::Backfill).await?;
+    }
     let now = position::describe(client, &config).await?;
     let mut selected = select(client, &config, args, &now).await?;
     let mut reader = postgres::connect(&config.postgres).await?;

@@ -18,6 +18,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
+use crate::check::Purpose;
+use crate::check::postgres::require_privileges;
 use crate::cli::args::HandbackArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
@@ -83,6 +85,9 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
             "outbox_tailer.ownership records no ownership column",
         ));
     };
+    if !args.dry_run {
+        require_privileges(config, Purpose::Cutover).await?;
+    }
     let now = init.describe().await?;
     if let Some(prefix) = row.descriptor.prefixes.keys().next() {
         return Err(Error::usage(
@@ -534,7 +539,7 @@ fn parked_error(left: Undelivered) -> Error {
             counted_as(left.parked, "event is", "events are")
         ))
         .with_hint(
-            "first run `outbox-tailer parked --retry` or `outbox-tailer parked --give-up EVENT_ID`",
+            "first run `outbox-tailer parked --retry` or `outbox-tailer parked --give-up EVENT_ID`, which leaves the event unpublished",
         )
         .suggesting(Command::tailer("parked --retry")),
     )

@@ -21,6 +21,8 @@ use serde_json::json;
 use tokio_postgres::{Client, Transaction};
 
 use super::recover::recover;
+use crate::check::Purpose;
+use crate::check::postgres::require_privileges;
 use crate::check::subscription::subscription;
 use crate::cli::args::HandoverArgs;
 use crate::config::Config;
@@ -62,6 +64,9 @@ use crate::state::{not_streamed, watermark};
 /// Returns a usage error if the application is still writing, or the slot was not sealed. The
 /// command can safely be rerun after any error.
 pub(crate) async fn handover(config: &Config, args: &HandoverArgs) -> Result<()> {
+    if !args.dry_run {
+        require_privileges(config, Purpose::Cutover).await?;
+    }
     if args.seal {
         interruptible(seal(config, args)).await
     } else {

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::check::Purpose;
+use crate::check::postgres::require_privileges;
 use crate::cli::args::PruneArgs;
 use crate::config::Config;
 use crate::error::{Error, Result};
@@ -30,6 +32,9 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
         dry_run: args.dry_run,
     };
     let mut client = connect(config).await?;
+    if !args.dry_run {
+        require_privileges(config, Purpose::Prune).await?;
+    }
     let report = pass(config, &mut client.client, &limits, None).await?;
     if !args.dry_run && (report.rows > 0 || !report.partitions.is_empty()) {
         let detail = json!({ "before": report.before, "rows": report.rows, "partitions": report.partitions });

@@ -295,3 +295,34 @@ fn recover_as_the_workers_role_publishes_nothing() {
     env.run_ok(&["recover"]);
     env.wait_delivered();
 }
+
+/// Each role could do the command's first steps, and would fail only at a later one.
+#[apply(test)]
+fn a_command_that_lacks_a_privilege_changes_nothing() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "an event from before the slot is not published");
+    env.settings.worker = EAGER.to_owned();
+    env.write_config();
+    env.insert(1, 1);
+    env.run_ok(&["init", "--from-now"]);
+    let mut worker = env.start_streaming();
+    env.insert(2, 3);
+    watermark_passed(&mut env);
+    worker.stop();
+    let role = role(&mut env, "almost");
+    env.sql(&format!(
+        "GRANT USAGE ON SCHEMA outbox_tailer TO {role}; GRANT SELECT, DELETE ON outbox_event TO {role};
+         GRANT SELECT ON ALL TABLES IN SCHEMA outbox_tailer TO {role}"
+    ));
+    let lacks = ["lacks these privileges", "outbox_tailer.audit"];
+    env.assert_usage_error(&["prune", "--retention", "0s"], &lacks);
+    env.assert_usage_error(&["handover", "--seal"], &lacks);
+    env.sql(&format!(
+        "GRANT INSERT, UPDATE ON outbox_tailer.audit TO {role}"
+    ));
+    let lacks = ["DELETE ON outbox_tailer.not_streamed"];
+    env.assert_usage_error(&["backfill", "--not-streamed"], &lacks);
+    assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_event"), 4);
+    assert_eq!(env.topic.count(), 3);
+    env.log_in_as("postgres");
+}
