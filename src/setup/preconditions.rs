@@ -36,7 +36,7 @@ impl Init<'_> {
         }
         let first = if left.has_slot {
             format!(
-                ", after dropping replication slot {name} with `outbox-tailer drop --give-up-undelivered {name}`"
+                ", after dropping replication slot {name} with `outbox-tailer drop --give-up-undelivered {name}`, which abandons any event that only the slot has"
             )
         } else {
             String::new()

@@ -121,7 +121,7 @@ impl Init<'_> {
                             "{what} was dropped with {} that can no longer be published",
                             counted(left, "event")
                         ),
-                        "deal with these and any other events that have not been streamed yet, then run `outbox-tailer init --start-over --from-now`",
+                        "deal with these and any other events that have not been streamed yet, then run `outbox-tailer init --start-over --from-now`, which leaves them unpublished",
                     )
                 } else {
                     cannot(
