@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use rdkafka::client::{Client, ClientContext};
 use rdkafka::metadata::{Metadata, MetadataBroker};
 
 use super::client::with_properties;
@@ -15,6 +16,16 @@ use crate::config::KafkaConfig;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 /// A new client is often answered by another broker than its bootstrap server.
 const ATTEMPTS: usize = 5;
+
+/// Returns whether the client gets its metadata from a fenced broker. Blocks.
+pub(super) fn is_misled(
+    client: &Client<impl ClientContext>,
+    kafka: &KafkaConfig,
+    topic: Option<&str>,
+) -> bool {
+    let view = client.fetch_metadata(topic, TIMEOUT);
+    view.is_ok_and(|view| newer_brokers(&view, kafka, topic).is_some())
+}
 
 /// Asks another broker than the one that sent `view`. If it lists fewer brokers, returns the
 /// configuration with those as bootstrap servers.

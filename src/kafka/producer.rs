@@ -364,9 +364,7 @@ impl Producer {
     pub(crate) fn suspect_fenced_broker(&self, topic: Option<String>) {
         let (client, kafka) = (self.shared(), Arc::clone(&self.kafka));
         tokio::task::spawn_blocking(move || {
-            let topic = topic.as_deref();
-            let view = client.client().fetch_metadata(topic, fenced::TIMEOUT);
-            if view.is_ok_and(|view| fenced::newer_brokers(&view, &kafka, topic).is_some()) {
+            if fenced::is_misled(client.client(), &kafka, topic.as_deref()) {
                 client.queue().context.broker_loss.mark_lost();
             }
         });

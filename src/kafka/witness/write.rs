@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode;
-use rdkafka::producer::{FutureProducer, FutureRecord};
+use rdkafka::producer::{FutureProducer, FutureRecord, Producer as _};
 use tokio::sync::mpsc;
 
 use super::file::{read_file, temporary_path, write_file};
 use super::record::{WitnessRecord, witness_unavailable};
-use crate::config::{Config, WitnessConfig as Settings};
+use crate::config::{Config, KafkaConfig, WitnessConfig as Settings};
 use crate::core::Diagnostic;
 use crate::core::Lsn;
 use crate::core::batches::is_acknowledgement;
@@ -19,13 +19,15 @@ use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result};
 use crate::kafka::broker_loss::BrokerLoss;
 use crate::kafka::client::{ErrorContext, QuietContext, with_properties};
-use crate::kafka::{self, tools};
+use crate::kafka::{self, fenced, tools};
 
 /// The timeout of a command's witness write. A Kafka cluster can take half a minute to elect a
 /// leader.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a pending witness write checks whether its client has lost all brokers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Every so many checks, it also asks whether its client follows a fenced broker.
+const CHECKS_PER_SUSPICION: u64 = 10;
 
 /// Writes one witness record, which is durable when this returns.
 pub(crate) async fn write(writer: &WitnessSink, record: &WitnessRecord) -> Result<()> {
@@ -119,6 +121,7 @@ pub enum WitnessSink {
         topic: String,
         allow: Command,
         lost: Arc<BrokerLoss>,
+        kafka: Arc<KafkaConfig>,
     },
 }
 
@@ -148,21 +151,38 @@ impl WitnessSink {
                     topic: topic.clone(),
                     allow,
                     lost,
+                    kafka: Arc::new(config.kafka.clone()),
                 })
             }
         })
     }
 
-    /// Completes only if the Kafka client has permanently lost its brokers.
+    /// Completes only if the Kafka client has permanently lost its brokers, or follows a fenced one.
     async fn wait_for_broker_loss(&self) -> Error {
-        let WitnessSink::Kafka { lost, .. } = self else {
+        let WitnessSink::Kafka {
+            producer,
+            topic,
+            lost,
+            kafka,
+            ..
+        } = self
+        else {
             return std::future::pending().await;
         };
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Err(e) = lost.check() {
-                return e;
+            for _ in 0..CHECKS_PER_SUSPICION {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                if let Err(e) = lost.check() {
+                    return e;
+                }
             }
+            let (producer, topic) = (producer.clone(), topic.clone());
+            let (lost, kafka) = (Arc::clone(lost), Arc::clone(kafka));
+            tokio::task::spawn_blocking(move || {
+                if fenced::is_misled(producer.client(), &kafka, Some(&topic)) {
+                    lost.mark_lost();
+                }
+            });
         }
     }
 }

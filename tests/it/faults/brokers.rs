@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::delivery::exactly_once::VISIBLE_LATER;
 use crate::faults::servers_fail::{wait_for_more_events, wait_until_confirmed};
-use crate::support::servers::{self, Kafka};
+use crate::support::proxy::Proxy;
+use crate::support::servers::{self, Kafka, free_port};
 use crate::support::test_env::{Invariant, Load, TestEnv};
 use crate::support::{env_number, eventually, oracle};
 
@@ -164,4 +165,78 @@ fn commands_and_starts_succeed_while_one_broker_is_down() {
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
     env.run_ok(&["recover"]);
     env.wait_delivered();
+}
+
+/// Starts a broker that is also the controller, and a second one that reaches it through a proxy.
+fn brokers_with_a_proxied_controller() -> (Proxy, [Arc<Kafka>; 2]) {
+    let controller = free_port();
+    let proxy = Proxy::start(controller);
+    let start = |id: u8, voter: u16, role: &str| {
+        Arc::new(Kafka::start_in_cluster(&[
+            &format!("node.id={id}"),
+            &format!("controller.quorum.voters=1@127.0.0.1:{voter}"),
+            "default.replication.factor=2",
+            "leader.imbalance.check.interval.seconds=1",
+            role,
+        ]))
+    };
+    let advertised = format!(
+        "advertised.listeners=PLAINTEXT://127.0.0.1:{{port}},CONTROLLER://127.0.0.1:{}",
+        proxy.port
+    );
+    let brokers = [
+        start(1, controller, &advertised),
+        start(2, proxy.port, "process.roles=broker"),
+    ];
+    (proxy, brokers)
+}
+
+/// Returns whether the client id in a request's header ends with 2, as those of broker 2 do.
+fn is_from_broker_2(request: &[u8]) -> bool {
+    let length = request.get(13).copied().map_or(0, usize::from);
+    length > 0 && request.get(13 + length) == Some(&b'2')
+}
+
+/// Such a broker tells clients that it still leads its partitions, with the end offsets of that moment.
+#[apply(test)]
+#[before_release]
+fn a_broker_that_is_cut_off_from_the_controller_causes_no_stall_and_no_false_alarm() {
+    let (proxy, brokers) = brokers_with_a_proxied_controller();
+    let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&brokers[0]));
+    env.exempt(
+        &[Invariant::PositionBehindTopic],
+        "the fenced broker reports stale end offsets",
+    );
+    env.brokers = format!("{},{}", brokers[1].brokers(), brokers[0].brokers());
+    env.settings.worker = "idle_interval_ms = 100\nwatermark_interval_ms = 100".to_owned();
+    env.write_config();
+    env.init();
+    let write = |env: &mut TestEnv| (1..=20).for_each(|key| _ = env.insert(key, 1));
+    let mut worker = env.start_streaming();
+    wait_for_leadership(&env, &brokers[1], true);
+    write(&mut env);
+    env.wait_confirmed();
+
+    proxy.reject(is_from_broker_2);
+    wait_for_leadership(&env, &brokers[1], false);
+    for _ in 0..3 {
+        write(&mut env);
+        env.wait_confirmed();
+        for command in ["verify", "status", "repair --dry-run"] {
+            let output = env.run(&Vec::from_iter(command.split(' ')));
+            let alarms = ["has lost", "lost events", "missing"];
+            assert!(
+                !alarms.iter().any(|alarm| output.stdout.contains(alarm)),
+                "{command}: {output:#?}"
+            );
+        }
+        assert!(worker.logged("has lost").is_empty(), "{:#?}", worker.log());
+        worker.stop();
+        worker = env.start_streaming();
+    }
+    proxy.heal();
+    wait_for_leadership(&env, &brokers[1], true);
+    wait_until_confirmed(&mut env);
+    env.run_ok(&["verify"]);
+    worker.stop();
 }

@@ -51,6 +51,8 @@ struct State {
     unanswered: bool,
     /// The server side stays open when the client disconnects.
     keeps_upstream: bool,
+    /// Selects the connections to close, by their first bytes.
+    rejects: Option<fn(&[u8]) -> bool>,
     delay: Duration,
     bytes_per_s: Option<u64>,
     connections: Vec<Connection>,
@@ -160,6 +162,11 @@ impl Proxy {
         });
     }
 
+    /// Closes each connection, new or open, whose first bytes `rejects` selects.
+    pub fn reject(&self, rejects: fn(&[u8]) -> bool) {
+        self.change(|state| state.rejects = Some(rejects));
+    }
+
     /// Keeps the server side open when a client disconnects, as if the client's machine had lost
     /// power.
     pub fn keep_upstream(&self) {
@@ -175,6 +182,7 @@ impl Proxy {
     pub fn heal(&self) {
         self.change(|state| {
             state.triggers.clear();
+            state.rejects = None;
             (state.unanswered, state.keeps_upstream) = (false, false);
             (state.delay, state.bytes_per_s) = (Duration::ZERO, None);
             for connection in &mut state.connections {
@@ -270,9 +278,13 @@ fn pump(shared: &Shared, number: usize, way: Direction, mut from: TcpStream, mut
 fn apply_faults(shared: &Shared, number: usize, way: Direction, chunk: &mut [u8]) -> Option<usize> {
     let mut state = shared.lock();
     state.fire_triggers(number, way, chunk);
+    let rejects = state.rejects;
     let connection = &mut state.connections[number];
     if way == ToServer && connection.opening.len() < 1024 {
         connection.opening.extend_from_slice(chunk);
+    }
+    if rejects.is_some_and(|rejects| rejects(&connection.opening)) {
+        return None;
     }
     if connection.held[way as usize] {
         state.injected += 1;
