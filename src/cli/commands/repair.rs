@@ -13,6 +13,7 @@ use crate::outbox::verification;
 use crate::outbox::verification::summary::NamedEvent;
 use crate::outbox::verification::verdict::Verdict;
 use crate::output::{outln, print};
+use crate::state::not_streamed;
 
 /// The ids go into one SQL statement and one audit record, which limits their number.
 const EVENTS_MAX: usize = 100_000;
@@ -46,6 +47,13 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         outln!(
             "not republishing {} with another verdict; run `outbox-tailer verify` for details",
             counted(others, "event")
+        );
+    }
+    if let listed @ 1.. = summary.count(|verdict| verdict == Verdict::NotStreamed) {
+        outln!(
+            "the topics lack {} that outbox_tailer.not_streamed lists; {}",
+            counted(listed, "event"),
+            not_streamed::HINT
         );
     }
     print(&summary.unmatched_lines())?;

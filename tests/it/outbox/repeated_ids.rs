@@ -72,6 +72,8 @@ fn a_row_that_was_not_streamed_stands_for_no_other_row() {
     let mut worker = env.start_streaming();
     write(&mut env, 3, "streamed");
     env.run_ok(&["backfill", "--not-streamed", "--key", "1"]);
+    let repaired = env.run_ok(&["repair", "--wait", "100"]).stdout;
+    assert!(repaired.contains("the topics lack 1 event"), "{repaired}");
     env.sql("UPDATE outbox_event SET event_type = 'F' WHERE order_id = 2");
     assert_eq!(kept(&mut env), ["old of 2"]);
     assert_eq!(published(&env), ["old of 1", "streamed"]);
