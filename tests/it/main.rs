@@ -87,7 +87,7 @@ impl Test {
 
     /// Returns whether the test is in shard `k/n` of the pre-release tests. That depends only on its
     /// name. The tests that build earlier releases share a shard, because that takes minutes.
-    /// Only `make model` runs the long model test, because some of its histories still fail.
+    /// The long model test is in every shard, with other seeds.
     fn is_in_shard(&self, shard: &str) -> bool {
         let (k, n) = shard.split_once('/').expect("OUTBOX_SHARD is k/n");
         let [k, n] = [k, n].map(|number| number.parse::<u32>().expect("OUTBOX_SHARD is k/n"));
@@ -97,7 +97,7 @@ impl Test {
             .is_some_and(|(name, _)| name.ends_with("::no_release"));
         let hash = Sha256::digest(if needs_release { "releases" } else { &name });
         let hash = u32::from_be_bytes(*hash.first_chunk().unwrap());
-        self.before_release && hash % n + 1 == k && !name.starts_with("commands_model::")
+        self.before_release && (hash % n + 1 == k || name.ends_with("_in_many_histories"))
     }
 }
 

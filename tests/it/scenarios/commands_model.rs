@@ -41,13 +41,31 @@ fn no_command_loses_an_event_without_naming_it() {
 fn no_command_loses_an_event_in_many_histories() {
     let shard = std::env::var("OUTBOX_SHARD").unwrap_or_default();
     let shard = shard.split('/').next().and_then(|k| k.parse().ok());
-    check_histories(1000 * shard.unwrap_or(1), 640, 8);
+    check_histories(1000 * shard.unwrap_or(1), 440, 6);
+}
+
+/// Sequences that few seeds draw.
+#[apply(test)]
+#[before_release]
+fn no_command_loses_an_event_in_rare_histories() {
+    let plans = [
+        // Rows are written while `init` takes its snapshot.
+        Plan::parse("Sequences / WriteOversized:0:3 InitFromNow:0:3:& Write:0:3 StartOver:0:2"),
+        // `accept-gap` lists published events, whose topic is then lost.
+        Plan::parse(
+            "ExactlyOnce / InitPublish:0:0 Write:0:0 DropSlot:0:0 Recover:0:0 Write:0:2 AdvanceSlot:0:3 \
+             AcceptGap:0:1 RecreateTopic:0:0 CatchUp:0:0 Repair:0:0",
+        ),
+        // `recover` runs before the worker reaches a row that has bypassed the trigger.
+        Plan::draw(9008, STEPS_PER_HISTORY),
+        // A later row takes the id of a parked event.
+        Plan::draw(9013, STEPS_PER_HISTORY),
+    ];
+    check_plans(&plans, 0, 4);
 }
 
 /// The arguments are the defaults of the variables.
 fn check_histories(first: u64, steps: u64, parallel: u64) {
-    // A lost event can look like a timeout, so no failure of this test is retried.
-    let _never_retried = Defer(|| _ = timeouts::take_timed_out());
     let first = env_number("OUTBOX_SEED", first);
     let steps = env_number("OUTBOX_MODEL_STEPS", steps);
     let seeds = (0..steps.div_ceil(STEPS_PER_HISTORY as u64)).map(|n| first.wrapping_add(n));
@@ -55,6 +73,13 @@ fn check_histories(first: u64, steps: u64, parallel: u64) {
         Ok(text) => vec![Plan::parse(&text)],
         Err(_) => Vec::from_iter(seeds.map(|seed| Plan::draw(seed, STEPS_PER_HISTORY))),
     };
+    check_plans(&plans, first, parallel);
+}
+
+/// `first` is the number under which the first plan is reported.
+fn check_plans(plans: &[Plan], first: u64, parallel: u64) {
+    // A lost event can look like a timeout, so no failure of this test is retried.
+    let _never_retried = Defer(|| _ = timeouts::take_timed_out());
     // An open transaction delays the watermarks and new slots of a whole server, so histories that
     // run at once cannot share one.
     let settings = ["autovacuum=off", "max_wal_size=64MB", "min_wal_size=32MB"];
@@ -62,7 +87,7 @@ fn check_histories(first: u64, steps: u64, parallel: u64) {
     let servers = timeouts::run_parallel((0..count).map(|_| || Postgres::start(&settings)));
 
     let began = Instant::now();
-    let outcomes = run_all(&servers, &plans);
+    let outcomes = run_all(&servers, plans);
     print_coverage(&outcomes, began.elapsed());
     let mut failures = Vec::new();
     for (n, (plan, outcome)) in (0..).zip(plans.iter().zip(outcomes)) {

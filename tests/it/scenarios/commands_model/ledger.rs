@@ -253,6 +253,22 @@ impl History<'_> {
         entries
     }
 
+    /// Returns whether an event is in the table in which the commands name those that are not streamed.
+    pub fn read_not_streamed(&mut self) -> impl Fn(&Event) -> bool + use<> {
+        let sql =
+            "SELECT table_oid::regclass::text, event_id, coalesce(to_jsonb(n)->>'event_key', '')
+                   FROM outbox_tailer.not_streamed n WHERE slot = current_database()";
+        let rows = self.client.query(sql, &[]).unwrap();
+        move |e| {
+            rows.iter().any(|row| {
+                let [table, id, key]: [&str; 3] = [0, 1, 2].map(|at| row.get(at));
+                table == format!("t{}", e.table)
+                    && id == e.id
+                    && (key.is_empty() || key == format!("key={}", e.key))
+            })
+        }
+    }
+
     /// Notices events that are no longer parked.
     pub fn recheck_parked(&mut self) {
         if self.events.iter().any(|event| event.is_parked) {

@@ -318,6 +318,14 @@ impl History<'_> {
         if step.action == AcceptGap && command.was_killed {
             self.change(is_in_gap, |e| e.promise = Promise::NotStreamed);
         }
+        // `accept-gap` also lists the published events that no watermark proves.
+        if step.action == AcceptGap && has_stream {
+            let is_listed = self.read_not_streamed();
+            self.change(
+                |e| e.promise == Promise::Delivery && e.record != Record::Never && is_listed(e),
+                |e| e.promise = Promise::NotStreamed,
+            );
+        }
         Ok(())
     }
 
@@ -351,20 +359,20 @@ impl History<'_> {
                         is_existing(e) && is_missing(e, Promise::Delivery)
                     });
                 }
-                let counted = count(&report["existing_rows"]["not_streamed"]);
+                // A row that was written while `init` ran can be on either side of its snapshot.
+                let is_listed = self.read_not_streamed();
+                let is_skipped = |e: &Event| is_existing(e) && (e.lsn <= start || is_listed(e));
                 self.allow(
-                    counted,
+                    count(&report["existing_rows"]["not_streamed"]),
                     "init --from-now skipped more rows than it counted",
                     |e| {
-                        is_existing(e)
-                            && is_missing(e, Promise::Nothing)
+                        is_skipped(e)
+                            && e.promise == Promise::Nothing
+                            && e.is_missing()
                             && e.record == Record::Never
                     },
                 )?;
-                self.change(
-                    |e| is_existing(e) && e.lsn <= start,
-                    |e| e.promise = Promise::NotStreamed,
-                );
+                self.change(is_skipped, |e| e.promise = Promise::NotStreamed);
             }
             Cutover | CutoverDrain => {
                 self.is_cut_over = true;
