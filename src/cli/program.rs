@@ -28,6 +28,8 @@ const FORCED: i32 = 5;
 
 /// Runs the command that the command line names.
 pub fn main() -> ExitCode {
+    // If librdkafka initialized OpenSSL, `exit` would free it under the threads that still use it.
+    openssl::init();
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
     let name = matches.subcommand_name().unwrap_or_default();

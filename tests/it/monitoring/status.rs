@@ -560,3 +560,29 @@ fn the_status_is_incomplete_while_an_event_is_parked() {
     assert_incomplete(&env, "1 event is parked");
     worker.stop();
 }
+
+fn no_gdb() -> Option<String> {
+    let found = std::process::Command::new("gdb").arg("--version").output();
+    found.err().map(|e| format!("gdb cannot be run: {e}"))
+}
+
+/// During a Kafka outage, librdkafka's threads outlive `main`, and would crash in a freed OpenSSL.
+#[apply(test)]
+#[before_release]
+#[unless(no_gdb)]
+fn openssl_is_not_freed_at_exit() {
+    let mut env = TestEnv::new();
+    env.init();
+    let status = worker::program(&env.config, &["status"]);
+    let output = std::process::Command::new("gdb")
+        .args(["-batch", "-readnever", "-ex", "set breakpoint pending on"])
+        .args(["-ex", "break OPENSSL_cleanup", "-ex", "run", "--args"])
+        .arg(status.get_program())
+        .args(status.get_args())
+        .env_clear()
+        .env("PATH", std::env::var_os("PATH").unwrap())
+        .output()
+        .unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(printed.contains(") exited "), "{output:#?}");
+}
