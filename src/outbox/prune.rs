@@ -22,6 +22,7 @@ use crate::outbox::prune::references::References;
 use crate::outbox::prune::rows::delete_rows;
 use crate::output::Throttle;
 use crate::output::note;
+use crate::postgres::catalog::row_filters::STATISTICS_DELAY;
 use crate::postgres::{self, sql_error};
 use crate::state::acknowledged::{DeliveryProof, VerifiedRows};
 use crate::state::diagnosis;
@@ -150,6 +151,8 @@ pub(crate) async fn pass(
     let Some(mut proof) = DeliveryProof::new(client, &slot_states, limits.retention).await? else {
         return Ok(report);
     };
+    let counted_at =
+        tokio::time::Instant::now() + STATISTICS_DELAY.saturating_sub(limits.retention);
     let verified = proof
         .require_verification(client, config.verify.is_some())
         .await?;
@@ -187,7 +190,7 @@ pub(crate) async fn pass(
         if verified.is_none()
             && proof
                 .filters
-                .might_match_by_update(client, table, root)
+                .might_match_by_update(client, table, root, counted_at)
                 .await?
         {
             let text = format!(

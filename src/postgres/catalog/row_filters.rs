@@ -5,7 +5,9 @@
 //! nor as published by it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use tokio::time::{Instant, sleep_until};
 use tokio_postgres::{Client, GenericClient};
 
 use crate::config::{Config, TableConfig};
@@ -13,6 +15,9 @@ use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::postgres::catalog::event::has_updates;
 use crate::postgres::sql_error;
+
+/// An idle session adds its updates to the statistics after 10 s (`PGSTAT_IDLE_INTERVAL` in `pgstat.c`).
+pub(crate) const STATISTICS_DELAY: Duration = Duration::from_secs(12);
 
 /// The row filter conditions by table OID. A table without an entry is published in full.
 #[derive(Debug, Clone, Default)]
@@ -49,28 +54,37 @@ impl RowFilters {
 
     /// Returns whether rows of a table were updated while a row filter has another column than the
     /// key. It relies on the server's statistics, which a crash or a failover resets.
+    ///
+    /// The updates of interest are counted by `counted_at`, so a negative answer waits until then.
     pub(crate) async fn might_match_by_update(
         &self,
         client: &Client,
         table: &TableConfig,
         oid: u32,
+        counted_at: Instant,
     ) -> Result<bool> {
         if !self.0.contains_key(&oid) {
             return Ok(false);
         }
         let key = table.member(&table.key).and_then(|key| key.column.as_ref());
         let sql = format!(
-            "SELECT {} AND EXISTS (
+            "SELECT {}, EXISTS (
                SELECT FROM pg_publication_rel p, regexp_matches(p.prqual::text, ':varattno ([0-9]+)', 'g') used, pg_attribute a
                WHERE p.prrelid = $1 AND a.attrelid = $1 AND a.attnum = used[1]::integer AND a.attname::text <> ALL ($2))",
             has_updates("$1::oid")
         );
-        let found = client
-            .query_one(&sql, &[&oid, &key.unwrap_or(&table.key).0])
-            .await;
-        let found =
-            found.map_err(|e| sql_error("could not read the publication's row filters", e))?;
-        Ok(found.get(0))
+        let key = &key.unwrap_or(&table.key).0;
+        loop {
+            let is_final = Instant::now() >= counted_at;
+            let found = client.query_one(&sql, &[&oid, key]).await;
+            let found =
+                found.map_err(|e| sql_error("could not read the publication's row filters", e))?;
+            let (has_updates, has_other_column): (bool, bool) = (found.get(0), found.get(1));
+            if has_updates || !has_other_column || is_final {
+                return Ok(has_updates && has_other_column);
+            }
+            sleep_until(counted_at).await;
+        }
     }
 }
 

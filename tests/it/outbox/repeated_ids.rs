@@ -174,8 +174,14 @@ fn a_row_that_was_updated_into_the_row_filter_is_kept() {
     let mut worker = env.start_streaming();
     write(&mut env, 1, "streamed");
     assert_eq!(kept(&mut env), [""; 0]);
-    env.sql("INSERT INTO outbox_event VALUES (2, 1, 'Draft', 'draft')");
-    env.sql("UPDATE outbox_event SET event_type = 'E'; SELECT pg_stat_force_next_flush()");
+    // This session has just reported its statistics, so it reports the update only after ten idle seconds.
+    let mut writer = env.postgres.connect(&env.database);
+    for statement in [
+        "INSERT INTO outbox_event VALUES (2, 1, 'Draft', 'draft'); SELECT pg_stat_force_next_flush()",
+        "UPDATE outbox_event SET event_type = 'E'",
+    ] {
+        writer.batch_execute(statement).unwrap();
+    }
     assert_eq!(kept(&mut env), ["draft"]);
     worker.stop();
 }

@@ -244,8 +244,10 @@ impl History<'_> {
     fn wait_for(&mut self, command: &mut Command) -> CommandOutput {
         let began = Instant::now();
         let child = &mut command.child;
+        // Under a row filter, `prune` waits for the server's statistics.
+        let patience = PATIENCE * if command.step.action == Prune { 3 } else { 1 };
         while child.try_wait().unwrap().is_none() {
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > patience {
                 child.kill().unwrap();
             } else if began.elapsed() > Duration::from_secs(1) {
                 self.commit(); // the command is probably waiting for this transaction
