@@ -348,7 +348,7 @@ impl clap::ValueEnum for Purpose {
     fn to_possible_value(&self) -> Option<PossibleValue> {
         let named = PossibleValue::new;
         Some(match self {
-            Self::Init => named("init"),
+            Self::Init => named("init").alias("drop"),
             Self::Run => named("run").aliases(["status", "peek"]),
             Self::Skip => named("skip").aliases(["parked", "unverified"]),
             Self::Prune => named("prune"),

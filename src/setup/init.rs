@@ -95,6 +95,12 @@ pub(crate) struct ExistingSetup {
     changes: TableChanges,
 }
 
+impl ExistingSetup {
+    pub(crate) fn changes_sources(&self) -> bool {
+        !(self.changes.added.is_empty() && self.changes.removed.is_empty())
+    }
+}
+
 /// The tables that were added to the configuration since the position row was written, and the tables
 /// and prefixes that were removed.
 #[derive(Default)]

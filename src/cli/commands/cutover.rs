@@ -211,6 +211,9 @@ async fn validate(
     needs_trigger: bool,
 ) -> Result<()> {
     preflight::privileges(init, needs_trigger).await?;
+    if args.drain {
+        preflight::may_update(init).await?;
+    }
     if needs_slot {
         init.validate().await?;
     }

@@ -10,6 +10,8 @@ use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 use tokio_postgres::Client;
 
+use crate::check::Purpose;
+use crate::check::postgres::require_privileges;
 use crate::cli::args::DropArgs;
 use crate::config::Config;
 use crate::core::Diagnostic;
@@ -107,6 +109,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
         out_sql!("BEGIN;\n{forget};\nCOMMIT;");
         return Ok(());
     }
+    require_privileges(config, Purpose::Init).await?;
     // The audit record must be committed before the slot is dropped, so it has its own session.
     let auditor = postgres::connect(&config.postgres).await?;
     let cleared = Cleared::check(client, config, step, Duration::from_secs(args.wait)).await?;

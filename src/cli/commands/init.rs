@@ -57,11 +57,15 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     if args.sample {
         init.migrate_sample().await?;
     }
-    if init.is_fresh().await? {
+    if init.is_fresh().await? || (args.start_over && !args.dry_run) {
         check::postgres::require_privileges(config, Purpose::Init).await?;
     }
     init.validate_verification().await?;
     let found = init.prepare().await?;
+    // An `init` that has nothing to do also works with the worker's role.
+    if found.changes_sources() && !args.dry_run {
+        check::postgres::require_privileges(config, Purpose::Init).await?;
+    }
     let row = init.row().await?.filter(|_| !args.start_over);
     let is_due = |table: &TableConfig| {
         let is_new = row

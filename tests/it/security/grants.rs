@@ -322,6 +322,13 @@ fn a_command_that_lacks_a_privilege_changes_nothing() {
     ));
     let lacks = ["DELETE ON outbox_tailer.not_streamed"];
     env.assert_usage_error(&["backfill", "--not-streamed"], &lacks);
+    env.sql(&format!(
+        "ALTER ROLE {role} REPLICATION; GRANT UPDATE ON outbox_tailer.position TO {role}"
+    ));
+    env.wait_slot_released();
+    let slot = env.slot.clone();
+    env.assert_usage_error(&["drop", "--give-up-undelivered", &slot], &["lacks these"]);
+    env.assert_usage_error(&["init", "--start-over", "--from-now"], &["lacks these"]);
     assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_event"), 4);
     assert_eq!(env.topic.count(), 3);
     env.log_in_as("postgres");

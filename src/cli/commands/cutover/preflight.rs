@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::publishable;
+use tokio_postgres::types::ToSql;
+
 use crate::config::{TableConfig, WitnessConfig};
 use crate::core::Diagnostic;
 use crate::core::quote::Command;
@@ -37,13 +39,27 @@ WHERE NOT has_table_privilege(c.oid, w.privilege)";
 /// Fails if the role lacks a privilege that the cutover needs.
 pub(crate) async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Result<()> {
     let (schemas, tables) = table_parameters(&init.config.tables);
-    let client = &init.sql.client;
-    let rows = client
-        .query(
-            MISSING_PRIVILEGES,
-            &[&schemas, &tables, &init.publication(), &changes_triggers],
-        )
-        .await;
+    let parameters: [&(dyn ToSql + Sync); _] =
+        [&schemas, &tables, &init.publication(), &changes_triggers];
+    require_none(init, MISSING_PRIVILEGES, &parameters).await
+}
+
+/// Fails if the role cannot mark the rows that `--drain` publishes.
+pub(crate) async fn may_update(init: &Init<'_>) -> Result<()> {
+    let sql = "SELECT 'UPDATE on table ' || c.oid::regclass FROM unnest($1::text[], $2::text[]) AS w(schema, name)
+               JOIN pg_namespace n ON n.nspname = w.schema JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
+               WHERE NOT has_any_column_privilege(c.oid, 'UPDATE')";
+    let (schemas, tables) = table_parameters(&init.config.tables);
+    require_none(init, sql, &[&schemas, &tables]).await
+}
+
+/// `sql` lists the missing privileges.
+async fn require_none(
+    init: &Init<'_>,
+    sql: &str,
+    parameters: &[&(dyn ToSql + Sync)],
+) -> Result<()> {
+    let rows = init.sql.client.query(sql, parameters).await;
     let rows = rows.map_err(|e| sql_error("could not read the role's privileges", e))?;
     let missing: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
     if missing.is_empty() {
