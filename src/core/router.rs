@@ -40,10 +40,15 @@ impl Limits {
             .filter(|limit| bytes > *limit && (!self.compressed || self.client >= *limit))
     }
 
+    /// Returns whether the topic's limit is exceeded, and the operator has set a client's limit that
+    /// would not follow it.
+    pub(crate) fn needs_both_raised(&self, bytes: usize) -> bool {
+        (self.exceeded_topic_limit(bytes)).is_some_and(|limit| self.client <= limit)
+    }
+
     fn describe_exceeded(&self, bytes: usize) -> String {
         match self.exceeded_topic_limit(bytes) {
-            // The operator has set the client's limit, so both must be raised.
-            Some(limit) if self.client <= limit => self.to_string(),
+            Some(_) if self.needs_both_raised(bytes) => self.to_string(),
             Some(limit) => format!("the topic's max.message.bytes is {limit}"),
             None => format!("the client's message.max.bytes is {}", self.client),
         }

@@ -36,6 +36,20 @@ pub(crate) fn allow(kafka: &KafkaConfig, operations: &[&str]) -> Command {
     })
 }
 
+/// Returns a topic size limit for a record of `bytes`. The margin is for the headers and the batch,
+/// which a rejection does not count.
+pub(crate) fn limit_for(bytes: usize) -> usize {
+    (bytes + 4096).next_multiple_of(1 << 16)
+}
+
+/// Returns the `kafka-configs.sh` command that applies settings, such as `a=1,b=2`, to a topic.
+pub(crate) fn alter_topic(kafka: &KafkaConfig, topic: &str, settings: String) -> Command {
+    command(kafka, "kafka-configs.sh")
+        .flag("--alter")
+        .option("--topic", topic)
+        .option("--add-config", settings)
+}
+
 /// Returns whether a suggested command changes ACLs, as those of [`allow`] do.
 pub(crate) fn changes_acls(command: &Command) -> bool {
     command.to_string().split(' ').next() == Some(ACL_TOOL)

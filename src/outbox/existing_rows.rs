@@ -70,7 +70,9 @@ pub(crate) async fn check(config: &Config, any_order: bool) -> Result<Vec<Error>
                 .await?;
             if let Some(event) = found.first() {
                 let refusal = event.refusal(&table.name);
-                let hinted = refusal.diagnostic().with_hint("correct or delete the row");
+                let hinted = refusal
+                    .diagnostic()
+                    .with_hint("correct the row; deleting it loses the event");
                 faults.push(about_table(Error::new(refusal.kind, hinted), &table.name));
                 continue;
             }
@@ -508,7 +510,7 @@ fn with_poison_hint(error: Error) -> Error {
     if !is_poison(&error) {
         return error;
     }
-    let hint = "the table was not added; correct or delete the row, or set on_poison, and run this command again";
+    let hint = "the table was not added; remove the cause or set on_poison, and run this command again; deleting the row loses the event";
     let hinted = Error::new(error.kind, error.diagnostic().with_hint(hint));
     match error.detail["table"].as_str() {
         Some(table) => about_table(hinted, table),

@@ -21,6 +21,7 @@ use crate::core::window::WindowLimits;
 use crate::core::{Diagnostic, Sources, UnpublishableEvent, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::offsets::UnstoredOffsets;
+use crate::kafka::tools;
 use crate::kafka::transactions::{
     CommitOutcome, EncodedWitness, TRANSACTION_MAX, transactional_id,
 };
@@ -392,6 +393,16 @@ impl Publisher {
     /// Returns the refusal for an event that has no record. A stored row can be older than its schema.
     fn not_routed(&self, event: &UnpublishableEvent) -> Error {
         let error = unpublishable_error(event);
+        if let Unpublishable::TooLarge { bytes, limits } = event.why
+            && limits.exceeded_topic_limit(bytes).is_some()
+            && let Some(topic) = self.driver.halted_topic()
+        {
+            let setting = format!("max.message.bytes={}", tools::limit_for(bytes));
+            let raise = tools::alter_topic(&self.config.kafka, topic, setting);
+            let hint = format!("raise the limit of topic {topic} with `{raise}`");
+            let hinted = error.diagnostic().with_hint(hint).suggesting(raise);
+            return Error::new(error.kind, hinted).with_detail(error.detail);
+        }
         let mut tables = self.config.tables.iter();
         let table = tables.find(|table| table.name() == event.table);
         let table = table.filter(|_| matches!(event.why, Unpublishable::Refused(_)));

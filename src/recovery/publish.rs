@@ -155,7 +155,9 @@ impl Recovery<'_> {
         .join(" ");
         let count = self.unpublishable.len();
         if count == 1 {
-            let hint = format!("to skip this event permanently, add {skips}");
+            let hint = format!(
+                "remove the cause and run this command again, or, to skip this event permanently, add {skips}"
+            );
             return Err(Error::new(
                 first.kind,
                 first.diagnostic().with_hint_after("; ", hint),
@@ -168,7 +170,7 @@ impl Recovery<'_> {
         let diagnostic = Diagnostic::new(format!("{at_least}{count} events cannot be published"));
         Err(Error::new(
             first.kind,
-            diagnostic.with_hint_after("; ", format!("to skip them permanently, add {skips}")),
+            diagnostic.with_hint_after("; ", format!("remove the causes and run this command again, or, to skip them permanently, add {skips}")),
         ))
     }
 }

@@ -53,20 +53,19 @@ impl Oversized {
         {
             return None;
         }
-        // The margin is for the headers and the batch, which a rejection does not count.
-        let needed = (self.bytes + 4096).next_multiple_of(1 << 16);
+        let needed = tools::limit_for(self.bytes);
         let is_below = |limit: Option<usize>| limit.is_some_and(|limit| limit < needed);
         let change = match [settings.max_message_bytes, settings.segment_bytes].map(is_below) {
             [true, true] => format!("max.message.bytes={needed},segment.bytes={needed}"),
             [false, true] => format!("segment.bytes={needed}"),
             [_, false] => format!("max.message.bytes={needed}"),
         };
-        let raise = tools::command(kafka, "kafka-configs.sh")
-            .flag("--alter")
-            .option("--topic", topic)
-            .option("--add-config", change);
+        let raise = tools::alter_topic(kafka, topic, change);
         let limit = settings.batch_bytes();
         let then = match limit {
+            _ if matches!(event.why, Unpublishable::TooLarge { bytes, limits } if limits.needs_both_raised(bytes)) => {
+                "then raise message.max.bytes in [kafka.properties] too, and restart the worker"
+            }
             Some(_) => "a halted worker then resumes by itself",
             None => "then restart the worker, which cannot read the limit",
         };

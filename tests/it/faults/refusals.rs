@@ -946,6 +946,27 @@ fn an_oversized_payload_is_published_in_order_once_the_limit_is_raised() {
     });
 }
 
+#[apply(test)]
+fn commands_suggest_raising_a_limit_before_giving_up_an_event() {
+    let mut env = small_limit("'compression.type' = 'none'");
+    env.exempt(crate::support::test_env::POSITIONS, "the slot is replaced");
+    env.init();
+    insert_large(&mut env);
+    crate::outbox::recover::drop_slot(&mut env);
+    let refusal = env.run(&["recover", "--wait", "100"]).stderr;
+    let raise = format!(
+        "--topic {} --add-config max.message.bytes=262144",
+        env.topic.name
+    );
+    let (before, _) = refusal.split_once("--skip").expect(&refusal);
+    assert!(before.contains(&raise), "{refusal}");
+    env.topic.set("max.message.bytes", "262144");
+    eventually("the limit is raised", || {
+        (env.run(&["recover", "--wait", "100"]).code == Some(0)).then_some(())
+    });
+    assert_eq!(env.topic.count(), 1);
+}
+
 /// The worker read the limit when it started, and would keep to it for batches and for `on_poison`.
 #[apply(test)]
 #[before_release]

@@ -60,6 +60,8 @@ fn unpublishable(unpublishable: &UnpublishableEvent) -> Error {
         Refusal::Poison,
         Diagnostic::new(format!("event {id} of {table} cannot be published"))
             .with_detail(why)
-            .with_hint("correct or delete its row, or let a poller publish it"),
+            .with_hint(
+                "remove the cause, or let a poller publish the event; deleting its row loses it",
+            ),
     )
 }
