@@ -1,4 +1,4 @@
-//! All connections to PostgreSQL: SQL sessions and replication sessions.
+//! All connections to PostgreSQL, for SQL and for replication, and the queries of its system catalogs.
 
 pub(crate) mod catalog;
 pub(crate) mod credentials;

@@ -22,7 +22,7 @@ use crate::postgres::catalog::members::MemberSql;
 use crate::state::{audit, position};
 
 const TIME_LIMIT: Duration = Duration::from_secs(10);
-/// The number of rows sampled from each table, as in `stored::topics`.
+/// The number of rows sampled from each table, as in `outbox::topics`.
 const ROWS: u32 = 100_000;
 
 #[derive(Debug, Default)]

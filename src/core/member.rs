@@ -1,7 +1,7 @@
 //! Derives values from the members of a row's JSON columns. The router appends them to the row, so
 //! a member can be used wherever a column can.
 //!
-//! `catalog::members` computes the same values in SQL, for the commands that select stored rows.
+//! `postgres::catalog::members` computes the same values in SQL, for the commands that select stored rows.
 
 use std::borrow::Cow;
 use std::ops::Range;
