@@ -22,8 +22,9 @@ pub(super) fn is_misled(
     client: &Client<impl ClientContext>,
     kafka: &KafkaConfig,
     topic: Option<&str>,
+    timeout: Duration,
 ) -> bool {
-    let view = client.fetch_metadata(topic, TIMEOUT);
+    let view = client.fetch_metadata(topic, timeout);
     view.is_ok_and(|view| newer_brokers(&view, kafka, topic).is_some())
 }
 

@@ -364,7 +364,7 @@ impl Producer {
     pub(crate) fn suspect_fenced_broker(&self, topic: Option<String>) {
         let (client, kafka) = (self.shared(), Arc::clone(&self.kafka));
         tokio::task::spawn_blocking(move || {
-            if fenced::is_misled(client.client(), &kafka, topic.as_deref()) {
+            if fenced::is_misled(client.client(), &kafka, topic.as_deref(), fenced::TIMEOUT) {
                 client.queue().context.broker_loss.mark_lost();
             }
         });

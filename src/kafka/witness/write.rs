@@ -26,8 +26,11 @@ use crate::kafka::{self, fenced, tools};
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a pending witness write checks whether its client has lost all brokers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Every so many checks, it also asks whether its client follows a fenced broker.
-const CHECKS_PER_SUSPICION: u64 = 10;
+/// How often a pending witness write asks whether its client follows a fenced broker.
+const SUSPICION_INTERVAL: Duration = Duration::from_secs(10);
+/// The client has one connection, on which that question waits until the broker has timed out the
+/// write (`request.timeout.ms`, 30 s).
+const SUSPICION_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Writes one witness record, which is durable when this returns.
 pub(crate) async fn write(writer: &WitnessSink, record: &WitnessRecord) -> Result<()> {
@@ -169,20 +172,31 @@ impl WitnessSink {
         else {
             return std::future::pending().await;
         };
-        loop {
-            for _ in 0..CHECKS_PER_SUSPICION {
+        let check = async {
+            loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 if let Err(e) = lost.check() {
                     return e;
                 }
             }
-            let (producer, topic) = (producer.clone(), topic.clone());
-            let (lost, kafka) = (Arc::clone(lost), Arc::clone(kafka));
-            tokio::task::spawn_blocking(move || {
-                if fenced::is_misled(producer.client(), &kafka, Some(&topic)) {
-                    lost.mark_lost();
+        };
+        let suspect = async {
+            loop {
+                tokio::time::sleep(SUSPICION_INTERVAL).await;
+                let (producer, topic, kafka) = (producer.clone(), topic.clone(), Arc::clone(kafka));
+                let is_misled = tokio::task::spawn_blocking(move || {
+                    fenced::is_misled(producer.client(), &kafka, Some(&topic), SUSPICION_TIMEOUT)
+                });
+                if is_misled.await.is_ok_and(|is_misled| is_misled) {
+                    return Error::transient(
+                        "the witness record is not acknowledged, because its broker is cut off from the controller",
+                    );
                 }
-            });
+            }
+        };
+        tokio::select! {
+            error = check => error,
+            error = suspect => error,
         }
     }
 }

@@ -209,9 +209,17 @@ fn a_broker_that_is_cut_off_from_the_controller_causes_no_stall_and_no_false_ala
     );
     env.brokers = format!("{},{}", brokers[1].brokers(), brokers[0].brokers());
     env.settings.worker = "idle_interval_ms = 100\nwatermark_interval_ms = 100".to_owned();
+    // The witness has a producer of its own. Kafka chooses the leader of a new topic at random.
+    let compacted = [("cleanup.policy", "compact")];
+    let create = |n| oracle::Topic::create(&env.brokers, &format!("witness-{n}"), 1, &compacted);
+    let is_on_broker_2 = |topic: &oracle::Topic| {
+        oracle::led_by(topic, brokers[1].port).is_some_and(|led| !led.is_empty())
+    };
+    let witness = (0..50).map(create).find(is_on_broker_2).unwrap();
+    env.settings.witness = format!("topic = '{}'", witness.name);
     env.write_config();
     env.init();
-    let write = |env: &mut TestEnv| (1..=20).for_each(|key| _ = env.insert(key, 1));
+    let write = |env: &mut TestEnv| (1..=20).for_each(|key| env.insert(key, 1));
     let mut worker = env.start_streaming();
     wait_for_leadership(&env, &brokers[1], true);
     write(&mut env);
