@@ -86,6 +86,7 @@ impl Fingerprinter {
         let plain = Outbox {
             key_schema: None,
             payload_schema: None,
+            partition: None, // the builder does not know how many partitions a topic has
             ..full.clone()
         };
         let value_builder = builder(plain, table.relation());
