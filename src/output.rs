@@ -4,13 +4,16 @@
 mod throttle;
 mod waiting;
 
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::fmt::Display;
+use std::sync::OnceLock;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::core::quote;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 pub(crate) use crate::core::quote::visible;
 pub(crate) use throttle::Throttle;
@@ -67,6 +70,25 @@ pub(crate) fn print_verbatim(text: &str) -> Result<bool> {
     sink().print(text)
 }
 
+/// The result of a command. It is serialized for `--json`, and displayed otherwise.
+pub(crate) trait Report: Serialize + Display {
+    fn exit_code(&self) -> u8 {
+        0
+    }
+
+    /// Prints the report, and returns its exit code.
+    fn emit(&self, as_json: bool) -> Result<u8> {
+        let text = if as_json {
+            let failed = |e| Error::bug("could not serialize the report as JSON").with_source(e);
+            serde_json::to_string(self).map_err(failed)? + "\n"
+        } else {
+            self.to_string()
+        };
+        print(&text)?;
+        Ok(self.exit_code())
+    }
+}
+
 /// Prints one line of a command's result. Unlike `println!`, it does not panic on a closed pipe.
 macro_rules! outln {
     ($($text:tt)*) => { $crate::output::print_line(format_args!($($text)*)) };
@@ -86,22 +108,18 @@ pub(crate) fn print_line(text: std::fmt::Arguments<'_>) {
 /// The lines that [`outln!`] and [`out_sql!`] have printed as notes, while they are being diverted.
 static DIVERTED: Mutex<Option<Vec<String>>> = Mutex::new(None);
 
-fn diverted() -> std::sync::MutexGuard<'static, Option<Vec<String>>> {
-    DIVERTED.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Prints the lines of a result as notes from now on, which keeps standard output free for JSON.
 pub(crate) fn divert_lines() {
-    *diverted() = Some(Vec::new());
+    *DIVERTED.lock() = Some(Vec::new());
 }
 
 /// Ends [`divert_lines`], and returns the lines.
 pub(crate) fn take_diverted_lines() -> Vec<String> {
-    diverted().take().unwrap_or_default()
+    DIVERTED.lock().take().unwrap_or_default()
 }
 
 pub(crate) fn print_lines(text: &str) {
-    if let Some(lines) = diverted().as_mut() {
+    if let Some(lines) = DIVERTED.lock().as_mut() {
         text.lines().for_each(note);
         lines.extend(text.lines().map(str::to_owned));
         return;

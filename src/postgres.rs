@@ -6,6 +6,7 @@ pub(crate) mod encoding;
 pub(crate) mod endpoint;
 pub(crate) mod errors;
 pub(crate) mod login;
+pub(crate) mod query;
 pub(crate) mod replication;
 pub(crate) mod socket;
 pub(crate) mod sql;
@@ -14,4 +15,5 @@ pub(crate) mod tls;
 
 pub(crate) use endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, should_retry_without_tls};
 pub(crate) use errors::{login_kind, setting_up, sql_error, sqlstate_kind};
+pub(crate) use query::{CouldNot, Query, from_row};
 pub(crate) use sql::*;
