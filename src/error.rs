@@ -94,6 +94,15 @@ impl Refusal {
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Runs `work` on a thread that may block. `what` says what it does, such as `"reads the topic"`.
+pub(crate) async fn blocking<T: Send + 'static>(
+    what: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T> {
+    let failed = |e| Error::bug(format!("the task that {what} failed")).with_source(e);
+    tokio::task::spawn_blocking(work).await.map_err(failed)
+}
+
 /// Adds the hint for a server that might not be the recorded one.
 pub(crate) fn with_wrong_server_hint(diagnostic: impl Into<Diagnostic>) -> Diagnostic {
     let diagnostic = diagnostic
@@ -192,6 +201,23 @@ impl Error {
 
     pub fn with_detail(mut self, detail: serde_json::Value) -> Self {
         self.detail = detail;
+        self
+    }
+
+    /// Adds the detail of the message, which follows a colon.
+    pub(crate) fn because(mut self, detail: impl fmt::Display) -> Self {
+        *self.diagnostic = self.diagnostic.with_detail(detail);
+        self
+    }
+
+    pub(crate) fn with_hint(mut self, hint: impl fmt::Display) -> Self {
+        *self.diagnostic = self.diagnostic.with_hint(hint);
+        self
+    }
+
+    /// Attaches a command that the hint mentions.
+    pub(crate) fn suggesting(mut self, command: Command) -> Self {
+        *self.diagnostic = self.diagnostic.suggesting(command);
         self
     }
 

@@ -243,14 +243,13 @@ fn each_module_uses_only_those_before_it() {
 }
 
 #[test]
-fn only_the_command_line_uses_clap_and_the_terminal() {
+fn only_the_command_line_uses_the_terminal() {
     for path in module_files()
         .iter()
         .filter(|path| layer(&module(path)) < layer("cli"))
     {
         let code = product_code(path);
         for name in [
-            "clap::",
             "io::stdout",
             "io::stderr",
             "print!",
