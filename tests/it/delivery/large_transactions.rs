@@ -178,6 +178,7 @@ fn unreported_rollback(server: &Arc<Postgres>) {
     scene.restart("");
     run(&mut open, &["INSERT INTO ledger VALUES (0)"]);
     scene.wait_until_held();
+    scene.confirm_all(); // the server does report a rollback that interrupts the block
     run(&mut open, &["ROLLBACK TO a; RELEASE a; COMMIT"]);
     scene.assert_published(&[1]);
     let fallbacks = "streaming_fallbacks_total{reason=\"subtransaction\"}";
