@@ -6,6 +6,7 @@ pub(crate) mod audit;
 pub(crate) mod backfill;
 pub(crate) mod blocked;
 pub(crate) mod consistent_point;
+pub(crate) mod context;
 pub(crate) mod diagnosis;
 pub(crate) mod expired;
 pub(crate) mod facts;
