@@ -3,12 +3,31 @@
 use std::pin::Pin;
 
 use futures_util::TryStreamExt as _;
+use postgres_protocol::escape::escape_identifier;
 use serde_json::Value;
 use tokio_postgres::types::{FromSql, Type};
 use tokio_postgres::{GenericClient, Row, RowStream, Transaction};
 
 use crate::error::{Error, Result};
-use crate::postgres::{rows_as_streamed, sql_error};
+use crate::postgres::{CouldNot, Query, rows_as_streamed, sql_error};
+
+/// The purpose of most statements on an outbox table, for [`Query`].
+pub(crate) const READ_TABLE: &str = "read the outbox table";
+
+/// The rows of a query, which arrive at the pace of the caller.
+pub(crate) struct Scan(Pin<Box<RowStream>>);
+
+impl Scan {
+    /// Runs a query without parameters.
+    pub(crate) async fn start(transaction: &Transaction<'_>, sql: &str) -> Result<Self> {
+        let rows = rows_as_streamed(transaction, sql).await;
+        Ok(Scan(Box::pin(rows.could_not(READ_TABLE)?)))
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<Option<Row>> {
+        self.0.try_next().await.could_not(READ_TABLE)
+    }
+}
 
 /// Runs a query without parameters, and streams its rows at the pace of the caller.
 pub(crate) async fn rows(client: &Transaction<'_>, sql: &str) -> Result<RowStream> {
@@ -18,11 +37,7 @@ pub(crate) async fn rows(client: &Transaction<'_>, sql: &str) -> Result<RowStrea
 /// Returns the planner's estimate of the number of rows that a query returns.
 pub(crate) async fn estimate(client: &Transaction<'_>, sql: &str) -> Result<u64> {
     let explain = format!("EXPLAIN (FORMAT JSON) {sql}");
-    let plan: Value = client
-        .query_one(&explain, &[])
-        .await
-        .map_err(unreadable)?
-        .get(0);
+    let plan: Value = client.one(READ_TABLE, &explain, &[]).await?;
     Ok(plan[0]["Plan"]["Plan Rows"].as_f64().unwrap_or(0.0) as u64)
 }
 
@@ -39,14 +54,23 @@ pub(crate) fn unreadable(e: tokio_postgres::Error) -> Error {
 pub(crate) async fn disable_timeouts(client: &impl GenericClient) -> Result<()> {
     let sql = "SELECT set_config(name, '0', true) FROM pg_settings
                WHERE name IN ('statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')";
-    client.query(sql, &[]).await.map_err(unreadable)?;
-    Ok(())
+    client.run(READ_TABLE, sql, &[]).await.map(drop)
 }
 
 /// Returns SQL for the bytes that pgoutput would send for `value`. They come from the type's output
 /// function, from which a cast to text can differ (boolean, inet, char). NULL stays NULL.
 pub(crate) fn text(value: &str) -> String {
     format!("CASE WHEN {value} IS DISTINCT FROM NULL THEN textsend(format('%s', {value})) END")
+}
+
+/// Returns SQL for a column of the table with the alias `r`.
+pub(crate) fn column(name: &str) -> String {
+    format!("r.{}", escape_identifier(name))
+}
+
+/// Returns the select list for the [`text`] of these columns.
+pub(crate) fn select_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    Vec::from_iter(names.map(|name| text(&column(name)))).join(", ")
 }
 
 /// Returns a column's value as the server sent it in binary format, whatever its type.

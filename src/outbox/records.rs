@@ -4,6 +4,7 @@
 
 use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 
+use crate::core::convert::Column;
 use crate::core::driver::Driver;
 use crate::core::outbox::BindError;
 use crate::core::pgoutput::Relation;
@@ -11,7 +12,7 @@ use crate::core::router::{Limits, Record, TopicMetadata};
 use crate::core::routing::{Router, RouterOptions, RoutingDecision};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 use crate::core::schemas::{InputKind, SchemaCache, SchemaName, SchemaVersion};
-use crate::core::{Sources, UnpublishableEvent};
+use crate::core::{Outbox, Source, Sources, UnpublishableEvent};
 
 /// The header that `backfill` and `repair` add to the records they publish.
 pub(crate) const REPUBLISHED_HEADER: &str = "backfill";
@@ -23,8 +24,7 @@ pub(crate) type RecordHeader<'a> = (&'a str, Option<&'a [u8]>);
 
 /// Builds the records of one table's rows with the worker's own router, without sending them.
 ///
-/// Call [`RecordBuilder::build`] for each row. If it returns [`NoRecord::NeedsTopic`] or [`NoRecord::NeedsSchema`],
-/// add the topic or the schema and call it again.
+/// Call [`RecordBuilder::with_record`] for each row.
 pub(crate) struct RecordBuilder {
     driver: Driver,
     format: RowFormat,
@@ -46,6 +46,41 @@ impl RecordBuilder {
             driver: Driver::new(router, None),
             format,
         })
+    }
+
+    /// Creates a builder that knows no topics. `columns` come from `read_columns`.
+    pub(crate) fn for_table(
+        outbox: Outbox,
+        columns: Vec<Column>,
+        relation: Relation,
+    ) -> Result<Self, BindError> {
+        let source = Source {
+            columns,
+            ..Source::new(outbox, relation.oid)
+        };
+        Self::new(Sources::new(vec![source], Vec::new()), relation)
+    }
+
+    /// Passes the record of a row to `read`, or returns the event if it is unpublishable. `topic` and
+    /// `schema` are called for each that the builder does not know yet.
+    pub(crate) async fn with_record<T, E>(
+        &mut self,
+        values: &[Option<&[u8]>],
+        origin: EventOrigin,
+        mut topic: impl FnMut(String) -> Result<TopicMetadata, E>,
+        mut schema: impl AsyncFnMut(SchemaName) -> Result<SchemaVersion, E>,
+        read: impl FnOnce(Record<'_>) -> T,
+    ) -> Result<Result<T, Box<UnpublishableEvent>>, E> {
+        loop {
+            match self.build(values, origin) {
+                Ok(record) => return Ok(Ok(read(record))),
+                Err(NoRecord::Unpublishable(event)) => return Ok(Err(event)),
+                Err(NoRecord::NeedsTopic(name)) => self.add_topic(topic(name)?),
+                Err(NoRecord::NeedsSchema(name)) => {
+                    self.add_schema(name.clone(), schema(name).await?)
+                }
+            }
+        }
     }
 
     pub(crate) fn add_topic(&mut self, topic: TopicMetadata) {
@@ -82,7 +117,8 @@ impl RecordBuilder {
         self.driver.router.record_name(&event)
     }
 
-    /// Builds the record of a row, whose `values` are in the order of the relation's columns.
+    /// Builds the record of a row, whose `values` are in the order of the relation's columns. If a
+    /// topic or a schema is needed, add it and call this again.
     pub(crate) fn build<'a>(
         &'a mut self,
         values: &'a [Option<&'a [u8]>],

@@ -18,11 +18,11 @@ use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
 use crate::outbox::digest::Digest;
 use crate::outbox::order::{EventOrder, order_of};
-use crate::outbox::reading::{bytes, text, unreadable};
+use crate::outbox::reading::{READ_TABLE, Scan, bytes, select_list, unreadable};
 use crate::postgres::catalog::delayed::delayed_sql;
 use crate::postgres::catalog::members::MemberSql;
 use crate::postgres::catalog::row_filters::RowFilters;
-use crate::postgres::sql_error;
+use crate::postgres::{Query, sql_error};
 use crate::state::standing::Standings;
 
 /// An outbox table whose rows are read with SQL, with the SQL fragments for doing so.
@@ -78,6 +78,18 @@ impl StoredTable {
         let mut stored = Self::describe(client, table, oid).await?;
         stored.standings.read_state(client, &[slot], table).await?;
         Ok(stored)
+    }
+
+    /// Works like [`StoredTable::describe`], for the table with the configured name, if it exists.
+    pub(crate) async fn find(
+        client: &impl GenericClient,
+        table: &TableConfig,
+    ) -> Result<Option<Self>> {
+        let sql = "SELECT to_regclass($1)::oid";
+        match client.one(READ_TABLE, sql, &[&qualified(table)]).await? {
+            Some(oid) => Self::describe(client, table, oid).await.map(Some),
+            None => Ok(None),
+        }
     }
 
     /// Works like [`StoredTable::read`], but reads only the system catalogs, so it works before
@@ -261,6 +273,11 @@ impl StoredTable {
         self.select_with("", condition)
     }
 
+    /// Reads the rows of [`StoredTable::select`].
+    pub(crate) async fn scan(&self, snapshot: &Transaction<'_>, condition: &str) -> Result<Scan> {
+        Scan::start(snapshot, &self.select(condition)).await
+    }
+
     /// Works like [`StoredTable::select`], and appends `more` to the select list.
     pub(crate) fn select_with(&self, more: &str, condition: &str) -> String {
         let columns = self.select_list() + more;
@@ -269,8 +286,7 @@ impl StoredTable {
 
     /// Returns the select list that [`StoredTable::values`] reads.
     pub(crate) fn select_list(&self) -> String {
-        let value = |column: &Column| text(&format!("r.{}", escape_identifier(&column.name)));
-        Vec::from_iter(self.columns.iter().map(value)).join(", ")
+        select_list(self.columns.iter().map(|column| &*column.name))
     }
 
     /// Extends `condition` so that it excludes the rows that the server cannot convert to UTF-8.

@@ -9,7 +9,7 @@ use tokio_postgres::Transaction;
 use tokio_postgres::error::SqlState;
 
 use crate::core::plural::counted;
-use crate::output::seconds;
+use crate::output::{ProgressMeter, seconds};
 use crate::state::expired;
 use crate::state::heap::Heap;
 
@@ -122,4 +122,15 @@ pub(crate) fn on_pages(pages: &Range<u32>) -> String {
         "r.ctid >= '({},0)'::tid AND r.ctid < '({},0)'::tid",
         pages.start, pages.end
     )
+}
+
+/// Walks through a heap, and shows the progress. Each item is the SQL condition for [`PAGES`] pages.
+pub(crate) fn page_ranges(heap: &Heap) -> impl Iterator<Item = String> + use<> {
+    let pages = heap.pages;
+    let label = format!("pages of {} scanned", heap.name);
+    let mut progress = ProgressMeter::new(label, Some(pages.into()));
+    (0..pages).step_by(PAGES as usize).map(move |page| {
+        progress.update(page.into());
+        on_pages(&(page..pages.min(page.saturating_add(PAGES))))
+    })
 }
