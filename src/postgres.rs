@@ -15,5 +15,6 @@ pub(crate) mod tls;
 
 pub(crate) use endpoint::{AFTER_LOGIN, Endpoint, endpoints, options, should_retry_without_tls};
 pub(crate) use errors::{login_kind, setting_up, sql_error, sqlstate_kind};
-pub(crate) use query::{CouldNot, Query, from_row};
+pub(crate) use macro_rules_attribute::apply;
+pub(crate) use query::{CouldNot, FromRow, Query, SqlResult, from_row};
 pub(crate) use sql::*;

@@ -13,6 +13,9 @@ use crate::postgres::errors::sql_error;
 
 pub(crate) type Params<'a> = &'a [&'a (dyn ToSql + Sync)];
 
+/// The result of a statement whose caller describes the failure, or inspects its SQLSTATE.
+pub(crate) type SqlResult<T> = Result<T, tokio_postgres::Error>;
+
 /// Statements on a client or in a transaction.
 pub(crate) trait Query: GenericClient {
     /// Runs a query that returns exactly one row.
@@ -56,7 +59,7 @@ pub(crate) trait CouldNot<T> {
     fn could_not(self, what: &str) -> Result<T>;
 }
 
-impl<T> CouldNot<T> for Result<T, tokio_postgres::Error> {
+impl<T> CouldNot<T> for SqlResult<T> {
     fn could_not(self, what: &str) -> Result<T> {
         self.map_err(|e| sql_error(&format!("could not {what}"), e))
     }
@@ -65,34 +68,44 @@ impl<T> CouldNot<T> for Result<T, tokio_postgres::Error> {
 /// A type that a row is read into: the value of its only column, a tuple of up to four columns, or a
 /// struct with [`from_row`].
 pub(crate) trait FromRow: Sized {
-    fn from_row(row: Row) -> Result<Self, tokio_postgres::Error>;
+    fn from_row(row: Row) -> SqlResult<Self>;
 }
 
 /// Implements [`FromRow`] for a struct: each field is read from the column with its name. Use it as
-/// `#[apply(from_row)]`.
+/// `#[apply(from_row)]`, or as `from_row!(impl Name { fields })` for a struct of another module.
 macro_rules! from_row {
-    ($(#[$outer:meta])* $vis:vis struct $name:ident { $($(#[$inner:meta])* $field_vis:vis $field:ident: $type:ty,)* }) => {
-        $(#[$outer])* $vis struct $name { $($(#[$inner])* $field_vis $field: $type,)* }
-
-        impl $crate::postgres::query::FromRow for $name {
-            fn from_row(row: tokio_postgres::Row) -> Result<Self, tokio_postgres::Error> {
+    (impl $name:ident { $($field:ident),* }) => {
+        impl $crate::postgres::FromRow for $name {
+            fn from_row(row: tokio_postgres::Row) -> $crate::postgres::SqlResult<Self> {
                 Ok(Self { $($field: row.try_get(stringify!($field))?,)* })
             }
         }
+    };
+    ($(#[$outer:meta])* $vis:vis struct $name:ident { $($(#[$inner:meta])* $field_vis:vis $field:ident: $type:ty,)* }) => {
+        $(#[$outer])* $vis struct $name { $($(#[$inner])* $field_vis $field: $type,)* }
+
+        $crate::postgres::from_row!(impl $name { $($field),* });
     };
 }
 pub(crate) use from_row;
 
 impl FromRow for Row {
-    fn from_row(row: Row) -> Result<Self, tokio_postgres::Error> {
+    fn from_row(row: Row) -> SqlResult<Self> {
         Ok(row)
+    }
+}
+
+/// Reads a `bigint` that is never negative, such as a count.
+impl FromRow for u64 {
+    fn from_row(row: Row) -> SqlResult<Self> {
+        row.try_get(0).map(i64::unsigned_abs)
     }
 }
 
 macro_rules! one_column {
     ($($type:ty $(where $inner:ident)?),*) => {$(
         impl$(<$inner>)? FromRow for $type where Self: FromSqlOwned {
-            fn from_row(row: Row) -> Result<Self, tokio_postgres::Error> {
+            fn from_row(row: Row) -> SqlResult<Self> {
                 row.try_get(0)
             }
         }
@@ -103,7 +116,7 @@ one_column!(bool, i16, i32, i64, u32, f64, String, PgLsn, SystemTime, serde_json
 macro_rules! tuple {
     ($($type:ident $at:literal),*) => {
         impl<$($type: FromSqlOwned),*> FromRow for ($($type,)*) {
-            fn from_row(row: Row) -> Result<Self, tokio_postgres::Error> {
+            fn from_row(row: Row) -> SqlResult<Self> {
                 Ok(($(row.try_get($at)?,)*))
             }
         }

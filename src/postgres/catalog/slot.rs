@@ -1,10 +1,10 @@
-//! Reads the replication slot's row in `pg_replication_slots`.
-
-use tokio_postgres::Client;
+//! Reads the replication slot's row in `pg_replication_slots`, and decodes copies of the slot.
 
 use crate::core::start_check::Slot;
 use crate::error::Result;
-use crate::postgres::sql_error;
+use crate::postgres::{Query, from_row};
+
+const READ: &str = "read pg_replication_slots";
 
 /// Must run in a session before it decodes with `test_decoding`, which can otherwise crash
 /// PostgreSQL 18.
@@ -17,49 +17,50 @@ pub(crate) const PREPARE_TEST_DECODING_SQL: &str =
     "SELECT set_config('debug_logical_replication_streaming', 'immediate', false)
      WHERE current_setting('server_version_num')::integer >= 180000";
 
-pub(crate) async fn database(client: &Client) -> Result<String> {
-    let row = client
-        .query_one("SELECT current_database()::text", &[])
-        .await;
-    Ok(row
-        .map_err(|e| sql_error("could not read the database name", e))?
-        .get(0))
+/// Calls `read` with the name of a temporary copy of the slot that decodes with `test_decoding`,
+/// and then drops the copy.
+///
+/// Fails if the server lacks that plugin or a free replication slot.
+pub(crate) async fn with_slot_copy<T, F: Future<Output = Result<T>>>(
+    client: &impl Query,
+    what: &str,
+    slot: &str,
+    read: impl FnOnce(String) -> F,
+) -> Result<T> {
+    client.script(what, PREPARE_TEST_DECODING_SQL).await?;
+    let sql = "SELECT slot_name::text FROM pg_copy_logical_replication_slot($1::text::name,
+               ('outbox_tailer_look_' || pg_backend_pid())::name, true, 'test_decoding')";
+    let copy: String = client.one(what, sql, &[&slot]).await?;
+    let result = read(copy.clone()).await;
+    // After an error, the server might already have dropped the copy.
+    let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1::text::name";
+    let dropped = client.run(what, sql, &[&copy]).await;
+    result.and_then(|value| dropped.and(Ok(value)))
+}
+
+pub(crate) async fn database(client: &impl Query) -> Result<String> {
+    let sql = "SELECT current_database()::text";
+    client.one("read the database name", sql, &[]).await
 }
 
 /// Returns the bytes of WAL after the slot's `confirmed_flush_lsn`, or `None` if the slot does not
 /// exist.
-pub(crate) async fn unconfirmed_bytes(client: &Client, slot: &str) -> Result<Option<u64>> {
-    let sql =
-        "SELECT greatest(pg_current_wal_lsn() - confirmed_flush_lsn, 0)::bigint FROM pg_replication_slots
-               WHERE slot_name = $1";
-    let row = client
-        .query_opt(sql, &[&slot])
-        .await
-        .map_err(|e| sql_error("could not read pg_replication_slots", e))?;
-    Ok(row.and_then(|row| u64::try_from(row.get::<_, Option<i64>>(0)?).ok()))
+pub(crate) async fn unconfirmed_bytes(client: &impl Query, slot: &str) -> Result<Option<u64>> {
+    let sql = "SELECT greatest(pg_current_wal_lsn() - confirmed_flush_lsn, 0)::bigint
+               FROM pg_replication_slots WHERE slot_name = $1";
+    client.optional(READ, sql, &[&slot]).await
 }
 
 /// Reads the slot's row in `pg_replication_slots`. Newer columns are read through jsonb, so that
 /// the query works on all supported versions.
-pub(crate) async fn read_slot(client: &Client, slot: &str) -> Result<Option<Slot>> {
+pub(crate) async fn read_slot(client: &impl Query, slot: &str) -> Result<Option<Slot>> {
     let sql = "SELECT plugin::text, slot_type, database::text, temporary, two_phase, active_pid, wal_status,
-                      to_jsonb(s)->>'invalidation_reason', confirmed_flush_lsn,
-                      (SELECT application_name FROM pg_stat_activity WHERE pid = s.active_pid)
+                      to_jsonb(s)->>'invalidation_reason' AS invalidation_reason, confirmed_flush_lsn AS confirmed,
+                      (SELECT application_name FROM pg_stat_activity WHERE pid = s.active_pid) AS holder
                FROM pg_replication_slots s WHERE slot_name = $1";
-    let row = client
-        .query_opt(sql, &[&slot])
-        .await
-        .map_err(|e| sql_error("could not read pg_replication_slots", e))?;
-    Ok(row.map(|row| Slot {
-        plugin: row.get(0),
-        slot_type: row.get(1),
-        database: row.get(2),
-        temporary: row.get(3),
-        two_phase: row.get(4),
-        active_pid: row.get(5),
-        wal_status: row.get(6),
-        invalidation_reason: row.get(7),
-        confirmed: row.get(8),
-        holder: row.get(9),
-    }))
+    client.optional(READ, sql, &[&slot]).await
 }
+
+from_row!(impl Slot {
+    plugin, slot_type, database, temporary, two_phase, active_pid, wal_status, invalidation_reason, confirmed, holder
+});
