@@ -76,15 +76,17 @@ pub(crate) trait Report: Serialize + Display {
         0
     }
 
+    fn render(&self, as_json: bool) -> Result<String> {
+        if !as_json {
+            return Ok(self.to_string());
+        }
+        let failed = |e| Error::bug("could not serialize the report as JSON").with_source(e);
+        Ok(serde_json::to_string(self).map_err(failed)? + "\n")
+    }
+
     /// Prints the report, and returns its exit code.
     fn emit(&self, as_json: bool) -> Result<u8> {
-        let text = if as_json {
-            let failed = |e| Error::bug("could not serialize the report as JSON").with_source(e);
-            serde_json::to_string(self).map_err(failed)? + "\n"
-        } else {
-            self.to_string()
-        };
-        print(&text)?;
+        print(&self.render(as_json)?)?;
         Ok(self.exit_code())
     }
 }

@@ -21,7 +21,7 @@
 //! the decision to an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use serde_json::json;
 use tokio_postgres::{Client, IsolationLevel, Transaction, TransactionBuilder};
@@ -49,9 +49,9 @@ use crate::recovery::deliveries::Deliveries;
 use crate::recovery::messages::LostMessages;
 use crate::recovery::skips::Skips;
 use crate::setup::first_position::create_position_row;
-use crate::setup::init::Init;
 use crate::signals::interruptible;
 use crate::state::audit::AuditAction;
+use crate::state::context::Context;
 use crate::state::forks::Forks;
 use crate::state::ownership;
 use crate::state::position::{self, Seal};
@@ -94,10 +94,13 @@ pub(crate) struct PollerBacklog {
 
 /// Publishes the backlog of a stopped poller, then creates the first slot and position row.
 pub(crate) async fn start_after_poller(
-    init: &mut Init<'_>,
-    args: &RecoverOptions,
+    init: &mut Context<'_>,
     backlog: PollerBacklog,
 ) -> Result<()> {
+    let args = &RecoverOptions {
+        wait: init.wait.as_secs(),
+        ..RecoverOptions::default()
+    };
     // This text is stored in the audit record and is not printed.
     let why = Error::transient("what the poller has not published yet comes first");
     let context = RecoveryContext {
@@ -117,7 +120,7 @@ pub(crate) async fn start_after_poller(
 /// It is safe to call again after any error. A usage error means that the operator must decide
 /// something first. If the gap can have logical decoding messages, the result is never `Ok`.
 pub(crate) async fn run_recovery(
-    init: &mut Init<'_>,
+    init: &mut Context<'_>,
     args: &RecoverOptions,
     context: &RecoveryContext,
     backlog: Option<PollerBacklog>,
@@ -130,7 +133,7 @@ pub(crate) async fn run_recovery(
 }
 
 async fn replace_slot(
-    init: &mut Init<'_>,
+    init: &mut Context<'_>,
     args: &RecoverOptions,
     context: &RecoveryContext,
     backlog: Option<PollerBacklog>,
@@ -212,17 +215,13 @@ async fn replace_slot(
     transaction.rollback().await.map_err(reading::unreadable)?;
 
     if now.publication.is_none() {
-        init.create_publication().await?;
+        crate::setup::publication::create(init).await?;
     }
     let mut replication =
         replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
-    let temporary = init.temporary_slot(&mut replication).await?;
-    let transaction = repeatable_read(&mut reader.client)
-        .start()
-        .await
-        .map_err(reading::unreadable)?;
-    temporary
-        .import_snapshot(&transaction, Duration::from_secs(args.wait))
+    let temporary = crate::setup::new_slot::TemporarySlot::create(init, &mut replication).await?;
+    let transaction = temporary
+        .begin_in_snapshot(&mut reader.client, init.wait)
         .await?;
     let descriptor = position::describe(&transaction, config).await?;
     if let Some(problem) = descriptor.problem_message(&config.postgres.publication) {
@@ -246,7 +245,7 @@ async fn replace_slot(
     transaction.commit().await.map_err(reading::unreadable)?;
 
     old_slot.drop_slot(&init.sql.client).await?;
-    init.persist_slot(&mut replication, &temporary).await?;
+    temporary.persist(init, &mut replication).await?;
     recovery.report.position = Some(temporary.point.to_string());
     let start = ResumePoint {
         system,

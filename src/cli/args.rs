@@ -109,7 +109,7 @@ pub enum Command {
         "OUTBOX_TAILER_DATABASE_URL=postgres://owner:secret@localhost/shop \\
     outbox-tailer init"
     ))]
-    Init(InitArgs),
+    Init(InitOptions),
     /// Skip an event that cannot be published, so that the worker can resume
     #[command(after_help = examples!["skip 4711 --reason 'a test'"])]
     Skip(SkipArgs),
@@ -147,7 +147,7 @@ pub enum Command {
     /// Publish the events that were missed because the slot was invalidated, dropped or advanced,
     /// and create a new slot
     #[command(after_help = examples!["recover --dry-run", "recover", "recover --skip 4711"])]
-    Recover(RecoverArgs),
+    Recover(RecoverOptions),
     /// Republish events that are still stored in the outbox tables
     #[command(after_help = concat!(
         examples!["backfill --dry-run", "backfill --key 42 --topic orders.replay", "backfill --since '2026-01-31 12:00'"],
@@ -191,87 +191,6 @@ pub struct RunArgs {
     /// not ready
     #[arg(long)]
     pub exit_on_refusal: bool,
-}
-
-#[derive(Debug, Args)]
-pub struct InitArgs {
-    /// Print the SQL statements without running them
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Publish only new events, and not the rows that are already in the outbox
-    #[arg(long)]
-    pub from_now: bool,
-    /// First publish the rows that are already in a table that is being added, each key in order
-    #[arg(long, conflicts_with_all = ["from_now", "adopt_slot"])]
-    pub publish_existing: bool,
-    /// Publish existing rows even if the order of a key's rows is unknown
-    #[arg(long, conflicts_with_all = ["from_now", "adopt_slot"])]
-    pub any_order: bool,
-    /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
-    #[arg(long, value_name = "ROLE")]
-    pub worker_role: Option<String>,
-    /// Take over an existing pgoutput slot, starting at its confirmed_flush_lsn
-    #[arg(long, value_name = "NAME")]
-    pub adopt_slot: Option<String>,
-    /// Recreate the slot and the position row. Events that are not yet published are skipped
-    #[arg(long)]
-    pub start_over: bool,
-    /// Remove a prefix that is no longer configured even if the slot still holds its messages
-    #[arg(long)]
-    pub abandon_messages: bool,
-    /// Accept the current Kafka cluster, partition counts and partitioner in place of the recorded ones
-    #[arg(long)]
-    pub accept_kafka: bool,
-    /// Accept that this topic has lost events, so that prune resumes deleting their rows; do
-    /// nothing else
-    #[arg(long, value_name = "TOPIC")]
-    #[arg(conflicts_with_all = ["from_now", "adopt_slot", "start_over", "accept_kafka", "sample"])]
-    #[arg(conflicts_with_all = ["publish_existing", "any_order", "worker_role", "json"])]
-    pub accept_lost_topic: Option<String>,
-    /// Seconds to wait for locks and for older transactions
-    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
-    pub wait: u64,
-    /// Also create the sample tables sales_order and outbox_event
-    #[arg(long)]
-    pub sample: bool,
-    /// Print the result as a JSON object, and the steps on standard error
-    #[arg(long)]
-    pub json: bool,
-}
-
-impl From<InitArgs> for InitOptions {
-    fn from(args: InitArgs) -> Self {
-        let InitArgs {
-            dry_run,
-            from_now,
-            publish_existing,
-            any_order,
-            worker_role,
-            adopt_slot,
-            start_over,
-            abandon_messages,
-            accept_kafka,
-            accept_lost_topic,
-            wait,
-            sample,
-            json,
-        } = args;
-        Self {
-            dry_run,
-            from_now,
-            publish_existing,
-            any_order,
-            worker_role,
-            adopt_slot,
-            start_over,
-            abandon_messages,
-            accept_kafka,
-            accept_lost_topic,
-            wait,
-            sample,
-            json,
-        }
-    }
 }
 
 #[derive(Debug, Args)]
@@ -456,66 +375,6 @@ pub struct HandbackArgs {
     /// back for the pollers
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
-}
-
-#[derive(Debug, Args)]
-pub struct RecoverArgs {
-    /// Report which events would be published and which are unrecoverable, without changing
-    /// anything
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Print the result as a JSON object on the last line
-    #[arg(long)]
-    pub json: bool,
-    /// Maximum number of events to publish per second
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    pub rate: Option<u32>,
-    /// Skip an event that cannot be published; can be repeated. Append /KEY if the ID is not unique
-    #[arg(long, value_name = "EVENT_ID")]
-    pub skip: Vec<String>,
-    /// Search each topic from its beginning for published events; this also finds the events of old
-    /// rows that were updated later
-    #[arg(long)]
-    pub whole_topic: bool,
-    /// Also publish old events that might already have been published, at the risk of duplicates
-    #[arg(long)]
-    pub repeat_unproven: bool,
-    /// Accept a different or restored PostgreSQL server in place of the recorded one
-    #[arg(long)]
-    pub accept_identity: bool,
-    /// Replace the slot although the logical decoding messages in the gap cannot be recovered
-    #[arg(long)]
-    pub abandon_messages: bool,
-    /// Seconds to wait for locks and for older transactions
-    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
-    pub wait: u64,
-}
-
-impl From<RecoverArgs> for RecoverOptions {
-    fn from(args: RecoverArgs) -> Self {
-        let RecoverArgs {
-            dry_run,
-            json,
-            rate,
-            skip,
-            whole_topic,
-            repeat_unproven,
-            accept_identity,
-            abandon_messages,
-            wait,
-        } = args;
-        Self {
-            dry_run,
-            json,
-            rate,
-            skip,
-            whole_topic,
-            repeat_unproven,
-            accept_identity,
-            abandon_messages,
-            wait,
-        }
-    }
 }
 
 #[derive(Debug, Clone, Default, Args)]

@@ -98,7 +98,7 @@ async fn command(cli: Cli) -> Result<u8> {
     let expanded = async || expand_connecting(&config, Scope::Streamed).await;
     match cli.command {
         Command::Run(_) => run::run(&config, stop_on_signals()?).await?,
-        Command::Init(args) => init::init(&config, &args.into()).await?,
+        Command::Init(args) => init::init(&config, &args).await?,
         Command::Parked(args) => parked::parked(&config, &args).await?,
         Command::Skip(args) => skip::skip(&config, &args).await?,
         Command::Check(args) => return check::check(&config, &args).await,
@@ -120,8 +120,7 @@ async fn command(cli: Cli) -> Result<u8> {
         Command::Cutover(args) => cutover::cutover(&expanded().await?, &args).await?,
         Command::Handback(args) => handback::handback(&expanded().await?, &args).await?,
         Command::Recover(args) => {
-            let options = args.into();
-            let run = async |config: &Config| recover::recover(config, &options).await;
+            let run = async |config: &Config| recover::recover(config, &args).await;
             with_expanded(&config, Scope::Streamed, run).await?;
         }
         Command::Backfill(args) => _ = backfill::backfill(&expanded().await?, &args).await?,

@@ -20,8 +20,8 @@ use crate::recovery::decline::declined;
 use crate::recovery::options::RecoverOptions;
 use crate::recovery::replace_slot;
 use crate::recovery::report::RecoveryReport;
-use crate::setup::init::{Init, InitOptions};
 use crate::state::audit::{self, AuditAction};
+use crate::state::context::Context;
 use crate::state::diagnosis;
 use crate::state::ownership::OwnershipPhase;
 use crate::state::recovery::{self, RecoveryFacts};
@@ -58,10 +58,16 @@ impl AdmittedRecovery {
         let slot = &config.postgres.slot;
         let sql = connect(config).await?;
         let guard = connect(config).await?;
+        let ctx = Context {
+            config,
+            sql,
+            dry_run: false,
+            wait: std::time::Duration::ZERO,
+        };
+        let is_locked = ctx.try_lock_setup().await?;
+        let sql = ctx.sql;
         let client = &sql.client;
-        if !Init::try_command_lock(client).await?
-            || !recovery::try_lock(&guard.client, slot).await?
-        {
+        if !is_locked || !recovery::try_lock(&guard.client, slot).await? {
             let busy = Diagnostic::new("another worker or a command is changing the setup");
             return Err(Error::new(
                 ErrorKind::Standby,
@@ -150,16 +156,11 @@ impl AdmittedRecovery {
             wait: WAIT_SECONDS,
             ..RecoverOptions::default()
         };
-        let plan = InitOptions {
-            wait: WAIT_SECONDS,
-            ..InitOptions::default()
-        };
-        let mut init = Init {
+        let mut init = Context {
             config: &self.config,
-            args: &plan,
             sql: self.sql,
-            epoch: 0,
-            ownership_column: None,
+            dry_run: false,
+            wait: std::time::Duration::from_secs(WAIT_SECONDS),
         };
         let report = tokio::select! {
             lost = self.guard.closed() => return Err(lost),

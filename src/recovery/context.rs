@@ -12,8 +12,8 @@ use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::replication::ReplicationSession;
 use crate::postgres::sql_error;
 use crate::recovery::options::RecoverOptions;
-use crate::setup::init::Init;
 use crate::state::consistent_point;
+use crate::state::context::Context;
 use crate::state::diagnosis;
 use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
@@ -51,7 +51,7 @@ fn identity_error(what: &str) -> Error {
 impl RecoveryContext {
     /// Reads the state and determines what has to be recovered. Fails if `recover` must not run
     /// with these options.
-    pub(crate) async fn read(init: &Init<'_>, args: &RecoverOptions) -> Result<Self> {
+    pub(crate) async fn read(init: &Context<'_>, args: &RecoverOptions) -> Result<Self> {
         let config = init.config;
         let name = &config.postgres.slot;
         let mut replication =

@@ -9,12 +9,12 @@ use std::time::Duration;
 use tokio_postgres::Client;
 
 use crate::config::Config;
-use crate::core::{Diagnostic, Lsn};
+use crate::core::Lsn;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::outbox::reading::disable_timeouts;
 use crate::outbox::slot_changes;
 use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::{self, sql_error};
+use crate::postgres::{self, Query, sql_error};
 use crate::setup::errors::no_position_row;
 use crate::setup::locks::lock_out_writers;
 use crate::setup::open_transactions::wait_for_emitters;
@@ -118,13 +118,10 @@ pub(crate) fn require_recorded_sources(
             "table {name} is set up for this replication slot but is not configured in [[outbox]]"
         )
     });
-    change
-        .or(recorded.prefix_change(now))
-        .map_or(Ok(()), |what| {
-            Err(Error::usage(
-                Diagnostic::new(what).with_hint("use the worker's configuration"),
-            ))
-        })
+    match change.or(recorded.prefix_change(now)) {
+        Some(what) => Err(Error::usage(what).with_hint("use the worker's configuration")),
+        None => Ok(()),
+    }
 }
 
 /// Proof that a [`Step`] loses no event, other than those that an operator has abandoned.
@@ -134,7 +131,8 @@ pub(crate) fn require_recorded_sources(
 pub(crate) struct Cleared<'a> {
     client: &'a Client,
     slot: &'a str,
-    abandoned: u64,
+    /// The number of events in the slot that [`Step::Remove`] abandons.
+    pub(super) abandoned: u64,
 }
 
 impl<'a> Cleared<'a> {
@@ -161,11 +159,10 @@ impl<'a> Cleared<'a> {
         let tables = if reads_slot { &config.tables[..] } else { &[] };
         lock_out_writers(client, tables, wait).await?;
         disable_timeouts(client).await?;
-        let run = async |sql| {
-            let done = client.batch_execute(sql).await;
-            done.map_err(|e| sql_error("could not check for undelivered events", e))
-        };
-        run("SET LOCAL lock_timeout TO DEFAULT").await?;
+        let what = "check for undelivered events";
+        client
+            .script(what, "SET LOCAL lock_timeout TO DEFAULT")
+            .await?;
         match undelivered(client, config, step).await? {
             Undelivered {
                 in_slot: Ok(abandoned),
@@ -175,7 +172,7 @@ impl<'a> Cleared<'a> {
                 slot: &config.postgres.slot,
                 abandoned,
             })),
-            left => run("ROLLBACK").await.map(|()| Err(left)),
+            left => client.script(what, "ROLLBACK").await.map(|()| Err(left)),
         }
     }
 
@@ -184,38 +181,26 @@ impl<'a> Cleared<'a> {
         self.client
     }
 
-    /// Returns the number of events in the slot that [`Step::Remove`] abandons.
-    pub(crate) fn abandoned(&self) -> u64 {
-        self.abandoned
-    }
-
     /// Drops the slot, and returns whether it existed. A rollback does not undo this.
     pub(crate) async fn drop_slot(&self) -> Result<bool> {
-        let slot = self.slot;
+        let what = format!("drop replication slot {}", self.slot);
         let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
-        let dropped = self.client.execute(drop, &[&slot]).await;
-        Ok(
-            dropped
-                .map_err(|e| sql_error(&format!("could not drop replication slot {slot}"), e))?
-                > 0,
-        )
+        Ok(self.client.run(&what, drop, &[&self.slot]).await? > 0)
     }
 
     /// Advances the slot to `end`, or else to the end of the WAL, and returns that LSN.
     pub(crate) async fn advance_slot(&self, end: Option<Lsn>) -> Result<Lsn> {
         let slot = self.slot;
         let advance = "SELECT end_lsn FROM pg_replication_slot_advance($1::text::name, coalesce($2, pg_current_wal_flush_lsn()))";
-        let end = self.client.query_one(advance, &[&slot, &end]).await;
-        let what = format!("could not advance replication slot {slot} to the end of the WAL");
-        Ok(end.map_err(|e| sql_error(&what, e))?.get(0))
+        let what = format!("advance replication slot {slot} to the end of the WAL");
+        self.client.one(&what, advance, &[&slot, &end]).await
     }
 
     /// Deletes the position row, the parked events and the slot's other state, and drops
     /// `publication`, all atomically.
     pub(crate) async fn forget(&self, publication: Option<&str>) -> Result<()> {
         let sql = teardown_sql(self.client, self.slot, publication).await?;
-        let deleted = self.client.batch_execute(&sql).await;
-        deleted.map_err(|e| sql_error("could not delete the position row", e))
+        self.client.script("delete the position row", &sql).await
     }
 
     /// Runs `statements`, commits, and so releases the locks. The proof outlasts them only if the

@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
-use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, GenericClient, SimpleQueryMessage};
+use tokio_postgres::{Client, SimpleQueryMessage, error::SqlState};
 
 use crate::config::{TableConfig, qualified};
 use crate::error::{Error, Result};
 use crate::output::Waiter;
-use crate::postgres::catalog::descriptor::table_parameters;
-use crate::postgres::sql_error;
+use crate::postgres::{Query, catalog::descriptor::table_parameters, sql_error};
+use crate::state::context::Context;
 
 pub(crate) fn lock_command(tables: &[TableConfig]) -> String {
     if tables.is_empty() {
@@ -23,16 +22,6 @@ pub(crate) fn lock_command(tables: &[TableConfig]) -> String {
     )
 }
 
-pub(crate) async fn lock_tables(
-    client: &impl GenericClient,
-    tables: &[TableConfig],
-    retry: &LockRetry,
-) -> Result<(), tokio_postgres::Error> {
-    client
-        .batch_execute(&format!("{}; {}", retry.limit(), lock_command(tables)))
-        .await
-}
-
 /// Begins a transaction that locks the tables against writers, after open writers have finished.
 /// The lock is held until the caller ends the transaction or the session. Returns a transient error
 /// if `wait` expires.
@@ -41,23 +30,25 @@ pub(crate) async fn lock_out_writers(
     tables: &[TableConfig],
     wait: Duration,
 ) -> Result<()> {
-    let failed = |e| sql_error("could not lock the outbox table", e);
-    let mut retry = LockRetry::new(wait);
-    loop {
-        let begin = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0";
-        client.batch_execute(begin).await.map_err(failed)?;
-        let Err(e) = lock_tables(client, tables, &retry).await else {
-            return Ok(());
-        };
-        client.batch_execute("ROLLBACK").await.map_err(failed)?;
-        retry
-            .blocked(client, tables, COMPATIBLE_WITH_LOCK, e)
-            .await?;
-    }
+    let lock = format!(
+        "SET LOCAL idle_in_transaction_session_timeout = 0; {}",
+        lock_command(tables)
+    );
+    begin_with_retry(client, tables, wait, COMPATIBLE_WITH_LOCK, &lock)
+        .await
+        .map(drop)
 }
 
-/// Runs statements in one transaction and returns the number of changed rows. It retries with a
-/// short lock timeout, so that other sessions queue behind it only briefly. Returns a transient
+/// Runs statements that alter the outbox tables in one transaction. It waits for the table locks as
+/// long as `--wait` allows.
+pub(crate) async fn alter_tables(ctx: &Context<'_>, statements: &str) -> Result<()> {
+    // Every lock mode blocks a schema change.
+    execute_with_retry(ctx.client(), &ctx.config.tables, ctx.wait, &[], statements)
+        .await
+        .map(drop)
+}
+
+/// Runs statements in one transaction and returns the number of changed rows. Returns a transient
 /// error if `wait` expires.
 pub(crate) async fn execute_with_retry(
     client: &Client,
@@ -66,24 +57,42 @@ pub(crate) async fn execute_with_retry(
     compatible: CompatibleLocks,
     statements: &str,
 ) -> Result<u64> {
-    let mut retry = LockRetry::new(wait);
-    loop {
-        let all = format!("BEGIN; {}; {statements}; COMMIT", retry.limit());
-        let e = match client.simple_query(&all).await {
-            Ok(answers) => return Ok(answers.iter().map(rows_changed).sum()),
-            Err(e) => e,
-        };
-        let rolled_back = client.batch_execute("ROLLBACK").await;
-        rolled_back.map_err(|e| sql_error("could not roll back the transaction", e))?;
-        retry.blocked(client, tables, compatible, e).await?;
-    }
+    begin_with_retry(
+        client,
+        tables,
+        wait,
+        compatible,
+        &format!("{statements}; COMMIT"),
+    )
+    .await
 }
 
-fn rows_changed(answer: &SimpleQueryMessage) -> u64 {
-    if let SimpleQueryMessage::CommandComplete(rows) = answer {
-        *rows
-    } else {
-        0
+/// Begins a transaction with these statements. It retries with a short lock timeout, so that other
+/// sessions queue behind it only briefly.
+async fn begin_with_retry(
+    client: &Client,
+    tables: &[TableConfig],
+    wait: Duration,
+    compatible: CompatibleLocks,
+    statements: &str,
+) -> Result<u64> {
+    let rows_changed = |answer| match answer {
+        SimpleQueryMessage::CommandComplete(rows) => rows,
+        _ => 0,
+    };
+    let mut retry = LockRetry::new(wait);
+    loop {
+        let e = match client
+            .simple_query(&format!("BEGIN; {}", retry.limited(statements)))
+            .await
+        {
+            Ok(answers) => return Ok(answers.into_iter().map(rows_changed).sum()),
+            Err(e) => e,
+        };
+        client
+            .script("roll back the transaction", "ROLLBACK")
+            .await?;
+        retry.blocked(client, tables, compatible, e).await?;
     }
 }
 
@@ -94,8 +103,6 @@ type CompatibleLocks = &'static [&'static str];
 pub(crate) const COMPATIBLE_WITH_LOCK: CompatibleLocks = &["AccessShareLock", "RowShareLock"];
 /// The lock modes whose holders cannot block an UPDATE, because they hold no row locks.
 pub(crate) const COMPATIBLE_WITH_UPDATE: CompatibleLocks = &["AccessShareLock"];
-/// The lock modes that do not block a schema change of the table: none.
-pub(crate) const COMPATIBLE_WITH_ALTER: CompatibleLocks = &[];
 
 /// The state of a retry loop for a table lock: its deadline, the next lock timeout, and the
 /// blocking sessions already reported.
@@ -116,8 +123,12 @@ impl LockRetry {
         }
     }
 
-    fn limit(&self) -> String {
-        format!("SET LOCAL lock_timeout = {}", self.lock_timeout_ms)
+    /// Returns the statements of one attempt, preceded by its lock timeout.
+    pub(super) fn limited(&self, statements: &str) -> String {
+        format!(
+            "SET LOCAL lock_timeout = {}; {statements}",
+            self.lock_timeout_ms
+        )
     }
 
     /// Handles a failed attempt: reports the blocking sessions and pauses before the retry. Fails
@@ -149,9 +160,10 @@ impl LockRetry {
                    LEFT JOIN pg_stat_activity a ON a.pid = l.pid
                    WHERE l.pid IS DISTINCT FROM pg_backend_pid() AND coalesce(now() - a.xact_start > '800ms', true)
                      AND l.mode <> ALL ($3::text[]) ORDER BY 1";
-        let rows = client.query(sql, &[&schemas, &names, &compatible]).await;
-        let rows = rows.map_err(|e| sql_error("could not read pg_locks", e))?;
-        let holders: Vec<String> = rows.iter().map(|row| row.get(1)).collect();
+        let rows: Vec<(Option<i32>, String, bool)> = client
+            .rows("read pg_locks", sql, &[&schemas, &names, &compatible])
+            .await?;
+        let (pids, holders, is_autovacuum): (Vec<_>, Vec<_>, Vec<_>) = rows.into_iter().collect();
         let holders = if holders.is_empty() {
             "another session".to_owned()
         } else {
@@ -167,13 +179,13 @@ impl LockRetry {
         }
         // The server cancels an autovacuum only for a session that has waited for
         // `deadlock_timeout`.
-        let is_autovacuum = !rows.is_empty() && rows.iter().all(|row| row.get(2));
-        self.lock_timeout_ms = if is_autovacuum {
-            deadlock_timeout_ms(client).await? + 1000
+        self.lock_timeout_ms = if !pids.is_empty() && !is_autovacuum.contains(&false) {
+            let sql =
+                "SELECT setting::integer + 1000 FROM pg_settings WHERE name = 'deadlock_timeout'"; // milliseconds
+            client.one("read deadlock_timeout", sql, &[]).await?
         } else {
             LOCK_TIMEOUT_MS
         };
-        let pids: Vec<Option<i32>> = rows.iter().map(|row| row.get(0)).collect();
         self.waiting.note_once(&format!("{pids:?}"), || {
             format!("waiting for a lock on the outbox table, held by {holders}")
         });
@@ -181,12 +193,4 @@ impl LockRetry {
             .pause(Duration::from_millis(500), given_up)
             .await
     }
-}
-
-async fn deadlock_timeout_ms(client: &Client) -> Result<i32> {
-    let sql = "SELECT setting::integer FROM pg_settings WHERE name = 'deadlock_timeout'"; // milliseconds
-    let row = client.query_one(sql, &[]).await;
-    Ok(row
-        .map_err(|e| sql_error("could not read deadlock_timeout", e))?
-        .get(0))
 }

@@ -5,15 +5,16 @@
 //! used, so that each release can use a database that the other has migrated. refinery rejects a
 //! file whose checksum differs from the recorded one.
 
-use tokio_postgres::{Client, Transaction};
+use tokio_postgres::Client;
 
 use crate::error::{Error, Result};
-use crate::output::print_lines;
-use crate::postgres::sql_error;
-use crate::state::schema::{QUARANTINE_VERSION, VERIFICATION_VERSION};
+use crate::output::{outln, print_lines};
+use crate::postgres::{CouldNot, Query};
+use crate::state::schema::{self, QUARANTINE_VERSION, VERIFICATION_VERSION};
+use crate::state::{context::Context, not_streamed};
 
 /// An ordered set of migration files that share one history table.
-pub(crate) struct Migrations {
+struct Migrations {
     /// The table that records the applied migrations.
     table: &'static str,
     files: &'static [MigrationFile],
@@ -28,7 +29,7 @@ struct MigrationFile {
 }
 
 /// The migrations of the worker's schema, `outbox_tailer`.
-pub(crate) const WORKER: Migrations = Migrations {
+const WORKER: Migrations = Migrations {
     table: "outbox_tailer.migration",
     files: &[
         MigrationFile {
@@ -59,11 +60,10 @@ pub(crate) const WORKER: Migrations = Migrations {
 };
 
 /// A migration without a version, which no release requires or rejects.
-pub(crate) const NOT_STREAMED_KEYS: &str =
-    include_str!("../../migrations/worker/R__not_streamed_keys.sql");
+const NOT_STREAMED_KEYS: &str = include_str!("../../migrations/worker/R__not_streamed_keys.sql");
 
 /// The migration that creates the sample tables.
-pub(crate) const SAMPLE: Migrations = Migrations {
+const SAMPLE: Migrations = Migrations {
     table: "sample_migration",
     files: &[MigrationFile {
         version: 1,
@@ -73,81 +73,100 @@ pub(crate) const SAMPLE: Migrations = Migrations {
     }],
 };
 
-impl Migrations {
-    /// Prints the SQL of the migrations up to version `to`.
-    pub(crate) fn print(&self, to: i32) {
-        self.files_to(to).for_each(|file| print_lines(file.sql));
+/// Creates or upgrades the worker's schema. The dry run of a cutover prints a summary, not the SQL.
+pub(crate) async fn migrate(ctx: &mut Context<'_>, is_cutover: bool) -> Result<()> {
+    let version = schema::required_version(ctx.config);
+    if !schema::is_current(ctx.client(), version).await? {
+        if ctx.dry_run {
+            if is_cutover {
+                outln!("-- create schema outbox_tailer, version {version}");
+            } else {
+                WORKER
+                    .files_to(version)
+                    .for_each(|file| print_lines(file.sql));
+                print_lines(NOT_STREAMED_KEYS);
+            }
+            return Ok(());
+        }
+        let what = "create schema outbox_tailer";
+        ctx.execute(what, "CREATE SCHEMA IF NOT EXISTS outbox_tailer")
+            .await?;
+        WORKER.apply(&mut ctx.sql.client, version, what).await?;
+        outln!("created schema outbox_tailer, version {version}");
     }
+    if not_streamed::needs_keys(ctx.client()).await? {
+        ctx.execute(
+            "add columns to outbox_tailer.not_streamed",
+            NOT_STREAMED_KEYS,
+        )
+        .await?;
+    }
+    Ok(())
+}
 
-    fn files_to(&self, to: i32) -> impl Iterator<Item = &'static MigrationFile> {
+pub(crate) async fn create_sample(ctx: &mut Context<'_>) -> Result<()> {
+    if ctx.dry_run {
+        print_lines(SAMPLE.files[0].sql);
+        return Ok(());
+    }
+    let what = "create the sample tables";
+    ctx.execute(what, "SET search_path = public").await?;
+    SAMPLE.apply(&mut ctx.sql.client, 1, what).await?;
+    ctx.execute(what, "SET search_path = pg_catalog").await?;
+    outln!("created the sample tables sales_order and outbox_event");
+    Ok(())
+}
+
+impl Migrations {
+    fn files_to(&self, to: i32) -> impl Iterator<Item = &MigrationFile> {
         self.files.iter().filter(move |file| file.version <= to)
     }
 
-    /// Applies the missing migrations up to version `to`. `what` is the primary message of any
-    /// error. Returns a usage error if an applied migration has a different checksum.
-    pub(crate) async fn apply(&self, client: &mut Client, to: i32, what: &str) -> Result<()> {
-        let failed = |e| sql_error(what, e);
-        for file in self.files_to(to) {
-            let transaction = client.transaction().await.map_err(failed)?;
-            if !self.is_applied(&transaction, file, what).await? {
-                transaction.batch_execute(file.sql).await.map_err(failed)?;
-                self.record(&transaction, file).await.map_err(failed)?;
-            }
-            transaction.commit().await.map_err(failed)?;
-        }
-        Ok(())
-    }
-
-    /// Returns whether the migration was applied, and takes a lock that keeps other sessions from
-    /// applying it concurrently.
-    async fn is_applied(
-        &self,
-        transaction: &Transaction<'_>,
-        file: &MigrationFile,
-        what: &str,
-    ) -> Result<bool> {
-        let failed = |e| sql_error(what, e);
+    /// Applies the missing migrations up to version `to`. `what` is as for [`Query`]. Returns a
+    /// usage error if an applied migration has a different checksum.
+    async fn apply(&self, client: &mut Client, to: i32, what: &str) -> Result<()> {
         let table = self.table;
-        let prepare = format!(
+        let lock = format!(
             "SELECT pg_advisory_xact_lock(hashtextextended('outbox-tailer migrations', 0));
              CREATE TABLE IF NOT EXISTS {table} (
                  version int4 PRIMARY KEY, name varchar(255), applied_on varchar(255), checksum varchar(255))"
         );
-        transaction.batch_execute(&prepare).await.map_err(failed)?;
-        let sql = format!("SELECT checksum FROM {table} WHERE version = $1");
-        let Some(row) = transaction
-            .query_opt(&sql, &[&file.version])
-            .await
-            .map_err(failed)?
-        else {
-            return Ok(false);
-        };
-        if row.get::<_, Option<&str>>(0) == Some(&*file.checksum.to_string()) {
-            return Ok(true);
-        }
-        Err(Error::usage(format!(
-            "{what}: {table} records a different checksum for migration {}",
-            file.version
-        )))
-    }
-
-    async fn record(
-        &self,
-        transaction: &Transaction<'_>,
-        file: &MigrationFile,
-    ) -> Result<u64, tokio_postgres::Error> {
+        let read = format!("SELECT checksum FROM {table} WHERE version = $1");
         // refinery panics on a timestamp in any other format.
-        let sql = format!(
-            "INSERT INTO {} (version, name, applied_on, checksum)
-             VALUES ($1, $2, to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'), $3)",
-            self.table
+        let record = format!(
+            "INSERT INTO {table} (version, name, applied_on, checksum)
+             VALUES ($1, $2, to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'), $3)"
         );
-        transaction
-            .execute(
-                &sql,
-                &[&file.version, &file.name, &file.checksum.to_string()],
-            )
-            .await
+        for MigrationFile {
+            version,
+            name,
+            checksum,
+            sql,
+        } in self.files_to(to)
+        {
+            let checksum = Some(checksum.to_string());
+            let transaction = client.transaction().await.could_not(what)?;
+            transaction.script(what, &lock).await?;
+            match transaction
+                .optional::<Option<String>>(what, &read, &[version])
+                .await?
+            {
+                None => {
+                    transaction.script(what, sql).await?;
+                    transaction
+                        .run(what, &record, &[version, name, &checksum])
+                        .await?;
+                }
+                Some(recorded) if recorded == checksum => {}
+                Some(_) => {
+                    return Err(Error::usage(format!(
+                        "could not {what}: {table} records a different checksum for migration {version}"
+                    )));
+                }
+            }
+            transaction.commit().await.could_not(what)?;
+        }
+        Ok(())
     }
 }
 

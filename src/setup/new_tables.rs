@@ -4,6 +4,9 @@
 //! publication, and records the new publication definition. Every row is therefore either visible
 //! to that transaction or streamed. Rows that are to be published go out before it commits: most of
 //! them before the lock is taken, and under the lock only those that were committed meanwhile.
+//!
+//! A table that matches a pattern and cannot be streamed is left out, so that one tenant does not
+//! hold up the others.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -11,25 +14,22 @@ use std::time::Duration;
 use postgres_protocol::escape::escape_identifier;
 use serde_json::json;
 use tokio::time::timeout;
-use tokio_postgres::Transaction;
+use tokio_postgres::{Client, Transaction};
 
 use crate::config::{Config, TableConfig, qualified};
-use crate::core::Diagnostic;
 use crate::core::plural::counted;
-use crate::error::{Error, Result};
-use crate::outbox::existing_rows::{ExistingRows, faulty_table};
+use crate::error::{Error, ErrorKind, Result};
+use crate::outbox::existing_rows::{ExistingRows, about_table, faulty_table};
 use crate::outbox::reading::disable_timeouts;
 use crate::output::{Waiter, out_sql, outln};
-use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::sql_error;
-use crate::setup::existing_rows::{
-    CHOICES, NotStreamedChange, Policy, fail_with_all, is_matched, restricted,
-};
-use crate::setup::init::{Init, SetupOutcome};
-use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, lock_tables};
-use crate::setup::tables::store_descriptor;
-use crate::state::audit::AuditAction;
-use crate::state::{not_streamed, position};
+use crate::postgres::catalog::columns::check_columns;
+use crate::postgres::catalog::descriptor::{Descriptor, describe};
+use crate::postgres::{CouldNot, Query};
+use crate::setup::existing_rows::{self, CHOICES, is_matched, restricted};
+use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command};
+use crate::setup::options::{InitOptions, Policy, SetupOutcome};
+use crate::setup::publication::{describe_suitable, store_descriptor};
+use crate::state::{audit::AuditAction, context::Context, not_streamed, position};
 
 /// How many tables that match a pattern are locked and added at a time.
 const BATCH_TABLES: usize = 50;
@@ -38,175 +38,248 @@ const SEND_UNDER_LOCK: Duration = Duration::from_secs(2);
 /// The minimum number of attempts to catch up with the writers, even if `--wait` has expired.
 const ATTEMPTS_MIN: u32 = 3;
 
-fn failed(e: tokio_postgres::Error) -> Error {
-    sql_error("could not add the table to the publication", e)
+const ADD: &str = "add the table to the publication";
+
+/// Removes the unsuitable new tables that match a pattern from `config`, and returns an error for
+/// each. A first setup keeps all tables, and so fails.
+pub(crate) async fn leave_out_unsuitable(
+    client: &Client,
+    config: &mut Config,
+) -> Result<Vec<Error>> {
+    let mut errors = Vec::new();
+    // The setup reports a position row that it cannot read.
+    if !config.patterns.is_empty()
+        && let Ok(Some(row)) = position::read(client, &config.postgres.slot).await
+    {
+        let now = describe(client, config).await?;
+        for table in std::mem::take(&mut config.tables) {
+            let name = table.name();
+            if is_matched(&table) && !row.descriptor.tables.contains_key(&name) {
+                match check_suitable(client, &table, &now).await {
+                    Err(e) if e.kind == ErrorKind::Usage => {
+                        errors.push(about_table(e, &name));
+                        continue;
+                    }
+                    checked => checked?,
+                }
+            }
+            config.tables.push(table);
+        }
+    }
+    Ok(errors)
 }
 
-/// Removes the table that `error` is about, if it matches a pattern, so that one tenant does
-/// not hold up the others. Returns whether it did.
-fn leave_out(tables: &mut Vec<TableConfig>, error: &Error) -> bool {
+async fn check_suitable(client: &Client, table: &TableConfig, now: &Descriptor) -> Result<()> {
+    let name = table.name();
+    let Some(found) = now.table(&name) else {
+        return Ok(()); // it was dropped a moment ago
+    };
+    if let Some(problem) = found.problem_message(&name) {
+        return Err(Error::usage(problem));
+    }
+    check_columns(client, std::slice::from_ref(table)).await?;
+    let is_foreign = "SELECT EXISTS (SELECT FROM pg_class WHERE oid = $1 AND NOT pg_has_role(relowner, 'USAGE'))";
+    if !is_member(now, table)
+        && client
+            .one("read the table's owner", is_foreign, &[&found.oid])
+            .await?
+    {
+        return Err(
+            Error::usage(format!("cannot add table {name} to the publication"))
+                .because("it belongs to another role")
+                .with_hint("change its owner, or make this role a member of the owner"),
+        );
+    }
+    Ok(())
+}
+
+fn is_member(now: &Descriptor, table: &TableConfig) -> bool {
+    now.publication
+        .as_ref()
+        .is_some_and(|publication| publication.all_tables)
+        || now
+            .table(&table.name())
+            .is_some_and(|found| found.member.is_some())
+}
+
+/// Removes the table that `error` is about, if it matches a pattern. Returns whether it did.
+pub(super) fn leave_out(tables: &mut Vec<TableConfig>, error: &Error) -> bool {
     let before = tables.len();
     tables.retain(|table| !is_matched(table) || faulty_table(error) != Some(&*table.name()));
     tables.len() < before
 }
 
-impl Init<'_> {
-    /// Checks the existing rows of tables that are to be added. Returns the errors of the tables
-    /// that it has removed from the list.
-    pub(crate) async fn leave_out_unordered(
-        &self,
-        added: &mut Vec<TableConfig>,
-    ) -> Result<Vec<Error>> {
-        let unordered = self.check_existing_rows(added).await?.into_iter();
-        let (left_out, fatal): (Vec<Error>, Vec<Error>) =
-            unordered.partition(|error| leave_out(added, error));
-        fail_with_all(fatal).map(|()| left_out)
-    }
-
-    /// Adds the tables. Those that the configuration names are added together, because a worker
-    /// streams only if it names the recorded ones.
-    pub(crate) async fn add_tables(
-        &mut self,
-        added: &[TableConfig],
-        outcome: &mut SetupOutcome,
-    ) -> Result<()> {
-        let (matched, named): (Vec<_>, Vec<_>) = added.iter().cloned().partition(is_matched);
-        let matched = matched.chunks(BATCH_TABLES).map(<[_]>::to_vec);
-        for mut batch in [named].into_iter().chain(matched) {
-            while !batch.is_empty() {
-                match Box::pin(self.add_batch(&batch, outcome)).await {
-                    Ok(()) => break,
-                    Err(e) if leave_out(&mut batch, &e) => outcome.left_out.push(e),
-                    Err(e) => return Err(e),
-                }
+/// Adds the tables. Those that the configuration names are added together, because a worker streams
+/// only if it names the recorded ones.
+pub(super) async fn add(
+    ctx: &mut Context<'_>,
+    args: &InitOptions,
+    tables: Vec<TableConfig>,
+    outcome: &mut SetupOutcome,
+) -> Result<()> {
+    let (matched, named): (Vec<_>, _) = tables.into_iter().partition(is_matched);
+    let matched = matched.chunks(BATCH_TABLES).map(<[_]>::to_vec);
+    for batch in [named].into_iter().chain(matched) {
+        let mut config = restricted(ctx.config, batch);
+        while !config.tables.is_empty() {
+            match Box::pin(add_batch(ctx, args, &config, outcome)).await {
+                Ok(()) => break,
+                Err(e) if leave_out(&mut config.tables, &e) => outcome.left_out.push(e),
+                Err(e) => return Err(e),
             }
         }
-        Ok(())
+        outcome
+            .added
+            .extend(config.tables.iter().map(|table| table.name()));
     }
+    Ok(())
+}
 
-    async fn add_batch(&mut self, added: &[TableConfig], outcome: &mut SetupOutcome) -> Result<()> {
-        let config = restricted(self.config, added.to_vec());
-        if self.args.dry_run {
-            self.print_addition(&config);
-            outcome.added.extend(added.iter().map(|table| table.name()));
-            return Ok(());
-        }
-        let mut rows = self.existing_rows(added).await?;
-        let mut was_member = false;
-        if rows.is_some() {
-            // Publish nothing for a table that the publication will not accept.
-            let trial = self.sql.client.transaction().await.map_err(failed)?;
-            was_member = add_to_publication(&trial, &config).await?.1;
-            trial.rollback().await.map_err(failed)?;
-        }
-        let skipped = self.add_under_lock(&config, rows.as_mut()).await;
-        let has_published = rows.as_ref().is_some_and(|rows| rows.published > 0);
-        outcome.add_published(rows);
-        let skipped = skipped?;
-        outcome.not_streamed += skipped;
-        outcome.added.extend(added.iter().map(|table| table.name()));
+/// Adds all tables of `config`.
+async fn add_batch(
+    ctx: &mut Context<'_>,
+    args: &InitOptions,
+    config: &Config,
+    outcome: &mut SetupOutcome,
+) -> Result<()> {
+    if ctx.dry_run {
+        print_plan(args, config);
+        return Ok(());
+    }
+    let mut rows = existing_rows::publisher(config, args).await?;
+    let mut was_member = false;
+    if rows.is_some() {
+        // Publish nothing for a table that the publication will not accept.
+        let trial = ctx.sql.client.transaction().await.could_not(ADD)?;
+        (_, was_member) = add_to_publication(&trial, config).await?;
+        trial.rollback().await.could_not(ADD)?;
+    }
+    let skipped = add_under_lock(ctx, args, config, rows.as_mut()).await;
+    let has_published = rows.as_ref().is_some_and(|rows| rows.published > 0);
+    existing_rows::report(rows, &mut outcome.existing_rows);
+    let skipped = skipped?;
+    outcome.existing_rows.not_streamed += skipped;
+    outln!(
+        "added {} to publication {}",
+        names(&config.tables).join(", "),
+        ctx.publication()
+    );
+    if skipped > 0 {
+        outln!("{}", not_streamed::announcement(skipped));
+    }
+    if was_member && has_published {
         outln!(
-            "added {} to publication {}",
-            names(added).join(", "),
-            self.publication()
+            "note: the publication already included an added table, so its rows that were committed after the worker's position will be published a second time"
         );
-        if skipped > 0 {
-            outln!("{}", not_streamed::announcement(skipped));
-        }
-        if was_member && has_published {
-            outln!(
-                "note: the publication already included an added table, so its rows that were committed after the worker's position will be published a second time"
-            );
-        }
-        Ok(())
     }
+    Ok(())
+}
 
-    fn print_addition(&self, config: &Config) {
-        let has = |policy| !self.args.tables_with(policy, &config.tables).is_empty();
-        let rows = if has(Policy::Publish) {
-            outln!("-- publish the existing rows of the added tables");
-            "publish the rows that were committed meanwhile, and record"
-        } else {
-            "record the ids of the existing rows and"
-        };
-        out_sql!(
-            "BEGIN;\n{};\n{};\n-- {rows} the new publication definition\nCOMMIT;",
-            lock_command(&config.tables),
-            alter_command(config, &config.tables)
-        );
-        if has(Policy::Skip) {
-            outln!("-- existing rows of the added tables will not be published");
-        }
+fn print_plan(args: &InitOptions, config: &Config) {
+    let has = |policy| !args.tables_with(policy, &config.tables).is_empty();
+    let rows = if has(Policy::Publish) {
+        outln!("-- publish the existing rows of the added tables");
+        "publish the rows that were committed meanwhile, and record"
+    } else {
+        "record the ids of the existing rows and"
+    };
+    out_sql!(
+        "BEGIN;\n{};\n{};\n-- {rows} the new publication definition\nCOMMIT;",
+        lock_command(&config.tables),
+        alter_command(config, &config.tables)
+    );
+    if has(Policy::Skip) {
+        outln!("-- existing rows of the added tables will not be published");
     }
+}
 
-    /// Adds all tables of `config`, and returns the number of rows that were recorded as not
-    /// streamed.
-    async fn add_under_lock(
-        &mut self,
-        config: &Config,
-        mut rows: Option<&mut ExistingRows>,
-    ) -> Result<u64> {
-        let wait = Duration::from_secs(self.args.wait);
-        let client = &mut self.sql.client;
-        // The first pass can take long, and does not count as waiting.
-        let mut timers = None;
-        let mut attempts = 0;
-        loop {
-            if let Some(rows) = &mut rows {
-                rows.catch_up(client).await?;
-            }
-            let (retry, waiting) =
-                timers.get_or_insert_with(|| (LockRetry::new(wait), Waiter::new(wait)));
-            if attempts >= ATTEMPTS_MIN && waiting.has_timed_out() {
-                return Err(Error::transient(
-                    Diagnostic::new("could not catch up with the writers of the added tables")
-                        .with_detail("new rows arrive faster than Kafka acknowledges them")
-                        .with_hint("run this command again to resume, with a longer --wait"),
-                ));
-            }
-            let transaction = client.transaction().await.map_err(failed)?;
-            if let Err(e) = lock_tables(&transaction, &config.tables, retry).await {
-                transaction.rollback().await.map_err(failed)?;
-                retry
-                    .blocked(client, &config.tables, COMPATIBLE_WITH_LOCK, e)
-                    .await?;
+/// Returns the number of rows that were recorded as not streamed.
+async fn add_under_lock(
+    ctx: &mut Context<'_>,
+    args: &InitOptions,
+    config: &Config,
+    mut rows: Option<&mut ExistingRows>,
+) -> Result<u64> {
+    let (slot, wait) = (ctx.slot_name(), ctx.wait);
+    let client = &mut ctx.sql.client;
+    // The first pass can take long, and does not count as waiting.
+    let mut timers = None;
+    let mut attempts = 0;
+    loop {
+        if let Some(rows) = &mut rows {
+            rows.catch_up(client).await?;
+        }
+        let (retry, waiting) =
+            timers.get_or_insert_with(|| (LockRetry::new(wait), Waiter::new(wait)));
+        if attempts >= ATTEMPTS_MIN && waiting.has_timed_out() {
+            return Err(Error::transient(
+                "could not catch up with the writers of the added tables",
+            )
+            .because("new rows arrive faster than Kafka acknowledges them")
+            .with_hint("run this command again to resume, with a longer --wait"));
+        }
+        let transaction = client.transaction().await.could_not(ADD)?;
+        if let Err(e) = transaction
+            .batch_execute(&retry.limited(&lock_command(&config.tables)))
+            .await
+        {
+            transaction.rollback().await.could_not(ADD)?;
+            retry
+                .blocked(client, &config.tables, COMPATIBLE_WITH_LOCK, e)
+                .await?;
+            continue;
+        }
+        disable_timeouts(&transaction).await?;
+        let (now, _) = add_to_publication(&transaction, config).await?;
+        let skipped = existing_rows::record_not_streamed(&transaction, config, args, &now).await?;
+        if skipped.unexpected > 0 {
+            let rows = counted(skipped.unexpected, "row");
+            return Err(Error::usage(format!(
+                "the added tables already contain {rows} that would never be streamed"
+            ))
+            .with_hint(CHOICES));
+        }
+        let (mut published, mut expired) = (0, 0);
+        if let Some(rows) = &mut rows {
+            attempts += 1;
+            rows.observe(&now)?;
+            if !rows.read_rest(&transaction).await? {
+                transaction.rollback().await.could_not(ADD)?;
                 continue;
             }
-            disable_timeouts(&transaction).await?;
-            let (now, _) = add_to_publication(&transaction, config).await?;
-            let skipped = NotStreamedChange::apply(&transaction, config, self.args, &now).await?;
-            if skipped.unexpected > 0 {
-                let fact = format!(
-                    "the added tables already contain {} that would never be streamed",
-                    counted(skipped.unexpected, "row")
-                );
-                return Err(Error::usage(Diagnostic::new(fact).with_hint(CHOICES)));
-            }
-            if let Some(rows) = &mut rows {
-                attempts += 1;
-                rows.observe(&now)?;
-                if !rows.read_rest(&transaction).await? {
-                    transaction.rollback().await.map_err(failed)?;
-                    continue;
-                }
+            {
                 let mut sending = pin!(rows.send());
                 let Ok(sent) = timeout(SEND_UNDER_LOCK, &mut sending).await else {
-                    transaction.rollback().await.map_err(failed)?;
+                    transaction.rollback().await.could_not(ADD)?;
                     sending.await?;
                     continue;
                 };
                 sent?;
             }
-            let detail = json!({
-                "tables": names(&config.tables),
-                "rows_not_streamed": skipped.net(),
-                "rows_published": rows.as_ref().map_or(0, |rows| rows.published),
-                "expired_events": rows.as_ref().map_or(0, |rows| rows.expired()),
-            });
-            record_tables(&transaction, &config.postgres.slot, now, &detail).await?;
-            transaction.commit().await.map_err(failed)?;
-            return Ok(skipped.recorded);
+            (published, expired) = (rows.published, rows.expired());
         }
+        let detail = json!({
+            "tables": names(&config.tables),
+            "rows_not_streamed": skipped.net,
+            "rows_published": published,
+            "expired_events": expired,
+        });
+        // The entries of the other tables stay as they are, so that the worker still checks every
+        // change to them.
+        let mut recorded = position::lock_descriptor(&transaction, slot).await?;
+        let added = now.with_partitions_traced();
+        recorded.tables.extend(added.tables);
+        recorded.leaves.extend(added.leaves);
+        store_descriptor(
+            &transaction,
+            slot,
+            &recorded,
+            AuditAction::AddTable,
+            &detail,
+        )
+        .await?;
+        transaction.commit().await.could_not(ADD)?;
+        return Ok(skipped.recorded);
     }
 }
 
@@ -229,34 +302,13 @@ async fn add_to_publication(
     config: &Config,
 ) -> Result<(Descriptor, bool)> {
     let before = position::describe(transaction, config).await?;
-    let all_tables = before.publication.as_ref().is_some_and(|p| p.all_tables);
     let mut missing = config.tables.clone();
-    missing.retain(|table| {
-        let found = before.table(&table.name());
-        !all_tables && found.is_none_or(|found| found.member.is_none())
-    });
+    missing.retain(|table| !is_member(&before, table));
     if !missing.is_empty() {
-        let alter = alter_command(config, &missing);
-        transaction.batch_execute(&alter).await.map_err(failed)?;
+        transaction
+            .script(ADD, &alter_command(config, &missing))
+            .await?;
     }
-    let now = position::describe(transaction, config).await?;
-    match now.problem_message(&config.postgres.publication) {
-        Some(problem) => Err(Error::usage(problem)),
-        None => Ok((now, missing.len() < config.tables.len())),
-    }
-}
-
-/// Adds the tables of `added` to the recorded definition. The entries of the other tables stay as
-/// they are, so that the worker still checks every change to them.
-async fn record_tables(
-    transaction: &Transaction<'_>,
-    slot: &str,
-    added: Descriptor,
-    detail: &serde_json::Value,
-) -> Result<()> {
-    let mut recorded = position::lock_descriptor(transaction, slot).await?;
-    let added = added.with_partitions_traced();
-    recorded.tables.extend(added.tables);
-    recorded.leaves.extend(added.leaves);
-    store_descriptor(transaction, slot, &recorded, AuditAction::AddTable, detail).await
+    let now = describe_suitable(transaction, config).await?;
+    Ok((now, missing.len() < config.tables.len()))
 }

@@ -1,13 +1,15 @@
-//! Lists open transactions, which block slot creation and prevent WAL from being recycled.
+//! Lists and waits for open transactions, which block slot creation and prevent WAL from being
+//! recycled.
 
 use std::time::Duration;
 
-use tokio_postgres::{Client, Row};
+use tokio_postgres::Client;
 
 use crate::core::quote;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::output::Waiter;
-use crate::postgres::sql_error;
+use crate::postgres::Query;
+use crate::state::context::Context;
 
 /// An open or prepared transaction that has a transaction id.
 pub(crate) struct OpenTransaction {
@@ -38,15 +40,80 @@ pub(crate) async fn open_transactions(
                SELECT 'prepared transaction ' || quote_literal(gid) || ' (in database ' || database || ', prepared at ' || prepared || ')',
                       true, 'ROLLBACK PREPARED ' || quote_literal(gid) || ';', false
                FROM pg_prepared_xacts WHERE clock_timestamp() - prepared >= make_interval(secs => $1)";
-    let rows = client.query(sql, &[&open_for.as_secs_f64()]).await;
-    let rows = rows.map_err(|e| sql_error("could not read pg_stat_activity", e))?;
-    let open = |row: &Row| OpenTransaction {
-        description: quote::text(row.get(0)).into_owned(),
-        prepared: row.get(1),
-        end: quote::sql(row.get(2)),
-        hidden: row.get(3),
+    let rows = client
+        .rows("read pg_stat_activity", sql, &[&open_for.as_secs_f64()])
+        .await?;
+    let open = |(description, prepared, end, hidden): (String, _, String, _)| OpenTransaction {
+        description: quote::text(&description).into_owned(),
+        prepared,
+        end: quote::sql(&end),
+        hidden,
     };
-    Ok(rows.iter().map(open).collect())
+    Ok(rows.into_iter().map(open).collect())
+}
+
+/// Waits for the transactions that are open now, because slot creation blocks until they end.
+/// Nothing has been created at this point, so a timeout leaves nothing to clean up.
+pub(crate) async fn wait_for_open_transactions(ctx: &Context<'_>) -> Result<()> {
+    let (client, what) = (ctx.client(), "read the open transactions");
+    // Allocate a transaction id as the bound, because a snapshot's xmax is not above the newest
+    // open transaction.
+    let next: String = client
+        .one(what, "SELECT pg_current_xact_id()::text", &[])
+        .await?;
+    let is_open = "SELECT pg_snapshot_xmin(pg_current_snapshot()) < $1::text::xid8";
+    let mut wait = SlotWait::new(ctx);
+    while client.one(what, is_open, &[&next]).await? {
+        if wait.waiting.has_timed_out() || wait.waiting.needs_note(Duration::from_secs(1)) {
+            wait.report().await?;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
+}
+
+/// A wait for the transactions that block the creation of a slot.
+pub(super) struct SlotWait<'a> {
+    ctx: &'a Context<'a>,
+    waiting: Waiter,
+}
+
+impl<'a> SlotWait<'a> {
+    pub(super) fn new(ctx: &'a Context<'a>) -> Self {
+        let waiting = Waiter::new(ctx.wait.max(Duration::from_secs(1))); // a busy server always has an open transaction
+        SlotWait { ctx, waiting }
+    }
+
+    /// Prints the open transactions, or fails if the wait has timed out.
+    pub(super) async fn report(&mut self) -> Result<()> {
+        let open = open_transactions(self.ctx.client(), Duration::ZERO).await?;
+        let (ends, open): (String, Vec<_>) = open
+            .into_iter()
+            .map(|open| (open.end, open.description))
+            .unzip();
+        let what = if open.is_empty() {
+            "a transaction"
+        } else {
+            &open.join(", ")
+        };
+        if self.waiting.has_timed_out() {
+            return Err(Error::transient(format!(
+                "could not create replication slot {}",
+                self.ctx.slot_name()
+            ))
+            .because(format!(
+                "gave up after {} s waiting for {what}",
+                self.ctx.wait.as_secs()
+            ))
+            .with_hint("end that transaction, or run this command again once it has ended"));
+        }
+        if !open.is_empty() {
+            self.waiting.note_once(&ends, || {
+                format!("waiting for older transactions to end: {what}")
+            });
+        }
+        Ok(())
+    }
 }
 
 /// Waits until the transactions that have written to this database so far have ended.
@@ -64,13 +131,13 @@ pub(crate) async fn wait_for_emitters(client: &Client, wait: Duration) -> Result
     let mut waiting = Waiter::new(wait);
     let mut xids: Option<Vec<String>> = None;
     loop {
-        let open = client.query(sql, &[&xids]).await;
-        let open = open.map_err(|e| sql_error("could not read pg_stat_activity", e))?;
+        let open: Vec<(String, String)> =
+            client.rows("read pg_stat_activity", sql, &[&xids]).await?;
         if open.is_empty() {
             return Ok(());
         }
-        xids = Some(open.iter().map(|row| row.get(0)).collect());
-        let names = Vec::from_iter(open.iter().map(|row| quote::text(row.get(1)))).join(", ");
+        let names = Vec::from_iter(open.iter().map(|(_, name)| quote::text(name))).join(", ");
+        xids = Some(open.into_iter().map(|(xid, _)| xid).collect());
         let what = format!("open transactions that might have emitted a message: {names}");
         if waiting.needs_note(Duration::from_secs(5)) {
             waiting.note_once("", || format!("waiting for {what}"));

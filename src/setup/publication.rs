@@ -1,15 +1,88 @@
-//! Checks on publications that outbox-tailer did not create. A Debezium connector's publication is
-//! left unchanged after `adopt`, because switching back to the connector needs it.
+//! Creates and checks the publication. A Debezium connector's publication is left unchanged after
+//! `adopt`, because switching back to the connector needs it.
 
-use serde_json::json;
-use tokio_postgres::Client;
+use postgres_protocol::escape::escape_identifier;
+use serde_json::{Value, json};
+use tokio_postgres::{Client, GenericClient};
 
-use crate::core::Diagnostic;
+use crate::config::{Config, qualified};
 use crate::core::quote;
 use crate::error::{Error, Result};
-use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::sql_error;
-use crate::state::audit::SlotOrigin;
+use crate::output::{out_sql, outln};
+use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
+use crate::setup::locks::{lock_command, lock_out_writers};
+use crate::state::audit::{AuditAction, SlotOrigin};
+use crate::state::{context::Context, position};
+
+const READ: &str = "read the Debezium connector's publication";
+
+/// Fails unless the publication streams the inserts of all configured tables.
+pub(crate) fn require_suitable(now: &Descriptor, config: &Config) -> Result<()> {
+    let problem = now.problem_message(&config.postgres.publication);
+    problem.map_or(Ok(()), |problem| Err(Error::usage(problem)))
+}
+
+/// Reads the publication's definition, and applies [`require_suitable`].
+pub(crate) async fn describe_suitable(
+    client: &impl GenericClient,
+    config: &Config,
+) -> Result<Descriptor> {
+    let now = position::describe(client, config).await?;
+    require_suitable(&now, config).map(|()| now)
+}
+
+/// Creates the publication unless a suitable one exists. Returns whether it was created.
+pub(crate) async fn create(ctx: &Context<'_>) -> Result<bool> {
+    let (name, tables) = (ctx.publication(), &ctx.config.tables);
+    let now = ctx.describe().await?;
+    if now.publication.is_some() || now.filtered {
+        require_suitable(&now, ctx.config)?;
+        outln!("kept publication {name}");
+        if let Some(excess) = now.excess() {
+            outln!(
+                "note: {excess}; the worker ignores and counts the changes that it does not need"
+            );
+        }
+        if let Some(risk) = now.exclusion_risk() {
+            outln!("warning: {risk}");
+        }
+        return Ok(false);
+    }
+    let (clause, members) = match Vec::from_iter(tables.iter().map(qualified)).join(", ") {
+        list if list.is_empty() => (list, "no table yet".to_owned()),
+        list => (format!(" FOR TABLE {list}"), list),
+    };
+    let create = format!(
+        "CREATE PUBLICATION {}{clause} WITH (publish = 'insert', publish_via_partition_root = true)",
+        escape_identifier(name)
+    );
+    if ctx.dry_run {
+        out_sql!("BEGIN;\n{};\n{create};\nCOMMIT;", lock_command(tables));
+        return Ok(false);
+    }
+    lock_out_writers(ctx.client(), tables, ctx.wait).await?;
+    ctx.execute(
+        &format!("create publication {name}"),
+        &format!("{create}; COMMIT"),
+    )
+    .await?;
+    outln!("created publication {name} for {members}");
+    Ok(true)
+}
+
+/// Records a changed publication definition in the position row, and writes its audit record.
+pub(super) async fn store_descriptor(
+    client: &impl GenericClient,
+    slot: &str,
+    descriptor: &Descriptor,
+    action: AuditAction,
+    detail: &Value,
+) -> Result<()> {
+    position::accept_tables(client, slot, descriptor)
+        .await
+        .could_not("record the new publication definition")?;
+    action.record(client, slot, detail).await
+}
 
 /// Returns an outbox table that is missing from the publication, and the statement that adds it.
 pub(crate) async fn missing(
@@ -27,21 +100,13 @@ pub(crate) async fn missing(
                  JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename
                  WHERE t.pubname::text = $1 AND (c.oid = root OR root IN (SELECT relid FROM pg_partition_ancestors(c.oid))))
                LIMIT 1";
-    let tables: Vec<u32> = now
-        .tables
-        .values()
-        .flatten()
-        .map(|table| table.oid)
-        .collect();
-    let missing = client
-        .query_opt(sql, &[&name, &tables])
+    client
+        .optional(READ, sql, &[&name, &now.table_oids()])
         .await
-        .map_err(read_error)?;
-    Ok(missing.map(|row| (row.get(0), row.get(1))))
 }
 
 /// Returns the publication's name and version, which `adopt` stores in its audit record.
-pub(crate) async fn record(client: &Client, name: &str) -> Result<serde_json::Value> {
+pub(crate) async fn record(client: &Client, name: &str) -> Result<Value> {
     Ok(json!({ "name": name, "version": version(client, name).await? }))
 }
 
@@ -57,11 +122,9 @@ pub(crate) async fn check_slot_return(
 ) -> Result<bool> {
     let adopted = match SlotOrigin::of(client, slot).await? {
         SlotOrigin::Init => {
-            return Err(Error::usage(
-                Diagnostic::new("--keep-slot applies only to an adopted replication slot")
-                    .with_detail(format!("slot {slot} was created by outbox-tailer, so no other client would resume from it"))
-                    .with_hint("run this command without --keep-slot"),
-            ));
+            return Err(Error::usage("--keep-slot applies only to an adopted replication slot")
+                    .because(format!("slot {slot} was created by outbox-tailer, so no other client would resume from it"))
+                    .with_hint("run this command without --keep-slot"));
         }
         SlotOrigin::Debezium(adopted) => adopted,
         SlotOrigin::Other => return Ok(false),
@@ -74,20 +137,16 @@ pub(crate) async fn check_slot_return(
         let table = quote::sql(&table);
         let name = quote::text(name);
         let statement = quote::sql(&statement);
-        return Err(Error::usage(
-            Diagnostic::new("the Debezium connector would lose events")
-                .with_detail(format!("{table} is not in its publication {name}"))
-                .with_hint(format!("run `{statement}`, let the worker run for a minute, stop it, and run this command again")),
-        ));
+        return Err(Error::usage("the Debezium connector would lose events")
+                .because(format!("{table} is not in its publication {name}"))
+                .with_hint(format!("run `{statement}`, let the worker run for a minute, stop it, and run this command again")));
     }
     if version(client, name).await?.as_deref() != publication["version"].as_str()
         && publication_may_be_newer(client, name, slot).await?
     {
-        return Err(Error::transient(
-            Diagnostic::new("the Debezium connector would lose events")
-                .with_detail(format!("its publication {name} was created or altered after the position of replication slot {slot}"))
-                .with_hint("let the worker run for a minute, stop it, and run this command again"),
-        ));
+        return Err(Error::transient("the Debezium connector would lose events")
+                .because(format!("its publication {name} was created or altered after the position of replication slot {slot}"))
+                .with_hint("let the worker run for a minute, stop it, and run this command again"));
     }
     Ok(true)
 }
@@ -98,12 +157,7 @@ async fn version(client: &Client, name: &str) -> Result<Option<String>> {
     let sql = "SELECT concat_ws(' ', p.oid, p.xmin,
                         (SELECT string_agg(r.oid || '/' || r.xmin, ' ' ORDER BY r.oid) FROM pg_publication_rel r WHERE r.prpubid = p.oid))
                FROM pg_publication p WHERE p.pubname::text = $1";
-    let row = client.query_opt(sql, &[&name]).await.map_err(read_error)?;
-    Ok(row.map(|row| row.get(0)))
-}
-
-fn read_error(e: tokio_postgres::Error) -> Error {
-    sql_error("could not read the Debezium connector's publication", e)
+    client.optional(READ, sql, &[&name]).await
 }
 
 /// Returns whether the publication might have been created or altered after the slot's position.
@@ -116,13 +170,16 @@ pub(crate) async fn publication_may_be_newer(
     let sql = "SELECT EXISTS (SELECT FROM pg_publication p LEFT JOIN pg_publication_rel r ON r.prpubid = p.oid, pg_replication_slots s
                WHERE p.pubname = $1 AND s.slot_name = $2
                  AND least(age(p.xmin), age(r.xmin)) <= age(s.catalog_xmin))";
-    let row = client.query_one(sql, &[&publication, &slot]).await;
-    Ok(row
-        .map_err(|e| {
-            sql_error(
-                "could not check whether the publication is newer than the replication slot",
-                e,
-            )
-        })?
-        .get(0))
+    let what = "check whether the publication is newer than the replication slot";
+    client.one(what, sql, &[&publication, &slot]).await
+}
+
+impl Descriptor {
+    pub(super) fn table_oids(&self) -> Vec<u32> {
+        self.tables
+            .values()
+            .flatten()
+            .map(|table| table.oid)
+            .collect()
+    }
 }

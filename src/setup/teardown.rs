@@ -6,8 +6,8 @@ use tokio_postgres::Client;
 use crate::config::Config;
 use crate::error::Result;
 use crate::output::outln;
+use crate::postgres::Query;
 use crate::postgres::catalog::descriptor::{Descriptor, table_parameters};
-use crate::postgres::sql_error;
 use crate::state::not_streamed::{self, published_rows};
 use crate::state::{notes, position, quarantine, verification, watermark};
 
@@ -60,12 +60,13 @@ pub(crate) async fn unneeded_publication(
                FROM pg_publication p WHERE p.pubname = $1::text";
     let (schemas, tables) = table_parameters(&config.tables);
     let is_shared = position::is_shared(client, &config.postgres.slot, name).await?;
-    let row = client
-        .query_one(sql, &[name, &is_shared, &schemas, &tables])
-        .await;
-    let why: Option<String> = row
-        .map_err(|e| sql_error("could not read the publication", e))?
-        .get(0);
+    let why: Option<String> = client
+        .one(
+            "read the publication",
+            sql,
+            &[name, &is_shared, &schemas, &tables],
+        )
+        .await?;
     if let Some(why) = &why {
         outln!("kept publication {name}: {why}");
     }

@@ -18,7 +18,7 @@ use crate::output::{note, outln};
 use crate::postgres::catalog::members::MemberSql;
 use crate::postgres::catalog::slot::read_slot;
 use crate::postgres::sql_error;
-use crate::recovery::{PollerBacklog, RecoverOptions, start_after_poller};
+use crate::recovery::{PollerBacklog, start_after_poller};
 use crate::setup::init::Init;
 use crate::state::audit::{self, AuditAction};
 use crate::state::forks::CLOCK_SKEW;
@@ -141,14 +141,10 @@ pub(crate) async fn cutover(init: &mut Init<'_>, args: &CutoverArgs, id: &str) -
     }
     let since = begun.unwrap_or_else(SystemTime::now) - CLOCK_SKEW;
     // Recovery publishes each selected row that has not appeared in the topic since `since`.
-    let plan = RecoverOptions {
-        wait: args.wait,
-        ..RecoverOptions::default()
-    };
     let behind = PollerBacklog {
         condition: rows,
         since,
         epoch: init.epoch,
     };
-    start_after_poller(init, &plan, behind).await
+    start_after_poller(init, behind).await
 }

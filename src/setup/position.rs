@@ -1,0 +1,101 @@
+//! Creates the position row of a new or an adopted slot.
+
+use serde_json::json;
+use tokio_postgres::GenericClient;
+
+use crate::config::Config;
+use crate::core::start_check::{Slot, System};
+use crate::core::{Lsn, plural::counted};
+use crate::error::{Error, Result};
+use crate::kafka::witness;
+use crate::outbox::slot_changes;
+use crate::output::outln;
+use crate::postgres::{CouldNot, catalog::descriptor::Descriptor};
+use crate::setup::publication::describe_suitable;
+use crate::state::{audit::AuditAction, context::Context, ownership, position};
+
+/// Inserts the position row, and writes the witness record before the caller commits.
+pub(crate) async fn create_position_row(
+    config: &Config,
+    transaction: &impl GenericClient,
+    system: &System,
+    history: Vec<(u32, Lsn)>,
+    descriptor: &Descriptor,
+    position: Lsn,
+    epoch: i64,
+) -> Result<()> {
+    position::insert(transaction, config, system, descriptor, position, epoch).await?;
+    let record = witness::WitnessRecord {
+        slot: config.postgres.slot.clone(),
+        system_identifier: system.identifier.clone(),
+        timeline: system.timeline,
+        history,
+        position,
+        epoch,
+        instance: String::new(),
+        set_aside: None,
+        in_transaction: false,
+        published: None,
+        moved_to: None,
+        transactional_id_prefix: None,
+    };
+    witness::write_once(config, &record).await
+}
+
+/// Adopts an existing slot: creates a position row at its confirmed_flush_lsn, and records the
+/// outbox rows that it will not stream.
+pub(crate) async fn adopt(ctx: &mut Context<'_>, slot: &Slot, epoch: i64) -> Result<()> {
+    let (config, name) = (ctx.config, ctx.slot_name());
+    let confirmed = slot.confirmed.ok_or_else(|| {
+        Error::usage(format!(
+            "replication slot {name} has no confirmed_flush_lsn yet"
+        ))
+    })?;
+    let mut replication = ctx.replication().await?;
+    let system = replication.identify_system().await?;
+    let history = replication.timeline_history(system.timeline).await?;
+    if ctx.dry_run {
+        outln!("-- create the position row for replication slot {name} at {confirmed}");
+        return Ok(());
+    }
+    let mut reader = ctx.connect().await?;
+    let what = "write the position row";
+    let transaction = ctx.sql.client.transaction().await.could_not(what)?;
+    let now = describe_suitable(&transaction, config).await?;
+    create_position_row(
+        config,
+        &transaction,
+        &system,
+        history,
+        &now,
+        confirmed,
+        epoch,
+    )
+    .await?;
+    ownership::delete_returned(&transaction, name).await?;
+    let others = slot_changes::record_not_streamed(
+        &transaction,
+        &mut reader.client,
+        config,
+        &now,
+        Some(confirmed),
+        None,
+    )
+    .await?;
+    let detail = json!({ "confirmed_lsn": confirmed.to_string(), "rows_not_streamed": others });
+    AuditAction::AdoptSlot
+        .record(&transaction, name, &detail)
+        .await?;
+    transaction.commit().await.could_not(what)?;
+    outln!(
+        "adopted replication slot {name} at {confirmed}, publication {}",
+        ctx.publication()
+    );
+    if others > 0 {
+        outln!(
+            "the replication slot will not stream {} already in the outbox; the ids are recorded in outbox_tailer.not_streamed",
+            counted(others, "row")
+        );
+    }
+    Ok(())
+}

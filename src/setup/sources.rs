@@ -1,0 +1,271 @@
+//! Compares the configured tables and prefixes with the recorded ones, removes either kind, and adds
+//! prefixes.
+//!
+//! The position row records the prefixes with the publication definition, so a worker with other
+//! prefixes cannot move the position past their messages.
+
+use postgres_protocol::escape::escape_identifier;
+use serde_json::json;
+
+use crate::config::{self, DroppedTable, TableConfig, qualified};
+use crate::core::event::prefix_name;
+use crate::core::plural::{counted, counted_as};
+use crate::error::{Error, Result};
+use crate::output::{out_sql, outln};
+use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
+use crate::setup::existing_rows::{self, restricted};
+use crate::setup::guard::{Cleared, Step};
+use crate::setup::{
+    locks::lock_command, new_tables, options::InitOptions, publication::store_descriptor,
+};
+use crate::state::position::{self, PositionRow};
+use crate::state::{
+    audit::AuditAction, context::Context, diagnosis, problem::StartProblem, tables,
+};
+
+/// A table or a prefix that the position row records.
+pub(super) enum Source {
+    Table(String),
+    Prefix(String),
+}
+
+impl Source {
+    pub(super) fn name(&self) -> String {
+        match self {
+            Source::Table(name) => name.clone(),
+            Source::Prefix(prefix) => prefix_name(prefix),
+        }
+    }
+}
+
+/// The tables that were added to the configuration since the position row was written, and the
+/// tables and prefixes that were removed.
+#[derive(Default)]
+pub(crate) struct SourceChanges {
+    pub(super) added: Vec<TableConfig>,
+    pub(super) removed: Vec<Source>,
+    /// An error for each table that matches a pattern and cannot be added.
+    pub(super) left_out: Vec<Error>,
+}
+
+impl SourceChanges {
+    /// Also checks the existing rows of the added tables. Fails if the publication has changed in
+    /// any other way.
+    pub(super) async fn find(
+        ctx: &Context<'_>,
+        args: &InitOptions,
+        row: &PositionRow,
+    ) -> Result<Self> {
+        let now = ctx.describe().await?;
+        for problem in diagnosis::publication(ctx.config, row, &now) {
+            if !matches!(
+                problem,
+                StartProblem::TableMismatch { .. } | StartProblem::PrefixMismatch(_)
+            ) {
+                return Err(problem.error());
+            }
+        }
+        let mut added = ctx.config.tables.clone();
+        added.retain(|table| !row.descriptor.tables.contains_key(&table.name()));
+        // The worker removes a dropped table that matched a pattern, after its last event.
+        let (lasting, _) = tables::comparable(ctx.config, &row.descriptor, &now);
+        let prefixes = lasting
+            .prefixes
+            .into_keys()
+            .filter(|prefix| !now.prefixes.contains_key(prefix));
+        let tables = lasting
+            .tables
+            .into_keys()
+            .filter(|name| !now.tables.contains_key(name));
+        let removed = prefixes
+            .map(Source::Prefix)
+            .chain(tables.map(Source::Table))
+            .collect();
+        let unordered = existing_rows::check(ctx, args, &added).await?.into_iter();
+        let (left_out, fatal) =
+            unordered.partition(|error| new_tables::leave_out(&mut added, error));
+        existing_rows::fail_with_all(fatal)?;
+        Ok(SourceChanges {
+            added,
+            removed,
+            left_out,
+        })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.added.is_empty() && self.removed.is_empty()
+    }
+}
+
+/// Records the configured prefixes that are new, and returns their names.
+pub(super) async fn add_prefixes(ctx: &mut Context<'_>, row: &PositionRow) -> Result<Vec<String>> {
+    let (slot, what) = (ctx.slot_name(), "record the prefixes in the position row");
+    let mut names = Vec::new();
+    for (prefix, id) in ctx.config.prefix_ids() {
+        if row.descriptor.prefixes.contains_key(&prefix) {
+            continue;
+        }
+        names.push(prefix_name(&prefix));
+        if ctx.dry_run {
+            outln!("-- record prefix {prefix:?} in the position row");
+            continue;
+        }
+        let transaction = ctx.sql.client.transaction().await.could_not(what)?;
+        let mut recorded = position::lock_descriptor(&transaction, slot).await?;
+        let from = position::read(&transaction, slot)
+            .await?
+            .map_or(row.confirmed, |locked| locked.confirmed);
+        recorded.prefixes.insert(prefix.clone(), id);
+        let detail = json!({ "prefix": prefix, "from": from.to_string() });
+        store_descriptor(
+            &transaction,
+            slot,
+            &recorded,
+            AuditAction::AddPrefix,
+            &detail,
+        )
+        .await?;
+        transaction.commit().await.could_not(what)?;
+        outln!(
+            "added prefix {prefix:?}: its messages that commit after position {from} will be published"
+        );
+    }
+    Ok(names)
+}
+
+/// Stops streaming a source. Fails while any of its events is in the slot or is parked.
+pub(super) async fn remove(
+    ctx: &Context<'_>,
+    args: &InitOptions,
+    recorded: &Descriptor,
+    source: &Source,
+) -> Result<()> {
+    let (client, slot, publication) = (ctx.client(), ctx.slot_name(), ctx.publication());
+    // The check sees a configuration and a definition that have only this source.
+    let mut config = restricted(ctx.config, Vec::new());
+    config.matches.dropped.clear();
+    let mut only = recorded.without(|_| true);
+    only.prefixes.clear();
+    let mut alter = String::new();
+    let (id, what) = match source {
+        Source::Prefix(prefix) => {
+            let id = recorded.prefixes[prefix];
+            only.prefixes.insert(prefix.clone(), id);
+            (id, format!("prefix {prefix:?}"))
+        }
+        Source::Table(name) => {
+            let found = recorded.table(name).ok_or_else(|| {
+                Error::bug(
+                    "the table to remove is missing from the recorded publication definition",
+                )
+            })?;
+            let oid = found.oid;
+            // The default mapping is enough to count the table's events.
+            let mut table = config::sample_table()?;
+            let sql = "SELECT n.nspname::text, c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = $1";
+            if let Some(current_name) = client
+                .optional("read the system catalogs", sql, &[&oid])
+                .await?
+            {
+                (table.outbox.schema, table.outbox.table) = current_name;
+                only.tables.insert(table.name(), Some(found.clone()));
+                // Another slot still needs the table in a publication that it shares.
+                if found.member.is_some() && !position::is_shared(client, slot, publication).await?
+                {
+                    alter = format!(
+                        "ALTER PUBLICATION {} DROP TABLE {}",
+                        escape_identifier(publication),
+                        qualified(&table)
+                    );
+                }
+                config.tables.push(table);
+            } else {
+                config.matches.dropped.push(DroppedTable { table, oid });
+            }
+            (oid, format!("table {name}"))
+        }
+    };
+    if ctx.dry_run {
+        outln!("-- remove {what}, if none of its events is unpublished");
+        if !alter.is_empty() {
+            out_sql!(
+                "BEGIN;\n{};\n{alter};\nCOMMIT;",
+                lock_command(&config.tables)
+            );
+        }
+        return Ok(());
+    }
+    let cannot = Error::usage(format!("cannot remove {what}"));
+    if ctx
+        .slot()
+        .await?
+        .is_some_and(|slot| slot.active_pid.is_some())
+    {
+        return Err(cannot
+            .because(format!("replication slot {slot} is in use"))
+            .with_hint("let the worker catch up, stop it, and run this command again"));
+    }
+    let is_prefix = matches!(source, Source::Prefix(_));
+    let step = Step::Remove {
+        id,
+        source: &only,
+        abandon: is_prefix && args.abandon_messages,
+    };
+    let cleared = match Cleared::check(client, &config, step, ctx.wait).await? {
+        Ok(cleared) => cleared,
+        Err(left) if left.parked > 0 => {
+            return Err(cannot
+                .because(counted_as(left.parked, "event is parked", "events are parked"))
+                .with_hint("restore its [[outbox]] section, and retry or give them up with `outbox-tailer parked`"));
+        }
+        Err(left) => {
+            let left = left.in_slot?;
+            let holds = |noun| format!("the replication slot still holds {}", counted(left, noun));
+            return Err(if is_prefix {
+                cannot.because(holds("message")).with_hint("run the worker with the old configuration until it has caught up, or add --abandon-messages to lose those that are unpublished")
+            } else if config.tables.is_empty() {
+                cannot
+                    .because(format!("{what} was dropped with {} that can no longer be published", counted(left, "event")))
+                    .with_hint("deal with these and any other events that have not been streamed yet, then run `outbox-tailer init --start-over --from-now`, which leaves them unpublished")
+            } else {
+                cannot
+                    .because(holds("unpublished event"))
+                    .with_hint("run the worker with the old configuration until it has caught up")
+            });
+        }
+    };
+    let abandoned = cleared.abandoned;
+    let mut rest = position::lock_descriptor(client, slot).await?;
+    let (action, detail) = match source {
+        Source::Table(name) => {
+            rest = rest.without(|other| other == name);
+            (AuditAction::RemoveTable, json!({ "table": name }))
+        }
+        Source::Prefix(prefix) => {
+            rest.prefixes.remove(prefix);
+            (
+                AuditAction::RemovePrefix,
+                json!({ "prefix": prefix, "abandoned_messages": abandoned }),
+            )
+        }
+    };
+    store_descriptor(client, slot, &rest, action, &detail).await?;
+    cleared
+        .commit(&format!("could not remove {what}"), &alter)
+        .await?;
+    if alter.is_empty() {
+        outln!("removed {what}: its events are ignored from now on");
+    } else {
+        outln!(
+            "removed {} from publication {publication}",
+            qualified(&config.tables[0])
+        );
+    }
+    if abandoned > 0 {
+        outln!(
+            "abandoned {} that might not have been published",
+            counted(abandoned, "message")
+        );
+    }
+    Ok(())
+}
