@@ -2,26 +2,35 @@
 //! operator.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rdkafka::Statistics;
 use rdkafka::config::RDKafkaLogLevel;
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::KafkaError;
+use rdkafka::error::RDKafkaErrorCode::{
+    AllBrokersDown, Authentication, BrokerTransportFailure, DestroyBroker, GaplessGuarantee,
+    OperationTimedOut, Resolve, SSL, UnknownPartition,
+};
 
+use self::ConnectionFailureKind::{Advertised, Dns, Login, Protocol, Timeout, Tls, Unreachable};
 use crate::config::{KafkaConfig, likely_mistake};
+use crate::error::Error;
 
 /// How long a connection error counts as current. librdkafka repeats an identical error only after
 /// 30 s (`rd_kafka_broker_set_error`).
 const ERROR_LIFETIME: Duration = Duration::from_secs(35);
+const TIMEOUT_HINT: &str =
+    "check whether the broker is overloaded or frozen, or blocked by a firewall";
 
 /// The latest connection error of each broker, keyed by librdkafka's name for it (`host:port/id` or
 /// `host:port/bootstrap`).
 #[derive(Default)]
-pub struct BrokerErrors {
+pub(crate) struct BrokerErrors {
     /// The bootstrap servers, from `kafka.brokers`.
-    pub brokers: String,
+    brokers: String,
     /// What looks wrong with the SASL password, if anything does.
     password_mistake: Option<&'static str>,
     lines: Mutex<BTreeMap<String, (Instant, String)>>,
@@ -34,7 +43,7 @@ pub struct BrokerErrors {
 
 /// The reason why Kafka is unreachable, with a hint for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConnectionFailure {
+pub(crate) struct ConnectionFailure {
     pub kind: ConnectionFailureKind,
     /// A description of the problem, including librdkafka's error text.
     pub description: String,
@@ -44,7 +53,7 @@ pub struct ConnectionFailure {
 /// The kinds of connection failure. If several brokers fail differently, the earliest variant is
 /// reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ConnectionFailureKind {
+pub(crate) enum ConnectionFailureKind {
     Login,
     Tls,
     Protocol,
@@ -58,22 +67,17 @@ pub enum ConnectionFailureKind {
 /// When a broker last rejected the login of any client of this process.
 static LAST_REJECTION: Mutex<Option<Instant>> = Mutex::new(None);
 
-fn last_rejection() -> MutexGuard<'static, Option<Instant>> {
-    LAST_REJECTION
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Returns whether a broker has recently rejected the login of any client of this process.
 pub(crate) fn is_login_rejected() -> bool {
-    last_rejection().is_some_and(|at| at.elapsed() < ERROR_LIFETIME)
+    LAST_REJECTION
+        .lock()
+        .is_some_and(|at| at.elapsed() < ERROR_LIFETIME)
 }
 
 /// Returns whether a request failed because it reached no broker. Once all brokers are down,
 /// librdkafka forgets them and bootstraps again, which fails the requests for their partitions with
 /// one of the last two codes (`rd_kafka_rebootstrap_tmr_cb`).
 pub(super) fn is_connection_error(error: &KafkaError) -> bool {
-    use RDKafkaErrorCode::*;
     matches!(
         error.rdkafka_error_code(),
         Some(
@@ -87,14 +91,33 @@ pub(super) fn is_connection_error(error: &KafkaError) -> bool {
     )
 }
 
-impl std::fmt::Display for ConnectionFailure {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl ConnectionFailureKind {
+    fn with(self, description: String, hint: &'static str) -> ConnectionFailure {
+        ConnectionFailure {
+            kind: self,
+            description,
+            hint,
+        }
+    }
+}
+
+impl ConnectionFailure {
+    /// Returns a transient error that has this failure as its detail and hint.
+    pub(crate) fn into_error(self, message: String) -> Error {
+        Error::transient(message)
+            .because(self.description)
+            .with_hint(self.hint)
+    }
+}
+
+impl fmt::Display for ConnectionFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}; {}", self.description, self.hint)
     }
 }
 
 impl BrokerErrors {
-    pub fn new(kafka: &KafkaConfig) -> Self {
+    pub(crate) fn new(kafka: &KafkaConfig) -> Self {
         let password = kafka.sasl_password().ok().flatten();
         BrokerErrors {
             brokers: kafka.brokers.clone(),
@@ -104,18 +127,14 @@ impl BrokerErrors {
     }
 
     /// Starts logging errors as warnings. Until then the caller of a failed request reports them.
-    pub fn enable_warnings(&self) {
+    pub(crate) fn enable_warnings(&self) {
         self.warns.store(true, Ordering::Relaxed);
-    }
-
-    fn latest(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, String)>> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Handles a line of librdkafka's log. Connection errors are only recorded, and reported when a
     /// request fails: an outage causes several per second, and closing an idle connection looks the
     /// same.
-    pub fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
+    pub(crate) fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
         use RDKafkaLogLevel::{Alert, Critical, Emerg, Error};
         // FATAL is also passed to the error callback.
         const CONNECTION_FACILITIES: &[&str] = &[
@@ -142,11 +161,7 @@ impl BrokerErrors {
     }
 
     /// Handles an error from librdkafka's error callback.
-    pub fn error(&self, error: &KafkaError, reason: &str) {
-        use RDKafkaErrorCode::{
-            AllBrokersDown, Authentication, BrokerTransportFailure, GaplessGuarantee,
-            OperationTimedOut, Resolve, SSL,
-        };
+    pub(crate) fn error(&self, error: &KafkaError, reason: &str) {
         match error.rdkafka_error_code() {
             // These follow from another failure, whose own error or delivery report gives the
             // cause.
@@ -179,101 +194,141 @@ impl BrokerErrors {
         let broker = broker
             .split_once("://")
             .map_or(broker, |(_, broker)| broker);
-        if !broker.is_empty()
-            && classify(&self.brokers, broker, reason).kind == ConnectionFailureKind::Login
-        {
-            *last_rejection() = Some(Instant::now());
+        if !broker.is_empty() && self.classify(broker, reason).kind == Login {
+            *LAST_REJECTION.lock() = Some(Instant::now());
         }
-        self.latest()
+        self.lines
+            .lock()
             .insert(broker.to_owned(), (Instant::now(), reason.to_owned()));
     }
 
     /// Returns whether a connection to this broker has failed recently.
-    pub fn has_recent_error(&self, broker: i32) -> bool {
+    pub(crate) fn has_recent_error(&self, broker: i32) -> bool {
         let id = format!("/{broker}");
-        self.latest()
+        self.lines
+            .lock()
             .iter()
             .any(|(name, (at, _))| name.ends_with(&id) && at.elapsed() < ERROR_LIFETIME)
     }
 
     /// Records quota throttling from librdkafka's statistics (STATISTICS.md: `throttle`, in
     /// milliseconds).
-    pub fn statistics(&self, statistics: &Statistics) {
-        let longest = statistics
+    pub(crate) fn statistics(&self, statistics: &Statistics) {
+        let throttles = statistics
             .brokers
             .values()
-            .filter_map(|broker| Some(broker.throttle.as_ref()?.max))
-            .max();
-        if let Some(pause) = longest
-            .and_then(|ms| u64::try_from(ms).ok())
-            .filter(|ms| *ms > 0)
-        {
-            let now = Some((Instant::now(), Duration::from_millis(pause)));
-            *self.throttle.lock().unwrap_or_else(PoisonError::into_inner) = now;
+            .filter_map(|broker| broker.throttle.as_ref());
+        if let Some(ms @ 1..) = throttles.map(|throttle| throttle.max).max() {
+            *self.throttle.lock() = Some((Instant::now(), Duration::from_millis(ms as u64)));
         }
     }
 
     /// Returns the throttle time if a broker quota has recently throttled this client.
-    pub fn throttle_time(&self) -> Option<Duration> {
-        let held_back = *self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
-        held_back
-            .filter(|(at, pause)| at.elapsed() < *pause + ERROR_LIFETIME)
-            .map(|(_, pause)| pause)
-    }
-
-    fn explain(&self, broker: &str, reason: &str) -> ConnectionFailure {
-        let mut cause = classify(&self.brokers, broker, reason);
-        if cause.kind == ConnectionFailureKind::Login {
-            cause.hint = self.password_mistake.unwrap_or(cause.hint);
-        }
-        // Warnings are enabled only after the brokers have answered, so the protocol is known to be
-        // right.
-        if cause.kind == ConnectionFailureKind::Protocol
-            && self.warns.load(Ordering::Relaxed)
-            && reason.contains("in state UP")
-        {
-            let address = broker
-                .rsplit_once('/')
-                .map_or(broker, |(address, _)| address);
-            return ConnectionFailure {
-                kind: ConnectionFailureKind::Protocol,
-                description: format!("broker {address} closed the connection"),
-                hint: "check the broker's log, and whether a request exceeds its socket.request.max.bytes",
-            };
-        }
-        cause
+    pub(crate) fn throttle_time(&self) -> Option<Duration> {
+        let (at, pause) = (*self.throttle.lock())?;
+        (at.elapsed() < pause + ERROR_LIFETIME).then_some(pause)
     }
 
     /// Returns the most likely reason why Kafka does not answer. If `has_metadata`, the bootstrap
     /// succeeded and a broker from the metadata failed, so errors of advertised addresses take
     /// precedence.
-    pub fn cause(&self, has_metadata: bool) -> ConnectionFailure {
-        let lines = self.latest();
+    pub(crate) fn cause(&self, has_metadata: bool) -> ConnectionFailure {
+        let lines = self.lines.lock();
         let current = lines
             .iter()
             .filter(|(_, (at, _))| at.elapsed() < ERROR_LIFETIME);
-        let causes = current.map(|(broker, (_, reason))| self.explain(broker, reason));
-        let first = |cause: &ConnectionFailure| {
-            (
-                (cause.kind == ConnectionFailureKind::Advertised) != has_metadata,
-                cause.kind,
-            )
-        };
-        let cause = causes
-            .min_by_key(first)
-            .unwrap_or_else(|| ConnectionFailure {
-                kind: ConnectionFailureKind::Timeout,
-                description: "no broker responded in time".to_owned(),
-                hint: "check whether the broker is overloaded or frozen, or blocked by a firewall",
+        let cause = current
+            .map(|(broker, (_, reason))| self.classify(broker, reason))
+            .min_by_key(|cause| ((cause.kind == Advertised) != has_metadata, cause.kind))
+            .unwrap_or_else(|| {
+                Timeout.with("no broker responded in time".to_owned(), TIMEOUT_HINT)
             });
         match self.throttle_time() {
-            Some(pause) if cause.kind == ConnectionFailureKind::Timeout => ConnectionFailure {
-                kind: ConnectionFailureKind::Timeout,
-                description: describe_throttling(pause),
-                hint: "raise the producer_byte_rate quota of this user or client id (kafka-configs.sh)",
-            },
+            Some(pause) if cause.kind == Timeout => Timeout.with(
+                describe_throttling(pause),
+                "raise the producer_byte_rate quota of this user or client id (kafka-configs.sh)",
+            ),
             _ => cause,
         }
+    }
+
+    /// Classifies one connection error by its text, which comes from librdkafka's `rdkafka_broker.c`,
+    /// `rdkafka_transport.c` or `rdkafka_ssl.c`.
+    fn classify(&self, broker: &str, error: &str) -> ConnectionFailure {
+        let (reason, state) = error.rsplit_once(" (after ").unwrap_or((error, ""));
+        let is_timeout = reason.contains("imed out");
+        let mentions = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
+        let (address, id) = broker.rsplit_once('/').unwrap_or((broker, ""));
+        let is_bootstrap = self
+            .brokers
+            .split(',')
+            .any(|given| given.trim().ends_with(address));
+        let is_advertised =
+            !is_bootstrap && !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit());
+        let (kind, problem, hint) = if !is_timeout && expects_another_protocol(reason, state) {
+            // Warnings are enabled only after the brokers have answered, so the protocol is known
+            // to be right.
+            if self.warns.load(Ordering::Relaxed) && error.contains("in state UP") {
+                return Protocol.with(
+                    format!("broker {address} closed the connection"),
+                    "check the broker's log, and whether a request exceeds its socket.request.max.bytes",
+                );
+            }
+            (
+                Protocol,
+                format!("the listener at {address} expects another protocol"),
+                "correct security.protocol in [kafka.properties], or the port in kafka.brokers",
+            )
+        } else if broker.is_empty() {
+            (
+                Login,
+                "could not authenticate".to_owned(),
+                "correct sasl.* in [kafka.properties], or the OAuth token source",
+            )
+        } else if !is_timeout && mentions(&["SASL", "uthentication"]) {
+            (
+                Login,
+                format!("broker {address} rejected the login"),
+                "correct sasl.* in [kafka.properties], and the password or token",
+            )
+        } else if !is_timeout && mentions(&["SSL", "certificate"]) {
+            (
+                Tls,
+                format!("could not establish a TLS connection to {address}"),
+                "correct ssl.* in [kafka.properties]; ssl.ca.location must name the CA that signed the broker's certificate",
+            )
+        } else if is_advertised {
+            (
+                Advertised,
+                format!(
+                    "the cluster advertises broker address {address} (advertised.listeners), which is unreachable"
+                ),
+                "start that broker, or set its advertised.listeners to an address that is reachable from this host",
+            )
+        } else if mentions(&["resolve"]) {
+            (
+                Dns,
+                format!("could not resolve the host name in {address}"),
+                "correct kafka.brokers",
+            )
+        } else if mentions(&["refused", "No route", "unreachable"]) {
+            (
+                Unreachable,
+                format!("could not connect to {address}"),
+                "start the brokers, or correct kafka.brokers",
+            )
+        } else {
+            (
+                Timeout,
+                format!("broker {address} did not respond in time"),
+                TIMEOUT_HINT,
+            )
+        };
+        let password_mistake = self.password_mistake.filter(|_| kind == Login);
+        kind.with(
+            format!("{problem} ({reason})"),
+            password_mistake.unwrap_or(hint),
+        )
     }
 }
 
@@ -313,80 +368,6 @@ fn expects_another_protocol(reason: &str, state: &str) -> bool {
                     .any(|s| state.starts_with(s))
         });
     hangs_up || other_protocol.iter().any(|text| reason.contains(text))
-}
-
-/// Classifies one connection error by its text, which comes from librdkafka's `rdkafka_broker.c`,
-/// `rdkafka_transport.c` or `rdkafka_ssl.c`.
-fn classify(bootstrap_servers: &str, broker: &str, error: &str) -> ConnectionFailure {
-    let (reason, state) = error.rsplit_once(" (after ").unwrap_or((error, ""));
-    let is_timeout = reason.contains("imed out");
-    let mentions = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
-    let (address, id) = broker.rsplit_once('/').unwrap_or((broker, ""));
-    let is_bootstrap = bootstrap_servers
-        .split(',')
-        .any(|given| given.trim().ends_with(address));
-    let is_advertised = !is_bootstrap && !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit());
-    let cause = |kind, found: String, remedy| ConnectionFailure {
-        kind,
-        description: found,
-        hint: remedy,
-    };
-    if !is_timeout && expects_another_protocol(reason, state) {
-        return cause(
-            ConnectionFailureKind::Protocol,
-            format!("the listener at {address} expects another protocol ({reason})"),
-            "correct security.protocol in [kafka.properties], or the port in kafka.brokers",
-        );
-    }
-    if broker.is_empty() {
-        return cause(
-            ConnectionFailureKind::Login,
-            format!("could not authenticate ({reason})"),
-            "correct sasl.* in [kafka.properties], or the OAuth token source",
-        );
-    }
-    if !is_timeout && mentions(&["SASL", "uthentication"]) {
-        return cause(
-            ConnectionFailureKind::Login,
-            format!("broker {address} rejected the login ({reason})"),
-            "correct sasl.* in [kafka.properties], and the password or token",
-        );
-    }
-    if !is_timeout && mentions(&["SSL", "certificate"]) {
-        return cause(
-            ConnectionFailureKind::Tls,
-            format!("could not establish a TLS connection to {address} ({reason})"),
-            "correct ssl.* in [kafka.properties]; ssl.ca.location must name the CA that signed the broker's certificate",
-        );
-    }
-    if is_advertised {
-        return cause(
-            ConnectionFailureKind::Advertised,
-            format!(
-                "the cluster advertises broker address {address} (advertised.listeners), which is unreachable ({reason})"
-            ),
-            "start that broker, or set its advertised.listeners to an address that is reachable from this host",
-        );
-    }
-    if mentions(&["resolve"]) {
-        return cause(
-            ConnectionFailureKind::Dns,
-            format!("could not resolve the host name in {address} ({reason})"),
-            "correct kafka.brokers",
-        );
-    }
-    if mentions(&["refused", "No route", "unreachable"]) {
-        return cause(
-            ConnectionFailureKind::Unreachable,
-            format!("could not connect to {address} ({reason})"),
-            "start the brokers, or correct kafka.brokers",
-        );
-    }
-    cause(
-        ConnectionFailureKind::Timeout,
-        format!("broker {address} did not respond in time ({reason})"),
-        "check whether the broker is overloaded or frozen, or blocked by a firewall",
-    )
 }
 
 #[cfg(test)]
@@ -458,11 +439,14 @@ mod tests {
             ),
         ];
         for (message, kind, found) in cases {
-            let broker_errors = BrokerErrors::default();
+            let broker_errors = BrokerErrors {
+                brokers: "b:9".into(),
+                ..BrokerErrors::default()
+            };
             broker_errors.record(message);
-            let lines = broker_errors.latest();
+            let lines = broker_errors.lines.lock();
             let (broker, (_, reason)) = lines.iter().next().unwrap();
-            let cause = classify("b:9", broker, reason);
+            let cause = broker_errors.classify(broker, reason);
             assert_eq!(cause.kind, kind, "{cause}");
             assert!(
                 cause.description.contains(found) && !cause.description.contains("in state UP"),

@@ -19,7 +19,7 @@ const INTERVAL_MS: u32 = 5000;
 
 /// Tracks whether a Kafka client has any broker left. Only librdkafka's statistics show this.
 #[derive(Debug, Default)]
-pub struct BrokerLoss {
+pub(crate) struct BrokerLoss {
     has_no_brokers: AtomicBool,
     is_disconnected: AtomicBool,
     is_marked_lost: AtomicBool,
@@ -27,14 +27,14 @@ pub struct BrokerLoss {
 
 impl BrokerLoss {
     /// Enables librdkafka's statistics. A configured interval is kept if it is shorter than ours.
-    pub fn enable_statistics(config: &mut ClientConfig) {
+    pub(super) fn enable_statistics(config: &mut ClientConfig) {
         let given = config.get(INTERVAL).and_then(|given| given.parse().ok());
         if !given.is_some_and(|given: u32| (1..=INTERVAL_MS).contains(&given)) {
             config.set(INTERVAL, INTERVAL_MS.to_string());
         }
     }
 
-    pub fn update(&self, statistics: &Statistics) {
+    pub(super) fn update(&self, statistics: &Statistics) {
         // A transactional producer always lists its coordinator, as a "logical" broker that only borrows the address of a real
         // one (librdkafka, `rd_kafka_txns_init` and `rd_kafka_broker_add_logical`).
         let brokers = || {
@@ -52,18 +52,18 @@ impl BrokerLoss {
     }
 
     /// Returns whether the last statistics showed no connection to any broker.
-    pub fn is_disconnected(&self) -> bool {
+    pub(super) fn is_disconnected(&self) -> bool {
         self.is_disconnected.load(Ordering::Relaxed)
     }
 
     /// Marks the client as lost, whatever its statistics show from now on.
-    pub fn mark_lost(&self) {
+    pub(super) fn mark_lost(&self) {
         self.is_marked_lost.store(true, Ordering::Relaxed);
     }
 
     /// Returns a transient error if the client has lost all brokers. The caller must then create a
     /// new client.
-    pub fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<()> {
         if self.has_no_brokers.load(Ordering::Relaxed)
             || self.is_marked_lost.load(Ordering::Relaxed)
         {

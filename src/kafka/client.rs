@@ -1,33 +1,36 @@
 //! The configuration and callbacks that all Kafka clients share.
 
+use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use rdkafka::admin::AdminClient;
-use rdkafka::client::{DefaultClientContext, OAuthToken};
+use rdkafka::client::OAuthToken;
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
 use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::KafkaError;
+use rdkafka::producer::{DeliveryResult, ProducerContext};
 use rdkafka::{ClientContext, Statistics};
 
 use super::broker_errors::{BrokerErrors, is_login_rejected};
 use super::broker_loss::BrokerLoss;
-use super::offsets::AcknowledgedOffsets;
 use crate::config::KafkaConfig;
 use crate::config::token::TokenProvider;
-use crate::core::Diagnostic;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
+
+/// The timeout of one request to the brokers.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The property that makes a client return to the bootstrap servers when all its brokers are down.
 pub(super) const RECOVERY_STRATEGY: &str = "metadata.recovery.strategy";
 
-/// Returns the base client configuration, without `[kafka.properties]`. Fails if the password file
-/// is unreadable or empty.
-pub(crate) fn client_config(kafka: &KafkaConfig) -> Result<ClientConfig> {
+/// Returns the base client configuration with `[kafka.properties]` applied. Fails if the password
+/// file is unreadable or empty.
+pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
     let mut config = ClientConfig::new();
     config
         .set("bootstrap.servers", &kafka.brokers)
-        .set("client.id", "outbox-tailer");
-    config
+        .set("client.id", "outbox-tailer")
         .set("socket.keepalive.enable", "true")
         .set("allow.auto.create.topics", "false");
     // librdkafka refuses to create a client whose linger.ms exceeds a nonzero message.timeout.ms.
@@ -50,16 +53,18 @@ pub(crate) fn client_config(kafka: &KafkaConfig) -> Result<ClientConfig> {
             .empty_password_file()
             .filter(|_| needs_password(kafka))
         {
-            let empty = format!("kafka.sasl_password_file {} is empty", file.display());
-            let diagnostic = Diagnostic::new("could not authenticate to Kafka").with_detail(empty);
-            return Err(Error::usage(
-                diagnostic.with_hint("write the password into that file"),
-            ));
+            return Err(Error::usage("could not authenticate to Kafka")
+                .because(format!(
+                    "kafka.sasl_password_file {} is empty",
+                    file.display()
+                ))
+                .with_hint("write the password into that file"));
         }
         config.set("sasl.password", password.reveal());
     }
     // librdkafka logs a disconnect, the symptom of a wrong security.protocol, only at level Info.
     config.set_log_level(RDKafkaLogLevel::Info);
+    config.extend(kafka.properties.clone());
     Ok(config)
 }
 
@@ -75,15 +80,6 @@ fn needs_password(kafka: &KafkaConfig) -> bool {
         && (starts("sasl.mechanism", "PLAIN") || starts("sasl.mechanism", "SCRAM"))
 }
 
-/// Returns the base client configuration with `[kafka.properties]` applied.
-pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
-    let mut config = client_config(kafka)?;
-    for (name, value) in &kafka.properties {
-        config.set(name, value);
-    }
-    Ok(config)
-}
-
 /// Validates `[kafka.properties]` with librdkafka, without creating a client.
 pub(crate) fn check_properties(kafka: &KafkaConfig) -> Result<()> {
     with_properties(kafka)?
@@ -93,75 +89,101 @@ pub(crate) fn check_properties(kafka: &KafkaConfig) -> Result<()> {
 }
 
 pub(crate) fn property_error(e: KafkaError) -> Error {
-    let text = match &e {
+    Error::usage(match e {
         // The value is omitted because it may be a secret.
         KafkaError::ClientConfig(_, reason, name, _) => {
             format!("kafka.properties: {name}: {}", reason.trim())
         }
         other => format!("kafka: {other}"),
-    };
-    Error::new(ErrorKind::Usage, text)
+    })
 }
 
-/// The state that a Kafka client's callbacks share: errors, acknowledged offsets and the OAuth
-/// token source.
-#[derive(Default)]
-pub struct ErrorContext {
+/// The context of a Kafka client whose caller reports failures. It records errors, and logs them
+/// only at debug level.
+pub(crate) struct ErrorContext {
     pub broker_errors: BrokerErrors,
     pub broker_loss: Arc<BrokerLoss>,
-    pub offsets: Arc<AcknowledgedOffsets>,
+    /// Whether the statistics of an idempotent producer have shown that it has a producer id.
+    pub has_producer_id: AtomicBool,
     tokens: Option<Arc<TokenProvider>>,
 }
 
 impl ErrorContext {
-    pub fn new(kafka: &KafkaConfig) -> Self {
+    pub(crate) fn new(kafka: &KafkaConfig) -> Self {
         ErrorContext {
             broker_errors: BrokerErrors::new(kafka),
+            broker_loss: Arc::default(),
+            has_producer_id: false.into(),
             tokens: kafka.tokens.clone(),
-            ..ErrorContext::default()
         }
     }
 
     /// Fetches an OAuth token. librdkafka asks for one when most of the previous token's lifetime
     /// has passed.
-    pub fn token(&self) -> std::result::Result<OAuthToken, Box<dyn std::error::Error>> {
+    pub(crate) fn token(&self) -> TokenResult {
         let none = "no OAuth token source is configured; set kafka.oauth_token_file, kafka.oauth_token_command or sasl.oauthbearer.method = \"oidc\"";
         Ok(self.tokens.as_ref().ok_or(none)?.token()?)
     }
 }
 
-/// The context of a Kafka client whose caller reports failures. It records errors, and logs them
-/// only at debug level.
-pub struct QuietContext(pub ErrorContext);
+pub(super) type TokenResult = Result<OAuthToken, Box<dyn std::error::Error>>;
 
-impl ClientContext for QuietContext {
+impl ClientContext for ErrorContext {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        self.0.broker_errors.log(level, facility, message);
+        self.broker_errors.log(level, facility, message);
     }
 
     fn stats(&self, statistics: Statistics) {
-        self.0.broker_loss.update(&statistics);
+        self.broker_loss.update(&statistics);
+        if statistics
+            .eos
+            .is_some_and(|eos| eos.idemp_state == "Assigned")
+        {
+            self.has_producer_id.store(true, Ordering::Relaxed);
+        }
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        self.0.broker_errors.error(&error, reason);
+        self.broker_errors.error(&error, reason);
     }
 
-    fn generate_oauth_token(
-        &self,
-        _: Option<&str>,
-    ) -> std::result::Result<OAuthToken, Box<dyn std::error::Error>> {
-        self.0.token()
+    fn generate_oauth_token(&self, _: Option<&str>) -> TokenResult {
+        self.token()
     }
 }
 
-impl ConsumerContext for QuietContext {}
+impl ConsumerContext for ErrorContext {}
 
-/// Creates an admin client with `[kafka.properties]` applied. The `rdkafka` crate never polls an
-/// admin client, so it cannot get an OAuth token from a file or a command. OIDC works, because
-/// librdkafka runs it in its own thread.
-pub(crate) fn admin(kafka: &KafkaConfig) -> Result<AdminClient<DefaultClientContext>> {
-    with_properties(kafka)?.create().map_err(property_error)
+impl ProducerContext for ErrorContext {
+    type DeliveryOpaque = ();
+
+    fn delivery(&self, _: &DeliveryResult<'_>, (): ()) {}
+}
+
+/// A librdkafka client that is never destroyed on the runtime's thread, because that blocks.
+pub(crate) struct Detached<T: Send + 'static>(Option<T>);
+
+impl<T: Send> Detached<T> {
+    pub(super) fn new(created: Result<T, KafkaError>) -> Result<Self> {
+        Ok(Detached(Some(created.map_err(property_error)?)))
+    }
+}
+
+impl<T: Send> Deref for Detached<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.0.as_ref().expect("only `drop` takes the client")
+    }
+}
+
+impl<T: Send> Drop for Detached<T> {
+    fn drop(&mut self) {
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            let client = self.0.take();
+            runtime.spawn_blocking(move || drop(client));
+        }
+    }
 }

@@ -1,60 +1,31 @@
-//! Sends DescribeConfigs requests for topics. The request is optional: every caller must work without an answer.
+//! The previous entry point of [`Cluster::describe_configs`].
 
-use std::time::Duration;
+use super::cluster::Cluster;
+pub(crate) use super::cluster::TopicConfigs;
 
-use rdkafka::admin::{AdminClient, AdminOptions, ConfigResourceResult, ResourceSpecifier};
-use rdkafka::client::DefaultClientContext;
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-
-use super::client::admin;
-use crate::config::KafkaConfig;
-use crate::error::{Error, Result};
-
-/// The outcome of asking for the settings of topics.
-pub(crate) enum TopicConfigs {
-    /// One result for each topic, in the order of the request.
-    Described(Vec<ConfigResourceResult>),
-    /// The brokers do not implement the request.
-    Unsupported,
-    /// The request was not sent, because the admin client cannot use an OAuth token from a file or a command: see [`admin`].
-    NoLogin,
-}
-
-/// Asks for the settings of `topics`, through `connected` or else a new client. If the brokers do not answer, the error is
-/// transient and has the message `failure`.
 pub(crate) async fn describe_topics(
-    kafka: &KafkaConfig,
-    connected: Option<&AdminClient<DefaultClientContext>>,
+    kafka: &crate::config::KafkaConfig,
+    _: Option<()>,
     topics: &[String],
-    timeout: Duration,
+    timeout: std::time::Duration,
     failure: &str,
-) -> Result<TopicConfigs> {
-    if topics.is_empty() {
-        return Ok(TopicConfigs::Described(Vec::new()));
-    }
-    if kafka.tokens.is_some() {
-        return Ok(TopicConfigs::NoLogin);
-    }
-    let resources = Vec::from_iter(topics.iter().map(|topic| ResourceSpecifier::Topic(topic)));
-    let options = AdminOptions::new().request_timeout(Some(timeout));
-    let described = match connected {
-        Some(admin) => admin.describe_configs(&resources, &options).await,
-        None => {
-            let admin = admin(kafka)?;
-            let described = admin.describe_configs(&resources, &options).await;
-            tokio::task::spawn_blocking(move || drop(admin)); // destroying a client blocks
-            described
-        }
-    };
-    match described {
-        Ok(described) => Ok(TopicConfigs::Described(described)),
-        Err(e) if is_unsupported(&e) => Ok(TopicConfigs::Unsupported),
-        Err(e) => Err(Error::transient(failure).with_source(e)),
-    }
+) -> crate::error::Result<TopicConfigs> {
+    Cluster::new(kafka)
+        .describe_configs(topics, timeout, failure)
+        .await
 }
 
-/// Returns whether an admin request failed because the brokers' ApiVersions response does not list it (librdkafka,
-/// `rd_kafka_DescribeConfigsRequest` and `rd_kafka_CreateTopicsRequest`).
-pub(super) fn is_unsupported(e: &KafkaError) -> bool {
-    matches!(e, KafkaError::AdminOp(RDKafkaErrorCode::UnsupportedFeature))
+pub(crate) struct MetadataClient(Cluster);
+
+impl MetadataClient {
+    pub(crate) fn new(kafka: &crate::config::KafkaConfig) -> crate::error::Result<Self> {
+        Ok(MetadataClient(Cluster::new(kafka)))
+    }
+
+    pub(crate) async fn preflight(
+        &self,
+        topics: Vec<String>,
+    ) -> crate::error::Result<super::topics::ClusterMetadata> {
+        self.0.preflight(topics).await
+    }
 }

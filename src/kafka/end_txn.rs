@@ -9,9 +9,9 @@
 //! Only the statistics count requests, and they arrive once a second. They are needed only after a commit that took as
 //! long as the backoff before a retry (`rd_kafka_broker_buf_retry`).
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rdkafka::Statistics;
 use rdkafka::config::ClientConfig;
 
@@ -59,18 +59,16 @@ struct EndTxnCounts {
     age: Duration,
 }
 
-impl Default for EndTxnCounter {
-    fn default() -> Self {
+impl EndTxnCounter {
+    pub(crate) fn new() -> Self {
         EndTxnCounter {
             created: Instant::now(),
             counts: Mutex::default(),
         }
     }
-}
 
-impl EndTxnCounter {
     pub(crate) fn statistics(&self, statistics: &Statistics) {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         counts.requests = statistics
             .brokers
             .values()
@@ -81,15 +79,12 @@ impl EndTxnCounter {
 
     /// Counts the commit of a transaction that had records; an empty one sends no request.
     pub(crate) fn committed(&self) {
-        self.counts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .commits += 1;
+        self.counts.lock().commits += 1;
     }
 
     /// Returns whether there were more requests than commits, or `None` until statistics from after `since` arrive.
     pub(crate) fn was_repeated(&self, since: Instant) -> Option<bool> {
-        let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = self.counts.lock();
         (self.created + counts.age >= since).then_some(counts.requests > counts.commits)
     }
 }

@@ -9,8 +9,7 @@ use std::time::Duration;
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::metadata::{Metadata, MetadataBroker};
 
-use super::client::with_properties;
-use super::polled_producer::{PolledProducer, ReportQueue};
+use super::metadata;
 use crate::config::KafkaConfig;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,12 +46,8 @@ pub(super) fn newer_brokers(
         kafka
     };
     let ask = |broker| {
-        let kafka = with_brokers(broker);
-        let config = with_properties(&kafka).ok()?;
-        let client = PolledProducer::start(&config, &kafka, &ReportQueue::new(&kafka)).ok()?;
-        let other = client.client().fetch_metadata(topic, TIMEOUT);
-        std::thread::spawn(move || drop(client)); // destroying a client blocks
-        other.ok()
+        let client = metadata::connect(&with_brokers(broker)).ok()?;
+        metadata::fetch(&client, topic, TIMEOUT).ok()
     };
     let mut answered = BTreeSet::from([view.orig_broker_id()]);
     let others = view.brokers().chunks(1);

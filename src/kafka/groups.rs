@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rdkafka::consumer::Consumer as _;
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode::GroupAuthorizationFailed};
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::reader::consumer;
 use crate::config::KafkaConfig;
-use crate::core::{Diagnostic, quote};
+use crate::core::quote;
 use crate::error::{Error, Result};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,17 +27,16 @@ pub(crate) fn committed_offsets(
     if partitions.is_empty() {
         return Ok(CommittedOffsets::new());
     }
-    let failed = |e: KafkaError| {
+    let is_denied = |e: &KafkaError| e.rdkafka_error_code() == Some(GroupAuthorizationFailed);
+    let failed = |e| {
         let message = format!(
             "could not read the offsets of consumer group {}",
             quote::value(group)
         );
-        match e.rdkafka_error_code() {
-            Some(RDKafkaErrorCode::GroupAuthorizationFailed) => Error::usage(
-                Diagnostic::new(message)
-                    .with_hint("grant this Kafka user the Describe ACL on the group"),
-            ),
-            _ => Error::transient(message).with_source(e),
+        if is_denied(&e) {
+            Error::usage(message).with_hint("grant this Kafka user the Describe ACL on the group")
+        } else {
+            Error::transient(message).with_source(e)
         }
     };
     let mut wanted = TopicPartitionList::new();
@@ -47,13 +46,8 @@ pub(crate) fn committed_offsets(
     let reader = consumer(kafka, &[("group.id", group)])?;
     let found = reader.committed_offsets(wanted, TIMEOUT).map_err(|e| {
         // librdkafka reports a denied FindCoordinator through the queue, and lets the request time out.
-        let queued = std::iter::from_fn(|| (*reader).poll(Duration::ZERO)?.err()).take(100);
-        let denied = Some(RDKafkaErrorCode::GroupAuthorizationFailed);
-        failed(
-            { queued }
-                .find(|e| e.rdkafka_error_code() == denied)
-                .unwrap_or(e),
-        )
+        let queued = std::iter::from_fn(|| (*reader).poll(Duration::ZERO)?.err());
+        failed(queued.take(100).find(is_denied).unwrap_or(e))
     })?;
     let mut offsets = CommittedOffsets::new();
     for element in found.elements() {

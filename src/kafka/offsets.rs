@@ -7,9 +7,9 @@
 pub(crate) mod checks;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// A topic's [`OffsetMark`] is saved again when its offset has doubled, or has grown and was last
@@ -113,15 +113,11 @@ impl TrackedTopic {
 }
 
 impl AcknowledgedOffsets {
-    fn lock(&self) -> MutexGuard<'_, TrackedTopics> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records the offset of a delivery report. The reports of one partition arrive in offset
     /// order.
     pub(super) fn acknowledged(&self, topic: &str, partition: i32, offset: i64) {
         if offset >= 0 {
-            self.lock().get(topic).advance(OffsetMark {
+            self.0.lock().get(topic).advance(OffsetMark {
                 partition,
                 end: offset + 1,
             });
@@ -132,7 +128,7 @@ impl AcknowledgedOffsets {
     /// due to be saved.
     pub fn unstored(&self) -> UnstoredOffsets {
         let mut unstored = UnstoredOffsets::default();
-        for topic in &self.lock().all {
+        for topic in &self.0.lock().all {
             if topic.losses > topic.stored_losses {
                 unstored.lost.insert(topic.name.clone(), topic.losses);
             }
@@ -141,19 +137,16 @@ impl AcknowledgedOffsets {
                     mark.end / 2 >= end || (mark.end > end && at.elapsed() >= STORE_INTERVAL)
                 })
             };
-            unstored.marks.extend(
-                topic
-                    .mark()
-                    .filter(is_due)
-                    .map(|mark| (topic.name.clone(), mark)),
-            );
+            if let Some(mark) = topic.mark().filter(is_due) {
+                unstored.marks.insert(topic.name.clone(), mark);
+            }
         }
         unstored
     }
 
     /// Records that a result of [`AcknowledgedOffsets::unstored`] has been saved to the database.
     pub fn stored(&self, stored: &UnstoredOffsets) {
-        let mut topics = self.lock();
+        let mut topics = self.0.lock();
         for (name, losses) in &stored.lost {
             topics.get(name).stored_losses = *losses;
         }

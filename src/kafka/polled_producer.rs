@@ -1,11 +1,12 @@
 //! librdkafka's producer, the thread that polls it, and its callbacks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use rdkafka::client::{Client, OAuthToken};
+use parking_lot::Mutex;
+use rdkafka::client::Client;
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::Message as _;
@@ -13,74 +14,16 @@ use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _,
 use rdkafka::{ClientContext, Statistics};
 use tokio::sync::Notify;
 
-use super::broker_errors::BrokerErrors;
-use super::client::{ErrorContext, property_error};
+use super::client::{Detached, ErrorContext, TokenResult};
+use super::delivery_errors::RejectionContext;
 use super::end_txn::EndTxnCounter;
-use super::rejections::{RejectionContext, TimestampAge, delivery_error};
+use super::offsets::AcknowledgedOffsets;
+use super::rejections::TimestampAge;
+use super::statistics::ProducerStatistics;
 use crate::config::KafkaConfig;
 use crate::core::batches::is_acknowledgement;
 use crate::core::session_state::{DeliveryError, Report};
 use crate::error::{Error, Result};
-use crate::kafka::statistics::ProducerStatistics;
-
-/// Carries delivery reports and statistics from librdkafka's callbacks to the streaming session.
-#[derive(Default)]
-pub(crate) struct ReportQueue {
-    pub(super) reports: Mutex<Vec<Report>>,
-    pub(super) ready: Notify,
-    pub(super) statistics: Mutex<ProducerStatistics>,
-    pub(super) context: ErrorContext,
-    /// The first topic that has rejected a batch for its size.
-    pub(super) too_large_for: OnceLock<String>,
-    /// The details for error messages about rejected records.
-    pub(super) rejection_context: OnceLock<Arc<RejectionContext>>,
-    pub(super) end_txn: EndTxnCounter,
-    /// The first delivery that librdkafka reported as successful without an offset. No later report is trusted.
-    pub(super) without_offset: OnceLock<String>,
-    /// The first failure that is only a consequence of another one, and when it was reported.
-    consequence: Mutex<Option<(Instant, Report)>>,
-}
-
-impl ReportQueue {
-    pub(crate) fn new(kafka: &KafkaConfig) -> Arc<Self> {
-        Arc::new(ReportQueue {
-            context: ErrorContext::new(kafka),
-            ..ReportQueue::default()
-        })
-    }
-
-    pub(super) fn push(&self, report: Report) {
-        let mut reports = self
-            .reports
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
-        reports.push(report);
-        if reports.len() == 1 {
-            self.ready.notify_one();
-        }
-    }
-
-    /// Holds back a failure, so that the failure which caused it is reported first. When a batch
-    /// fails a transaction, librdkafka purges its queue and rejects new records before it reports
-    /// that batch (`rd_kafka_txn_set_abortable_error`).
-    pub(super) fn push_consequence(&self, report: Report) {
-        self.consequence().get_or_insert((Instant::now(), report));
-    }
-
-    /// Reports the held failure once its cause is overdue. Not every cause has a delivery report.
-    fn release_consequence(&self) {
-        let is_overdue = |(since, _): &mut (Instant, Report)| since.elapsed() >= CAUSE_TIMEOUT;
-        if let Some((_, report)) = self.consequence().take_if(is_overdue) {
-            self.push(report);
-        }
-    }
-
-    fn consequence(&self) -> MutexGuard<'_, Option<(Instant, Report)>> {
-        self.consequence
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
-    }
-}
 
 /// The opaque value of a record that is not an event, such as the witness record. It produces no
 /// delivery report.
@@ -94,70 +37,69 @@ const QUEUE_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 type ProducerRecord<'a> = BaseRecord<'a, [u8], [u8], usize>;
 
 /// librdkafka's producer, with a background thread that polls it to run its callbacks.
-pub(crate) struct PolledProducer {
-    pub(super) inner: BaseProducer<DeliveryContext>,
+pub(super) struct PolledProducer {
+    pub inner: Detached<BaseProducer<ReportQueue>>,
+    pub kafka: KafkaConfig,
     /// Whether the session polls instead of the background thread. That saves a wake-up, and memory
     /// is freed by the thread that allocates the next record.
-    pub(super) caller_polls: AtomicBool,
-    /// Whether polling can fetch an OAuth token. That can take seconds, so the session must then
-    /// never poll.
-    fetches_tokens: bool,
+    caller_polls: AtomicBool,
     /// Whether a record was sent since the last commit.
-    pub(super) has_sent: AtomicBool,
+    pub has_sent: AtomicBool,
     poller: OnceLock<Thread>,
 }
 
 impl PolledProducer {
-    pub(crate) fn start(
-        config: &ClientConfig,
-        kafka: &KafkaConfig,
-        reports: &Arc<ReportQueue>,
-    ) -> Result<Arc<Self>> {
-        let producer = config
-            .create_with_context(DeliveryContext(Arc::clone(reports)))
-            .map_err(property_error)?;
-        let by_session = AtomicBool::new(false);
-        let gets_tokens = kafka.tokens.is_some();
-        let has_sent = AtomicBool::new(false);
-        let served = Arc::new(PolledProducer {
-            inner: producer,
-            caller_polls: by_session,
-            fetches_tokens: gets_tokens,
-            has_sent,
+    pub(super) fn start(config: &ClientConfig, kafka: &KafkaConfig) -> Result<Arc<Self>> {
+        let queue = ReportQueue {
+            errors: ErrorContext::new(kafka),
+            end_txn: EndTxnCounter::new(),
+            reports: Mutex::default(),
+            ready: Notify::new(),
+            consequence: Mutex::default(),
+            without_offset: OnceLock::new(),
+            rejections: OnceLock::new(),
+            offsets: Arc::default(),
+            statistics: Mutex::default(),
+        };
+        let producer = Arc::new(PolledProducer {
+            inner: Detached::new(config.create_with_context(queue))?,
+            kafka: kafka.clone(),
+            caller_polls: false.into(),
+            has_sent: false.into(),
             poller: OnceLock::new(),
         });
-        let client = Arc::downgrade(&served);
+        let weak = Arc::downgrade(&producer);
         let poll = move || {
-            while let Some(served) = client.upgrade() {
-                if served.caller_polls.load(Ordering::Relaxed) {
+            while let Some(producer) = weak.upgrade() {
+                if producer.caller_polls.load(Ordering::Relaxed) {
                     std::thread::park_timeout(POLL_TIMEOUT);
                 } else {
-                    served.inner.poll(POLL_TIMEOUT);
+                    producer.inner.poll(POLL_TIMEOUT);
                 }
-                served.queue().release_consequence();
+                producer.queue().release_consequence();
             }
         };
-        let server = std::thread::Builder::new()
+        let poller = std::thread::Builder::new()
             .name("kafka events".to_owned())
-            .spawn(poll);
-        let server = server.map_err(|e| {
-            Error::transient("could not start the thread that polls the Kafka client")
-                .with_source(e)
-        })?;
-        let _ = served.poller.set(server.thread().clone());
-        Ok(served)
+            .spawn(poll)
+            .map_err(|e| {
+                Error::transient("could not start the thread that polls the Kafka client")
+                    .with_source(e)
+            })?;
+        let _ = producer.poller.set(poller.thread().clone());
+        Ok(producer)
     }
 
-    pub(crate) fn client(&self) -> &Client<DeliveryContext> {
+    pub(super) fn client(&self) -> &Client<ReportQueue> {
         self.inner.client()
     }
 
-    pub(crate) fn broker_errors(&self) -> &BrokerErrors {
-        &self.inner.context().0.context.broker_errors
+    pub(super) fn queue(&self) -> &ReportQueue {
+        self.inner.context()
     }
 
-    pub(super) fn queue(&self) -> &ReportQueue {
-        &self.inner.context().0
+    pub(super) fn errors(&self) -> &ErrorContext {
+        &self.queue().errors
     }
 
     /// Enqueues a record in librdkafka, and retries briefly if its queue is full. The queue holds
@@ -189,61 +131,69 @@ impl PolledProducer {
     }
 
     pub(super) fn set_caller_polls(&self, enabled: bool) {
-        let serve = enabled && !self.fetches_tokens;
-        if self.caller_polls.swap(serve, Ordering::Relaxed) && !serve {
-            self.poller.get().inspect(|server| server.unpark());
+        // Polling can fetch an OAuth token. That can take seconds, so the session must then never poll.
+        let enabled = enabled && self.kafka.tokens.is_none();
+        if self.caller_polls.swap(enabled, Ordering::Relaxed) && !enabled {
+            self.poller.get().inspect(|poller| poller.unpark());
         }
     }
+
+    /// Appends the delivery reports that have arrived to `into`.
+    pub(super) fn take_reports(&self, into: &mut Vec<Report>) {
+        if self.caller_polls.load(Ordering::Relaxed) {
+            self.inner.poll(Duration::ZERO); // handles the reports of one Produce response
+        }
+        into.append(&mut self.queue().reports.lock());
+    }
 }
 
-pub(crate) struct DeliveryContext(Arc<ReportQueue>);
+/// Carries delivery reports and statistics from librdkafka's callbacks to the streaming session.
+pub(super) struct ReportQueue {
+    reports: Mutex<Vec<Report>>,
+    pub ready: Notify,
+    /// The first failure that is only a consequence of another one, and when it was reported.
+    consequence: Mutex<Option<(Instant, Report)>>,
+    /// The first delivery that librdkafka reported as successful without an offset. No later report is trusted.
+    pub without_offset: OnceLock<String>,
+    pub rejections: OnceLock<RejectionContext>,
+    pub offsets: Arc<AcknowledgedOffsets>,
+    pub end_txn: EndTxnCounter,
+    pub statistics: Mutex<ProducerStatistics>,
+    errors: ErrorContext,
+}
 
-impl ClientContext for DeliveryContext {
-    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
-
-    fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        self.0.context.broker_errors.log(level, facility, message);
+impl ReportQueue {
+    pub(super) fn push(&self, report: Report) {
+        let mut reports = self.reports.lock();
+        reports.push(report);
+        if reports.len() == 1 {
+            self.ready.notify_one();
+        }
     }
 
-    fn stats(&self, statistics: Statistics) {
-        self.0.context.broker_loss.update(&statistics);
-        self.0.context.broker_errors.statistics(&statistics);
-        self.0.end_txn.statistics(&statistics);
-        let brokers = || {
-            statistics
-                .brokers
-                .values()
-                .filter(|broker| broker.nodeid >= 0)
-        };
-        let figures = ProducerStatistics {
-            queue_messages: statistics.msg_cnt,
-            request_errors: brokers().map(|b| b.txerrs + b.req_timeouts).sum(),
-            retries: brokers().map(|b| b.txretries).sum(),
-            round_trip_micros: brokers()
-                .filter_map(|b| Some(b.rtt.as_ref()?.avg))
-                .max()
-                .unwrap_or(0),
-        };
-        *self
-            .0
-            .statistics
+    /// Holds back a failure, so that the failure which caused it is reported first. When a batch
+    /// fails a transaction, librdkafka purges its queue and rejects new records before it reports
+    /// that batch (`rd_kafka_txn_set_abortable_error`).
+    pub(super) fn push_consequence(&self, report: Report) {
+        self.consequence
             .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner) = figures;
+            .get_or_insert((Instant::now(), report));
     }
 
-    fn error(&self, error: KafkaError, reason: &str) {
-        self.0.context.broker_errors.error(&error, reason);
+    /// Reports the held failure once its cause is overdue. Not every cause has a delivery report.
+    fn release_consequence(&self) {
+        let is_overdue = |(since, _): &mut (Instant, Report)| since.elapsed() >= CAUSE_TIMEOUT;
+        if let Some((_, report)) = self.consequence.lock().take_if(is_overdue) {
+            self.push(report);
+        }
     }
 
-    fn generate_oauth_token(
-        &self,
-        _: Option<&str>,
-    ) -> std::result::Result<OAuthToken, Box<dyn std::error::Error>> {
-        self.0.context.token()
+    pub(super) fn rejections(&self) -> &RejectionContext {
+        self.rejections.get_or_init(Default::default)
     }
 }
 
-impl ProducerContext for DeliveryContext {
+impl ProducerContext for ReportQueue {
     type DeliveryOpaque = usize;
 
     fn delivery(&self, result: &DeliveryResult<'_>, opaque: usize) {
@@ -252,11 +202,11 @@ impl ProducerContext for DeliveryContext {
         if let Ok(message) = result
             && !is_acknowledgement(message.offset())
         {
-            self.0.without_offset.get_or_init(|| {
-                let topic = message.topic();
-                let partition = message.partition();
+            self.without_offset.get_or_init(|| {
                 format!(
-                    "a record for topic {topic}, partition {partition}, was reported as delivered without an offset; it might not have been written and will be sent again"
+                    "a record for topic {}, partition {}, was reported as delivered without an offset; it might not have been written and will be sent again",
+                    message.topic(),
+                    message.partition()
                 )
             });
         }
@@ -264,35 +214,47 @@ impl ProducerContext for DeliveryContext {
             return;
         }
         let (seq, age) = TimestampAge::unpack(opaque);
-        let report = match result {
-            Ok(message) => match self.0.without_offset.get() {
-                None => {
-                    self.0.context.offsets.acknowledged(
-                        message.topic(),
-                        message.partition(),
-                        message.offset(),
-                    );
-                    Report::Acked(seq)
-                }
-                Some(why) => Report::Failed {
-                    seq,
-                    why: Box::new(DeliveryError::Other(why.clone())),
-                },
-            },
-            Err((error, message)) => {
-                let known = self.0.rejection_context.get_or_init(Arc::default);
-                let why = Box::new(delivery_error(error, message, age, known));
-                if matches!(*why, DeliveryError::Rejected { size: true, .. }) {
-                    self.0
-                        .too_large_for
-                        .get_or_init(|| message.topic().to_owned());
-                }
-                if error.rdkafka_error_code() == Some(RDKafkaErrorCode::PurgeQueue) {
-                    return self.0.push_consequence(Report::Failed { seq, why });
-                }
-                Report::Failed { seq, why }
-            }
+        let failed = |why| Report::Failed {
+            seq,
+            why: Box::new(why),
         };
-        self.0.push(report);
+        match (result, self.without_offset.get()) {
+            (Ok(message), None) => {
+                self.offsets
+                    .acknowledged(message.topic(), message.partition(), message.offset());
+                self.push(Report::Acked(seq));
+            }
+            (Ok(_), Some(why)) => self.push(failed(DeliveryError::Other(why.clone()))),
+            (Err((error, message)), _) => {
+                let report = failed(self.rejections().describe(error, message, age));
+                match error.rdkafka_error_code() {
+                    Some(RDKafkaErrorCode::PurgeQueue) => self.push_consequence(report),
+                    _ => self.push(report),
+                }
+            }
+        }
+    }
+}
+
+impl ClientContext for ReportQueue {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
+        self.errors.log(level, facility, message);
+    }
+
+    fn stats(&self, statistics: Statistics) {
+        self.errors.broker_loss.update(&statistics);
+        self.errors.broker_errors.statistics(&statistics);
+        self.end_txn.statistics(&statistics);
+        *self.statistics.lock() = ProducerStatistics::of(&statistics);
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        self.errors.error(error, reason);
+    }
+
+    fn generate_oauth_token(&self, _: Option<&str>) -> TokenResult {
+        self.errors.token()
     }
 }

@@ -4,29 +4,34 @@ use std::ops::{ControlFlow, Deref, Range};
 use std::time::{Duration, Instant};
 
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::KafkaError;
+use rdkafka::error::RDKafkaErrorCode::{
+    self, AllBrokersDown, BrokerTransportFailure, GroupAuthorizationFailed, OperationTimedOut,
+    Resolve,
+};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::broker_errors::ConnectionFailure;
-use super::client::{ErrorContext, QuietContext, property_error, with_properties};
+use super::client::{ErrorContext, property_error, with_properties};
 use super::fenced;
 use crate::config::KafkaConfig;
 use crate::error::Result;
 
 const IGNORED: [RDKafkaErrorCode; 5] = [
-    RDKafkaErrorCode::GroupAuthorizationFailed,
-    RDKafkaErrorCode::AllBrokersDown,
-    RDKafkaErrorCode::BrokerTransportFailure,
-    RDKafkaErrorCode::OperationTimedOut,
-    RDKafkaErrorCode::Resolve,
+    GroupAuthorizationFailed,
+    AllBrokersDown,
+    BrokerTransportFailure,
+    OperationTimedOut,
+    Resolve,
 ];
+const TIMED_OUT: KafkaError = KafkaError::MessageConsumption(OperationTimedOut);
 
 /// A Kafka consumer with manually assigned partitions. It returns errors instead of logging them.
-pub(crate) struct PartitionReader(BaseConsumer<QuietContext>);
+pub(crate) struct PartitionReader(BaseConsumer<ErrorContext>);
 
 impl Deref for PartitionReader {
-    type Target = BaseConsumer<QuietContext>;
+    type Target = BaseConsumer<ErrorContext>;
 
     fn deref(&self) -> &Self::Target {
         &self.0
@@ -74,26 +79,17 @@ impl PartitionReader {
         mut take: impl FnMut(&BorrowedMessage<'_>) -> ControlFlow<()>,
     ) -> Result<(), KafkaError> {
         self.assign(from)?;
-        let mut open: Vec<i32> = from
-            .elements()
-            .iter()
-            .map(|element| element.partition())
-            .collect();
+        let mut open = Vec::from_iter(from.elements().iter().map(|element| element.partition()));
         while !open.is_empty() {
-            match self.poll(idle_timeout) {
-                None => {
-                    return Err(KafkaError::MessageConsumption(
-                        RDKafkaErrorCode::OperationTimedOut,
-                    ));
-                }
-                Some(Err(KafkaError::PartitionEOF(partition))) => {
+            match self.poll(idle_timeout).ok_or(TIMED_OUT)? {
+                Ok(message) if take(&message).is_break() => break,
+                Ok(_) => {}
+                Err(KafkaError::PartitionEOF(partition)) => {
                     if let Some(at) = open.iter().position(|open| *open == partition) {
                         open.swap_remove(at);
                     }
                 }
-                Some(Err(e)) => return Err(e),
-                Some(Ok(message)) if take(&message).is_break() => return Ok(()),
-                Some(Ok(_)) => {}
+                Err(e) => return Err(e),
             }
         }
         Ok(())
@@ -121,8 +117,7 @@ impl PartitionReader {
         self.assign(&from)?;
         let mut open = from.count();
         while open > 0 {
-            let timed_out = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
-            let (partition, message) = match self.poll(idle_timeout).ok_or(timed_out)? {
+            let (partition, message) = match self.poll(idle_timeout).ok_or(TIMED_OUT)? {
                 Ok(message) => (message.partition(), Some(message)),
                 Err(KafkaError::PartitionEOF(partition)) => (partition, None),
                 Err(e) => return Err(e),
@@ -157,12 +152,10 @@ impl PartitionReader {
     /// Returns the most likely reason why a request to the brokers failed.
     pub(crate) fn cause(&self) -> ConnectionFailure {
         // Polling runs the callbacks for pending errors.
-        for _ in 0..100 {
-            if self.0.poll(Duration::ZERO).is_none() {
-                break;
-            }
-        }
-        self.0.context().0.broker_errors.cause(true)
+        std::iter::from_fn(|| self.0.poll(Duration::ZERO))
+            .take(100)
+            .for_each(drop);
+        self.0.context().broker_errors.cause(true)
     }
 }
 
@@ -187,20 +180,19 @@ pub(crate) fn consumer(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result
     let mut config = with_properties(kafka)?;
     config
         .set("group.id", "outbox-tailer")
-        .set("enable.auto.commit", "false");
-    // The end of a partition shows as an empty fetch response, which the broker delays by
-    // fetch.wait.max.ms.
-    config
+        .set("enable.auto.commit", "false")
+        // The end of a partition shows as an empty fetch response, which the broker delays by
+        // fetch.wait.max.ms.
         .set("enable.partition.eof", "true")
-        .set("fetch.wait.max.ms", "10");
-    // Retention can delete the segment that is being read. librdkafka's default, `largest`, would then jump to the end and skip
-    // every record that is left (CONFIGURATION.md). An offset beyond the end, after a truncation, also restarts at the beginning.
-    config.set("auto.offset.reset", "earliest");
+        .set("fetch.wait.max.ms", "10")
+        // Retention can delete the segment that is being read. librdkafka's default, `largest`, would then jump to the end and skip
+        // every record that is left (CONFIGURATION.md). An offset beyond the end, after a truncation, also restarts at the beginning.
+        .set("auto.offset.reset", "earliest");
     for (name, value) in settings {
         config.set(*name, *value);
     }
-    let consumer: BaseConsumer<QuietContext> = config
-        .create_with_context(QuietContext(ErrorContext::new(kafka)))
+    let consumer: BaseConsumer<ErrorContext> = config
+        .create_with_context(ErrorContext::new(kafka))
         .map_err(property_error)?;
     // Polling runs the OAuth token callback; without a token, no request would be answered.
     let _ = consumer.poll(Duration::ZERO);

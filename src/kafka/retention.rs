@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Once;
 
-use rdkafka::admin::{ConfigResource, OwnedResourceSpecifier};
+use rdkafka::admin::ConfigResource;
 
-use super::describe_configs::{TopicConfigs, describe_topics};
-use super::topics::REQUEST_TIMEOUT;
+use super::client::REQUEST_TIMEOUT;
+use super::cluster::{Cluster, TopicConfigs};
+use super::topics::setting;
 use crate::config::KafkaConfig;
 use crate::error::Result;
 
@@ -20,15 +21,10 @@ pub(crate) struct Retention {
 
 impl Retention {
     fn parse(resource: &ConfigResource) -> Option<Self> {
-        let setting = |name| resource.get(name)?.value.as_deref();
-        let policy = setting("cleanup.policy")?;
+        let policy: String = setting(resource, "cleanup.policy")?;
         // Kafka's manual, topic configs: -1 means no limit, and both apply only to the `delete` policy.
-        let limit = |name| {
-            setting(name)?
-                .parse()
-                .ok()
-                .filter(|limit| *limit >= 0 && policy.contains("delete"))
-        };
+        let limit =
+            |name| setting(resource, name).filter(|limit| *limit >= 0 && policy.contains("delete"));
         Some(Retention {
             is_compacted: policy.contains("compact"),
             max_age_ms: limit("retention.ms"),
@@ -47,7 +43,9 @@ pub(crate) async fn read(
         return Ok(BTreeMap::new());
     }
     let failure = "could not read the retention settings of the topics";
-    let described = describe_topics(kafka, None, topics, 4 * REQUEST_TIMEOUT, failure).await?;
+    let described = Cluster::new(kafka)
+        .describe_configs(topics, 4 * REQUEST_TIMEOUT, failure)
+        .await?;
     let TopicConfigs::Described(described) = described else {
         UNKNOWN.call_once(|| {
             tracing::warn!(
@@ -56,14 +54,9 @@ pub(crate) async fn read(
         });
         return Ok(BTreeMap::new());
     };
-    let settings = described
+    let settings = topics
         .iter()
-        .flatten()
-        .filter_map(|resource| match &resource.specifier {
-            OwnedResourceSpecifier::Topic(topic) => {
-                Some((topic.clone(), Retention::parse(resource)?))
-            }
-            _ => None,
-        });
+        .zip(described)
+        .filter_map(|(topic, resource)| Some((topic.clone(), Retention::parse(&resource.ok()?)?)));
     Ok(settings.collect())
 }

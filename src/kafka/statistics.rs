@@ -1,5 +1,7 @@
 //! The producer statistics that are exported as metrics.
 
+use rdkafka::Statistics;
+
 /// A summary of librdkafka's statistics (see its STATISTICS.md).
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct ProducerStatistics {
@@ -8,4 +10,24 @@ pub(crate) struct ProducerStatistics {
     pub retries: u64,
     /// The average request round-trip time of the slowest broker.
     pub round_trip_micros: i64,
+}
+
+impl ProducerStatistics {
+    pub(super) fn of(statistics: &Statistics) -> Self {
+        let brokers = || {
+            statistics
+                .brokers
+                .values()
+                .filter(|broker| broker.nodeid >= 0)
+        };
+        ProducerStatistics {
+            queue_messages: statistics.msg_cnt,
+            request_errors: brokers().map(|b| b.txerrs + b.req_timeouts).sum(),
+            retries: brokers().map(|b| b.txretries).sum(),
+            round_trip_micros: brokers()
+                .filter_map(|b| Some(b.rtt.as_ref()?.avg))
+                .max()
+                .unwrap_or(0),
+        }
+    }
 }

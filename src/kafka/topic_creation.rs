@@ -1,19 +1,22 @@
 //! Creates dead-letter topics, and event topics if `kafka.new_topics` is set.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rdkafka::admin::{AdminOptions, NewTopic, TopicReplication};
-use rdkafka::error::RDKafkaErrorCode;
+use rdkafka::admin::{NewTopic, TopicReplication};
+use rdkafka::error::RDKafkaErrorCode::{
+    self, InvalidConfig, InvalidPartitions, InvalidReplicationFactor, InvalidTopic,
+    TopicAlreadyExists,
+};
 
-use super::client::admin;
-use super::collision::{self, unified, visible_topics};
-use super::describe_configs::is_unsupported;
-use super::topics::{REQUEST_TIMEOUT, exists, preflight};
+use super::client::REQUEST_TIMEOUT;
+use super::cluster::CreateMode::{self, Create, ValidateOnly};
+use super::cluster::{Answer, Cluster, exists, preflight};
+use super::metadata;
 use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, blocking};
 use crate::output::{ProgressMeter, Waiter, note};
 
 /// The values of `max.message.bytes` to try for a dead-letter topic, in order. The first is ten times Kafka's default, because some
@@ -28,26 +31,15 @@ const BATCH_TOPICS: i32 = 50;
 /// needs more than 10,000 metadata records, and each partition needs one.
 const BATCH_PARTITIONS: i32 = 1000;
 
-/// Creates a dead-letter topic with unlimited retention, unless it exists. Returns whether it was
-/// created.
-pub(crate) async fn create_dead_letter_topic(kafka: &KafkaConfig, name: &str) -> Result<bool> {
-    if exists(kafka, name).await? {
-        return Ok(false);
+/// Returns the definition of a topic with one partition and the broker's default replication factor.
+pub(super) fn single_partition_topic<'a>(
+    name: &'a str,
+    config: Vec<(&'a str, &'a str)>,
+) -> NewTopic<'a> {
+    NewTopic {
+        config,
+        ..NewTopic::new(name, 1, TopicReplication::Fixed(-1))
     }
-    let (answer, limit) = request_dead_letter_topic(kafka, name, CreateMode::Create).await?;
-    if answer.is_ok() && limit != DEAD_LETTER_MAX_BYTES[0] {
-        note(&format!(
-            "Kafka does not allow 10 MiB records in dead-letter topic {name}, so its max.message.bytes is {}; a larger event is kept in the database, and its dead letter has no value",
-            limit.unwrap_or("the broker's default")
-        ));
-    }
-    let is_created = match answer {
-        Ok(()) => true,
-        Err(RDKafkaErrorCode::TopicAlreadyExists) => false,
-        Err(code) => return Err(dead_letter_topic_rejected(name, code)),
-    };
-    wait_for_topic(kafka, name).await?;
-    Ok(is_created)
 }
 
 /// Waits until the brokers know a newly created topic. They fetch it from the controller's log only
@@ -70,35 +62,56 @@ pub(crate) async fn wait_for_topic(kafka: &KafkaConfig, name: &str) -> Result<()
     }
 }
 
+/// Creates a dead-letter topic with unlimited retention, unless it exists. Returns whether it was
+/// created.
+pub(crate) async fn create_dead_letter_topic(kafka: &KafkaConfig, name: &str) -> Result<bool> {
+    if exists(kafka, name).await? {
+        return Ok(false);
+    }
+    let (answer, attempt) = request_dead_letter_topic(kafka, name, Create).await?;
+    match answer {
+        Ok(()) if attempt > 0 => note(&format!(
+            "Kafka does not allow 10 MiB records in dead-letter topic {name}, so its max.message.bytes is {}; a larger event is kept in the database, and its dead letter has no value",
+            DEAD_LETTER_MAX_BYTES[attempt].unwrap_or("the broker's default")
+        )),
+        Ok(()) | Err(TopicAlreadyExists) => {}
+        Err(code) => return Err(dead_letter_topic_rejected(name, code)),
+    }
+    wait_for_topic(kafka, name).await?;
+    Ok(answer.is_ok())
+}
+
 /// Checks that Kafka would create the dead-letter topic, without creating it.
 pub(crate) async fn validate_dead_letter_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
-    let (answer, _) = request_dead_letter_topic(kafka, name, CreateMode::ValidateOnly).await?;
+    let (answer, _) = request_dead_letter_topic(kafka, name, ValidateOnly).await?;
     answer.map_err(|code| dead_letter_topic_rejected(name, code))
 }
 
-/// Requests the dead-letter topic with the highest size limit that Kafka allows. Returns the last answer, and the limit that it is for.
+/// Requests the dead-letter topic with the highest size limit that Kafka allows.
 async fn request_dead_letter_topic(
     kafka: &KafkaConfig,
     name: &str,
     mode: CreateMode,
-) -> Result<(Answer, Option<&'static str>)> {
-    let mut last = (Ok(()), None);
-    for limit in DEAD_LETTER_MAX_BYTES {
-        let answer = create(kafka, &dead_letter_topic(name, limit), mode).await?;
-        last = (answer, limit);
-        if !answer.is_err_and(rejects_settings) {
-            break;
-        }
-    }
-    Ok(last)
+) -> Result<(Answer, usize)> {
+    let definitions = DEAD_LETTER_MAX_BYTES.map(|limit| {
+        let mut config = vec![
+            ("cleanup.policy", "delete"),
+            ("retention.ms", "-1"),
+            ("retention.bytes", "-1"),
+        ];
+        config.extend(limit.map(|bytes| ("max.message.bytes", bytes)));
+        single_partition_topic(name, config)
+    });
+    Cluster::new(kafka)
+        .create_with_fallback(&definitions, mode)
+        .await
 }
 
-/// Returns whether the broker might create the topic with other settings.
-pub(super) fn rejects_settings(code: RDKafkaErrorCode) -> bool {
-    matches!(
-        code,
-        RDKafkaErrorCode::InvalidConfig | RDKafkaErrorCode::PolicyViolation
-    )
+fn dead_letter_topic_rejected(name: &str, code: RDKafkaErrorCode) -> Error {
+    Error::usage(format!(
+        "Kafka rejects the creation of dead-letter topic {name}: {code}"
+    ))
+    .with_hint("create the topic manually, with retention.ms=-1")
 }
 
 /// Creates a topic with the partitions and settings of `kafka.new_topics`, if that is set. A
@@ -117,7 +130,7 @@ pub(crate) async fn create_topics(kafka: &KafkaConfig, names: &[String]) -> Resu
     );
     let mut progress = ProgressMeter::new("topics created", Some(topics.len() as u64));
     let mut created = 0;
-    for batch in batches(&topics) {
+    for batch in topics.chunks(topics_per_request(kafka)) {
         create_configured(kafka, batch).await?;
         wait_for_topic(kafka, batch[batch.len() - 1].name).await?;
         created += batch.len() as u64;
@@ -127,11 +140,11 @@ pub(crate) async fn create_topics(kafka: &KafkaConfig, names: &[String]) -> Resu
 }
 
 async fn create_configured(kafka: &KafkaConfig, topics: &[NewTopic<'_>]) -> Result<()> {
-    let answers = create_all(kafka, topics, CreateMode::Create).await?;
+    let answers = Cluster::new(kafka).create(topics, Create).await?;
     for (topic, answer) in topics.iter().zip(answers) {
         match answer {
             // Another worker may have created the topic in the meantime.
-            Ok(()) | Err(RDKafkaErrorCode::TopicAlreadyExists) => {
+            Ok(()) | Err(TopicAlreadyExists) => {
                 let partitions = (topic.num_partitions > 0).then_some(topic.num_partitions);
                 tracing::info!(topic = topic.name, partitions, "created topic");
             }
@@ -141,99 +154,41 @@ async fn create_configured(kafka: &KafkaConfig, topics: &[NewTopic<'_>]) -> Resu
     Ok(())
 }
 
-/// Splits topics with the same settings into groups that each fit into one request.
-fn batches<'a, 'b>(topics: &'a [NewTopic<'b>]) -> std::slice::Chunks<'a, NewTopic<'b>> {
-    let partitions = topics
-        .first()
-        .map_or(1, |topic| topic.num_partitions.max(1));
-    topics.chunks((BATCH_PARTITIONS / partitions).clamp(1, BATCH_TOPICS) as usize)
+fn topics_per_request(kafka: &KafkaConfig) -> usize {
+    let partitions = kafka
+        .new_topics
+        .as_ref()
+        .map_or(1, |new| new.partitions.max(1));
+    (BATCH_PARTITIONS / partitions).clamp(1, BATCH_TOPICS) as usize
 }
 
 /// Checks that Kafka would create the topic, without creating it. A rejection is a configuration
 /// error.
 pub(crate) async fn validate_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
-    let Some(topic) = configured_topic(kafka, name) else {
-        return Ok(());
-    };
-    create(kafka, &topic, CreateMode::ValidateOnly)
-        .await?
-        .map_err(|code| Error::usage(topic_rejected(name, code)))
-}
-
-/// Returns why an event for the missing topic `name` can never be published, if its name collides with an existing topic.
-pub(crate) async fn collision(kafka: &KafkaConfig, name: &str) -> Option<String> {
-    collisions(kafka, &[name.to_owned()]).await.remove(name)
-}
-
-/// Works like [`collision`] for many missing topics, and returns the reasons by topic. If topics are
-/// created automatically, a name also collides with the names before it.
-pub(crate) async fn collisions(kafka: &KafkaConfig, names: &[String]) -> BTreeMap<String, String> {
-    let mut reasons = BTreeMap::new();
-    let names = Vec::from_iter(names.iter().filter(|name| name.contains(['.', '_'])));
-    if names.is_empty() {
-        return reasons;
-    }
-    let existing = visible_topics(kafka).await.unwrap_or_default();
-    let mut taken = BTreeMap::from_iter(existing.iter().map(|name| (unified(name), name)));
-    let mut to_create = Vec::new();
-    for name in names.into_iter().filter(|name| !existing.contains(*name)) {
-        match taken.entry(unified(name)) {
-            Entry::Occupied(other) => {
-                reasons.insert(name.clone(), collision::describe(name, Some(other.get())));
-            }
-            Entry::Vacant(free) => {
-                if let Some(topic) = configured_topic(kafka, name) {
-                    free.insert(name);
-                    to_create.push(topic);
-                }
-            }
-        }
-    }
-    // The other topic may be hidden from this user. The name is legal, so the broker has no other reason to call it invalid.
-    for batch in batches(&to_create) {
-        let Ok(answers) = create_all(kafka, batch, CreateMode::ValidateOnly).await else {
-            break; // the attempt to create the topics reports the error
-        };
-        for (topic, answer) in batch.iter().zip(answers) {
-            if answer == Err(RDKafkaErrorCode::InvalidTopic) {
-                reasons.insert(topic.name.to_owned(), collision::describe(topic.name, None));
-            }
-        }
-    }
-    reasons
+    let answer = validate(kafka, name).await?;
+    answer.map_err(|code| Error::usage(topic_rejected(name, code)))
 }
 
 /// Checks that Kafka accepts the settings in `kafka.new_topics`, for topics whose names only future
 /// rows will determine.
 pub(crate) async fn validate_new_topics(kafka: &KafkaConfig) -> Result<()> {
-    use RDKafkaErrorCode::{InvalidConfig, InvalidPartitions, InvalidReplicationFactor};
-    let Some(topic) = configured_topic(kafka, "outbox-tailer.trial") else {
-        return Ok(());
-    };
-    match create(kafka, &topic, CreateMode::ValidateOnly).await? {
+    match validate(kafka, "outbox-tailer.trial").await? {
         Err(code @ (InvalidConfig | InvalidPartitions | InvalidReplicationFactor)) => {
-            let cause = format!(
+            let message = format!(
                 "Kafka rejects the creation of any topic with the configured settings: {code}"
             );
-            Err(Error::usage(
-                Diagnostic::new(cause).with_hint("correct kafka.new_topics"),
-            ))
+            Err(Error::usage(message).with_hint("correct kafka.new_topics"))
         }
         _ => Ok(()), // any other error concerns only the trial name
     }
 }
 
-fn dead_letter_topic<'a>(name: &'a str, max_bytes: Option<&'a str>) -> NewTopic<'a> {
-    let retention = [
-        ("cleanup.policy", "delete"),
-        ("retention.ms", "-1"),
-        ("retention.bytes", "-1"),
-    ];
-    let topic = NewTopic::new(name, 1, TopicReplication::Fixed(-1));
-    retention
-        .into_iter()
-        .chain(max_bytes.map(|bytes| ("max.message.bytes", bytes)))
-        .fold(topic, |topic, (key, value)| topic.set(key, value))
+async fn validate(kafka: &KafkaConfig, name: &str) -> Result<Answer> {
+    let topic = configured_topic(kafka, name);
+    let mut answers = Cluster::new(kafka)
+        .create(topic.as_slice(), ValidateOnly)
+        .await?;
+    Ok(answers.pop().unwrap_or(Ok(())))
 }
 
 fn configured_topic<'a>(kafka: &'a KafkaConfig, name: &'a str) -> Option<NewTopic<'a>> {
@@ -250,81 +205,97 @@ fn configured_topic<'a>(kafka: &'a KafkaConfig, name: &'a str) -> Option<NewTopi
     )
 }
 
-fn dead_letter_topic_rejected(name: &str, code: RDKafkaErrorCode) -> Error {
-    let cause = format!("Kafka rejects the creation of dead-letter topic {name}: {code}");
-    Error::usage(
-        Diagnostic::new(cause).with_hint("create the topic manually, with retention.ms=-1"),
-    )
-}
-
 fn topic_rejected(name: &str, code: RDKafkaErrorCode) -> Diagnostic {
-    let cause = format!("Kafka rejects the creation of topic {name}: {code}");
-    if code == RDKafkaErrorCode::InvalidTopic {
-        return Diagnostic::new(cause).with_hint(
-            "check whether an existing topic has a name that differs only in '.' and '_'",
-        );
+    Diagnostic::new(format!(
+        "Kafka rejects the creation of topic {name}: {code}"
+    ))
+    .with_hint(match code {
+        InvalidTopic => {
+            "check whether an existing topic has a name that differs only in '.' and '_'"
+        }
+        _ => "create the topic manually, or correct kafka.new_topics",
+    })
+}
+
+/// Returns why an event for the missing topic `name` can never be published, if its name collides
+/// with an existing topic.
+///
+/// Kafka does not create a topic whose name differs from an existing one only in `.` and `_`, and
+/// answers INVALID_TOPIC_EXCEPTION (`Topic.hasCollision`,
+/// `ReplicationControlManager.validateNewTopicNames`).
+pub(crate) async fn collision(kafka: &KafkaConfig, name: &str) -> Option<String> {
+    collisions(kafka, &[name.to_owned()]).await.remove(name)
+}
+
+/// Works like [`collision`] for many missing topics, and returns the reasons by topic. If topics are
+/// created automatically, a name also collides with the names before it.
+pub(crate) async fn collisions(kafka: &KafkaConfig, names: &[String]) -> BTreeMap<String, String> {
+    let mut reasons = BTreeMap::new();
+    let names = Vec::from_iter(names.iter().filter(|name| name.contains(['.', '_'])));
+    if names.is_empty() {
+        return reasons;
     }
-    Diagnostic::new(cause).with_hint("create the topic manually, or correct kafka.new_topics")
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum CreateMode {
-    Create,
-    /// The broker validates the request but creates nothing (KIP-4, `validate_only`).
-    ValidateOnly,
-}
-
-/// The broker's answer for one topic of a CreateTopics request.
-type Answer = std::result::Result<(), RDKafkaErrorCode>;
-
-async fn create(kafka: &KafkaConfig, topic: &NewTopic<'_>, mode: CreateMode) -> Result<Answer> {
-    Ok(create_all(kafka, std::slice::from_ref(topic), mode).await?[0])
-}
-
-/// Sends one CreateTopics request, and returns an answer for each topic, in the same order.
-async fn create_all(
-    kafka: &KafkaConfig,
-    topics: &[NewTopic<'_>],
-    mode: CreateMode,
-) -> Result<Vec<Answer>> {
-    let Some(topic) = topics.first() else {
-        return Ok(Vec::new());
+    let mut collides = |name: &str, other: &str| {
+        let reason = format!(
+            "its topic {name} collides with {other}: Kafka treats '.' and '_' in topic names as the same character"
+        );
+        reasons.insert(name.to_owned(), reason);
     };
-    if kafka.tokens.is_some() {
-        let why = "the Kafka admin client cannot use an OAuth token from a file or a command";
-        let cause = format!(
-            "topic {} cannot be created automatically: {why}",
-            topic.name
-        );
-        return Err(Error::transient(
-            Diagnostic::new(cause).with_hint("create the topic manually"),
-        ));
+    let existing = visible_topics(kafka).await.unwrap_or_default();
+    let mut taken = BTreeMap::from_iter(existing.iter().map(|name| (unified(name), name)));
+    let mut to_create = Vec::new();
+    for name in names.into_iter().filter(|name| !existing.contains(*name)) {
+        match taken.entry(unified(name)) {
+            Entry::Occupied(other) => collides(name, &format!("topic {}", other.get())),
+            Entry::Vacant(free) => {
+                if let Some(topic) = configured_topic(kafka, name) {
+                    free.insert(name);
+                    to_create.push(topic);
+                }
+            }
+        }
     }
-    let admin = admin(kafka)?;
-    let options = AdminOptions::new()
-        .request_timeout(Some(REQUEST_TIMEOUT))
-        .validate_only(mode == CreateMode::ValidateOnly);
-    let response = admin.create_topics(topics, &options).await;
-    tokio::task::spawn_blocking(move || drop(admin)); // destroying a client blocks
-    if response.as_ref().is_err_and(is_unsupported) {
-        return Ok(vec![
-            Err(RDKafkaErrorCode::UnsupportedFeature);
-            topics.len()
-        ]);
+    // The other topic may be hidden from this user. The name is legal, so the broker has no other reason to call it invalid.
+    for batch in to_create.chunks(topics_per_request(kafka)) {
+        let Ok(answers) = Cluster::new(kafka).create(batch, ValidateOnly).await else {
+            break; // the attempt to create the topics reports the error
+        };
+        for (topic, answer) in batch.iter().zip(answers) {
+            if answer == Err(InvalidTopic) {
+                collides(topic.name, "an existing topic");
+            }
+        }
     }
-    let results = response.map_err(|e| {
-        Error::transient(format!(
-            "no answer from Kafka to the request to create topic {}",
-            topic.name
-        ))
-        .with_source(e)
-    })?;
-    let answers = BTreeMap::from_iter(results.into_iter().map(|result| match result {
-        Ok(name) => (name, Ok(())),
-        Err((name, code)) => (name, Err(code)),
-    }));
-    let answers = topics.iter().map(|topic| answers.get(topic.name).copied());
-    answers
-        .collect::<Option<_>>()
-        .ok_or_else(|| Error::bug("the CreateTopics response contains no result"))
+    reasons
+}
+
+/// Returns the name that `name` shares with all names that collide with it.
+fn unified(name: &str) -> String {
+    name.replace('.', "_")
+}
+
+/// Returns the names of all topics that this user may see.
+async fn visible_topics(kafka: &KafkaConfig) -> Result<BTreeSet<String>> {
+    let client = metadata::connect(kafka)?;
+    blocking("lists the topics", move || {
+        let all = metadata::fetch(&client, None, REQUEST_TIMEOUT)?;
+        Ok(all
+            .topics()
+            .iter()
+            .map(|topic| topic.name().to_owned())
+            .collect())
+    })
+    .await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_dots_and_underscores_collide() {
+        let collide = |a, b| unified(a) == unified(b);
+        assert!(collide("a.b", "a_b") && collide("a_b.c", "a.b_c"));
+        assert!(!collide("a.b", "a-b") && !collide("a.b", "A_b") && !collide("a.b", "a_b_"));
+    }
 }

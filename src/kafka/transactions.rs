@@ -7,13 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::RDKafkaErrorCode::{
+    Fenced, InvalidProducerEpoch, MessageSizeTooLarge, OperationTimedOut, ProducerFenced,
+    TransactionalIdAuthorizationFailed,
+};
+use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::producer::{BaseRecord, Producer as _};
-use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
+use super::end_txn;
 use super::polled_producer::{NO_EVENT, PolledProducer};
 use super::producer::Producer;
-use crate::core::Diagnostic;
 use crate::error::{Error, Refusal, Result};
 
 /// How long a Kafka transaction stays open while more events are waiting. Each commit pauses
@@ -53,7 +57,7 @@ pub(crate) enum CommitOutcome {
 /// A Kafka commit, or another transaction call, that is running on a blocking thread. Dropping it
 /// cancels further retries.
 pub(crate) struct PendingCommit<T = CommitOutcome> {
-    done: oneshot::Receiver<Result<T>>,
+    done: JoinHandle<Result<T>>,
     wanted: Arc<AtomicBool>,
 }
 
@@ -61,11 +65,8 @@ impl<T> PendingCommit<T> {
     /// Waits for the result. After an error, it is unknown whether the transaction was committed.
     /// Cancel-safe.
     pub(crate) async fn done(&mut self) -> Result<T> {
-        (&mut self.done).await.unwrap_or_else(|_| {
-            Err(Error::bug(
-                "the Kafka transaction task ended without a result",
-            ))
-        })
+        let ended = |_| Error::bug("the Kafka transaction task ended without a result");
+        (&mut self.done).await.map_err(ended)?
     }
 }
 
@@ -79,19 +80,10 @@ impl Producer {
     /// Fences any other producer with this `transactional.id`, and begins the first transaction.
     pub(crate) async fn fence(&self) -> Result<()> {
         self.in_thread(|producer, wanted| {
-            while let Err(e) = producer.inner.init_transactions(CALL_TIMEOUT) {
-                if !is_retriable(&e) {
-                    return Err(failed(
-                        "could not fence the previous transactional Kafka producer",
-                        &e,
-                    ));
-                }
-                if !wanted.load(Ordering::Relaxed) {
-                    return Err(Error::transient(
-                        "the initialization of Kafka transactions was cancelled",
-                    ));
-                }
-            }
+            let failure = "could not fence the previous transactional Kafka producer";
+            retry(wanted, failure, || {
+                producer.inner.init_transactions(CALL_TIMEOUT)
+            })?;
             begin(producer)
         })
         .done()
@@ -101,14 +93,14 @@ impl Producer {
     /// Writes the witness record and commits the transaction. Every event in it must have been acknowledged, and nothing
     /// may be sent meanwhile.
     pub(crate) fn commit(&self, witness: Option<EncodedWitness>) -> PendingCommit {
-        self.batcher().next_transaction();
-        let retry_backoff = self.retry_backoff;
+        self.batcher.lock().is_opening = true;
+        let retry_backoff = end_txn::retry_backoff(&self.config);
         self.in_thread(move |producer, wanted| {
             if let Some(EncodedWitness { topic, key, value }) = &witness {
-                let record = BaseRecord::<[u8], [u8], usize>::with_opaque_to(topic, NO_EVENT)
+                let record = BaseRecord::with_opaque_to(topic, NO_EVENT)
                     .partition(0)
                     .key(key.as_bytes())
-                    .payload(value);
+                    .payload(&value[..]);
                 let sent = producer.send(record);
                 sent.map_err(|(e, _)| {
                     failed(&format!("could not write to witness topic {topic}"), &e)
@@ -121,16 +113,10 @@ impl Producer {
                 return Err(Error::transient(why.clone()));
             }
             let began = Instant::now();
-            while let Err(e) = producer.inner.commit_transaction(CALL_TIMEOUT) {
-                if !is_retriable(&e) {
-                    return Err(failed("could not commit the Kafka transaction", &e));
-                }
-                if !wanted.load(Ordering::Relaxed) {
-                    return Err(Error::transient(
-                        "the commit of the Kafka transaction was cancelled",
-                    ));
-                }
-            }
+            let failure = "could not commit the Kafka transaction";
+            retry(wanted, failure, || {
+                producer.inner.commit_transaction(CALL_TIMEOUT)
+            })?;
             let ended = Instant::now();
             let counter = &producer.queue().end_txn;
             if producer.has_sent.swap(false, Ordering::Relaxed) {
@@ -146,16 +132,11 @@ impl Producer {
     /// Aborts the open transaction, so that it does not block `read_committed` consumers. If that
     /// fails, the next worker aborts it, or the broker does after `transaction.timeout.ms`.
     pub(crate) async fn abort(&self) {
-        let abort = self.in_thread(|producer, _| {
+        let mut abort = self.in_thread(|producer, _| {
             let aborted = producer.inner.abort_transaction(ABORT_TIMEOUT);
             aborted.map_err(|e| failed("could not abort the Kafka transaction", &e))
         });
-        if let Ok(Err(e)) = tokio::time::timeout(ABORT_TIMEOUT, {
-            let mut abort = abort;
-            async move { abort.done().await }
-        })
-        .await
-        {
+        if let Ok(Err(e)) = tokio::time::timeout(ABORT_TIMEOUT, abort.done()).await {
             tracing::debug!("{}", e.line());
         }
     }
@@ -164,14 +145,9 @@ impl Producer {
         &self,
         act: impl FnOnce(&PolledProducer, &AtomicBool) -> Result<T> + Send + 'static,
     ) -> PendingCommit<T> {
-        let (sender, done) = oneshot::channel();
         let wanted = Arc::new(AtomicBool::new(true));
-        let served = self.shared();
-        let still = Arc::clone(&wanted);
-        tokio::task::spawn_blocking(move || {
-            let _ = sender.send(act(&served, &still));
-            drop(served); // destroying a client blocks
-        });
+        let (client, still_wanted) = (self.client.clone(), wanted.clone());
+        let done = tokio::task::spawn_blocking(move || act(&client, &still_wanted));
         PendingCommit { done, wanted }
     }
 }
@@ -202,20 +178,25 @@ fn wait_for<T>(wanted: &AtomicBool, condition: impl Fn() -> Option<T>) -> Result
 }
 
 fn begin(producer: &PolledProducer) -> Result<()> {
-    producer
-        .inner
-        .begin_transaction()
-        .map_err(|e| failed("could not begin a Kafka transaction", &e))
+    let begun = producer.inner.begin_transaction();
+    begun.map_err(|e| failed("could not begin a Kafka transaction", &e))
 }
 
-/// Returns whether to retry the call, which then resumes the same operation (librdkafka,
-/// `rd_kafka_commit_transaction`).
-fn is_retriable(e: &KafkaError) -> bool {
-    match e {
-        KafkaError::Transaction(e) => e.is_retriable() && !e.is_fatal() && !e.txn_requires_abort(),
-        KafkaError::Flush(code) => *code == RDKafkaErrorCode::OperationTimedOut,
-        _ => false,
+/// Repeats a call until it succeeds, fails permanently or is cancelled. Each call resumes the same
+/// operation (librdkafka, `rd_kafka_commit_transaction`).
+fn retry(wanted: &AtomicBool, failure: &str, call: impl Fn() -> KafkaResult<()>) -> Result<()> {
+    while let Err(e) = call() {
+        let is_retriable = match &e {
+            KafkaError::Transaction(e) => {
+                e.is_retriable() && !e.is_fatal() && !e.txn_requires_abort()
+            }
+            other => matches!(other, KafkaError::Flush(OperationTimedOut)),
+        };
+        if !is_retriable || !wanted.load(Ordering::Relaxed) {
+            return Err(failed(failure, &e));
+        }
     }
+    Ok(())
 }
 
 fn failed(what: &str, e: &KafkaError) -> Error {
@@ -224,26 +205,15 @@ fn failed(what: &str, e: &KafkaError) -> Error {
         other => other.rdkafka_error_code(),
     };
     match code {
-        Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => Error::transient(
-            Diagnostic::new(what)
-                .with_detail("this Kafka user is not authorized to use the transactional.id")
-                .with_hint(
-                    "grant the Write and Describe ACLs on the TransactionalId prefix in kafka.transactional_id_prefix (by default outbox-tailer), or set that key to a prefix that is allowed",
-                ),
-        )
-        .with_detail(serde_json::json!({ DENIED: true })),
+        Some(TransactionalIdAuthorizationFailed) => Error::transient(what)
+            .because("this Kafka user is not authorized to use the transactional.id")
+            .with_hint("grant the Write and Describe ACLs on the TransactionalId prefix in kafka.transactional_id_prefix (by default outbox-tailer), or set that key to a prefix that is allowed")
+            .with_detail(serde_json::json!({ DENIED: true })),
         // A commit begins only after all of its events are acknowledged.
-        Some(RDKafkaErrorCode::MessageSizeTooLarge) => Error::refusal(
-            Refusal::Kafka,
-            Diagnostic::new(what)
-                .with_detail("the witness record, which lists the events that one PostgreSQL transaction has quarantined, is too large")
-                .with_hint("raise max.message.bytes of the witness topic and message.max.bytes in [kafka.properties], then restart the worker"),
-        ),
-        Some(
-            RDKafkaErrorCode::ProducerFenced
-            | RDKafkaErrorCode::InvalidProducerEpoch
-            | RDKafkaErrorCode::Fenced,
-        ) => Error::transient(format!(
+        Some(MessageSizeTooLarge) => Error::refusal(Refusal::Kafka, what)
+            .because("the witness record, which lists the events that one PostgreSQL transaction has quarantined, is too large")
+            .with_hint("raise max.message.bytes of the witness topic and message.max.bytes in [kafka.properties], then restart the worker"),
+        Some(ProducerFenced | InvalidProducerEpoch | Fenced) => Error::transient(format!(
             "{what}: another producer has taken over the transactional.id, or the transaction exceeded transaction.timeout.ms"
         )),
         _ => Error::transient(format!("{what}: {e}")),

@@ -6,7 +6,9 @@
 //! lost. The record is written after the position row is committed, and before the LSN is confirmed
 //! to the slot.
 
+mod client;
 mod file;
+mod json;
 mod read;
 mod record;
 mod topic;

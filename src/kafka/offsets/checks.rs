@@ -4,17 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use rdkafka::error::RDKafkaErrorCode;
+use rdkafka::error::RDKafkaErrorCode::{self, UnknownTopicOrPartition};
 use serde::{Deserialize, Serialize};
 
+use self::OffsetComparison::{Intact, Missing, Shorter, Unknown};
 use super::{AcknowledgedOffsets, HIGH_WATERMARK, OffsetMark, TrackedTopic};
 use crate::config::KafkaConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, blocking};
 use crate::kafka::client::with_properties;
+use crate::kafka::cluster::existing_topics;
 use crate::kafka::fenced::newer_brokers;
-use crate::kafka::polled_producer::{PolledProducer, ReportQueue};
+use crate::kafka::polled_producer::PolledProducer;
 use crate::kafka::producer::Producer;
-use crate::kafka::topics::{existing_topics, is_other_cluster};
+use crate::kafka::topics::is_other_cluster;
 use crate::output::note;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -22,13 +24,46 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How a topic's current end offset compares with its [`OffsetMark`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OffsetComparison {
     Intact,
     Missing,
     Shorter,
     /// The broker answered with an error, for example during a leader election, or it is fenced.
     Unknown,
+}
+
+impl Producer {
+    /// Returns the offsets that brokers have acknowledged to the current client.
+    pub(crate) fn offsets(&self) -> Arc<AcknowledgedOffsets> {
+        self.client.queue().offsets.clone()
+    }
+
+    /// Starts polling the topics' end offsets to detect lost records, for as long as the producer
+    /// lives. `marks` are the offsets saved by earlier sessions. Call this before the first record
+    /// is sent.
+    pub(crate) fn watch_offsets(
+        &self,
+        marks: &BTreeMap<String, OffsetMark>,
+    ) -> Arc<AcknowledgedOffsets> {
+        let offsets = self.offsets();
+        for (name, mark) in marks {
+            let mut topics = offsets.0.lock();
+            let topic = topics.get(name);
+            topic.advance(*mark);
+            topic.stored = Some((mark.end, Instant::now()));
+        }
+        let client = Arc::downgrade(&self.client);
+        tokio::spawn(async move {
+            let mut missing = BTreeSet::new();
+            while client.strong_count() > 0 {
+                let (client, offsets) = (client.clone(), offsets.clone());
+                let poll = tokio::task::spawn_blocking(move || offsets.poll(&client, &missing));
+                missing = poll.await.unwrap_or_default();
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        });
+        self.offsets()
+    }
 }
 
 impl AcknowledgedOffsets {
@@ -39,28 +74,27 @@ impl AcknowledgedOffsets {
     fn poll(
         &self,
         client: &Weak<PolledProducer>,
-        kafka: &KafkaConfig,
         missing_before: &BTreeSet<String>,
     ) -> BTreeSet<String> {
         // Read the marks first: one that is acknowledged after the broker's answer would be ahead
         // of that answer.
         let marked = |topic: &TrackedTopic| Some((topic.name.clone(), topic.mark()?, topic.losses));
-        let marks: Vec<_> = self.lock().all.iter().filter_map(marked).collect();
+        let marks: Vec<_> = self.0.lock().all.iter().filter_map(marked).collect();
         let mut missing = BTreeSet::new();
         for (name, mark, losses) in marks {
             let is_lost = match client
                 .upgrade()
-                .and_then(|client| compare(&client, kafka, &name, mark, POLL_TIMEOUT))
+                .and_then(|client| compare(&client, &name, mark, POLL_TIMEOUT))
             {
                 None => break,
-                Some(OffsetComparison::Intact | OffsetComparison::Unknown) => false,
-                Some(OffsetComparison::Shorter) => true,
-                Some(OffsetComparison::Missing) => {
+                Some(Intact | Unknown) => false,
+                Some(Shorter) => true,
+                Some(Missing) => {
                     missing.insert(name.clone());
                     missing_before.contains(&name)
                 }
             };
-            let mut topics = self.lock();
+            let mut topics = self.0.lock();
             let topic = topics.get(&name);
             if is_lost && topic.losses == losses {
                 topic.record_loss();
@@ -70,87 +104,42 @@ impl AcknowledgedOffsets {
     }
 }
 
-impl Producer {
-    /// Returns the offsets that brokers have acknowledged to the current client.
-    pub(crate) fn offsets(&self) -> Arc<AcknowledgedOffsets> {
-        Arc::clone(&self.shared().queue().context.offsets)
-    }
-
-    /// Starts polling the topics' end offsets to detect lost records, for as long as the producer
-    /// lives. `marks` are the offsets saved by earlier sessions. Call this before the first record
-    /// is sent.
-    pub(crate) fn watch_offsets(
-        &self,
-        marks: &BTreeMap<String, OffsetMark>,
-    ) -> Arc<AcknowledgedOffsets> {
-        let client = self.shared();
-        let offsets = self.offsets();
-        for (name, mark) in marks {
-            let mut topics = offsets.lock();
-            let topic = topics.get(name);
-            topic.advance(*mark);
-            topic.stored = Some((mark.end, Instant::now()));
-        }
-        let client = Arc::downgrade(&client);
-        let polled = Arc::clone(&offsets);
-        let kafka = Arc::clone(&self.kafka);
-        tokio::spawn(async move {
-            let mut missing = BTreeSet::new();
-            while client.strong_count() > 0 {
-                let client = client.clone();
-                let (polled, kafka) = (Arc::clone(&polled), Arc::clone(&kafka));
-                let poll =
-                    tokio::task::spawn_blocking(move || polled.poll(&client, &kafka, &missing));
-                missing = poll.await.unwrap_or_default();
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        });
-        offsets
-    }
-}
-
 /// Compares a topic's end offset with `mark`, or returns `None` if no broker answers. Blocks. Needs
 /// only the Describe ACL.
 fn compare(
-    client: &PolledProducer,
-    kafka: &KafkaConfig,
+    producer: &PolledProducer,
     topic: &str,
     mark: OffsetMark,
     timeout: Duration,
 ) -> Option<OffsetComparison> {
-    let metadata = client.client().fetch_metadata(Some(topic), timeout).ok()?;
+    let client = producer.client();
+    let metadata = client.fetch_metadata(Some(topic), timeout).ok()?;
     let Some(found) = metadata.topics().iter().find(|found| found.name() == topic) else {
-        return Some(OffsetComparison::Unknown);
+        return Some(Unknown);
     };
     let partition = found
         .partitions()
         .iter()
         .find(|partition| partition.id() == mark.partition);
     let comparison = match (found.error().map(RDKafkaErrorCode::from), partition) {
-        (Some(RDKafkaErrorCode::UnknownTopicOrPartition), _) => OffsetComparison::Missing,
+        (Some(UnknownTopicOrPartition), _) => Missing,
         // Partitions cannot be removed from a topic.
-        (None, None) if !found.partitions().is_empty() => OffsetComparison::Shorter,
+        (None, None) if !found.partitions().is_empty() => Shorter,
         // A new leader answers with an error until its high watermark has caught up (KIP-207).
         (None, Some(partition)) if partition.leader() >= 0 => {
-            match client
-                .client()
-                .fetch_watermarks(topic, mark.partition, timeout)
-            {
-                Ok((_, end)) if end < mark.end => OffsetComparison::Shorter,
-                Ok(_) => OffsetComparison::Intact,
-                Err(_) => OffsetComparison::Unknown,
+            match client.fetch_watermarks(topic, mark.partition, timeout) {
+                Ok((_, end)) if end < mark.end => Shorter,
+                Ok(_) => Intact,
+                Err(_) => Unknown,
             }
         }
-        _ => OffsetComparison::Unknown,
+        _ => Unknown,
     };
-    let is_doubtful = matches!(
-        comparison,
-        OffsetComparison::Missing | OffsetComparison::Shorter
-    ) && newer_brokers(&metadata, kafka, Some(topic)).is_some();
-    Some(if is_doubtful {
-        OffsetComparison::Unknown
-    } else {
-        comparison
+    Some(match comparison {
+        Missing | Shorter if newer_brokers(&metadata, &producer.kafka, Some(topic)).is_some() => {
+            Unknown
+        }
+        comparison => comparison,
     })
 }
 
@@ -172,36 +161,27 @@ pub(crate) async fn compare_all(
     if marks.is_empty() {
         return Ok(ComparedTopics::default());
     }
-    let mut config = with_properties(kafka)?;
-    config.set(HIGH_WATERMARK.0, HIGH_WATERMARK.1);
-    let client = PolledProducer::start(&config, kafka, &ReportQueue::new(kafka))?;
-    let (deadline, kafka) = (Instant::now() + limit, kafka.clone());
-    let compared = tokio::task::spawn_blocking(move || {
+    let (name, value) = HIGH_WATERMARK;
+    let client = PolledProducer::start(with_properties(kafka)?.set(name, value), kafka)?;
+    let deadline = Instant::now() + limit;
+    blocking("compares topic offsets", move || {
         let mut compared = ComparedTopics::default();
         let mut answers = true;
         for (topic, mark) in marks {
-            let left = deadline
+            let comparison = deadline
                 .checked_duration_since(Instant::now())
-                .filter(|_| answers);
-            let comparison = left
-                .and_then(|left| compare(&client, &kafka, &topic, mark, left.min(POLL_INTERVAL)));
+                .filter(|_| answers)
+                .and_then(|left| compare(&client, &topic, mark, left.min(POLL_INTERVAL)));
             answers = comparison.is_some();
-            match comparison {
-                Some(OffsetComparison::Intact) => {}
-                Some(OffsetComparison::Missing | OffsetComparison::Shorter) => {
-                    compared.lost.insert(topic);
-                }
-                Some(OffsetComparison::Unknown) | None => {
-                    compared.unknown.insert(topic);
-                }
-            }
+            match comparison.unwrap_or(Unknown) {
+                Intact => continue,
+                Missing | Shorter => compared.lost.insert(topic),
+                Unknown => compared.unknown.insert(topic),
+            };
         }
-        std::thread::spawn(move || drop(client)); // destroying a client blocks
         compared
-    });
-    compared
-        .await
-        .map_err(|e| Error::bug("the task that compares topic offsets failed").with_source(e))
+    })
+    .await
 }
 
 /// Where a resumable command has published so far. It is stored with the command's progress, which
@@ -221,7 +201,7 @@ impl Destination {
         let compared = compare_all(kafka, self.offsets.clone(), RESUME_TIMEOUT).await?;
         let cluster = existing_topics(kafka, Vec::new()).await?.cluster;
         let change = match (compared.lost.first(), compared.unknown.first()) {
-            _ if !self.cluster.is_empty() && is_other_cluster(&self.cluster, &cluster) => {
+            _ if is_other_cluster(&self.cluster, &cluster) => {
                 "the Kafka cluster has changed".to_owned()
             }
             (Some(topic), _) => format!("topic {topic} was deleted, recreated or truncated"),

@@ -1,41 +1,48 @@
 //! Stores the witness record in a file.
 
-use std::io::Write;
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use super::record::witness_unavailable;
 use crate::config::read_limited;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
-pub(crate) fn read_file(path: &Path) -> Result<Option<Vec<u8>>> {
+pub(super) fn read_file(path: &Path) -> Result<Option<Vec<u8>>> {
     match read_limited(path) {
-        Ok(bytes) => Ok(Some(bytes)),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(witness_unavailable(
-            &format!("could not read witness file {}", path.display()),
-            e,
-        )),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).map_err(|e| could_not("read", path, e)),
     }
 }
 
-/// Replaces the file atomically and durably: writes `temporary`, renames it (POSIX), and syncs the
-/// directory.
-pub(crate) fn write_file(path: &Path, temporary: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let mut file = std::fs::File::create(temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(temporary, path)?;
-    let folder = path
-        .parent()
-        .filter(|p| !p.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
-    std::fs::File::open(folder)?.sync_all()
+/// Replaces the file atomically and durably: writes a temporary file, renames it (POSIX), and syncs
+/// the directory. Blocks.
+pub(super) fn write_file(path: &Path, slot: &str, bytes: &[u8]) -> Result<()> {
+    let temporary = temporary_path(path, slot);
+    let replace = || {
+        let mut file = File::create(&temporary)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)?;
+        let folder = path.parent().filter(|p| !p.as_os_str().is_empty());
+        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+    };
+    replace().map_err(|e| could_not("write", path, e))
+}
+
+pub(super) fn check_writable(path: &Path, slot: &str) -> Result<()> {
+    let temporary = temporary_path(path, slot);
+    let tried = File::create(&temporary).and_then(|_| fs::remove_file(&temporary));
+    tried.map_err(|e| could_not("write", path, e))
 }
 
 /// Returns the path of the temporary file. It includes the slot name, so that two workers never
 /// share one.
-pub(crate) fn temporary_path(path: &Path, slot: &str) -> PathBuf {
+fn temporary_path(path: &Path, slot: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{slot}.new"));
-    PathBuf::from(name)
+    name.into()
+}
+
+fn could_not(verb: &str, path: &Path, e: io::Error) -> Error {
+    Error::transient(format!("could not {verb} witness file {}", path.display())).with_source(e)
 }

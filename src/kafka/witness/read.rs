@@ -4,20 +4,23 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use rdkafka::consumer::Consumer;
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::KafkaError;
+use rdkafka::error::RDKafkaErrorCode::{
+    TopicAuthorizationFailed, UnknownPartition, UnknownTopic, UnknownTopicOrPartition,
+};
 use rdkafka::message::Message;
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::file::read_file;
-use super::record::{WitnessRecord, newer_record, witness_unavailable};
-use crate::config::{Config, KafkaConfig, WitnessConfig as Settings};
+use super::record::{WitnessRecord, newer_record};
+use crate::config::{Config, KafkaConfig, WitnessConfig};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
-use crate::error::{Error, Refusal, Result, with_wrong_server_hint};
+use crate::error::{Error, Refusal, Result, blocking, with_wrong_server_hint};
 use crate::kafka::broker_errors::is_connection_error;
-use crate::kafka::{self, PartitionReader};
+use crate::kafka::client::REQUEST_TIMEOUT;
+use crate::kafka::reader::{PartitionReader, current_consumer};
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Reading the witness topic fails if nothing arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many records at the end of the witness topic are searched first. Each further pass searches
@@ -43,7 +46,7 @@ pub(crate) async fn read_final(
 }
 
 /// What to do if an open Kafka transaction may hold a newer witness record.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(PartialEq)]
 enum OnOpenTransaction {
     Ignore,
     Fail,
@@ -56,11 +59,8 @@ async fn read_record(
 ) -> Result<Option<WitnessRecord>> {
     let slot = &config.postgres.slot;
     let bytes = match &config.witness {
-        Settings::None => None,
-        Settings::File(path) => read_file(path)?,
-        Settings::Kafka { .. } => {
-            read_key(config, WitnessRecord::key(slot, system_identifier), open).await?
-        }
+        WitnessConfig::File(path) => read_file(path)?,
+        _ => read_key(config, WitnessRecord::key(slot, system_identifier), open).await?,
     };
     let Some(bytes) = bytes else { return Ok(None) };
     let record: WitnessRecord = serde_json::from_slice(&bytes).map_err(|e| {
@@ -78,9 +78,7 @@ async fn read_record(
             "the witness record belongs to replication slot {}, not to {slot}",
             record.slot
         );
-        return Err(Error::usage(
-            Diagnostic::new(other).with_hint("give each worker its own witness file"),
-        ));
+        return Err(Error::usage(other).with_hint("give each worker its own witness file"));
     }
     Ok((record.system_identifier == system_identifier).then_some(record))
 }
@@ -96,13 +94,14 @@ async fn read_key(
     key: String,
     open: OnOpenTransaction,
 ) -> Result<Option<Vec<u8>>> {
-    let Settings::Kafka { topic } = &config.witness else {
+    let WitnessConfig::Kafka { topic } = &config.witness else {
         return Ok(None);
     };
-    let kafka = config.kafka.clone();
-    let topic = topic.clone();
-    let read = tokio::task::spawn_blocking(move || read_topic(&kafka, &topic, &key, open)).await;
-    read.map_err(|e| Error::bug("the task that reads the witness record failed").with_source(e))?
+    let (kafka, topic) = (config.kafka.clone(), topic.clone());
+    blocking("reads the witness record", move || {
+        read_topic(&kafka, &topic, &key, open)
+    })
+    .await?
 }
 
 /// Reads the latest value of `key` from the witness topic's only partition. Blocks.
@@ -112,20 +111,19 @@ fn read_topic(
     key: &str,
     open: OnOpenTransaction,
 ) -> Result<Option<Vec<u8>>> {
-    let consumer =
-        |level| kafka::current_consumer(kafka, &[("isolation.level", level)], Some(topic));
-    let NewestValue { at, value, .. } = newest(&consumer("read_uncommitted")?, topic, key)?;
-    let found = value
-        .as_deref()
-        .and_then(|value| serde_json::from_slice::<serde_json::Value>(value).ok());
-    if found.is_none_or(|found| found["in_transaction"] != true) {
+    let newest = |level| {
+        let consumer = current_consumer(kafka, &[("isolation.level", level)], Some(topic))?;
+        newest(&consumer, topic, key)
+    };
+    let NewestValue { at, value, .. } = newest("read_uncommitted")?;
+    let json = serde_json::from_slice::<serde_json::Value>(value.as_deref().unwrap_or_default());
+    if json.unwrap_or_default()["in_transaction"] != true {
         return Ok(value);
     }
     // The record's transaction may be open or aborted. Any open transaction, even another worker's,
     // hides later records.
-    let committed = consumer("read_committed")?;
-    let NewestValue { end, value, .. } = newest(&committed, topic, key)?;
-    if end <= at && open == OnOpenTransaction::Fail {
+    let NewestValue { end, value, .. } = newest("read_committed")?;
+    if Some(end) <= at && open == OnOpenTransaction::Fail {
         return Err(Error::transient(format!(
             "a Kafka transaction is still open in witness topic {topic}; it stays open until its worker ends it or the broker aborts it after transaction.timeout.ms"
         )));
@@ -136,96 +134,62 @@ fn read_topic(
 struct NewestValue {
     /// The offset up to which the consumer can read the topic.
     end: i64,
-    /// The offset of the key's last record, or -1 if there is none.
-    at: i64,
-    /// The value of the key's highest-ranking record.
+    /// The offset of the key's last record.
+    at: Option<i64>,
+    /// The value of the key's highest-ranking record. It is `None` after a tombstone.
     value: Option<Vec<u8>>,
 }
 
+/// Searches the topic for the key, in growing ranges from its end. Compaction keeps the last record
+/// rather than the highest-ranking one, but it affects only closed segments, and by then the slot's
+/// current worker has written again.
 fn newest(consumer: &PartitionReader, topic: &str, key: &str) -> Result<NewestValue> {
-    let failed = |e: KafkaError| match e.rdkafka_error_code() {
-        _ if is_connection_error(&e) => {
-            let cause = consumer.cause();
-            let message = format!("could not read witness topic {topic}");
-            Error::transient(
-                Diagnostic::new(message)
-                    .with_detail(cause.description)
-                    .with_hint(cause.hint),
-            )
+    let failed = |e: KafkaError| {
+        let message = format!("could not read witness topic {topic}");
+        match e.rdkafka_error_code() {
+            _ if is_connection_error(&e) => consumer.cause().into_error(message),
+            Some(TopicAuthorizationFailed) => Error::transient(format!(
+                "this Kafka user is not authorized to read witness topic {topic} (the Read and Describe ACLs are required)"
+            )),
+            _ => Error::transient(message).with_source(e),
         }
-        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::transient(format!(
-            "this Kafka user is not authorized to read witness topic {topic} (the Read and Describe ACLs are required)"
-        )),
-        _ => witness_unavailable(&format!("could not read witness topic {topic}"), e),
     };
-    let (low, high) = match consumer.fetch_watermarks(topic, 0, REQUEST_TIMEOUT) {
-        Ok(marks) => marks,
-        Err(e)
-            if e.rdkafka_error_code() == Some(RDKafkaErrorCode::UnknownPartition)
-                || e.rdkafka_error_code() == Some(RDKafkaErrorCode::UnknownTopicOrPartition)
-                || e.rdkafka_error_code() == Some(RDKafkaErrorCode::UnknownTopic) =>
-        {
-            let message = format!(
-                "witness topic {topic} does not exist, or this Kafka user lacks the Describe ACL on it"
-            );
-            return Err(Error::transient(
-                Diagnostic::new(message).run(Command::tailer("init")),
-            ));
+    let watermarks = consumer.fetch_watermarks(topic, 0, REQUEST_TIMEOUT);
+    let (low, high) = watermarks.map_err(|e| match e.rdkafka_error_code() {
+        Some(UnknownPartition | UnknownTopicOrPartition | UnknownTopic) => {
+            let message = format!("witness topic {topic} does not exist, or this Kafka user lacks the Describe ACL on it");
+            Error::transient(Diagnostic::new(message).run(Command::tailer("init")))
         }
-        Err(e) => return Err(failed(e)),
-    };
-    let mut from = high;
-    let mut tail = TAIL_RECORDS;
-    while from > low {
+        _ => failed(e),
+    })?;
+    let (mut at, mut value) = (None, None);
+    let (mut from, mut tail) = (high, TAIL_RECORDS);
+    while from > low && at.is_none() {
         let end = from;
         from = (high - tail).max(low);
         tail = tail.saturating_mul(10);
-        if let Some((at, value)) = scan(consumer, topic, key, from, end).map_err(failed)? {
-            return Ok(NewestValue {
-                end: high,
-                at,
-                value,
-            });
-        }
+        let mut start = TopicPartitionList::new();
+        start
+            .add_partition_offset(topic, 0, Offset::Offset(from))
+            .map_err(failed)?;
+        let read = consumer.read(&start, IDLE_TIMEOUT, |message| {
+            if message.offset() < end && message.key() == Some(key.as_bytes()) {
+                at = Some(message.offset());
+                value = message
+                    .payload()
+                    .map(|next| newer_record(value.take(), next.to_vec()));
+            }
+            if message.offset() + 1 < end {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        });
+        read.map_err(failed)?;
     }
     Ok(NewestValue {
         end: high,
-        at: -1,
-        value: None,
+        at,
+        value,
     })
-}
-
-/// A key's last offset, and the value of its highest-ranking record. The value is `None` after a
-/// tombstone.
-type KeyState = (i64, Option<Vec<u8>>);
-
-/// Searches offsets `from..end` for the key. Compaction keeps the last record rather than the
-/// highest-ranking one, but it affects only closed segments, and by then the slot's current worker
-/// has written again.
-fn scan(
-    consumer: &PartitionReader,
-    topic: &str,
-    key: &str,
-    from: i64,
-    end: i64,
-) -> Result<Option<KeyState>, KafkaError> {
-    let mut at = TopicPartitionList::new();
-    at.add_partition_offset(topic, 0, Offset::Offset(from))?;
-    let mut found: Option<KeyState> = None;
-    consumer.read(&at, IDLE_TIMEOUT, |message| {
-        if message.offset() < end && message.key() == Some(key.as_bytes()) {
-            let next = message.payload().map(<[u8]>::to_vec);
-            let before = found.take().and_then(|(_, before)| before);
-            found = Some((
-                message.offset(),
-                next.map(|next| newer_record(before, next)),
-            ));
-        }
-        if message.offset() + 1 < end {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
-    })?;
-    Ok(found)
 }

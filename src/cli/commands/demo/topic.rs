@@ -82,7 +82,8 @@ pub(crate) async fn create_topic(config: &Config) -> Result<()> {
     kafka::existing_topics(&config.kafka, Vec::new())
         .await
         .map_err(silent)?;
-    let admin = kafka::admin(&config.kafka)?;
+    let cluster = kafka::Cluster::new(&config.kafka);
+    let admin = cluster.admin()?;
     let topic = NewTopic::new(TOPIC, PARTITIONS, TopicReplication::Fixed(-1));
     for again in [false, true] {
         let created = admin.create_topics([&topic], &options()).await;
@@ -107,7 +108,7 @@ pub(crate) async fn create_topic(config: &Config) -> Result<()> {
 }
 
 pub(crate) async fn delete_topic(config: &Config) {
-    if let Ok(admin) = kafka::admin(&config.kafka) {
+    if let Ok(admin) = kafka::Cluster::new(&config.kafka).admin() {
         let _ = admin.delete_topics(&[TOPIC], &options()).await;
     }
 }

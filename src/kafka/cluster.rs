@@ -1,0 +1,327 @@
+//! The handle through which a Kafka cluster's metadata and settings are read, and topics are created.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Once, OnceLock};
+use std::time::Duration;
+
+use rdkafka::admin::{
+    AdminClient, AdminOptions, ConfigResourceResult, NewTopic, ResourceSpecifier,
+};
+use rdkafka::client::DefaultClientContext;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+
+use super::client::{Detached, REQUEST_TIMEOUT, with_properties};
+use super::metadata;
+use super::polled_producer::PolledProducer;
+use super::topics::{ClusterMetadata, TopicDescription};
+use crate::config::KafkaConfig;
+use crate::core::quote::Command;
+use crate::error::{Error, Result, blocking};
+
+/// Works like [`Cluster::preflight`], with new connections.
+pub(crate) async fn preflight(kafka: &KafkaConfig, topics: Vec<String>) -> Result<ClusterMetadata> {
+    Cluster::new(kafka).preflight(topics).await
+}
+
+/// Works like [`Cluster::existing_topics`], with new connections.
+pub(crate) async fn existing_topics(
+    kafka: &KafkaConfig,
+    topics: Vec<String>,
+) -> Result<ClusterMetadata> {
+    Cluster::new(kafka).existing_topics(topics).await
+}
+
+/// Returns whether a topic exists.
+pub(crate) async fn exists(kafka: &KafkaConfig, topic: &str) -> Result<bool> {
+    let (client, topic) = (metadata::connect(kafka)?, topic.to_owned());
+    let count =
+        move || metadata::partition_count(&client, &topic, &mut BTreeSet::new(), REQUEST_TIMEOUT);
+    Ok(blocking("reads topic metadata", count).await??.is_some())
+}
+
+/// Returns the current settings of those topics whose settings can be read now.
+pub(crate) async fn current_settings(
+    kafka: &KafkaConfig,
+    topics: &[String],
+) -> BTreeMap<String, TopicDescription> {
+    let described = Cluster::new(kafka)
+        .settings(topics)
+        .await
+        .unwrap_or_default();
+    let parse = |(topic, described): (_, ConfigResourceResult)| {
+        Some((topic, TopicDescription::parse(&described.ok()?)?))
+    };
+    described.into_iter().filter_map(parse).collect()
+}
+
+pub(crate) async fn preflight_within(
+    timeout: Duration,
+    kafka: &KafkaConfig,
+    topics: Vec<String>,
+) -> Result<ClusterMetadata> {
+    Cluster::new(kafka)
+        .with_timeout(timeout)
+        .preflight(topics)
+        .await
+}
+
+/// A connection to a Kafka cluster. Its clients are created at their first request and then reused,
+/// because connecting takes longer than a request. After an error, use a new `Cluster`: a client
+/// might have lost its brokers, or have an outdated password.
+pub(crate) struct Cluster {
+    kafka: KafkaConfig,
+    /// The timeout of each metadata request.
+    timeout: Duration,
+    client: OnceLock<Arc<PolledProducer>>,
+    admin: OnceLock<Detached<Admin>>,
+}
+
+type Admin = AdminClient<DefaultClientContext>;
+
+/// The outcome of a DescribeConfigs request. Every caller must work without the settings.
+pub(crate) enum TopicConfigs {
+    /// One result for each topic, in the order of the request.
+    Described(Vec<ConfigResourceResult>),
+    /// The brokers do not implement the request.
+    Unsupported,
+    /// The request was not sent, because the admin client cannot log in: see [`Cluster::admin`].
+    NoLogin,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum CreateMode {
+    Create,
+    /// The broker validates the request but creates nothing (KIP-4, `validate_only`).
+    ValidateOnly,
+}
+
+/// The broker's answer for one topic of a CreateTopics request.
+pub(super) type Answer = Result<(), RDKafkaErrorCode>;
+
+pub(super) const ADMIN_HAS_NO_TOKEN: &str =
+    "the Kafka admin client cannot use an OAuth token from a file or a command";
+
+/// The error of an admin request that the brokers' ApiVersions response does not list (librdkafka,
+/// `rd_kafka_DescribeConfigsRequest` and `rd_kafka_CreateTopicsRequest`).
+const UNSUPPORTED: RDKafkaErrorCode = RDKafkaErrorCode::UnsupportedFeature;
+
+impl Cluster {
+    pub(crate) fn new(kafka: &KafkaConfig) -> Self {
+        Cluster {
+            kafka: kafka.clone(),
+            timeout: REQUEST_TIMEOUT,
+            client: OnceLock::new(),
+            admin: OnceLock::new(),
+        }
+    }
+
+    /// Creates a handle that requests metadata over a producer's connections.
+    pub(super) fn through(producer: &Arc<PolledProducer>) -> Self {
+        Cluster {
+            client: producer.clone().into(),
+            ..Cluster::new(&producer.kafka)
+        }
+    }
+
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
+        Cluster { timeout, ..self }
+    }
+
+    /// Returns the admin client. The `rdkafka` crate never polls an admin client, so it cannot get
+    /// an OAuth token from a file or a command. OIDC works, because librdkafka runs it in its own
+    /// thread.
+    pub(crate) fn admin(&self) -> Result<&Detached<Admin>> {
+        get_or_create(&self.admin, || {
+            Detached::new(with_properties(&self.kafka)?.create())
+        })
+    }
+
+    /// Fetches the cluster id, and the metadata and settings of `topics`. Returns a transient error
+    /// if no broker answers, or if a topic does not exist or may not be described.
+    pub(crate) async fn preflight(&self, topics: Vec<String>) -> Result<ClusterMetadata> {
+        self.fetch(topics, |kafka, topic| {
+            let missing = Error::transient(format!("topic {topic} does not exist on Kafka at {}", kafka.brokers));
+            Err(match kafka.new_topics {
+                Some(_) => missing
+                    .with_hint("run `outbox-tailer init` to create it with the settings in kafka.new_topics")
+                    .suggesting(Command::tailer("init")),
+                None => missing.with_hint("create the topic; it is created automatically only if kafka.new_topics is set"),
+            })
+        })
+        .await
+    }
+
+    /// Works like [`Cluster::preflight`], but omits the topics that do not exist instead of failing.
+    pub(crate) async fn existing_topics(&self, topics: Vec<String>) -> Result<ClusterMetadata> {
+        self.fetch(topics, |_, _| Ok(())).await
+    }
+
+    async fn fetch(
+        &self,
+        mut names: Vec<String>,
+        on_missing: fn(&KafkaConfig, &str) -> Result<()>,
+    ) -> Result<ClusterMetadata> {
+        // Tables may share a topic, and brokers reject a request that names one twice.
+        names.sort_unstable();
+        names.dedup();
+        let client = get_or_create(&self.client, || metadata::connect(&self.kafka))?.clone();
+        let (topics, timeout) = (names.clone(), self.timeout);
+        let counts = blocking("reads Kafka metadata", move || {
+            if topics.is_empty() {
+                metadata::fetch(&client, None, timeout)?;
+            }
+            let (mut probed, mut counts) = (BTreeSet::new(), Vec::new());
+            for topic in topics {
+                match metadata::partition_count(&client, &topic, &mut probed, timeout)? {
+                    Some(count) => counts.push((topic, count)),
+                    None => on_missing(&client.kafka, &topic)?,
+                }
+            }
+            // The cluster id arrives with the topic metadata, so a retry would not yield one.
+            Ok::<_, Error>((client.client().fetch_cluster_id(timeout), counts))
+        });
+        let (counts, settings) = tokio::join!(counts, self.settings(&names));
+        // A metadata error is reported first, because it is more informative than a failed
+        // DescribeConfigs.
+        let (cluster, counts) = counts??;
+        let settings = settings?;
+        let describe = |(topic, partitions): (String, _)| {
+            let known = settings
+                .get(&topic)
+                .and_then(|found| parse_or_warn(&topic, found));
+            (
+                topic,
+                TopicDescription {
+                    partitions,
+                    ..known.unwrap_or_default()
+                },
+            )
+        };
+        Ok(ClusterMetadata {
+            cluster: cluster.unwrap_or_default(),
+            topics: counts.into_iter().map(describe).collect(),
+        })
+    }
+
+    /// Fetches the settings of each topic, if the brokers report any. Returns a transient error if
+    /// they do not answer, because without the limits a batch of small records could exceed what
+    /// the topic accepts.
+    async fn settings(&self, topics: &[String]) -> Result<BTreeMap<String, ConfigResourceResult>> {
+        static WARNING: Once = Once::new();
+        if self.kafka.brokers_report_limits {
+            let failure = format!(
+                "no answer from Kafka at {} to the request for the topics' size limits",
+                self.kafka.brokers
+            );
+            // The response has dozens of settings for each topic.
+            let timeout = REQUEST_TIMEOUT + Duration::from_millis(20) * topics.len() as u32;
+            match self.describe_configs(topics, timeout, &failure).await? {
+                TopicConfigs::Described(described) => return Ok(topics.iter().cloned().zip(described).collect()),
+                TopicConfigs::NoLogin => {}
+                TopicConfigs::Unsupported => WARNING.call_once(|| {
+                    tracing::warn!(
+                        "the brokers do not support DescribeConfigs, so the topics' size limits are unknown; an oversized event is detected only when the broker rejects it"
+                    );
+                }),
+            }
+        }
+        Ok(BTreeMap::new())
+    }
+
+    /// Sends a DescribeConfigs request. If the brokers do not answer, the error is transient and
+    /// has the message `failure`.
+    pub(crate) async fn describe_configs(
+        &self,
+        topics: &[String],
+        timeout: Duration,
+        failure: &str,
+    ) -> Result<TopicConfigs> {
+        if topics.is_empty() {
+            return Ok(TopicConfigs::Described(Vec::new()));
+        }
+        if self.kafka.tokens.is_some() {
+            return Ok(TopicConfigs::NoLogin);
+        }
+        let resources = Vec::from_iter(topics.iter().map(|topic| ResourceSpecifier::Topic(topic)));
+        let options = AdminOptions::new().request_timeout(Some(timeout));
+        match self.admin()?.describe_configs(&resources, &options).await {
+            Ok(described) => Ok(TopicConfigs::Described(described)),
+            Err(KafkaError::AdminOp(UNSUPPORTED)) => Ok(TopicConfigs::Unsupported),
+            Err(e) => Err(Error::transient(failure).with_source(e)),
+        }
+    }
+
+    /// Sends one CreateTopics request, and returns an answer for each topic, in the same order.
+    pub(super) async fn create(
+        &self,
+        topics: &[NewTopic<'_>],
+        mode: CreateMode,
+    ) -> Result<Vec<Answer>> {
+        let Some(NewTopic { name, .. }) = topics.first() else {
+            return Ok(Vec::new());
+        };
+        if self.kafka.tokens.is_some() {
+            let message =
+                format!("topic {name} cannot be created automatically: {ADMIN_HAS_NO_TOKEN}");
+            return Err(Error::transient(message).with_hint("create the topic manually"));
+        }
+        let options = AdminOptions::new()
+            .request_timeout(Some(REQUEST_TIMEOUT))
+            .validate_only(mode == CreateMode::ValidateOnly);
+        let results = match self.admin()?.create_topics(topics, &options).await {
+            Ok(results) => results,
+            Err(KafkaError::AdminOp(UNSUPPORTED)) => {
+                return Ok(vec![Err(UNSUPPORTED); topics.len()]);
+            }
+            Err(e) => {
+                let message = format!("no answer from Kafka to the request to create topic {name}");
+                return Err(Error::transient(message).with_source(e));
+            }
+        };
+        let answers = BTreeMap::from_iter(results.into_iter().map(|result| match result {
+            Ok(name) => (name, Ok(())),
+            Err((name, code)) => (name, Err(code)),
+        }));
+        let missing = || Error::bug("the CreateTopics response contains no result");
+        topics
+            .iter()
+            .map(|topic| answers.get(topic.name).copied().ok_or_else(missing))
+            .collect()
+    }
+
+    /// Requests each definition of a topic in turn, until the broker accepts its settings. Returns
+    /// the last answer, and the index of the definition that it is for.
+    pub(super) async fn create_with_fallback(
+        &self,
+        definitions: &[NewTopic<'_>],
+        mode: CreateMode,
+    ) -> Result<(Answer, usize)> {
+        use RDKafkaErrorCode::{InvalidConfig, PolicyViolation};
+        let mut at = 0;
+        loop {
+            match self.create(&definitions[at..=at], mode).await?[0] {
+                Err(InvalidConfig | PolicyViolation) if at + 1 < definitions.len() => at += 1,
+                answer => return Ok((answer, at)),
+            }
+        }
+    }
+}
+
+fn get_or_create<T>(cell: &OnceLock<T>, create: impl FnOnce() -> Result<T>) -> Result<&T> {
+    match cell.get() {
+        Some(value) => Ok(value),
+        None => create().map(|value| cell.get_or_init(|| value)),
+    }
+}
+
+fn parse_or_warn(topic: &str, described: &ConfigResourceResult) -> Option<TopicDescription> {
+    match described.as_ref().map(TopicDescription::parse) {
+        Ok(Some(settings)) => return Some(settings),
+        Ok(None) => tracing::warn!(
+            topic,
+            "this Kafka user is not authorized to read the topic's size limit (the DescribeConfigs ACL is required); an oversized event is detected only when the broker rejects it"
+        ),
+        Err(e) => tracing::warn!(topic, error = %e, "could not read the topic's size limit"),
+    }
+    None
+}

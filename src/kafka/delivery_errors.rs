@@ -1,0 +1,125 @@
+//! Describes failed deliveries.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+use rdkafka::client::{Client, ClientContext};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::message::{Headers as _, Message};
+use rdkafka::producer::BaseRecord;
+
+use super::rejections::{Rejection, TimestampAge};
+use super::topics::TopicDescription;
+use crate::core::Diagnostic;
+use crate::core::quote::Command;
+use crate::core::session_state::DeliveryError;
+
+/// What the messages about one client's rejected records mention, and what it has found out.
+#[derive(Default)]
+pub(super) struct RejectionContext {
+    pub topics: BTreeMap<String, TopicDescription>,
+    /// The `kafka-acls.sh` command that grants the Write ACL to the worker's user, without its
+    /// `--topic` option.
+    pub allow: Command,
+    /// The diagnostic of the first write that an ACL denied. [`DeliveryError`] can carry only its
+    /// text.
+    pub denied: OnceLock<Diagnostic>,
+    /// The first topic that has rejected a batch for its size.
+    pub too_large_for: OnceLock<String>,
+}
+
+impl RejectionContext {
+    pub(super) fn describe(
+        &self,
+        error: &KafkaError,
+        message: &impl Message,
+        age: TimestampAge,
+    ) -> DeliveryError {
+        let topic = message.topic();
+        let code = error
+            .rdkafka_error_code()
+            .unwrap_or(RDKafkaErrorCode::Unknown);
+        let settings = self.topics.get(topic).cloned().unwrap_or_default();
+        let (problem, name, limit) = match age {
+            TimestampAge::Old => (
+                "too old",
+                "message.timestamp.before.max.ms",
+                settings.before_max_ms,
+            ),
+            _ => (
+                "too far in the future",
+                "message.timestamp.after.max.ms",
+                settings.after_max_ms,
+            ),
+        };
+        let current = limit.map(|limit| format!(" (currently {limit})"));
+        let time_limit = format!("{name} of topic {topic}{}", current.unwrap_or_default());
+        let rejection = Rejection::of(code, age);
+        let reason = match rejection {
+            Rejection::Size => {
+                self.too_large_for.get_or_init(|| topic.to_owned());
+                let (name, limit) = match code {
+                    RDKafkaErrorCode::MessageBatchTooLarge => {
+                        ("segment.bytes", settings.segment_bytes)
+                    }
+                    _ => ("max.message.bytes", settings.max_message_bytes),
+                };
+                let limit = limit.map_or("unknown".to_owned(), |limit| limit.to_string());
+                format!("{code}: the topic's {name} is {limit}")
+            }
+            Rejection::Record => code.to_string(),
+            Rejection::Timestamp => format!(
+                "its timestamp is {problem} for the topic; raise {time_limit}, then restart the worker"
+            ),
+            Rejection::Clock => format!(
+                "Kafka rejected the timestamp of an event as invalid; check the clocks of the worker, the database and the broker, and {time_limit}"
+            ),
+            Rejection::Authorization => {
+                let message = format!(
+                    "this Kafka user is not authorized to write to topic {topic} (the Write ACL is required)"
+                );
+                let allow = self.allow.clone().option("--topic", topic);
+                let denied = || Diagnostic::new(message).with_detail(code).fixed_by(allow);
+                self.denied.get_or_init(denied).to_string()
+            }
+            Rejection::Settings => format!(
+                "Kafka rejects all events for topic {topic}: {code}; check the topic's configuration and [kafka.properties]"
+            ),
+            Rejection::Policy => format!(
+                "Kafka rejects events for topic {topic} with POLICY_VIOLATION: the broker is throttling this client or enforcing a policy"
+            ),
+            Rejection::Missing => format!(
+                "topic {topic} or one of its partitions does not exist and might have been deleted ({code})"
+            ),
+            Rejection::Transient => format!("could not deliver an event to Kafka: {error}"),
+        };
+        rejection.into_error(message, reason)
+    }
+}
+
+/// Describes a record that exceeds librdkafka's `message.max.bytes`.
+pub(super) fn too_large(message: &BaseRecord<'_, [u8], [u8], usize>) -> DeliveryError {
+    let text =
+        |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
+    let length = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
+    let headers = || message.headers.iter().flat_map(|headers| headers.iter());
+    let header_bytes: usize = headers()
+        .map(|header| header.key.len() + length(header.value))
+        .sum();
+    DeliveryError::TooLarge {
+        event_id: text(headers().next().and_then(|header| header.value)),
+        key: text(message.key),
+        bytes: length(message.key) + length(message.payload) + header_bytes,
+    }
+}
+
+/// Describes any other reason for which librdkafka does not accept records.
+pub(super) fn not_accepted(
+    client: &Client<impl ClientContext>,
+    error: &KafkaError,
+) -> DeliveryError {
+    DeliveryError::Other(match client.fatal_error() {
+        Some((code, reason)) => format!("the Kafka producer failed: {code}: {reason}"),
+        None => format!("the Kafka producer failed: {error}"),
+    })
+}

@@ -1,0 +1,248 @@
+//! Diagnoses the producer's client: outages, deleted topics and lost brokers. The probes use that
+//! client's own connections, because another client might see a healthy cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rdkafka::error::RDKafkaErrorCode::UnknownTopicOrPartition;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+use super::client::REQUEST_TIMEOUT;
+use super::fenced;
+use super::metadata::{self, find_topic, has_unreachable_leader};
+use super::polled_producer::PolledProducer;
+use super::producer::Producer;
+use super::statistics::ProducerStatistics;
+use crate::core::Diagnostic;
+use crate::error::{Error, Result};
+use crate::output::Throttle;
+
+/// The interval between health probes. Together with `WATCH_TIMEOUT`, it detects a frozen broker
+/// within 8 s.
+const WATCH_INTERVAL: Duration = Duration::from_secs(5);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between health probes after one has failed.
+const WATCH_INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(1);
+const STRANDED_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The topics that the health probe checks, each with whether it must exist. A topic that was
+/// discovered from an event need not exist until the next event is routed to it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct WatchedTopics(Arc<Mutex<BTreeMap<String, bool>>>);
+
+impl WatchedTopics {
+    pub(crate) fn add(&self, topic: String, is_required: bool) {
+        self.0.lock().insert(topic, is_required);
+    }
+}
+
+/// The result of one periodic probe of the brokers and topics.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct KafkaHealth {
+    /// The reason why events cannot be delivered, if there is one.
+    pub fault: Option<String>,
+    /// Whether `fault` is that a broker does not answer.
+    is_unreachable: bool,
+    /// The partition count of each topic whose metadata was received.
+    pub partitions: Vec<(String, i32)>,
+    /// Deleted topics that are not needed until the next event is routed to them.
+    pub deleted: Vec<String>,
+    /// Required topics that do not exist.
+    pub missing: Vec<String>,
+    /// The throttle time, if a broker quota is throttling the producer.
+    pub throttle_time: Option<Duration>,
+}
+
+impl KafkaHealth {
+    fn probe(client: &PolledProducer, topics: BTreeMap<String, bool>) -> Self {
+        let errors = &client.errors().broker_errors;
+        let mut health = KafkaHealth {
+            throttle_time: errors.throttle_time(),
+            ..KafkaHealth::default()
+        };
+        let unreachable = |health, has_metadata| KafkaHealth {
+            fault: Some(format!(
+                "Kafka does not answer: {}",
+                errors.cause(has_metadata)
+            )),
+            is_unreachable: true,
+            ..health
+        };
+        if topics.is_empty() && metadata::fetch(client, None, WATCH_TIMEOUT).is_err() {
+            return unreachable(health, false);
+        }
+        // Probe only those leaders for which librdkafka has reported a connection error.
+        let mut checked = BTreeSet::new();
+        for (topic, is_required) in topics {
+            let Ok(metadata) = metadata::fetch(client, Some(&topic), WATCH_TIMEOUT) else {
+                return unreachable(health, false);
+            };
+            let brokers = metadata.brokers().iter().map(|broker| broker.id());
+            checked.extend(brokers.filter(|id| !errors.has_recent_error(*id)));
+            match find_topic(&metadata, &topic) {
+                Ok(found) => {
+                    health
+                        .partitions
+                        .push((topic, found.partitions().len() as i32));
+                    if has_unreachable_leader(client.client(), found, &mut checked, WATCH_TIMEOUT) {
+                        return unreachable(health, true);
+                    }
+                }
+                _ if !is_required => health.deleted.push(topic),
+                Err(UnknownTopicOrPartition) => {
+                    health.fault = Some(format!("topic {topic} no longer exists; recreate it"));
+                    health.missing.push(topic);
+                }
+                Err(error) => {
+                    health.fault = Some(format!(
+                        "could not read the metadata of topic {topic}: {error}"
+                    ))
+                }
+            }
+        }
+        health
+    }
+
+    /// Returns whether two probes found the same fault. All outages count as the same, because
+    /// their error texts vary between probes.
+    fn has_same_fault(&self, other: &KafkaHealth) -> bool {
+        self.fault == other.fault || self.is_unreachable && other.is_unreachable
+    }
+}
+
+impl Producer {
+    /// Probes the brokers and topics periodically for as long as the producer lives. Nothing else
+    /// detects a broker that freezes while no record is in flight.
+    pub(crate) fn watch(&self, topics: &WatchedTopics) -> watch::Receiver<KafkaHealth> {
+        let (sender, receiver) = watch::channel(KafkaHealth::default());
+        let (client, topics) = (Arc::downgrade(&self.client), topics.clone());
+        tokio::spawn(async move {
+            let mut outage: Option<(Instant, Throttle)> = None;
+            loop {
+                tokio::time::sleep(match outage {
+                    None => WATCH_INTERVAL,
+                    Some(_) => WATCH_INTERVAL_AFTER_FAILURE,
+                })
+                .await;
+                let Some(client) = client.upgrade() else {
+                    return;
+                };
+                let topics = topics.0.lock().clone();
+                let probe = spawn_blocking(move || KafkaHealth::probe(&client, topics));
+                let health = probe.await.unwrap_or_default();
+                match (&health.fault, &mut outage) {
+                    (None, _) => outage = None,
+                    // The session logs the start of the outage.
+                    (Some(_), None) => outage = Some((Instant::now(), Throttle::after(""))),
+                    (Some(fault), Some((since, log))) => {
+                        if log.allows("") {
+                            tracing::warn!(
+                                ready = false,
+                                seconds = since.elapsed().as_secs(),
+                                "events still cannot be delivered: {fault}"
+                            );
+                        }
+                    }
+                }
+                sender.send_if_modified(|latest| {
+                    !std::mem::replace(latest, health).has_same_fault(latest)
+                });
+            }
+        });
+        receiver
+    }
+
+    /// Returns a transient error if the client has permanently lost its brokers and must be
+    /// replaced.
+    pub(crate) fn check(&self) -> Result<()> {
+        self.client.errors().broker_loss.check()
+    }
+
+    /// Returns a transient error if a batch waits for a topic that does not exist; the topic must
+    /// then be resolved or created again. librdkafka would keep the batch forever: pausing a
+    /// partition marks it as desired, so it outlives its topic
+    /// (`rd_kafka_topic_partition_cnt_update`).
+    pub(crate) fn check_topics(&self, health: &KafkaHealth) -> Result<()> {
+        for topic in health.deleted.iter().chain(&health.missing) {
+            if self.batcher.lock().batches.has_unresolved(topic) {
+                return Err(Error::transient(format!(
+                    "topic {topic} does not exist and might have been deleted"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds out in the background whether the client follows a fenced broker, which would never
+    /// acknowledge a record. [`Producer::check`] then fails.
+    pub(crate) fn suspect_fenced_broker(&self, topic: Option<String>) {
+        let client = self.client.clone();
+        spawn_blocking(move || {
+            if fenced::is_misled(
+                client.client(),
+                &client.kafka,
+                topic.as_deref(),
+                fenced::TIMEOUT,
+            ) {
+                client.errors().broker_loss.mark_lost();
+            }
+        });
+    }
+
+    /// Watches the client for as long as it lives, and marks it as [lost](super::broker_loss) once only
+    /// other clients reach Kafka, although its statistics still list a broker. That happens if the
+    /// brokers move and the client may not bootstrap again.
+    ///
+    /// A transactional client also keeps a reference to the broker that was its transaction coordinator
+    /// (librdkafka, `rd_kafka_txn_coord_set`), and a decommissioned broker stays listed until its last
+    /// reference is gone (`rd_kafka_broker_terminating`). That looks like an outage, except that a new
+    /// client gets an answer.
+    pub(super) fn watch_for_stranding(&self) {
+        let client = Arc::downgrade(&self.client);
+        let watch = move || {
+            loop {
+                std::thread::sleep(STRANDED_INTERVAL);
+                match client.upgrade() {
+                    None => return,
+                    Some(client) if is_stranded(&client) => {
+                        return client.errors().broker_loss.mark_lost();
+                    }
+                    Some(_) => {}
+                }
+            }
+        };
+        if let Err(e) = std::thread::Builder::new()
+            .name("kafka stranded".to_owned())
+            .spawn(watch)
+        {
+            tracing::warn!(error = %e, "could not start the thread that detects a Kafka client without brokers");
+        }
+    }
+
+    /// Returns librdkafka's latest statistics, which are a few seconds old.
+    pub(crate) fn statistics(&self) -> ProducerStatistics {
+        *self.client.queue().statistics.lock()
+    }
+
+    /// Returns the structured diagnostic of a failed delivery, which `core` passes on only as the
+    /// text `line`.
+    pub(crate) fn diagnose(&self, line: String) -> Diagnostic {
+        match self.client.queue().rejections().denied.get() {
+            Some(denied) if denied.to_string() == line => denied.clone(),
+            _ => line.into(),
+        }
+    }
+}
+
+fn is_stranded(client: &PolledProducer) -> bool {
+    let is_answered =
+        |client: &PolledProducer| metadata::fetch(client, None, REQUEST_TIMEOUT).is_ok();
+    let is_cut_off = || client.errors().broker_loss.is_disconnected() && !is_answered(client);
+    // The second attempt gives the client time to reconnect after an outage that has just ended.
+    is_cut_off()
+        && metadata::connect(&client.kafka).is_ok_and(|new| is_answered(&new))
+        && is_cut_off()
+}

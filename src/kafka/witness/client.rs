@@ -1,0 +1,81 @@
+//! Diagnoses the client that writes to the witness topic: why a write failed, or will never be
+//! acknowledged.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::producer::{FutureProducer, Producer as _};
+
+use crate::config::KafkaConfig;
+use crate::core::Diagnostic;
+use crate::error::Error;
+use crate::kafka::broker_loss::BrokerLoss;
+use crate::kafka::client::{Detached, ErrorContext};
+use crate::kafka::{fenced, tools};
+
+/// How often a pending witness write checks whether its client has lost all brokers.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a pending witness write asks whether its client follows a fenced broker.
+const SUSPICION_INTERVAL: Duration = Duration::from_secs(10);
+/// The client has one connection, on which that question waits until the broker has timed out the
+/// write (`request.timeout.ms`, 30 s).
+const SUSPICION_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// The client that writes to the witness topic.
+pub struct WitnessClient {
+    pub(super) producer: Detached<FutureProducer<ErrorContext>>,
+    pub(super) topic: String,
+    pub(super) kafka: KafkaConfig,
+    pub(super) broker_loss: Arc<BrokerLoss>,
+}
+
+impl WitnessClient {
+    /// Completes only if the client has permanently lost its brokers, or follows a fenced one.
+    pub(super) async fn wait_for_broker_loss(self: &Arc<Self>) -> Error {
+        let check = async {
+            loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                if let Err(e) = self.broker_loss.check() {
+                    return e;
+                }
+            }
+        };
+        let suspect = async {
+            loop {
+                tokio::time::sleep(SUSPICION_INTERVAL).await;
+                let this = self.clone();
+                let is_misled = tokio::task::spawn_blocking(move || {
+                    fenced::is_misled(
+                        this.producer.client(),
+                        &this.kafka,
+                        Some(&this.topic),
+                        SUSPICION_TIMEOUT,
+                    )
+                });
+                if is_misled.await.unwrap_or(false) {
+                    return Error::transient(
+                        "the witness record is not acknowledged, because its broker is cut off from the controller",
+                    );
+                }
+            }
+        };
+        tokio::select! {
+            error = check => error,
+            error = suspect => error,
+        }
+    }
+
+    /// Describes a failed write.
+    pub(super) fn failure(&self, e: KafkaError) -> Error {
+        let message = format!("could not write to witness topic {}", self.topic);
+        match e.rdkafka_error_code() {
+            Some(code @ RDKafkaErrorCode::TopicAuthorizationFailed) => {
+                let denied = Diagnostic::new(message + " (the Write ACL is required)");
+                let grant = tools::allow(&self.kafka, &["Write"]).option("--topic", &self.topic);
+                Error::transient(denied.with_detail(code).fixed_by(grant))
+            }
+            _ => Error::transient(message).with_source(e),
+        }
+    }
+}
