@@ -22,7 +22,7 @@ pub(super) const HIGH_WATERMARK: (&str, &str) = ("isolation.level", "read_uncomm
 
 /// An end offset that one partition of a topic is known to have reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OffsetMark {
+pub(crate) struct OffsetMark {
     pub partition: i32,
     pub end: i64,
 }
@@ -30,7 +30,7 @@ pub struct OffsetMark {
 /// Tracks the offsets that brokers have acknowledged to one producer, to detect topics that lose
 /// records.
 #[derive(Debug, Default)]
-pub struct AcknowledgedOffsets(Mutex<TrackedTopics>);
+pub(crate) struct AcknowledgedOffsets(Mutex<TrackedTopics>);
 
 #[derive(Debug, Default)]
 struct TrackedTopics {
@@ -54,7 +54,7 @@ struct TrackedTopic {
 
 /// The offset marks and detected losses that have not been saved to the database yet.
 #[derive(Debug, Default)]
-pub struct UnstoredOffsets {
+pub(crate) struct UnstoredOffsets {
     pub marks: BTreeMap<String, OffsetMark>,
     /// The topics that have lost records, each with its number of losses so far.
     pub lost: BTreeMap<String, u64>,
@@ -126,7 +126,7 @@ impl AcknowledgedOffsets {
 
     /// Returns the detected losses that are not in the database yet, and the offset marks that are
     /// due to be saved.
-    pub fn unstored(&self) -> UnstoredOffsets {
+    pub(crate) fn unstored(&self) -> UnstoredOffsets {
         let mut unstored = UnstoredOffsets::default();
         for topic in &self.0.lock().all {
             if topic.losses > topic.stored_losses {
@@ -145,7 +145,7 @@ impl AcknowledgedOffsets {
     }
 
     /// Records that a result of [`AcknowledgedOffsets::unstored`] has been saved to the database.
-    pub fn stored(&self, stored: &UnstoredOffsets) {
+    pub(crate) fn stored(&self, stored: &UnstoredOffsets) {
         let mut topics = self.0.lock();
         for (name, losses) in &stored.lost {
             topics.get(name).stored_losses = *losses;
