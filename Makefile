@@ -1,4 +1,4 @@
-# The scripts in scripts/ download and start all servers under .dev/; see docs/development.md.
+# The scripts in scripts/ download and start all servers under .dev/; see CONTRIBUTING.md.
 
 .PHONY: help demo test coverage differential model sim fuzz torture bench bench-instructions dist image check-install clean
 
@@ -58,13 +58,13 @@ bench-instructions:
 	@RECORD='$(RECORD)' cargo bench --quiet --no-default-features --bench instructions
 
 dist:
-	@scripts/dist.sh
+	@scripts/release/dist.sh
 
 image:
-	@scripts/image.sh
+	@scripts/release/image.sh
 
 check-install:
-	@scripts/check-install.sh
+	@scripts/release/check-install.sh
 
 clean:
 	rm -rf .dev target

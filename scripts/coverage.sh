@@ -8,7 +8,7 @@ out=$(realpath -m "${CARGO_TARGET_DIR:-target}")/coverage
 # The format of the profiles changes with LLVM's major version.
 llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 tools=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")/llvm-$llvm
-scripts/conda-forge.sh "$tools" "llvm-tools=$llvm"
+scripts/install/conda-forge.sh "$tools" "llvm-tools=$llvm"
 rm -rf "$out/profiles"
 mkdir -p "$out/profiles"
 

@@ -9,7 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 dev=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")
 export PATH=$PATH:$dev/cargo-deny/bin
 if ! command -v cargo-deny >/dev/null; then
-    scripts/conda-forge.sh "$dev/cargo-deny" cargo-deny
+    scripts/install/conda-forge.sh "$dev/cargo-deny" cargo-deny
 fi
 
 holds=true

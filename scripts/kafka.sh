@@ -35,7 +35,7 @@ need_java() {
 
 need_jars() {
   need_java
-  "$here/maven.sh" jars "$libs" "${artifacts[@]}"
+  "$here/install/maven.sh" jars "$libs" "${artifacts[@]}"
 }
 
 fetch() {

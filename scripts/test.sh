@@ -57,7 +57,7 @@ prefetch() {
     fetch
     scripts/postgres.sh fetch 19
     KAFKA_OLD_VERSION=2.4.0 scripts/kafka.sh fetch
-    for script in connect apicurio avro-readers; do "scripts/$script.sh" fetch; done
+    for script in connect apicurio avro-readers; do "scripts/install/$script.sh" fetch; done
 }
 
 # If there is enough memory, put the servers' data in /dev/shm, because a slow disk would stall all of them at once.

@@ -227,7 +227,7 @@ fn the_package_has_a_configuration_where_the_unit_looks_for_it() {
         .config
         .unwrap();
     assert!(
-        read("scripts/dist.sh")
+        read("scripts/release/dist.sh")
             .lines()
             .any(|line| line.contains(&format!("{} >", file.display())))
     );

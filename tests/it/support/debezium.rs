@@ -8,7 +8,7 @@ use super::servers::{self, ROOT};
 /// Downloads Connect (`libs`) and Debezium (`plugins`) and returns their directory, or the reason
 /// why they are unavailable.
 pub fn fetch() -> Result<PathBuf, String> {
-    let output = Command::new(format!("{ROOT}/scripts/connect.sh"))
+    let output = Command::new(format!("{ROOT}/scripts/install/connect.sh"))
         .arg("fetch")
         .output();
     let output = output.map_err(|e| e.to_string())?;

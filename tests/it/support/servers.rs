@@ -80,12 +80,12 @@ pub fn no_oldest_kafka() -> Option<String> {
 }
 
 pub fn no_apicurio() -> Option<String> {
-    unavailable("apicurio.sh", &["fetch"])
+    unavailable("install/apicurio.sh", &["fetch"])
 }
 
 /// Unpacks a Debian package and returns its directory, or the reason why it is unavailable.
 pub fn debian_package(package: &str) -> Result<PathBuf, String> {
-    let output = script("debian.sh", &["unpack", package]);
+    let output = script("install/debian.sh", &["unpack", package]);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     match output.status.code() {
         Some(0) => Ok(text(&output.stdout)
@@ -95,7 +95,7 @@ pub fn debian_package(package: &str) -> Result<PathBuf, String> {
             .into()),
         Some(3) => Err(text(&output.stderr)),
         _ => panic!(
-            "scripts/debian.sh unpack {package}: {}",
+            "scripts/install/debian.sh unpack {package}: {}",
             text(&output.stderr)
         ),
     }
@@ -436,11 +436,6 @@ impl Kafka {
         Self::start_in(Vec::new(), properties)
     }
 
-    /// Starts a broker that neither runs the optimizing compiler nor pauses to grow its heap.
-    pub fn start_for_latency() -> Self {
-        Self::start_in(vec![SHARED], &[])
-    }
-
     fn start_in(environment: Vec<(&'static str, &'static str)>, properties: &[&str]) -> Self {
         let port = free_port();
         let properties = properties
@@ -668,7 +663,7 @@ impl Apicurio {
         let (folder, port) = (folder("apicurio"), free_port());
         let log = folder.join("log");
         let output = std::fs::File::create(&log).unwrap();
-        let process = Command::new(format!("{ROOT}/scripts/apicurio.sh"))
+        let process = Command::new(format!("{ROOT}/scripts/install/apicurio.sh"))
             .args(["run", &port.to_string()])
             .stdin(Stdio::null())
             .stderr(output.try_clone().unwrap())

@@ -1,4 +1,4 @@
-"""Lists the components of the program: contents.py SBOM LICENCES TARGET FEATURES
+"""Lists the components of the program: bill-of-materials.py SBOM LICENCES TARGET FEATURES
 
 Writes SBOM (CycloneDX, for scanners) and LICENCES (the licence texts to distribute with the program).
 """

@@ -6,10 +6,10 @@ set -euo pipefail
 [ $# -ge 1 ] || { sed -n '4s/^# *//p' "$0" >&2; exit 2; }
 here=$(dirname "${BASH_SOURCE[0]}")
 packages=${2:-}
-tree=$(realpath -m "${OUTBOX_DEV_DIR:-$here/../.dev}")/trees/bullseye${packages:+-${packages//,/-}}
+tree=$(realpath -m "${OUTBOX_DEV_DIR:-$here/../../.dev}")/trees/bullseye${packages:+-${packages//,/-}}
 
 if [ ! -d "$tree" ]; then
-    "$here/debian.sh" mmdebstrap
+    "$here/../install/debian.sh" mmdebstrap
     rm -rf "$tree.new"
     mkdir -p "$(dirname "$tree")"
     mmdebstrap --quiet --variant=minbase ${packages:+"--include=$packages"} bullseye "$tree.new"

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # make dist: builds the release files in target/dist/: a tarball and a Debian package for any Linux with glibc 2.28
-# or later, a software bill of materials (CycloneDX), and checksums. scripts/check-dist.sh tests them.
+# or later, a software bill of materials (CycloneDX), and checksums. scripts/release/check-dist.sh tests them.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 glibc=2.28
 machine=$(uname -m)
@@ -50,7 +50,7 @@ collect() { # destination
     install -D -m 644 LICENSE-* -t "$doc"
     pages "$doc"
     install -D -m 644 migrations/worker/*.sql -t "$doc/migrations"
-    python3 scripts/contents.py "$out/$name.cdx.json" "$doc/THIRD-PARTY-LICENSES" "$target" "$features"
+    python3 scripts/release/bill-of-materials.py "$out/$name.cdx.json" "$doc/THIRD-PARTY-LICENSES" "$target" "$features"
 }
 
 tarball() {
@@ -89,5 +89,5 @@ tarball
 debian
 rm -r "$out/parts"
 (cd "$out" && sha256sum -- * >SHA256SUMS && ls -sh)
-scripts/check-dist.sh "$out"
-scripts/check-service.sh "$out"
+scripts/release/check-dist.sh "$out"
+scripts/release/check-service.sh "$out"

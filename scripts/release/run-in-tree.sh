@@ -2,7 +2,7 @@
 # Runs a program from a root file system (an installed Debian or an unpacked image) as a container would: it sees
 # only that tree, read-only, and is not root. Needs root.
 #
-#   inside.sh TREE USER:GROUP PROGRAM [ARGUMENT...]     the environment is passed through
+#   run-in-tree.sh TREE USER:GROUP PROGRAM [ARGUMENT...]     the environment is passed through
 #
 # The program shares this machine's network and host names. The tests' directory (.dev/test) has the same path inside.
 set -euo pipefail
@@ -10,7 +10,7 @@ set -euo pipefail
 
 tree=$(realpath "$1") user=$2
 shift 2
-tests=$(realpath -m "$(dirname "${BASH_SOURCE[0]}")/../.dev/test")
+tests=$(realpath -m "$(dirname "${BASH_SOURCE[0]}")/../../.dev/test")
 mkdir -p "$tests" "$tree/proc" "$tree/dev" "$tree/etc" "$tree$tests"
 touch "$tree/etc/hosts" "$tree/etc/resolv.conf"
 # Each step execs the next, so that signals reach the program.

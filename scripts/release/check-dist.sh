@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Tests the output of scripts/dist.sh on the oldest available Debian: first the tarball in an empty directory, then
+# Tests the output of scripts/release/dist.sh on the oldest available Debian: first the tarball in an empty directory, then
 # the package. Both must publish from a real PostgreSQL to a real Kafka. Needs Debian and root.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 out=$(realpath "${1:-target/dist}")
 dev=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")
 
@@ -24,13 +24,13 @@ work=$(mktemp -d "$dev/dist.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 chmod 755 "$work"
 tree=$work/tree
-scripts/debian-11.sh "$tree"
+scripts/release/debian-11.sh "$tree"
 
 say "the tarball in an empty folder of Debian 11"
 mkdir "$tree/srv/empty"
 tar -xzf "$out"/*.tar.gz --strip-components=1 -C "$tree/srv/empty"
 links_with_old_systems "$tree/srv/empty/bin/outbox-tailer"
-scripts/tries.sh "$tree" nobody:nogroup /srv/empty/bin/outbox-tailer a_steady_stream_meets_the_delivery_guarantees
+scripts/release/test-installed.sh "$tree" nobody:nogroup /srv/empty/bin/outbox-tailer a_steady_stream_meets_the_delivery_guarantees
 rm -r "$tree/srv/empty"
 
 say "the package in Debian 11"
@@ -50,8 +50,9 @@ done
 bash -n "$tree/usr/share/bash-completion/completions/outbox-tailer.bash"
 MANWIDTH=80 man --local-file --warnings "$tree"/usr/share/man/man1/outbox-tailer*.1.gz 2>&1 >/dev/null | (! grep .)
 # TLS with a password, SCRAM, client certificates, OAUTHBEARER and OIDC to Kafka; TLS to PostgreSQL.
-scripts/tries.sh "$tree" outbox-tailer:outbox-tailer /usr/bin/outbox-tailer \
-    a_steady_stream_meets_the_delivery_guarantees kafka_is_reached_over_tls logins:: a_rotated_certificate_and_password
+# The recipe for MSK needs Python, which this system lacks.
+scripts/release/test-installed.sh "$tree" outbox-tailer:outbox-tailer /usr/bin/outbox-tailer \
+    a_steady_stream_meets_the_delivery_guarantees kafka_is_reached_over_tls "logins:: --skip the_msk_recipe" a_rotated_certificate_and_password
 chroot "$tree" dpkg --purge outbox-tailer
 left=$(find "$tree" -name '*outbox-tailer*' -not -path "*/.dev/*" -not -path '*/var/log/*')
 [ -z "$left" ] || die "removing the package left files behind: $left"

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Boots Debian 11 with systemd and runs the `sudo` commands from docs/setup.md, once with the package and once as after
 # `cargo install`. The service must publish to a real Kafka under the unit's restrictions, and restart after a kill.
-# Uses the output of scripts/dist.sh. Needs Debian and root.
+# Uses the output of scripts/release/dist.sh. Needs Debian and root.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 out=$(realpath "${1:-target/dist}")
 dev=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")
 
@@ -47,7 +47,7 @@ has_booted() {
 }
 
 boot() {
-    scripts/debian-11.sh "$tree" systemd,systemd-sysv,dbus,sudo
+    scripts/release/debian-11.sh "$tree" systemd,systemd-sysv,dbus,sudo
     echo localhost >"$tree/etc/hostname"
     echo "127.0.0.1 localhost" >"$tree/etc/hosts"
     # The container shares this machine's network, and must not run timers or time synchronization on it.
@@ -125,7 +125,7 @@ leave() {
     rm -rf "$work"
 }
 
-command -v systemd-nspawn >/dev/null || scripts/debian.sh systemd-container
+command -v systemd-nspawn >/dev/null || scripts/install/debian.sh systemd-container
 work=$(mktemp -d "$dev/service.XXXXXX")
 tree=$work/tree
 trap leave EXIT

@@ -6,7 +6,7 @@
 set -euo pipefail
 
 here=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")" && pwd)
-dir=$(realpath -m -- "${OUTBOX_DEV_DIR:-$here/../.dev}")/apicurio
+dir=$(realpath -m -- "${OUTBOX_DEV_DIR:-$here/../../.dev}")/apicurio
 
 fetch() { "$here/maven.sh" unpack "$dir" io.apicurio:apicurio-registry-app:2.3.1.Final:tar.gz:all; }
 

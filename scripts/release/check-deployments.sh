@@ -3,7 +3,7 @@
 # Kubernetes API server accepts the example and the chart in namespaces that admit only "restricted" pods. No container is
 # started, because there is no container engine or node.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 root=$PWD
 dev=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")
 
@@ -67,7 +67,7 @@ leave() {
 }
 
 for package in docker-compose etcd kubernetes-server kubernetes-client kubernetes-helm; do
-    scripts/conda-forge.sh "$dev/$package" "$package"
+    scripts/install/conda-forge.sh "$dev/$package" "$package"
     PATH=$dev/$package/bin:$PATH
 done
 servers=()

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# make check-install: runs the README's `cargo install --locked --git` on a local clone of the last commit,
+# make check-install: runs `cargo install --locked --git` on a local clone of the last commit,
 # and checks that the installed program publishes to a real Kafka.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

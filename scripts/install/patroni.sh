@@ -5,7 +5,7 @@
 #   patroni.sh run DIR PROGRAM [arguments]    become one of its programs, as a user who may run PostgreSQL in DIR
 set -euo pipefail
 
-root=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd)
+root=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/../.." && pwd)
 dir=$(realpath -m -- "${OUTBOX_DEV_DIR:-$root/.dev}")/patroni
 version=4.1.5
 
@@ -13,7 +13,7 @@ usage() { sed -n '2,/^set /{/^#/s/^# \{0,1\}//p}' "${BASH_SOURCE[0]}" >&2; exit 
 
 fetch() {
     # Patroni runs as the servers' user, who might not have access to the caller's Python.
-    "$root/scripts/conda-forge.sh" "$dir" python=3.12
+    "$root/scripts/install/conda-forge.sh" "$dir" python=3.12
     exec 9>"$dir.lock"
     flock 9
     [ ! -d "$dir/lib/python3.12/site-packages/patroni-$version.dist-info" ] || return 0

@@ -13,7 +13,7 @@ die() { local code=$1; shift; echo "debian.sh: $*" >&2; exit "$code"; }
 
 unpack() {
     local package=$1 dev out download own=()
-    dev=$(realpath -m "${OUTBOX_DEV_DIR:-$(dirname "${BASH_SOURCE[0]}")/../.dev}")
+    dev=$(realpath -m "${OUTBOX_DEV_DIR:-$(dirname "${BASH_SOURCE[0]}")/../../.dev}")
     out=$dev/debian/$package
     if [ ! -d "$out" ]; then
         command -v apt-get >/dev/null || die 3 "$package: this system is not Debian"

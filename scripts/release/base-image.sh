@@ -5,9 +5,9 @@
 #   base-image.sh NAME DIRECTORY
 set -euo pipefail
 [ $# -eq 2 ] || { sed -n '5s/^# *//p' "$0" >&2; exit 2; }
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 name=$1 tree=$2
-scripts/debian.sh mmdebstrap
+scripts/install/debian.sh mmdebstrap
 
 # Use this machine's trusted CAs, which can include that of a corporate proxy.
 authorities() {

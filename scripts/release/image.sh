@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # make image: builds docker/Dockerfile as `outbox-tailer` with docker, podman or buildah, whichever is available. It
-# then runs the unpacked image under chroot (scripts/inside.sh), as the image's user, and checks that it publishes from
+# then runs the unpacked image under chroot (scripts/release/run-in-tree.sh), as the image's user, and checks that it publishes from
 # a real PostgreSQL to a real Kafka. Needs root.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 dev=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")
 mkdir -p "$dev"
 work=$(mktemp -d "$dev/image.XXXXXX")
@@ -20,7 +20,7 @@ choose_engine() {
         if "$engine" info >/dev/null 2>&1; then return; fi
     done
     engine=buildah
-    scripts/debian.sh buildah
+    scripts/install/debian.sh buildah
     export BUILDAH_ISOLATION=chroot STORAGE_DRIVER=vfs STORAGE_OPTS=
 }
 
@@ -31,7 +31,7 @@ base_images() {
         if "$engine" inspect --type image "$image" >/dev/null 2>&1; then continue; fi
         if timeout 600 "$engine" pull "$image" >/dev/null 2>&1; then continue; fi
         echo "== $image cannot be pulled: made of Debian's packages"
-        scripts/base-image.sh "$image" "$work/base"
+        scripts/release/base-image.sh "$image" "$work/base"
         # An image name without a host refers to Docker's library.
         case $image in */*) import "$work/base" "$image" ;; *) import "$work/base" "docker.io/library/$image" ;; esac
         rm -rf "$work/base"
@@ -71,6 +71,6 @@ echo "== $engine builds the image"
 unpack outbox-tailer "$work/image" >"$work/starts"
 read -r user program <<<"$(<"$work/starts")"
 echo "== $program as $user"
-scripts/tries.sh "$work/image" "$user" "$program" a_steady_stream_meets_the_delivery_guarantees kafka_is_reached_over_tls \
+scripts/release/test-installed.sh "$work/image" "$user" "$program" a_steady_stream_meets_the_delivery_guarantees kafka_is_reached_over_tls \
     a_small_comparison_needs_no_temporary_directory
-scripts/check-deployments.sh
+scripts/release/check-deployments.sh
