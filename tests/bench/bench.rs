@@ -33,7 +33,7 @@ use std::time::Instant;
 
 use backlog::{Backlog, Workload};
 use contenders::Contender::{
-    self, Bare, Debezium, Tailer, TailerAvro, TailerMessages, TailerOnce, TailerVerifying,
+    self, Bare, Debezium, Poller, Tailer, TailerAvro, TailerMessages, TailerOnce, TailerVerifying,
 };
 use contenders::Transport::{self, Tcp, Tls};
 use figures::Figure;
@@ -44,16 +44,13 @@ use support::servers;
 use support::tally::Counts;
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().collect();
-    let words: Vec<&str> = arguments.iter().skip(1).map(String::as_str).collect();
     let _templates = support::Defer(servers::stop_shared);
-    match words[..] {
-        ["poller", url, brokers, topic] => poll::work(url, brokers, topic),
-        // `cargo bench` passes this flag, and `cargo test` does not.
-        _ if words.contains(&"--bench") => return bench(&Plan::from_environment()),
-        _ => return check(),
+    // `cargo bench` passes this flag, and `cargo test` does not.
+    if std::env::args().any(|argument| argument == "--bench") {
+        bench(&Plan::from_environment())
+    } else {
+        check()
     }
-    ExitCode::SUCCESS
 }
 
 fn bench(plan: &Plan) -> ExitCode {
@@ -88,6 +85,7 @@ fn bench(plan: &Plan) -> ExitCode {
     run.drains();
     run.formats();
     run.latencies();
+    run.costs();
     run.batch_jobs();
     run.interruptions();
     run.stored_events();
@@ -130,11 +128,9 @@ impl Run<'_> {
                 drain::outage(&mut backlog, site, 5)
             });
         }
-        let path = "drain/tcp/pending/reference-poller";
-        if plan.wants(path) {
-            let workload = Workload::single("pending", plan.events.min(10_000));
-            self.add(&[self.attempt(path, || poll::poll(workload, site))]);
-        }
+        self.rounds("drain", "pending", &[repeated(Tls, Poller)], |_| {
+            poll::drain(Workload::batched("pending", plan.events), site)
+        });
     }
 
     /// Drains the same events as rows in plain text, as logical messages and as rows in Avro.
@@ -183,38 +179,36 @@ impl Run<'_> {
     }
 
     fn latencies(&mut self) {
-        let plan = self.plan;
-        if !plan.wants("latency") {
-            return;
-        }
-        let site = &self.site.for_latency();
-        if !plan.quick {
+        let (plan, site) = (self.plan, self.site);
+        if !plan.quick && plan.wants("latency") {
+            // Under small requests, the broker's JIT compiler takes a third of a CPU for a minute.
             self.attempt("warm-up", || {
-                latency::latency(Tailer, latency::LIGHT, 8, 0, site)
+                latency::latency(Tailer, latency::LIGHT, 60, 0, site)
             });
         }
         let seconds = if plan.quick { 3 } else { 10 };
-        let debezium = once(Tls, Debezium);
-        for (load, entries) in [
-            (
-                latency::HEAVY,
-                [repeated(Tls, Bare), repeated(Tls, Tailer), debezium],
-            ),
-            (
-                latency::LIGHT,
-                [once(Tls, Tailer), once(Tls, TailerOnce), debezium],
-            ),
-            (
-                latency::OLTP,
-                [once(Tls, Bare), once(Tls, Tailer), debezium],
-            ),
-        ] {
+        let mut loads = vec![
+            (latency::LIGHT, vec![Bare, Tailer, TailerOnce, Poller]),
+            (latency::OLTP, vec![Bare, Tailer]),
+        ];
+        loads.extend(plan.all.then(|| (latency::HEAVY, vec![Bare, Tailer])));
+        for (load, contenders) in loads {
+            let entries = contenders.into_iter().map(|one| repeated(Tls, one));
+            let entries: Vec<Entry> = entries.chain([once(Tls, Debezium)]).collect();
             self.rounds("latency", load.name, &entries, |entry| {
                 let has_jit = entry.contender == Debezium && !plan.quick;
                 let warm_up_s = if has_jit { 15 } else { 2 };
                 latency::latency(entry.contender, load, seconds, warm_up_s, site)
             });
         }
+    }
+
+    fn costs(&mut self) {
+        let (plan, site) = (self.plan, self.site);
+        let entries = [once(Tls, Tailer), once(Tls, Poller)];
+        self.rounds("costs", "steady", &entries, |entry| {
+            poll::costs(entry.contender, if plan.quick { 3 } else { 10 }, site)
+        });
     }
 
     fn batch_jobs(&mut self) {

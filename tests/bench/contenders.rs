@@ -42,6 +42,8 @@ pub enum Contender {
     /// The worker with `payload_format = "avro"`.
     TailerAvro,
     Debezium,
+    /// See [`crate::poll`].
+    Poller,
 }
 
 impl Contender {
@@ -60,6 +62,7 @@ impl Contender {
             Contender::Discard => "discarding-reader",
             Contender::Bare => "bare-producer",
             Contender::Debezium => "debezium",
+            Contender::Poller => "poller",
         }
     }
 }
@@ -122,6 +125,7 @@ impl Job<'_> {
             Contender::Bare => self.pg_recvlogical("-", &["proto_version=2", "streaming=on"]),
             Contender::Discard => unreachable!("it runs in this process"),
             Contender::Debezium => self.connect(folder),
+            Contender::Poller => crate::poll::prepare(self.backlog, self.brokers, self.topic),
             _ => {
                 let config = self.configure(contender, folder);
                 // Only the first call for a slot adopts it. Later calls find its position row.

@@ -49,6 +49,13 @@ pub struct Figure {
     pub seconds: Option<f64>,
     /// The CPU time of the server's backends for a command.
     pub server_cpu_s: Option<f64>,
+    /// The share of one processor that the contender's sessions take while no event is written.
+    pub idle_server_cpu_share: Option<f64>,
+    /// The WAL that inserting and publishing an event writes.
+    pub wal_bytes_per_event: Option<f64>,
+    pub dead_rows_per_event: Option<f64>,
+    /// The share of the keys with overlapping writers whose records are not in commit order.
+    pub reordered_share: Option<f64>,
     /// The reason why the run is invalid, if it is.
     pub failed: Option<String>,
 }
@@ -118,6 +125,10 @@ impl Figure {
             self.spilled_bytes.map(|b| b as f64 / 1e6),
             " MB",
         );
+        add("idle ", self.idle_server_cpu_share.map(|s| s * 100.0), " %");
+        add("WAL ", self.wal_bytes_per_event, " B");
+        add("dead rows ", self.dead_rows_per_event, "");
+        add("reordered ", self.reordered_share.map(|s| s * 100.0), " %");
         if let Some(why) = &self.failed {
             line.push_str(&format!("  FAILED: {why}"));
         }
@@ -162,6 +173,10 @@ impl Figure {
             spilled_bytes: worst(|f| f.spilled_bytes),
             seconds: numbers(|f| f.seconds),
             server_cpu_s: numbers(|f| f.server_cpu_s),
+            idle_server_cpu_share: numbers(|f| f.idle_server_cpu_share),
+            wal_bytes_per_event: numbers(|f| f.wal_bytes_per_event),
+            dead_rows_per_event: numbers(|f| f.dead_rows_per_event),
+            reordered_share: numbers(|f| f.reordered_share),
             failed: rounds.iter().find_map(|f| f.failed.clone()),
             ..rounds[0].clone()
         }

@@ -34,7 +34,7 @@ pub fn kills(
         .collect();
     let mut start = || ready.pop().expect("one more than are killed").start();
     let mut working = start();
-    bench.wait_until_streaming(&working);
+    bench.wait_until_streaming(contender, &working);
     let mut waiting = standby.then(&mut start);
 
     let consumer = arrivals::consumer(std::slice::from_ref(&bench.topic));

@@ -70,7 +70,7 @@ pub fn latency(
     let mut figure = Figure::new("latency", contender.name(), Transport::Tls.name(), workload);
     figure.events = events;
     let process = bench.start(contender, site);
-    bench.wait_until_streaming(&process);
+    bench.wait_until_streaming(contender, &process);
 
     let mut readable = vec![-1_i64; events as usize];
     let mut appended = readable.clone();

@@ -36,7 +36,7 @@ pub fn neighbour(
     figure.events = events;
     let mut bench = Bench::new(Workload::single(workload, events), site);
     let process = bench.start(contender, site);
-    bench.wait_until_streaming(&process);
+    bench.wait_until_streaming(contender, &process);
     let mut arrivals = Reader {
         consumer: arrivals::consumer(std::slice::from_ref(&bench.topic)),
         tally: Tally::new(events, KEYS),

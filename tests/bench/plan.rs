@@ -1,4 +1,16 @@
 //! Selects the runs and their sizes. The defaults give every figure in `docs/benchmarks.md`.
+//!
+//! | variable | effect |
+//! |---|---|
+//! | `ONLY=drain/tls/single,latency` | runs the parts whose path starts like this; `*` matches any segment |
+//! | `QUICK=1` | uses a tenth of the events, and shorter runs |
+//! | `EVENTS=n` | sets the size of the `single` backlog; the other sizes are proportional |
+//! | `ROUNDS=n` | sets the rounds of the runs whose results are close to each other |
+//! | `BASELINE=path` | also drains backlogs with another build of the program |
+//! | `ALL=1` | adds Unix sockets, a veth pair, a distant broker, 100 topics, scraped metrics and heavier loads |
+//!
+//! The progress output shows the CPU time that the host gave to other guests as `stolen`. Repeat a
+//! part in which it exceeds 3 %.
 
 use std::path::{Path, PathBuf};
 
@@ -65,7 +77,7 @@ impl Plan {
         Plan {
             quick,
             all: number("ALL").is_some_and(|n| n != 0),
-            rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 2 }),
+            rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 3 }),
             events: number("EVENTS").unwrap_or(if quick { 100_000 } else { 1_000_000 }),
             only: text("ONLY")
                 .unwrap_or_default()
@@ -96,16 +108,16 @@ impl Plan {
         use Transport::{Remote, Tcp, Tls, Unix, Veth};
         let events = self.events;
         let mut single = vec![
-            once(Tcp, Baseline),
+            repeated(Tcp, Baseline),
             repeated(Tcp, Tailer),
             repeated(Tls, Discard),
             repeated(Tls, Tailer),
-            once(Tls, Baseline),
+            repeated(Tls, Baseline),
             once(Tls, TailerOnce),
             once(Tls, Debezium),
         ];
         let mut batched = vec![
-            once(Tls, Baseline),
+            repeated(Tls, Baseline),
             repeated(Tls, Tailer),
             once(Tls, Debezium),
         ];

@@ -26,6 +26,12 @@ pub fn usage(pid: i32) -> Option<Usage> {
     })
 }
 
+/// Returns how long a single-threaded process has run, which is finer than the ticks of [`usage`].
+pub fn running_s(pid: i32) -> Option<f64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
+    Some(text.split(' ').next()?.parse::<f64>().ok()? / 1e9)
+}
+
 /// Returns whether the process has exited, even if it has not been reaped yet.
 pub fn has_ended(pid: i32) -> bool {
     stat(pid).is_none_or(|fields| fields.first().is_some_and(|state| state == "Z"))

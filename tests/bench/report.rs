@@ -1,7 +1,7 @@
 //! Writes `results.json`, and copies of `docs/benchmarks.md` and `README.md` with the new figures.
 //!
 //! In the manual's page, each table stands between `<!-- NAME -->` and `<!-- end -->`. A table is
-//! replaced only if the run has a result for it, and is followed by how it was measured.
+//! replaced only if the run has a result for it. `<!-- about -->` holds the commit and the machine.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use crate::support::servers::ROOT;
 type Table = fn(&Results<'_>) -> Vec<String>;
 
 /// The tables, as (name in the page, column headings, function that returns the rows).
-const TABLES: [(&str, &str, Table); 9] = [
+const TABLES: [(&str, &str, Table); 10] = [
     (
         "drain",
         "workload | connection | contender | events/s | × outbox-tailer over TLS | CPU µs/event | walsender µs/event | peak MB",
@@ -26,6 +26,11 @@ const TABLES: [(&str, &str, Table); 9] = [
         "latency",
         "load | contender | achieved events/s | p50 ms | p99 ms | max ms | p99 until the broker's append, ms | p99 of the COMMIT itself, ms",
         latency,
+    ),
+    (
+        "costs",
+        "contender | WAL bytes/event | dead rows/event | idle server CPU, % | keys reordered, %",
+        costs,
     ),
     (
         "batch",
@@ -62,20 +67,21 @@ pub fn write(folder: &Path, figures: &[Figure], about: &str) {
 }
 
 fn page(mut text: String, results: &Results<'_>, about: &str) -> String {
-    for (name, headings, rows) in TABLES {
+    let mut replace = |name: &str, content: String| {
         let marker = format!("<!-- {name} -->\n");
         let start = text.find(&marker).expect(&marker) + marker.len();
         let end = start + text[start..].find("<!-- end -->").expect(&marker);
+        text.replace_range(start..end, &content);
+    };
+    replace("about", format!("{about}\n"));
+    for (name, headings, rows) in TABLES {
         let rows: String = rows(results)
             .iter()
             .map(|row| format!("| {row} |\n"))
             .collect();
         if !rows.is_empty() {
             let rule = "---|".repeat(headings.split('|').count());
-            text.replace_range(
-                start..end,
-                &format!("| {headings} |\n|{rule}\n{rows}\n{about}\n"),
-            );
+            replace(name, format!("| {headings} |\n|{rule}\n{rows}"));
         }
     }
     text
@@ -86,7 +92,6 @@ fn readme(text: &str, results: &Results<'_>) -> String {
     let drains = [
         "drain/tls/single/outbox-tailer",
         "drain/tls/single/debezium",
-        "drain/tcp/pending/reference-poller",
     ];
     let latencies = [
         "latency/tls/1000_per_s/outbox-tailer",
@@ -101,10 +106,7 @@ fn readme(text: &str, results: &Results<'_>) -> String {
         let cells = match label {
             "events per second" => cells(&drains, |f| cell(f.events_per_s, 0))?,
             "peak memory" => cells(&drains, |f| megabytes(f.rss_peak_bytes) + " MB")?,
-            "median time from COMMIT to consumer" => {
-                cells(&latencies, |f| cell(f.p50_ms, 2) + " ms")?
-                    + " | depends on the poll interval"
-            }
+            "median latency" => cells(&latencies, |f| cell(f.p50_ms, 1) + " ms")?,
             _ => return None,
         };
         Some(format!("| {label} | {cells} |"))
@@ -192,6 +194,18 @@ fn latency(results: &Results<'_>) -> Vec<String> {
             cell(f.max_ms, 0),
             cell(f.p99_appended_ms, 0),
             cell(f.p99_commit_ms, 1),
+        ])
+    })
+}
+
+fn costs(results: &Results<'_>) -> Vec<String> {
+    results.rows("costs", |f| {
+        Some(vec![
+            f.contender.clone(),
+            cell(f.wal_bytes_per_event, 0),
+            cell(f.dead_rows_per_event, 2),
+            cell(f.idle_server_cpu_share.map(|share| share * 100.0), 1),
+            cell(f.reordered_share.map(|share| share * 100.0), 0),
         ])
     })
 }
@@ -292,11 +306,16 @@ fn megabytes(bytes: Option<u64>) -> String {
     cell(bytes.map(|bytes| bytes as f64 / 1e6), 1)
 }
 
-/// Formats a number with thousands separators, or a dash if it is missing.
+/// Formats a number with thousands separators, or a dash if it is missing. It keeps two significant
+/// digits, because rounds differ by more than the third.
 fn cell(number: Option<f64>, decimals: usize) -> String {
     let Some(number) = number else {
         return "–".to_owned();
     };
+    let magnitude = number.abs().max(f64::MIN_POSITIVE).log10().floor() as i32;
+    let unit = 10_f64.powi((magnitude - 1).max(-9));
+    let number = (number / unit).round() * unit;
+    let decimals = decimals.min((1 - magnitude).max(0) as usize);
     let text = format!("{number:.decimals$}");
     let (whole, rest) = text
         .split_once('.')

@@ -55,19 +55,6 @@ impl BenchEnv {
             connect,
         }
     }
-
-    /// Returns an environment with a second broker, whose JVM has no optimizing compiler. Under
-    /// small requests, that compiler takes a third of a CPU for more than a minute, and on a
-    /// small machine every process then waits for its turn.
-    pub fn for_latency(&self) -> Self {
-        BenchEnv {
-            kafka: Kafka::start_for_latency(),
-            registry: LazyLock::new(Registry::start),
-            brokers_for_veth: None,
-            veth: Err("not requested".to_owned()),
-            connect: self.connect.clone(),
-        }
-    }
 }
 
 /// Stops this process's servers on SIGTERM or SIGINT, because they would otherwise outlive it.

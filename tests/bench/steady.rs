@@ -148,7 +148,10 @@ impl Bench {
         }
     }
 
-    pub fn wait_until_streaming(&mut self, process: &Running) {
+    pub fn wait_until_streaming(&mut self, contender: Contender, process: &Running) {
+        if contender == Contender::Poller {
+            return crate::poll::wait_until_connected(&mut self.backlog.client, process);
+        }
         crate::support::eventually("it streams", || {
             assert!(!process.has_ended(), "{}", process.last_log_line());
             self.backlog.walsender(&self.slot)

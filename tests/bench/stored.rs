@@ -46,7 +46,7 @@ impl<'a> Stored<'a> {
     pub fn grow(&mut self, rows: u64) -> Figure {
         let mut figure = Figure::default();
         let process = self.bench.start(Contender::Tailer, self.site);
-        self.bench.wait_until_streaming(&process);
+        self.bench.wait_until_streaming(Contender::Tailer, &process);
         self.insert(rows - self.rows);
         // Otherwise the first reader would pay for setting hint bits.
         for statement in ["VACUUM (ANALYZE) outbox_event", "CHECKPOINT"] {
@@ -105,7 +105,7 @@ impl<'a> Stored<'a> {
         } else {
             self.bench.start(contender, self.site)
         };
-        self.bench.wait_until_streaming(&process);
+        self.bench.wait_until_streaming(Contender::Tailer, &process);
         // The new walsender first reads the WAL from the slot's `restart_lsn` again.
         self.insert(1);
         self.wait_until_confirmed();
