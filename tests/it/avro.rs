@@ -18,6 +18,7 @@ use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
 use crate::support::registry::Registry;
 use crate::support::servers::no_apicurio;
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::verification::verify;
 use crate::support::worker::Worker;
@@ -47,12 +48,11 @@ fn environment_with(registry: Registry, outbox: &str) -> (TestEnv, Registry) {
 
 /// Writes the configuration. `sections` continues `[schema_registry]`.
 fn configure(env: &mut TestEnv, registry: &Registry, sections: &str, outbox: &str) {
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "{}{sections}\n[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{}'\n{outbox}\n",
         registry.config(),
         env.topic.name
-    );
-    env.write_config();
+    )));
 }
 
 /// Registers a schema for the topic's `key` or `value`, and returns its id.
@@ -95,7 +95,7 @@ fn wait_until_blocked(worker: &mut Worker, text: &str) {
 /// Returns the text of the finding or note of `check` with this name.
 fn finding(env: &TestEnv, name: &str) -> Option<String> {
     let output = env.run_retrying_timeouts(&["check", "--json"]);
-    let report: Value = serde_json::from_str(&output.stdout).unwrap();
+    let report = output.json();
     let lists = ["findings", "notes"].into_iter();
     let mut findings = lists.flat_map(|list| report[list].as_array().unwrap());
     let found = findings.find(|finding| finding["name"] == name)?;
@@ -235,9 +235,11 @@ fn subjects_come_from_columns_and_new_versions_are_found_by_polling() {
     let unknown = insert(&mut env, 1, "Unknown", "{}");
     let later = insert(&mut env, 1, "Paid", r#"{"n": 5}"#);
     wait_until_blocked(&mut worker, &unknown);
-    env.settings.url = env.postgres.url(&env.database);
-    env.settings.observe = format!("listen = '{}'", worker.address());
-    env.write_config();
+    env.configure(
+        set()
+            .url(env.postgres.url(&env.database))
+            .observe(format!("listen = '{}'", worker.address())),
+    );
     let status = env.run(&["status"]).stdout;
     assert!(
         !status.starts_with("FINE") && status.contains("shop/Unknown"),
@@ -318,8 +320,7 @@ fn check_and_peek_use_the_registry() {
         configure(&mut env, &registry, "", outbox);
         env.assert_usage_error(&["run"], &[says]);
     }
-    env.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\n{BOTH}");
-    env.write_config();
+    env.configure(set().outbox(format!("[[outbox]]\ntable = 'outbox_event'\n{BOTH}")));
     env.assert_usage_error(&["run"], &["requires a schema registry"]);
 }
 

@@ -15,6 +15,7 @@ use std::process::{Command, Stdio};
 use crate::outbox::prune::watermark_passed;
 use crate::support::eventually;
 use crate::support::released::{self, missing as no_release};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::{servers, worker};
 use surface::{expect, expect_at_least, file};
@@ -46,15 +47,10 @@ fn shop(tables: &str) -> TestEnv {
         "stored events are published again; the topic is compared with the release's",
     );
     let name = env.topic.name.clone();
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'outbox_event'\ntopic = '{name}'\n
          [[outbox]]\ntable = 'parcel_event'\ntopic = '{name}'\nid = 'event_id'\nkey = 'parcel'\npayload = 'payload'\nheaders = []\norder = 'sent'\n"
-    );
-    env.settings.witness = format!("topic = '{}'", stored::witness_topic(&env));
-    env.settings.worker =
-        "instance = 'released'\nwatermark_interval_ms = 100\nidle_interval_ms = 100".to_owned();
-    env.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
-    env.write_config();
+    )).witness(format!("topic = '{}'", stored::witness_topic(&env))).worker("instance = 'released'\nwatermark_interval_ms = 100\nidle_interval_ms = 100").observe(format!("listen = '127.0.0.1:{}'", servers::free_port())));
     env
 }
 
@@ -154,12 +150,7 @@ const BACKFILL: &[&str] = &[
 fn remaining_events(env: &mut TestEnv) -> Vec<String> {
     let events = "SELECT order_id || '/' || revision FROM outbox_event WHERE (order_id, revision) NOT IN ((2, 3), (2, 4), (3, 3))
                   UNION ALL SELECT parcel FROM parcel_event WHERE parcel = 'first' ORDER BY 1";
-    env.client
-        .query(events, &[])
-        .unwrap()
-        .iter()
-        .map(|row| row.get(0))
-        .collect()
+    env.texts(events)
 }
 
 /// Continues from the fixture, and compares everything that users can observe with the recording.
@@ -255,8 +246,7 @@ fn the_grants_of_the_release_are_enough_for_the_worker() {
     let grants = documents::blocks(roles, "sql").remove(0).join("\n");
     assert!(grants.starts_with("CREATE ROLE tailer LOGIN"), "{grants}");
     env.sql(&grants.replace(" tailer", &format!(" {role}")));
-    env.settings.url = env.settings.url.replace("postgres@", &format!("{role}@"));
-    env.write_config();
+    env.configure(set().url(env.settings.url.replace("postgres@", &format!("{role}@"))));
     let mut worker = env.start_streaming();
     env.insert(1, 5);
     env.wait_delivered();

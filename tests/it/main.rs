@@ -5,6 +5,20 @@
 //!
 //! `make test` checks each guarantee once. Variants, large volumes and other server versions are
 //! marked `#[before_release]`. They run with `OUTBOX_SHARD=k/n`, or when a filter names them.
+//!
+//! Every test that runs a worker ends with the same checks, except for any that its injected fault
+//! makes meaningless:
+//!
+//! - The topic contains every committed event and nothing else.
+//! - Ignoring duplicates, each key's events are in commit order and in one partition.
+//! - In samples taken during the run, the slot's `confirmed_flush_lsn` ≤ the position row ≤ what
+//!   the topic contains, and none of them moves backwards.
+//!
+//! Environment variables make individual tests run longer. `OUTBOX_KILLS`, `OUTBOX_BROKER_FAULTS`
+//! (9 gives every broker every fault), `OUTBOX_CUTS`, `OUTBOX_EFFECT_KILLS` and
+//! `OUTBOX_PRUNE_HISTORIES` set the number of kills, faults, dropped connections and histories.
+//! `OUTBOX_OUTAGE_S` sets the length of an outage, and `OUTBOX_ROWS` the size of a transaction or
+//! table. `OUTBOX_SEED` reproduces the random timing.
 
 #![allow(unexpected_cfgs)] // `inventory` asks for systems that this compiler does not know
 

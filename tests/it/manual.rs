@@ -2,6 +2,10 @@
 //!
 //! [`prepare_section`] creates the state that each section assumes. Commands that cannot run here
 //! are only counted.
+//!
+//! In a `console` block, lines that start with `$` are run, and the others are the expected output,
+//! where `...` matches anything. `sql` blocks go to psql, and a `toml` block with `[postgres]` and
+//! `[[outbox]]` becomes the configuration file. `OUTBOX_PAGE=docs/setup.md` runs one page.
 
 mod blocks;
 mod compare;
@@ -20,15 +24,15 @@ use crate::support::servers::{Postgres, ROOT};
 
 /// The commands that this test does not run, as (page, program, count).
 const NOT_RUN: &[(&str, &str, usize)] = &[
-    ("README.md", "cargo", 1), // run by scripts/check-install.sh
+    ("README.md", "cargo", 1), // run by scripts/release/check-install.sh
     ("docs/cluster-managers.md", "kubectl", 1), // not tested: it needs CloudNativePG
-    ("docs/helm.md", "helm", 1), // run by scripts/check-deployments.sh
+    ("docs/helm.md", "helm", 1), // run by scripts/release/check-deployments.sh
     ("docs/setup.md", "alias", 1),
     ("docs/setup.md", "docker", 2),
-    ("docs/setup.md", "kubectl", 2), // `kubectl`, `mkdir` and `stack` are run by scripts/check-deployments.sh
+    ("docs/setup.md", "kubectl", 2), // `kubectl`, `mkdir` and `stack` are run by scripts/release/check-deployments.sh
     ("docs/setup.md", "mkdir", 1),
     ("docs/setup.md", "stack", 4),
-    ("docs/setup.md", "sudo", 8), // `sudo` and `sudoedit` are run by scripts/check-service.sh
+    ("docs/setup.md", "sudo", 8), // `sudo` and `sudoedit` are run by scripts/release/check-service.sh
     ("docs/setup.md", "sudoedit", 1),
 ];
 
@@ -36,6 +40,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
 const POLLED: &str = "CREATE ROLE tailer LOGIN; ALTER TABLE outbox ADD published_at timestamptz; INSERT INTO outbox (order_id, type, payload)
     SELECT n % 5, 'OrderPaid', '{}' FROM generate_series(1, 30) n";
 const MARK: &str = "UPDATE outbox SET published_at = now() WHERE published_at IS NULL";
+const TUTORIAL: &str = "docs/tutorial.md";
 
 #[apply(test)]
 fn every_command_in_the_manual_prints_what_the_page_shows() {
@@ -70,7 +75,9 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                     psql(&stage, &sql);
                     run += 1;
                 }
-                PagePart::Toml(file, text) if text.contains("[postgres]") => {
+                PagePart::Toml(file, text)
+                    if text.contains("[[outbox]]") && text.contains("[postgres]") =>
+                {
                     if page == "docs/setup.md" {
                         assert_matches_packaged_config(&text);
                     }
@@ -89,8 +96,12 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                         {
                             stage.stop(); // the page tells the reader to stop the worker
                         }
+                        let mark = match page.as_str() {
+                            TUTORIAL => MARK.replace("outbox", "outbox_event"),
+                            _ => MARK.to_owned(),
+                        };
                         let mut polls =
-                            |client: &mut postgres::Client| client.batch_execute(MARK).unwrap();
+                            |client: &mut postgres::Client| client.batch_execute(&mark).unwrap();
                         let mut stops = |_: &mut postgres::Client| drop(debezium.take());
                         let cues: &mut [OutputTrigger<'_>] = &mut [
                             ("still to be delivered by the pollers", &mut polls),
@@ -164,7 +175,15 @@ fn prepare_section(
         *debezium = None; // the sections of this page are independent
     }
     match (page, heading) {
-        ("README.md", "outbox-tailer") => stage.reset(TABLE),
+        ("README.md", "outbox-tailer") => stage.reset(""),
+        (TUTORIAL, "Tutorial: replace a poller") => {
+            stage.reset("");
+            stage.topic();
+        }
+        (TUTORIAL, "3. Cut over" | "4. Start the worker") => stage.sql(
+            "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+             SELECT n, txid_current(), 'OrderPaid', '{}' FROM generate_series(1, 30) n",
+        ),
         ("docs/frameworks.md", "Recipes") => stage.reset(crate::migration::frameworks::TABLES),
         ("docs/frameworks.md", "MassTransit" | "Spring Modulith") => {
             stage.sql("DROP PUBLICATION outbox_tailer");
@@ -174,18 +193,14 @@ fn prepare_section(
             stage.sql("ALTER SYSTEM RESET max_slot_wal_keep_size"); // the runbook's example changed it
             stage.sql("SELECT pg_reload_conf()");
         }
-        ("docs/commands.md", "init" | "check") => {
+        ("docs/commands.md", "check") => {
             stage.reset(TABLE);
             stage.topic();
         }
-        ("docs/commands.md", "run" | "handover" | "drop") => stage.set_up(TABLE),
+        ("docs/commands.md", "handover" | "drop") => stage.set_up(TABLE),
         ("docs/commands.md", "status") => {
             stage.set_up(TABLE);
             stage.start_worker();
-        }
-        ("docs/commands.md", "peek") => {
-            stage.set_up(TABLE);
-            stage.insert(2);
         }
         ("docs/messages.md", "Messages") => {
             stage.set_up(TABLE);
@@ -223,7 +238,7 @@ fn prepare_section(
             stage.insert(3);
             stage.sql("SELECT pg_replication_slot_advance('outbox_tailer', pg_current_wal_lsn())");
         }
-        ("docs/commands.md", "verify" | "backfill") => {
+        ("docs/commands.md", "locate" | "backfill") => {
             stage.set_up(TABLE);
             stage.start_worker();
             stage.insert(3);

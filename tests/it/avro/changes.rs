@@ -58,8 +58,7 @@ fn recover_and_backfill_name_the_event_and_the_remedy() {
     env.init();
     let typo = insert(&mut env, 1, "Typo", "{}");
     let paid = insert(&mut env, 2, "Paid", r#"{"n": 1}"#);
-    env.wait_slot_released();
-    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    env.drop_slot();
     // The subject of a key is needed for the search, and that of a payload only for publishing.
     for outbox in [
         "key_format = 'avro'\nkey_subject = 's.{event_type}'",
@@ -100,8 +99,7 @@ fn automatic_recovery_waits_for_the_registry_without_using_up_its_attempts() {
     register(&env, &registry, "value", V1);
     env.init();
     env.insert(1, 1);
-    env.wait_slot_released();
-    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    env.drop_slot();
     registry.down();
     let mut worker = env.start();
     worker.wait_for_log("automatic recovery has failed and will be retried");

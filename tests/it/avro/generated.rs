@@ -396,7 +396,7 @@ fn object(members: impl Iterator<Item = (String, Sample)>) -> Sample {
 }
 
 fn no_readers() -> Option<String> {
-    no_apicurio().or_else(|| servers::unavailable("avro-readers.sh", &["fetch"]))
+    no_apicurio().or_else(|| servers::unavailable("install/avro-readers.sh", &["fetch"]))
 }
 
 /// Publishes several values of `count` schemas: as rows, or as logical messages if a member must name the record.
@@ -467,7 +467,7 @@ fn read_back(first_seed: u64, count: u64) {
         &["java", &url, file.path().to_str().unwrap()][..],
         &["python", &env.brokers, &url, &topic, &count],
     ] {
-        let mut script = Command::new(format!("{ROOT}/scripts/avro-readers.sh"));
+        let mut script = Command::new(format!("{ROOT}/scripts/install/avro-readers.sh"));
         let output = servers::run(script.args(arguments));
         let lines = output
             .lines()

@@ -57,19 +57,14 @@ fn two_versions() -> (TestEnv, Registry, u32) {
     (env, registry, v2)
 }
 
-fn drop_slot(env: &mut TestEnv) {
-    env.wait_slot_released();
-    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
-}
-
 /// Drops the slot, and leaves only the topic to show which rows are published.
 pub(super) fn lose_slot_and_watermarks(env: &mut TestEnv) {
-    drop_slot(env);
+    env.drop_slot();
     env.sql("DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'");
 }
 
 pub(super) fn json(env: &TestEnv, arguments: &[&str]) -> Value {
-    serde_json::from_str(&env.run_ok(arguments).stdout).unwrap()
+    env.run_ok(arguments).json()
 }
 
 #[apply(test)]
@@ -194,7 +189,7 @@ fn init_backfill_and_automatic_recovery_publish_what_continuous_verification_acc
     env.run_ok(&["backfill"]);
     worker.stop();
 
-    drop_slot(&mut env);
+    env.drop_slot();
     env.insert(1, 1);
     registry.down();
     let mut worker = env.start();
@@ -376,7 +371,7 @@ fn comparisons_need_no_current_schema_and_do_not_guess_without_the_records_own()
     produce(&env.topic, &[lost]);
     let plan = env.run_ok(&["recover", "--dry-run", "--json"]);
     assert!(!plan.stderr.contains("schema id"), "{plan:#?}");
-    let plan: Value = serde_json::from_str(&plan.stdout).unwrap();
+    let plan = plan.json();
     assert_eq!(plan["published"], 1);
 }
 

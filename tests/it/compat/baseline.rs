@@ -14,6 +14,7 @@ use crate::outbox::prune::watermark_passed;
 use crate::support::oracle::Topic;
 use crate::support::registry::Registry;
 use crate::support::servers::{self, ROOT};
+use crate::support::settings::set;
 use crate::support::test_env::{POSITIONS, TestEnv};
 use crate::support::verification::named;
 use crate::support::{Defer, eventually};
@@ -65,16 +66,14 @@ fn environment(tables: &str) -> (TestEnv, Registry) {
     create_refund_topic(&env);
     let topic = &env.topic.name;
     let avro = format!("topic = '{topic}'\npayload_format = 'avro'\npayload_subject = 'payload'");
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "{}
          [[outbox]]\ntable = '{ORDERS}'\n{avro}\non_poison = 'park_key'\nkey_format = 'avro'\nkey_subject = 'key'
          [[outbox]]\ntable = '{INVOICES}'\n{avro}\npayload_schema_version = 1
          [[outbox]]\ntable = 'public.refund_*'\ntopic = '{topic}.refunds'
          [[outbox]]\nprefix = 'orders'\n{avro}\non_poison = 'park_key'\n",
         registry.config()
-    );
-    env.settings.kafka = "delivery = 'exactly_once'\ntransactional_id_prefix = 'shop'".to_owned();
-    env.write_config();
+    )).kafka("delivery = 'exactly_once'\ntransactional_id_prefix = 'shop'"));
     (env, registry)
 }
 

@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::{TOO_LARGE, id, pay, shop, stored, surface};
 use crate::support::eventually;
 use crate::support::servers::ROOT;
+use crate::support::settings::set;
 use crate::support::test_env::{OUTBOX, TestEnv};
 
 fn file(name: &str) -> PathBuf {
@@ -20,10 +21,13 @@ fn older_release_records() -> Option<String> {
 fn parking_shop(tables: &str) -> TestEnv {
     let mut env = shop(tables);
     let topic = &env.topic.name;
-    env.settings.outbox =
-        format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n");
-    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    env.write_config();
+    env.configure(
+        set()
+            .outbox(format!(
+                "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n"
+            ))
+            .kafka("delivery = 'exactly_once'"),
+    );
     env
 }
 

@@ -13,6 +13,7 @@ use postgres::{Client, NoTls};
 use crate::delivery::exactly_once::VISIBLE_LATER;
 use crate::faults::servers_fail::wait_until_confirmed;
 use crate::support::servers::{self, Kafka};
+use crate::support::settings::set;
 use crate::support::test_env::{Invariant, OUTBOX, TestEnv};
 use crate::support::{env_number, eventually};
 
@@ -235,8 +236,7 @@ fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
         &tables,
         &[],
     );
-    env.settings.kafka = format!("delivery = '{delivery}'");
-    env.write_config();
+    env.configure(set().kafka(format!("delivery = '{delivery}'")));
     if delivery == "exactly_once" {
         env.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
     }

@@ -10,6 +10,7 @@ use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy, POLICY_VIOLATION};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, free_port};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
 use crate::support::worker::Worker;
 
@@ -142,8 +143,7 @@ fn a_broker_that_closes_the_connection_or_has_no_transaction_topic_is_named() {
 
 fn no_transaction_topic(kafka: Arc<Kafka>) {
     let mut env = observed(TestEnv::on(servers::shared_postgres(), kafka));
-    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    env.write_config();
+    env.configure(set().kafka("delivery = 'exactly_once'"));
     env.init();
     let mut worker = env.start();
     let found = findings(&env, &[]);
@@ -166,11 +166,9 @@ fn routed(kafka: &str, outbox: &str) -> (TestEnv, String) {
     let mut env = observed(TestEnv::new());
     let prefix = unique();
     env.exempt(EVENTS, "they are in topics of their own");
-    kafka.clone_into(&mut env.settings.kafka);
-    env.settings.outbox = format!(
+    env.configure(set().kafka(kafka).outbox(format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{prefix}.{{event_type}}'\n{outbox}\n"
-    );
-    env.write_config();
+    )));
     env.init();
     (env, prefix)
 }
@@ -298,8 +296,7 @@ fn batches_shrink_until_a_topic_with_an_unknown_limit_takes_them() {
     let mut env = TestEnv::new();
     let proxy = KafkaProxy::start(&env.brokers);
     env.brokers = proxy.brokers();
-    env.settings.worker = "window_events = 1000".to_owned();
-    env.write_config();
+    env.configure(set().worker("window_events = 1000"));
     env.init();
     let topic = env.topic.name.clone();
     let requests = Arc::new(AtomicUsize::new(0));

@@ -9,6 +9,7 @@ use crate::delivery::quarantine::configure_on_poison;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
 
@@ -17,8 +18,7 @@ use crate::support::worker::Worker;
 pub const VISIBLE_LATER: &str = "committed records become visible after a short delay";
 
 fn set_delivery(env: &mut TestEnv, delivery: &str) {
-    env.settings.kafka = format!("delivery = '{delivery}'");
-    env.write_config();
+    env.configure(set().kafka(format!("delivery = '{delivery}'")));
 }
 
 fn new_env() -> TestEnv {
@@ -147,9 +147,9 @@ fn a_table_added_during_a_large_transaction_does_not_shift_event_positions() {
     );
     let table =
         |name: &str, topic: &str| format!("[[outbox]]\ntable = '{name}'\ntopic = '{topic}'\n");
-    env.settings.outbox =
-        table("other_event", &others.name) + &table("outbox_event", &env.topic.name);
-    env.write_config();
+    env.configure(
+        set().outbox(table("other_event", &others.name) + &table("outbox_event", &env.topic.name)),
+    );
     env.run_ok(&["init", "--from-now"]);
     let mut next = env.start_streaming();
     assert_delivered_once(&mut env);
@@ -208,8 +208,7 @@ fn delivery_can_be_switched_back_and_forth_under_load() {
 #[apply(test)]
 fn exactly_once_requires_a_kafka_witness() {
     let mut env = new_env();
-    env.settings.witness = "kind = 'none'".to_owned();
-    env.write_config();
+    env.configure(set().witness("kind = 'none'"));
     env.assert_usage_error(&["run"], &["exactly_once", "witness.kind = \"kafka\""]);
 }
 
@@ -370,8 +369,7 @@ fn an_open_transaction_ends_with_the_next_start() {
 #[apply(test)]
 fn status_reports_a_slot_that_was_advanced_past_the_witness() {
     let mut env = TestEnv::new();
-    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    env.write_config();
+    env.configure(set().kafka("delivery = 'exactly_once'"));
     env.init();
     env.start_and_deliver(2).stop();
     env.wait_slot_released();

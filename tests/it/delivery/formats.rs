@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::outbox::prune::{prune, watermark_passed};
 use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv, unique};
 use crate::support::timeouts::run_parallel;
 
@@ -268,10 +269,17 @@ impl FormatEnv {
             "the new slot is created before the new position is written",
         );
         env.sql(&forms.iter().map(|form| form.table()).collect::<String>());
-        env.settings.outbox = forms.iter().map(|form| form.outbox(&prefix)).collect();
-        env.settings.worker = "idle_interval_ms = 200".to_owned();
-        env.settings.kafka = format!("new_topics = {{ partitions = {PARTITIONS} }}");
-        env.write_config();
+        env.configure(
+            set()
+                .outbox(
+                    forms
+                        .iter()
+                        .map(|form| form.outbox(&prefix))
+                        .collect::<String>(),
+                )
+                .worker("idle_interval_ms = 200")
+                .kafka(format!("new_topics = {{ partitions = {PARTITIONS} }}")),
+        );
         let fixed = forms
             .iter()
             .filter(|form| !form.is_by_column())
@@ -509,11 +517,10 @@ fn events_without_a_usable_id_in_kafka_are_republished_only_on_request() {
     env.sql(
         "CREATE TABLE outbox (id bytea PRIMARY KEY, aggregateid text, payload text, type text, n bigserial)",
     );
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'outbox'\npreset = 'debezium'\ntopic = '{}{{type}}'\nheader_format = 'java'\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.init();
     let mut worker = env.start_streaming();
     let insert = |id: i32, kind: &str| {

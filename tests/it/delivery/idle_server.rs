@@ -7,6 +7,7 @@ use postgres::types::PgLsn;
 
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::timeouts::assert_within;
 use crate::support::worker::Worker;
@@ -18,9 +19,11 @@ const NO_IDLE_UPDATES: &str = "idle_interval_ms = 600000";
 /// Starts a worker with the documented role on a server that has no other writers.
 fn quiet(server: &Arc<Postgres>, tables: &str, outbox: &str) -> (TestEnv, Worker) {
     let mut env = TestEnv::with(Arc::clone(server), servers::shared_kafka(), tables, &[]);
-    env.settings.worker = NO_IDLE_UPDATES.to_owned();
-    env.settings.outbox = outbox.replace("$T", &env.topic.name);
-    env.write_config();
+    env.configure(
+        set()
+            .worker(NO_IDLE_UPDATES)
+            .outbox(outbox.replace("$T", &env.topic.name)),
+    );
     env.init();
     env.log_in_as_tailer();
     let worker = env.start_streaming();

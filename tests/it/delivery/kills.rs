@@ -7,6 +7,7 @@ use crate::support::proxy::Direction::{ToClient, ToServer};
 use crate::support::proxy::Fault::{Cut, Hold};
 use crate::support::proxy::Proxy;
 use crate::support::servers;
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::worker::Worker;
 
@@ -23,8 +24,7 @@ pub fn postgres_through_a_proxy(env: &mut TestEnv) -> Proxy {
     env.settings.url = env.settings.url.replace(&from, &to);
     // Turn off the metrics sampler. Its session also names the slot, which some tests use to find
     // the worker's session.
-    env.settings.observe = "listen = 'off'".to_owned();
-    env.write_config();
+    env.configure(set().observe("listen = 'off'"));
     proxy
 }
 

@@ -12,6 +12,7 @@ use postgres::types::PgLsn;
 use crate::delivery::exactly_once::VISIBLE_LATER;
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres, no_postgres_19};
+use crate::support::settings::set;
 use crate::support::test_env::{Invariant, Load, OUTBOX, TestEnv};
 use crate::support::worker::Worker;
 
@@ -99,8 +100,7 @@ impl Scene {
 
     fn restart(&mut self, settings: &str) {
         self.worker.stop();
-        settings.clone_into(&mut self.env.settings.worker);
-        self.env.write_config();
+        self.env.configure(set().worker(settings));
         self.worker = self.env.start_streaming();
     }
 
@@ -205,8 +205,7 @@ fn stray_abort(server: &Arc<Postgres>) {
     let publication = &scene.env.publication;
     let alter = format!("ALTER PUBLICATION {publication} SET (publish = 'insert')");
     scene.env.sql(&alter);
-    scene.env.settings.worker = "streaming = false".to_owned();
-    scene.env.write_config();
+    scene.env.configure(set().worker("streaming = false"));
     scene.worker = scene.env.start_streaming();
     scene.worker.wait_for_log("no row was excluded");
     scene.assert_published(&[1]);
@@ -365,8 +364,7 @@ fn ordinals(server: &Arc<Postgres>) {
     let id: String = scene.env.value(id);
     scene.env.run_ok(&["skip", &id, "--reason", "a test"]);
     scene.env.skipped_ids.insert(id);
-    scene.env.settings.worker = "streaming = false".to_owned();
-    scene.env.write_config();
+    scene.env.configure(set().worker("streaming = false"));
     scene.worker = scene.env.start_streaming();
     scene.env.wait_delivered_except_skipped();
 }
@@ -397,8 +395,7 @@ fn exactly_once(server: &Arc<Postgres>) {
             (scene.env.value::<i64>(waiting) == 0).then_some(())
         });
         run(&mut lock, &["ROLLBACK"]);
-        scene.env.settings.worker = next.to_owned();
-        scene.env.write_config();
+        scene.env.configure(set().worker(next.to_owned()));
         scene.worker = scene.env.start_streaming();
         scene.worker.wait_for_log("already published");
         scene.confirm_all();

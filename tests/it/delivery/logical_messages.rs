@@ -9,6 +9,7 @@ use crate::setup::check::{apply_fixes, findings, names};
 use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
 use crate::support::servers::{self, Postgres, free_port, no_postgres_19};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::{CommandOutput, Worker};
 
@@ -34,8 +35,7 @@ fn new_env(sections: &[&str]) -> TestEnv {
 /// Writes an `[[outbox]]` for each section. All of them publish to the test's topic.
 fn configure(env: &mut TestEnv, sections: &[&str]) {
     let section = |keys: &&str| format!("[[outbox]]\ntopic = '{}'\n{keys}\n", env.topic.name);
-    env.settings.outbox = sections.iter().map(section).collect();
-    env.write_config();
+    env.configure(set().outbox(sections.iter().map(section).collect::<String>()));
 }
 
 fn init(env: &TestEnv) -> CommandOutput {
@@ -220,8 +220,7 @@ fn commands_say_what_they_cannot_do_for_a_prefix() {
 
     let second = ["--slot", "second_of_a_prefix", "init", "--from-now"];
     env.assert_usage_error(&second, &["is already published through replication slot"]);
-    env.settings.postgres = "row_filter = true".to_owned();
-    env.write_config();
+    env.configure(set().postgres("row_filter = true"));
     env.assert_usage_error(&["init"], &["publications do not filter messages"]);
     env.settings.postgres.clear();
     for (section, says) in [
@@ -257,8 +256,7 @@ fn run_until_halted(env: &mut TestEnv, published: &str) -> String {
 #[apply(test)]
 fn prefixes_change_in_the_middle_of_a_transaction_without_loss_or_duplicates() {
     let mut env = new_env(&[TABLE]);
-    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    env.write_config();
+    env.configure(set().kafka("delivery = 'exactly_once'"));
     init(&env);
     let malformed = emit_raw("orders", "'{'");
     commit(
@@ -309,8 +307,7 @@ fn prefixes_change_in_the_middle_of_a_transaction_without_loss_or_duplicates() {
 #[before_release]
 fn a_running_worker_halts_before_it_passes_the_messages_of_an_added_prefix() {
     let mut env = new_env(&[TABLE]);
-    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    env.write_config();
+    env.configure(set().kafka("delivery = 'exactly_once'"));
     init(&env);
     let mut old = env.start_streaming();
     configure(&mut env, &[TABLE, PREFIX]);
@@ -351,8 +348,7 @@ fn on_poison_applies_to_invalid_content() {
     let parks = format!("{PREFIX}\non_poison = 'park_key'");
     configure(&mut env, &[&parks, &letters]);
     env.topic.set("max.message.bytes", "2000");
-    env.settings.properties = "\"compression.type\" = 'gzip'".to_owned();
-    env.write_config();
+    env.configure(set().properties("\"compression.type\" = 'gzip'"));
     init(&env);
     let worker = env.start_streaming();
 
@@ -425,12 +421,11 @@ fn on_poison_applies_to_invalid_content() {
 #[before_release]
 fn members_choose_the_topic_the_headers_and_the_timestamp() {
     let mut env = new_env(&[]);
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\n{PREFIX}\ntopic = '{{aggregatetype}}'\nkey_format = 'integer'\ntimestamp_column = 'at'
          missing_columns = 'ignore'\nheader_format = 'connect'\npayload_format = 'expanded'
          headers = [{{ name = 'paid', column = 'paid' }}, {{ name = 'absent', column = 'absent' }}, {{ column = 'more', spread = true }}]"
-    );
-    env.write_config();
+    )));
     init(&env);
     let worker = env.start_streaming();
     let content = json!({
@@ -581,8 +576,7 @@ fn a_streamed_message_of_a_rolled_back_savepoint_is_not_published_on_19() {
 fn no_recovery_claims_to_have_closed_a_gap_with_messages() {
     let mut env = new_env(&[TABLE, PREFIX]);
     env.exempt(POSITIONS, "the slot is replaced");
-    env.settings.worker = "[recover]\nautomatic = true".to_owned();
-    env.write_config();
+    env.configure(set().worker("[recover]\nautomatic = true"));
     init(&env);
     assert!(names(&findings(&env, &[])).contains("recovery_unavailable"));
     commit(&mut env, &[&insert("r1"), &emit("lost")]);
@@ -635,8 +629,7 @@ fn a_setup_without_a_table_is_watched_handed_over_and_dropped() {
     let server = Arc::new(Postgres::start(&["autovacuum=off"]));
     let mut env = env_on(server, &[PREFIX]);
     env.exempt(POSITIONS, "the seal advances the slot");
-    env.settings.observe = "listen = 'off'".to_owned();
-    env.write_config();
+    env.configure(set().observe("listen = 'off'"));
     init(&env);
     let found = findings(&env, &[]);
     assert!(

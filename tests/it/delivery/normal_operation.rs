@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::servers::{self, Kafka, Postgres, ROOT};
+use crate::support::settings::set;
 use crate::support::test_env::{Load, TestEnv};
 use crate::support::{eventually, within};
 
@@ -34,21 +35,19 @@ fn the_primary_is_found_among_dead_hosts_and_standbys() {
     let mut env = TestEnv::on(primary, servers::shared_kafka());
     env.init();
     let dead = servers::free_port();
-    env.settings.url = format!(
+    env.configure(set().url(format!(
         "postgres://postgres@127.0.0.1:{dead},127.0.0.1:{},127.0.0.1:{}/{}",
         standby.port, env.postgres.port, env.database
-    );
-    env.write_config();
+    )));
     let mut worker = env.start_streaming();
     env.insert(1, 3);
     env.wait_delivered();
     worker.stop();
     // With only the standby server in the URL, the worker cannot stream and logs why.
-    env.settings.url = format!(
+    env.configure(set().url(format!(
         "postgres://postgres@127.0.0.1:{}/{}",
         standby.port, env.database
-    );
-    env.write_config();
+    )));
     env.start().wait_for_log("is a standby server");
 }
 
@@ -57,11 +56,10 @@ fn by_unix_socket(env: &mut TestEnv) {
     let directory =
         env.value::<String>("SELECT trim(current_setting('unix_socket_directories'), '\"')");
     let port = env.postgres.port;
-    env.settings.url = format!(
+    env.configure(set().url(format!(
         "host={directory} port={port} user=postgres dbname={}",
         env.database
-    );
-    env.write_config();
+    )));
 }
 
 /// A worker that is slower than the server never waits for input, but must still answer keepalives.
@@ -179,8 +177,7 @@ fn a_suspended_walsender_times_out_and_streaming_resumes_when_it_continues() {
     let server = Postgres::start(&["wal_sender_timeout=8s"]);
     let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
     env.init();
-    env.settings.postgres = "silence_timeout_ms = 2000".to_owned();
-    env.write_config();
+    env.configure(set().postgres("silence_timeout_ms = 2000"));
     let mut worker = env.start_streaming();
     env.insert(1, 3);
     env.wait_delivered();

@@ -8,7 +8,7 @@ use crate::support::test_env::TestEnv;
 use crate::support::worker::Worker;
 
 fn json(env: &TestEnv, command: &str) -> Value {
-    serde_json::from_str(&env.run(&[command, "--json"]).stdout).unwrap()
+    env.run(&[command, "--json"]).json()
 }
 
 fn wait_for_metric(worker: &mut Worker, line: &str) {

@@ -11,6 +11,7 @@ use crate::security::quoting::{insert, insert_too_large, text_outbox};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, POLICY_VIOLATION};
 use crate::support::servers::free_port;
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::worker::Worker;
 
@@ -204,8 +205,7 @@ fn a_header_column_with_a_volatile_default_keeps_only_its_key_parked() {
 fn an_event_just_below_the_limit_of_the_client_stays_parked_and_other_keys_continue() {
     const CLIENT_LIMIT: usize = 1_004_096;
     let mut env = text_outbox("on_poison = 'park_key'\nheaders = []");
-    env.settings.properties = "'compression.type' = 'lz4'".to_owned();
-    env.write_config();
+    env.configure(set().properties("'compression.type' = 'lz4'"));
     let mut worker = env.start_streaming();
     insert(&mut env, "1", "a", &"x".repeat(CLIENT_LIMIT - 14));
     wait_for_parked(&mut env, 1);

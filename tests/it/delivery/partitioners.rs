@@ -9,6 +9,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::Value;
 
 use crate::support::servers::{shared_kafka, shared_postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::verification::verify;
 
@@ -16,8 +17,7 @@ const TABLE: &str = "CREATE TABLE event (id serial PRIMARY KEY, aggregateid text
 const INSERT: &str = "INSERT INTO event (aggregateid) SELECT generate_series(1, 20)";
 
 fn choose(env: &mut TestEnv, partitioner: &str) {
-    env.settings.kafka = format!("partitioner = '{partitioner}'");
-    env.write_config();
+    env.configure(set().kafka(format!("partitioner = '{partitioner}'")));
 }
 
 /// Returns an environment in whose topic a poller has put the keys 1 to 20, with the ids 1001 to 1020.
@@ -25,10 +25,10 @@ fn after_poller(partitioner: &str) -> TestEnv {
     let mut env = TestEnv::with(shared_postgres(), shared_kafka(), TABLE, &[]);
     env.exempt(EVENTS, "the events are in another table");
     env.exempt(POSITIONS, "recover creates the slot before the position");
-    let topic = &env.topic.name;
-    env.settings.outbox =
-        format!("[[outbox]]\ntable = 'event'\npreset = 'debezium-router'\ntopic = '{topic}'");
-    env.write_config();
+    let topic = &env.topic.name.clone();
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'event'\npreset = 'debezium-router'\ntopic = '{topic}'"
+    )));
     let poller: BaseProducer = ClientConfig::new()
         .set("bootstrap.servers", &env.brokers)
         .set("partitioner", partitioner)

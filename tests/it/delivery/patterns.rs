@@ -10,6 +10,7 @@ use crate::monitoring::metrics::{scrape, wait_for_metric};
 use crate::outbox::prune::{EAGER, prune, watermark_passed};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::verification::verify;
 use crate::support::worker::{self, Worker};
@@ -53,8 +54,8 @@ impl Tenants {
         let topic = &self.env.topic.name;
         let entry =
             |table: &&str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{topic}'\n{more}\n");
-        self.env.settings.outbox = tables.iter().map(entry).collect();
-        self.env.write_config();
+        self.env
+            .configure(set().outbox(tables.iter().map(entry).collect::<String>()));
     }
 
     fn create(&mut self, tenant: u32) {
@@ -88,7 +89,7 @@ impl Tenants {
 
     fn init(&self) -> Value {
         let output = self.env.run_ok(&["init", "--json", "--wait", "100"]);
-        serde_json::from_str(&output.stdout).unwrap()
+        output.json()
     }
 
     /// Waits until the topic has exactly the expected events, each key in order. Returns the number
@@ -123,7 +124,7 @@ impl Tenants {
     fn status(&self) -> Value {
         eventually("PostgreSQL and Kafka answer", || {
             let output = self.env.run(&["status", "--json"]);
-            let status: Value = serde_json::from_str(&output.stdout).unwrap();
+            let status = output.json();
             (status["status"] != "unreachable").then_some(status)
         })
     }
@@ -134,7 +135,7 @@ impl Tenants {
             Some(self.env.run(&["check", "--json"])).filter(|output| output.code != Some(4))
         });
         assert!(matches!(output.code, Some(0 | 6)), "{output:#?}");
-        let report: Value = serde_json::from_str(&output.stdout).unwrap();
+        let report = output.json();
         let text = |value: &Value| value.as_str().unwrap().to_owned();
         let findings = report["findings"].as_array().unwrap().iter();
         findings
@@ -252,8 +253,9 @@ fn a_kafka_transaction_does_not_cover_the_ignored_events_of_an_added_table() {
     let mut tenants = Tenants::new();
     tenants.env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     // Only the check before the commit can notice the table in time.
-    tenants.env.settings.worker = "position_interval_ms = 30000".to_owned();
-    tenants.env.write_config();
+    tenants
+        .env
+        .configure(set().worker("position_interval_ms = 30000"));
     tenants.create(1);
     tenants.init();
     let worker = tenants.env.start_streaming();
@@ -445,10 +447,9 @@ fn recover_reports_a_dropped_table_and_leaves_a_new_one_to_init() {
 #[before_release]
 fn automatic_recovery_verification_and_pruning_follow_the_tables() {
     let mut tenants = Tenants::calm();
-    tenants.env.settings.worker = format!(
+    tenants.env.configure(set().worker(format!(
         "{EAGER}\n[verify]\ninterval = '1s'\n[prune]\nretention = '1s'\n[recover]\nautomatic = true"
-    );
-    tenants.env.write_config();
+    )));
     (1..=2).for_each(|tenant| tenants.create(tenant));
     tenants.init();
     let wait_pruned = |tenants: &mut Tenants, tenant: u32| {

@@ -6,6 +6,7 @@ use serde_json::Value;
 use crate::faults::refusals::{insert_large, small_limit};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
+use crate::support::settings::set;
 use crate::support::test_env::{Invariant, TestEnv};
 use crate::support::worker::Worker;
 
@@ -273,8 +274,7 @@ fn a_dead_letter_that_is_too_large_itself_says_where_its_value_is() {
 fn exceeding_the_quarantine_limit_halts_the_worker() {
     let (mut env, mut worker) = start_worker("park_key", "");
     worker.stop();
-    env.settings.worker = "set_aside_max_events = 1".to_owned();
-    env.write_config();
+    env.configure(set().worker("set_aside_max_events = 1"));
     let mut worker = env.start_streaming();
     insert_large(&mut env);
     env.insert(2, 1);
@@ -334,13 +334,7 @@ fn recover_keeps_parked_events_and_parks_later_events_of_their_keys() {
     });
     env.insert(2, 1);
     let rows = "SELECT event_id::text FROM outbox_event ORDER BY order_id, revision";
-    let rows: Vec<String> = env
-        .client
-        .query(rows, &[])
-        .unwrap()
-        .iter()
-        .map(|row| row.get(0))
-        .collect();
+    let rows: Vec<String> = env.texts(rows);
     let messages = env.topic.wait_for(&rows);
     let of_key = messages
         .iter()
@@ -442,10 +436,9 @@ fn on_poison_without_the_quarantine_table_is_a_configuration_error() {
     let mut env = small_limit("");
     env.init();
     let topic = &env.topic.name;
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n"
-    );
-    env.write_config();
+    )));
     env.assert_usage_error(&["run"], &["outbox_tailer.set_aside", "outbox-tailer init"]);
     env.run_ok(&["init"]);
     let mut worker = env.start_and_deliver(1);

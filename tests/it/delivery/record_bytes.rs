@@ -8,6 +8,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
 use crate::support::oracle::{self, Message, Topic};
 use crate::support::servers::{shared_kafka, shared_postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::worker::Worker;
 
@@ -23,8 +24,7 @@ fn case_table(payload: &str) -> String {
 /// replaced by the test's topic.
 fn env_with(tables: &str, outbox: &str, topic_settings: &[(&str, &str)]) -> TestEnv {
     let mut env = TestEnv::with(shared_postgres(), shared_kafka(), tables, topic_settings);
-    env.settings.outbox = outbox.replace("TOPIC", &env.topic.name);
-    env.write_config();
+    env.configure(set().outbox(outbox.replace("TOPIC", &env.topic.name)));
     env
 }
 
@@ -366,8 +366,7 @@ fn batches_stay_below_the_topics_limit() {
         CASE_OUTBOX,
         &[("max.message.bytes", "262144")],
     );
-    env.settings.properties = "'linger.ms' = 200".to_owned();
-    env.write_config();
+    env.configure(set().properties("'linger.ms' = 200"));
     let (mut env, worker) = started(env);
     env.sql(
         "INSERT INTO outbox_event (order_id, payload)
@@ -558,8 +557,7 @@ fn topic_and_headers_are_used_exactly() {
     let mut env = env_with(&case_table("jsonb"), "", &[]);
     let name = format!("Orders.V1-{}_X", env.database);
     env.topic = Topic::create(&env.kafka.brokers(), &name, 6, &[]);
-    env.settings.outbox = CASE_OUTBOX.replace("TOPIC", &name);
-    env.write_config();
+    env.configure(set().outbox(CASE_OUTBOX.replace("TOPIC", &name)));
     let (mut env, worker) = started(env);
     let long = "e".repeat(260);
     for kind in ["OrderPlaced", "commande-créée", "a/b c", &long] {
@@ -807,7 +805,7 @@ fn several_outbox_tables_have_their_own_topics_and_columns() {
     };
     let invoices = topic("invoices");
     let others = topic("others");
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]
 table = 'outbox_event'
 topic = '{}'
@@ -824,8 +822,7 @@ preset = 'debezium'
 topic = '{}'
 ",
         env.topic.name, invoices.name, others.name
-    );
-    env.write_config();
+    )));
     env.exempt(EVENTS, "they are in three topics");
     let (mut env, worker) = started(env);
     env.sql(

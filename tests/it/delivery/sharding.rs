@@ -7,6 +7,7 @@ use crate::faults::servers_fail::wait_for_more_events;
 use crate::outbox::prune::{calm, stored, watermark_passed};
 use crate::support::eventually;
 use crate::support::servers::ROOT;
+use crate::support::settings::set;
 use crate::support::test_env::{Load, TestEnv};
 use crate::support::worker::{self, CommandOutput, Worker};
 
@@ -186,8 +187,7 @@ fn a_row_filter_is_accepted_only_if_configured_and_every_event_has_a_key() {
             "postgres.row_filter",
         ],
     );
-    env.settings.postgres = "row_filter = true".to_owned();
-    env.write_config();
+    env.configure(set().postgres("row_filter = true"));
     env.sql(&format!("DROP PUBLICATION {publication}"));
     env.assert_usage_error(&["init"], &["does not exist", "create it yourself"]);
     env.sql(&make(""));

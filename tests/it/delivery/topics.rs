@@ -10,6 +10,7 @@ use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Kafka};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
 
 const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text, aggregateid text, payload text)";
@@ -100,7 +101,7 @@ fn check_suggests_a_grant_if_its_role_cannot_read_the_topic_column() {
     let (mut env, prefix) = routed_env("");
     insert(&mut env, "refund", 0..1);
     env.log_in_as_tailer();
-    let blind: Value = serde_json::from_str(&env.run(&["check", "--json"]).stdout).unwrap();
+    let blind = env.run(&["check", "--json"]).json();
     let note = blind["notes"]
         .as_array()
         .unwrap()
@@ -214,8 +215,7 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
         "settings = { 'retention.ms' = 'a week' }",
     ];
     for new_topics in wrong {
-        env.settings.kafka = format!("new_topics = {{ {new_topics} }}");
-        env.write_config();
+        env.configure(set().kafka(format!("new_topics = {{ {new_topics} }}")));
         let expected = [
             &format!("rejects the creation of topic {name}.events: "),
             "correct kafka.new_topics",
@@ -246,8 +246,7 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
         );
     }
     assert!(!topics.iter().any(Topic::exists));
-    env.settings.kafka = "new_topics = {}".to_owned();
-    env.write_config();
+    env.configure(set().kafka("new_topics = {}"));
     assert!(
         !names(&findings(&env, &[])).contains(&"topic_missing"),
         "`init` will create them"
@@ -292,8 +291,7 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
 #[apply(test)]
 fn a_worker_that_cannot_create_a_topic_waits_for_it_and_is_not_ready() {
     let (mut env, prefix) = routed_env("");
-    env.settings.kafka = "new_topics = { replication_factor = 9 }".to_owned();
-    env.write_config();
+    env.configure(set().kafka("new_topics = { replication_factor = 9 }"));
     assert!(names(&findings(&env, &[])).contains(&"new_topics"));
     let expected = [
         "rejects the creation of any topic",
@@ -433,10 +431,7 @@ fn init_waits_until_the_broker_knows_the_created_topics() {
     ]);
     let mut env = TestEnv::on(servers::shared_postgres(), Arc::new(broker));
     env.exempt(EVENTS, "no events are written");
-    env.settings.kafka = "new_topics = {}".to_owned();
-    env.settings.outbox =
-        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = 'events'\non_poison = 'dead_letter'\ndead_letter_topic = 'dead'\n".to_owned();
-    env.write_config();
+    env.configure(set().kafka("new_topics = {}").outbox("[[outbox]]\ntable = 'public.outbox_event'\ntopic = 'events'\non_poison = 'dead_letter'\ndead_letter_topic = 'dead'\n"));
     env.init();
     for name in ["events", "dead"] {
         let topic = Topic::at(&env.topic.brokers, name, 1);
@@ -457,12 +452,9 @@ fn init_counts_the_topics_before_it_creates_the_slot_and_names_a_missing_one() {
     insert(&mut env, "a", 0..1);
     insert(&mut env, "b", 0..1);
     let outbox = "[[outbox]]\ntable = 'outbox'\npreset = 'debezium-router'\n";
-    env.settings.outbox = outbox.to_owned();
-    env.settings.kafka = "topics_max = 1".to_owned();
-    env.write_config();
+    env.configure(set().outbox(outbox.to_owned()).kafka("topics_max = 1"));
     env.assert_usage_error(&["init", "--from-now"], &["topics_max"]);
-    env.settings.outbox = format!("{outbox}topic = 'missing'");
-    env.write_config();
+    env.configure(set().outbox(format!("{outbox}topic = 'missing'")));
     let done = env.run_ok(&["init", "--from-now", "--wait", "100"]);
     assert!(
         done.stderr.contains("topic missing does not exist"),

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, TestEnv};
 use crate::support::worker::Worker;
 use crate::support::{Defer, eventually, within};
@@ -360,8 +361,7 @@ fn an_outbox_attached_to_a_published_table_halts_the_worker() {
     let mut env = TestEnv::new();
     // No more outbox rows are streamed, so only idle position writes, triggered by other WAL,
     // detect the change.
-    env.settings.worker = "idle_interval_ms = 100".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 100"));
     env.sql(root);
     publication(&mut env);
     env.init();
@@ -608,9 +608,11 @@ fn a_copy_killed_half_way_replays_from_its_start() {
     let mut env = TestEnv::new();
     // Slow the worker down so that it can be killed half way, and let only commits advance the
     // position.
-    env.settings.properties = "\"linger.ms\" = 50".to_owned();
-    env.settings.worker = "window_events = 100\nidle_interval_ms = 600000".to_owned();
-    env.write_config();
+    env.configure(
+        set()
+            .properties("\"linger.ms\" = 50")
+            .worker("window_events = 100\nidle_interval_ms = 600000"),
+    );
     env.init();
     let mut worker = env.start_and_deliver(10);
     let before: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
@@ -638,8 +640,7 @@ fn a_copy_killed_half_way_replays_from_its_start() {
         "killed too late: {at_the_kill} rows were in Kafka"
     );
     env.settings.properties.clear();
-    env.settings.worker = "idle_interval_ms = 600000".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 600000"));
     worker = env.start_streaming();
     let (_, verdict) = env.wait_delivered();
     assert!(
@@ -728,8 +729,7 @@ fn other_tables_in_the_publication_are_ignored() {
 #[apply(test)]
 fn the_slot_of_an_idle_outbox_advances_while_other_tables_are_busy() {
     let mut env = TestEnv::new();
-    env.settings.worker = "idle_interval_ms = 500".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 500"));
     env.init();
     let mut worker = env.start_and_deliver(1);
     let mut other = env.postgres.connect("postgres");
@@ -775,8 +775,7 @@ fn an_idle_database_is_not_kept_busy_by_position_writes() {
     for version in ["18", "14"] {
         let postgres = Postgres::start_version(version, &["autovacuum=off"]);
         let mut env = TestEnv::on(Arc::new(postgres), servers::shared_kafka());
-        env.settings.worker = "idle_interval_ms = 100\nposition_interval_ms = 10".to_owned();
-        env.write_config();
+        env.configure(set().worker("idle_interval_ms = 100\nposition_interval_ms = 10"));
         env.init();
         let mut worker = env.start_and_deliver(5);
         let row = "SELECT xmin::text || ' ' || updated_at FROM outbox_tailer.position";

@@ -14,6 +14,7 @@ use serde_json::Value;
 use self::patroni::{Cluster, documented};
 use crate::support::oracle::{self, Committed, Event, Topic};
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{OUTBOX, TestEnv, unique};
 use crate::support::worker::{self, Worker};
 use crate::support::{Defer, eventually};
@@ -22,7 +23,7 @@ use crate::support::{Defer, eventually};
 fn check(config: &Path) -> Vec<Value> {
     eventually("the checks of PostgreSQL complete", || {
         let output = worker::run(config, &["check", "--json"]);
-        let report: Value = serde_json::from_str(&output.stdout).unwrap();
+        let report = output.json();
         let all = ["findings", "notes"].map(|key| report[key].as_array().unwrap().clone());
         let all = all.concat();
         let is_late = |name: &&str| named(&all, name).is_some();
@@ -121,8 +122,7 @@ fn under_cloudnativepg_a_slot_that_is_not_synchronized_is_reported() {
         assert_eq!(severity(&env.config, NAME), "none", "a single instance");
         env.sql("SELECT pg_create_physical_replication_slot('_cnpg_shop_2')");
         assert_eq!(severity(&env.config, NAME), "warning");
-        env.settings.worker = "[recover]\nautomatic = true".to_owned();
-        env.write_config();
+        env.configure(set().worker("[recover]\nautomatic = true"));
         assert_eq!(severity(&env.config, NAME), "note");
         if version == "18" {
             env.reload("SET hot_standby_feedback = on");

@@ -1,5 +1,5 @@
 //! Renders the Helm chart, and runs what its pods would run against real servers.
-//! `scripts/check-deployments.sh` gives the objects to a Kubernetes API server.
+//! `scripts/release/check-deployments.sh` gives the objects to a Kubernetes API server.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -25,7 +25,7 @@ fn render(values: &Value) -> Result<Vec<Value>, String> {
     let helm = dev
         .map_or_else(|| Path::new(ROOT).join(".dev"), PathBuf::from)
         .join("kubernetes-helm");
-    let installed = Command::new(format!("{ROOT}/scripts/conda-forge.sh"))
+    let installed = Command::new(format!("{ROOT}/scripts/install/conda-forge.sh"))
         .arg(&helm)
         .arg("kubernetes-helm")
         .status();

@@ -19,6 +19,7 @@ use crate::support::kafka_proxy::{
 };
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, OUTBOX, POSITIONS, TestEnv};
 use crate::support::users::{ALL, SecuredKafka};
 
@@ -72,11 +73,10 @@ fn use_postgres_proxy(env: &mut TestEnv, edit: fn(&mut [u8])) {
             });
         }
     });
-    env.settings.url = format!(
+    env.configure(set().url(format!(
         "postgres://postgres@127.0.0.1:{port}/{}?sslmode=disable",
         env.database
-    );
-    env.write_config();
+    )));
 }
 
 /// Waits until `check` has the finding `name`, and returns all findings.
@@ -144,8 +144,7 @@ fn promote_in_place(env: &mut TestEnv) {
 fn on_its_own_server() -> TestEnv {
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     env.exempt(POSITIONS, "a crash moves the slot back");
-    env.settings.witness = format!("topic = 'witness.{}'", env.database);
-    env.write_config();
+    env.configure(set().witness(format!("topic = 'witness.{}'", env.database)));
     env
 }
 
@@ -357,9 +356,9 @@ fn a_broker_without_min_insync_replicas_causes_no_warning() {
 }
 
 fn set_prefix(env: &mut TestEnv, login: &str, prefix: &str) {
-    env.settings.kafka =
-        format!("{login}\ndelivery = 'exactly_once'\ntransactional_id_prefix = '{prefix}'");
-    env.write_config();
+    env.configure(set().kafka(format!(
+        "{login}\ndelivery = 'exactly_once'\ntransactional_id_prefix = '{prefix}'"
+    )));
 }
 
 fn with_transactions(kafka: Arc<Kafka>) -> TestEnv {
@@ -451,8 +450,7 @@ fn invalid_prefixes_and_unsendable_extensions_are_rejected() {
     }
     env.settings.properties = "'sasl.oauthbearer.extensions' = 'logicalCluster=lkc-1'".to_owned();
     for source in ["oauth_token_file = 'f'", "oauth_token_command = ['true']"] {
-        env.settings.kafka = source.to_owned();
-        env.write_config();
+        env.configure(set().kafka(source.to_owned()));
         env.assert_usage_error(&["init"], &["extensions cannot be sent", "oidc"]);
     }
 }

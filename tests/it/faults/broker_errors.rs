@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::eventually;
 use crate::support::servers::{self, Kafka};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::timeouts::run_parallel;
 use crate::support::users::{send, string};
@@ -62,8 +63,7 @@ fn an_oversized_compressed_event_is_reported_with_the_limit_that_applies() {
         &limit,
     );
     env.exempt(EVENTS, "the event is unpublishable");
-    env.settings.properties = "\"compression.type\" = \"lz4\"".to_owned();
-    env.write_config();
+    env.configure(set().properties("\"compression.type\" = \"lz4\""));
     env.init();
     let mut worker = env.start_streaming();
     insert_large(&mut env, 200_000);
@@ -82,11 +82,10 @@ fn an_oversized_compressed_event_is_reported_with_the_limit_that_applies() {
 fn an_event_with_a_future_timestamp_column_halts_the_worker_and_can_be_skipped() {
     let mut env = TestEnv::new();
     env.sql("ALTER TABLE outbox_event ADD valid_from timestamptz DEFAULT now()");
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}\ntimestamp_column = 'valid_from'",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.init();
     env.insert(1, 3);
     let ahead = "INSERT INTO outbox_event (order_id, revision, event_type, payload, valid_from)
@@ -118,11 +117,10 @@ fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
         OUTBOX,
         &limit,
     );
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}\ntimestamp = 'commit'",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.init();
     eventually("check reports the limit", || {
         let checked = env.run(&["check", "--json"]).stdout;

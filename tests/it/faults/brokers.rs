@@ -8,6 +8,7 @@ use crate::delivery::exactly_once::VISIBLE_LATER;
 use crate::faults::servers_fail::{wait_for_more_events, wait_until_confirmed};
 use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Kafka, free_port};
+use crate::support::settings::set;
 use crate::support::test_env::{Invariant, Load, TestEnv};
 use crate::support::{env_number, eventually, oracle};
 
@@ -45,8 +46,7 @@ fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
         "a resumed or new leader may report a stale end offset",
     );
     // Makes librdkafka log its epoch bumps.
-    env.settings.properties = "debug = 'eos'".to_owned();
-    env.write_config();
+    env.configure(set().properties("debug = 'eos'"));
     let mut worker = env.start_with(&["--log", "debug"]);
     worker.wait_until_streaming();
     let load = Load::start(&env, 3, Duration::from_millis(2));
@@ -130,9 +130,11 @@ fn commands_and_starts_succeed_while_one_broker_is_down() {
     let (brokers, mut env) = cluster();
     env.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
     env.brokers = Vec::from_iter(brokers.iter().map(|b| format!("127.0.0.1:{}", b.port))).join(",");
-    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    env.settings.worker = "idle_interval_ms = 100".to_owned();
-    env.write_config();
+    env.configure(
+        set()
+            .kafka("delivery = 'exactly_once'")
+            .worker("idle_interval_ms = 100"),
+    );
     env.start_and_deliver(5).stop();
     brokers[2].stop("TERM");
     wait_for_isr(&env, 2);
@@ -161,8 +163,7 @@ fn commands_and_starts_succeed_while_one_broker_is_down() {
         worker.stop();
     }
     env.insert(1, 5);
-    env.wait_slot_released();
-    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    env.drop_slot();
     env.run_ok(&["recover"]);
     env.wait_delivered();
 }
@@ -216,8 +217,7 @@ fn a_broker_that_is_cut_off_from_the_controller_causes_no_stall_and_no_false_ala
         oracle::led_by(topic, brokers[1].port).is_some_and(|led| !led.is_empty())
     };
     let witness = (0..50).map(create).find(is_on_broker_2).unwrap();
-    env.settings.witness = format!("topic = '{}'", witness.name);
-    env.write_config();
+    env.configure(set().witness(format!("topic = '{}'", witness.name)));
     env.init();
     let write = |env: &mut TestEnv| (1..=20).for_each(|key| env.insert(key, 1));
     let mut worker = env.start_streaming();

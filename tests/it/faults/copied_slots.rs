@@ -12,6 +12,7 @@ use crate::outbox::prune::{self, eager, stored, watermark_passed};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Postgres, no_postgres_19};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
 
@@ -156,12 +157,7 @@ fn all_arrive(env: &mut TestEnv) -> usize {
 }
 
 fn ids(env: &mut TestEnv, query: &str) -> BTreeSet<String> {
-    env.client
-        .query(query, &[])
-        .unwrap()
-        .iter()
-        .map(|row| row.get(0))
-        .collect()
+    env.texts(query)
 }
 
 /// Starts a worker, which must halt without publishing or confirming anything.
@@ -258,8 +254,7 @@ fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
     let owner = env.settings.url.clone();
     env.log_in_as_tailer();
     let mut worker = halts(&mut env);
-    env.settings.url = owner;
-    env.write_config();
+    env.configure(set().url(owner));
     let early = env.run(&["accept-gap", "--wait", "1"]);
     assert!(
         early.code == Some(4) && early.stderr.contains("older transactions"),
@@ -378,8 +373,7 @@ fn a_copy_that_becomes_consistent_before_the_position_keeps_streaming() {
 #[apply(test)]
 fn a_start_waits_for_a_synchronized_standby_and_reports_no_gap() {
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
-    env.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
-    env.write_config();
+    env.configure(set().observe(format!("listen = '127.0.0.1:{}'", servers::free_port())));
     env.init();
     env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
     env.reload("SET synchronized_standby_slots = 'standby'");

@@ -12,6 +12,7 @@ use crate::faults::servers_fail::{wait_for_more_events, wait_until_confirmed};
 use crate::support::eventually;
 use crate::support::oracle;
 use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv};
 use crate::support::worker;
 
@@ -131,11 +132,10 @@ fn the_worker_survives_a_full_kafka_disk() {
 fn a_full_witness_disk_delays_only_the_confirmation() {
     let disk = Disk::new(1).unwrap();
     let mut env = TestEnv::new();
-    env.settings.witness = format!(
+    env.configure(set().witness(format!(
         "kind = 'file'\nfile = '{}'",
         disk.path.join("witness.json").display()
-    );
-    env.write_config();
+    )));
     env.init();
     let mut worker = env.start_and_deliver(10);
     disk.fill();

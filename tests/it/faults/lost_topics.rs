@@ -9,6 +9,7 @@ use crate::outbox::prune::{calm, prune, stored, watermark_passed};
 use crate::setup::check::{findings, names};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
 use crate::support::worker::Worker;
 
@@ -18,8 +19,7 @@ const LOST: &str = "has lost events that Kafka had acknowledged";
 fn delivered(kafka: &str) -> (TestEnv, Worker) {
     let mut env = calm();
     env.exempt(EVENTS, "the topic is deleted");
-    kafka.clone_into(&mut env.settings.kafka);
-    env.write_config();
+    env.configure(set().kafka(kafka));
     env.init();
     let worker = env.start_streaming();
     env.insert(1, 5);
@@ -45,7 +45,7 @@ pub fn recreate(env: &mut TestEnv, partitions: i32) {
 
 fn status(env: &TestEnv) -> Value {
     eventually("both servers answer in time", || {
-        let json: Value = serde_json::from_str(&env.run(&["status", "--json"]).stdout).unwrap();
+        let json = env.run(&["status", "--json"]).json();
         let kafka = json["errors"]["kafka"].as_str();
         let answered = kafka.is_none_or(|error| error.contains("does not exist"));
         (answered && json["errors"]["postgres"].is_null()).then_some(json)
@@ -219,7 +219,7 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
         (&["backfill", "--json"][..], "published"),
         (&["backfill", "--json", "--dry-run"], "events"),
     ] {
-        let report: Value = serde_json::from_str(&env.run_ok(arguments).stdout).unwrap();
+        let report = env.run_ok(arguments).json();
         assert!(
             report[key] == 5 && report["omitted"]["dead_letter"] == 2,
             "{report}"
@@ -323,8 +323,7 @@ fn a_witness_topic_that_expires_or_is_deleted_is_reported() {
     let mut env = TestEnv::new();
     let policy = [("cleanup.policy", "compact,delete")];
     let witness = Topic::create(&env.topic.brokers, &unique(), 1, &policy);
-    env.settings.witness = format!("topic = '{}'", witness.name);
-    env.write_config();
+    env.configure(set().witness(format!("topic = '{}'", witness.name)));
     env.init();
     let found = findings(&env, &[]);
     let warning = found

@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::faults::servers_fail::{wait_for_more_events, wait_until_confirmed};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{Invariant, Load, TestEnv};
 use crate::support::worker::Worker;
 
@@ -107,8 +108,7 @@ fn delivering() -> (TestEnv, Worker) {
     );
     // When events stop arriving, the worker notices the change only through other WAL, so check
     // that often.
-    env.settings.worker = "idle_interval_ms = 100".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 100"));
     env.use_separate_publication();
     env.init();
     let worker = env.start_streaming();
@@ -188,11 +188,10 @@ fn following_the_hint_resumes_after_the_outbox_is_renamed() {
     let message = worker.wait_for_refusal("publication");
     assert!(message.contains("its new name in"), "{message}");
     worker.stop();
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'public.events'\ntopic = {:?}",
         env.topic.name
-    );
-    env.write_config();
+    )));
     let mut worker = env.start();
     worker.wait_for_refusal("publication");
     follow(&mut env, &message);
@@ -208,11 +207,10 @@ fn an_outbox_renamed_while_no_worker_runs_is_recognized_as_the_same_table() {
     worker.stop();
     env.insert(1, 5);
     env.sql("ALTER TABLE outbox_event RENAME TO events");
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'public.events'\ntopic = {:?}",
         env.topic.name
-    );
-    env.write_config();
+    )));
     let checked = env.run(&["check"]);
     assert!(
         checked
@@ -282,11 +280,10 @@ fn following_the_hint_resumes_after_the_key_column_is_dropped() {
         "{message}"
     );
     worker.stop();
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}\nkey = ['order_id', 'aggregateid']",
         env.topic.name
-    );
-    env.write_config();
+    )));
     let mut worker = env.start_streaming();
     insert(&mut env, "payload", 7);
     assert_eq!(wait_until_confirmed(&mut env), 0);

@@ -12,6 +12,7 @@ use crate::support::env_number;
 use crate::support::proxy::Direction::{ToClient, ToServer};
 use crate::support::proxy::Fault::{Corrupt, Cut, Hold};
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{Load, TestEnv};
 
 /// Sets `wal_sender_timeout` for the worker's sessions: the time that the server waits for a silent
@@ -198,8 +199,7 @@ fn a_silent_postgresql_connection_is_closed_and_reopened() {
     env.init();
     let proxy = postgres_through_a_proxy(&mut env);
     wal_sender_timeout(&mut env, 3);
-    env.settings.postgres = "silence_timeout_ms = 2000\nconnect_timeout_ms = 1000".to_owned();
-    env.write_config();
+    env.configure(set().postgres("silence_timeout_ms = 2000\nconnect_timeout_ms = 1000"));
     let mut worker = env.start_streaming();
     env.insert(1, 10);
     env.wait_delivered();
@@ -222,8 +222,7 @@ fn a_silent_sql_session_is_closed_even_while_the_stream_is_alive() {
     let mut env = TestEnv::new();
     env.init();
     let proxy = postgres_through_a_proxy(&mut env);
-    env.settings.postgres = "silence_timeout_ms = 1000".to_owned();
-    env.write_config();
+    env.configure(set().postgres("silence_timeout_ms = 1000"));
     let mut worker = env.start_and_deliver(10);
     proxy.inject_fault(SQL, Hold(ToServer));
     env.insert(1, 10);
@@ -282,8 +281,7 @@ fn the_worker_detects_and_survives_a_frozen_postgresql() {
         servers::shared_kafka(),
     );
     env.init();
-    env.settings.postgres = "silence_timeout_ms = 2000\nconnect_timeout_ms = 1000".to_owned();
-    env.write_config();
+    env.configure(set().postgres("silence_timeout_ms = 2000\nconnect_timeout_ms = 1000"));
     let mut worker = env.start_streaming();
     env.insert(1, 10);
     env.wait_delivered();

@@ -11,6 +11,7 @@ use crate::setup::check::findings;
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Topic};
 use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
 
@@ -297,8 +298,7 @@ fn a_slot_advanced_while_the_worker_starts_halts_it() {
 #[before_release]
 fn a_change_that_waits_for_synchronous_replication_holds_back_the_position() {
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
-    env.settings.worker = "idle_interval_ms = 50".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 50"));
     let mut worker = streaming(&mut env);
     env.wait_confirmed();
     env.sql("ALTER SYSTEM SET synchronous_standby_names = 'nobody'");
@@ -345,8 +345,7 @@ fn a_change_that_waits_for_synchronous_replication_holds_back_the_position() {
 #[apply(test)]
 fn lowering_the_size_limit_while_streaming_makes_no_event_unpublishable() {
     let mut env = TestEnv::new();
-    env.settings.properties = "\"linger.ms\" = 100".to_owned();
-    env.write_config();
+    env.configure(set().properties("\"linger.ms\" = 100"));
     let mut worker = streaming(&mut env);
     env.wait_confirmed();
     env.topic.set("max.message.bytes", "3000");
@@ -470,8 +469,7 @@ fn a_publication_recreated_under_load_halts_the_worker() {
 fn changed_and_back(there: &str, back: &str) {
     let mut env = TestEnv::new();
     // Both changes happen between two checks of the publication.
-    env.settings.worker = "position_interval_ms = 600000".to_owned();
-    env.write_config();
+    env.configure(set().worker("position_interval_ms = 600000"));
     let mut worker = streaming(&mut env);
     let name = env.publication.clone();
     env.sql(&there.replace("$P", &name));
@@ -562,8 +560,7 @@ fn a_table_swapped_with_a_copy_halts_the_worker() {
 #[apply(test)]
 fn a_dropped_table_halts_the_worker() {
     let mut env = TestEnv::new();
-    env.settings.worker = "idle_interval_ms = 100".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 100"));
     let worker = streaming(&mut env);
     env.wait_confirmed();
     env.sql("DROP TABLE outbox_event; CREATE TABLE noise AS SELECT repeat('x', 900) FROM generate_series(1, 2000)");
@@ -598,11 +595,10 @@ fn a_renamed_key_column_halts_the_worker_and_loses_nothing() {
     // The WAL has the row with the other column name, so the configuration must list both.
     let (mut worker, _) = assert_stays_halted(&mut env, worker, "columns");
     worker.stop();
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}\nkey = ['order_id', 'aggregateid']",
         env.topic.name
-    );
-    env.write_config();
+    )));
     let mut worker = env.start_streaming();
     env.wait_delivered();
     env.wait_confirmed();
@@ -637,8 +633,7 @@ fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
     for ends_the_session in [false, true] {
         let mut env = TestEnv::new();
         if ends_the_session {
-            env.settings.worker = "position_interval_ms = 600000".to_owned();
-            env.write_config();
+            env.configure(set().worker("position_interval_ms = 600000"));
         }
         let mut worker = streaming(&mut env);
         if !ends_the_session {
@@ -838,8 +833,7 @@ pub fn small_limit(properties: &str) -> TestEnv {
         OUTBOX,
         &limit,
     );
-    env.settings.properties = properties.to_owned();
-    env.write_config();
+    env.configure(set().properties(properties.to_owned()));
     env
 }
 
@@ -1019,13 +1013,15 @@ fn the_invalid_event_in_a_rejected_batch_is_identified() {
             env.topic.name
         )
     };
-    env.settings.outbox = format!(
-        "{}{}timestamp = 'commit'\n",
-        outbox("outbox_event"),
-        outbox("late")
+    env.configure(
+        set()
+            .outbox(format!(
+                "{}{}timestamp = 'commit'\n",
+                outbox("outbox_event"),
+                outbox("late")
+            ))
+            .properties("\"linger.ms\" = 100"),
     );
-    env.settings.properties = "\"linger.ms\" = 100".to_owned();
-    env.write_config();
     env.init();
     let mut worker = env.start_and_deliver(1);
     // Suspend the worker until the commit is too old. It then sends the three transactions as one

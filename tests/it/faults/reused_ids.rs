@@ -8,6 +8,7 @@ use crate::migration::handover::restored;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
@@ -41,9 +42,11 @@ pub fn environment(id: &str, witness: &str, delivery: &str) -> TestEnv {
     );
     env.exempt(EVENTS, "two histories share one topic");
     env.exempt(POSITIONS, "there are two slots and two rows");
-    env.settings.witness = witness.to_owned();
-    env.settings.kafka = format!("delivery = '{delivery}'");
-    env.write_config();
+    env.configure(
+        set()
+            .witness(witness.to_owned())
+            .kafka(format!("delivery = '{delivery}'")),
+    );
     env.init();
     env
 }
@@ -158,11 +161,6 @@ fn recover(env: &TestEnv, arguments: &[&str]) -> (CommandOutput, Value) {
     (output, report)
 }
 
-fn drop_slot(env: &mut TestEnv) {
-    env.wait_slot_released();
-    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
-}
-
 /// Checks that `warning` lists the ids from `first` on, and that its statement moves the sequence past all lost ids.
 fn check_warning(env: &mut TestEnv, warning: &str, first: i64, reused: usize) {
     let after = |events: usize| first + i64::try_from(events).unwrap();
@@ -247,12 +245,11 @@ fn recover_lists_reused_ids_that_are_members_of_a_json_column() {
            $$ BEGIN NEW.meta := jsonb_build_object('id', NEW.event_id); RETURN NEW; END $$;
          CREATE TRIGGER set_meta BEFORE INSERT ON outbox_event FOR EACH ROW EXECUTE FUNCTION set_meta()",
     );
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nid = 'number'
          members.number = {{ column = 'meta', path = 'id', type = 'bigint' }}",
         env.topic.name
-    );
-    env.write_config();
+    )));
     fail_over(&mut env, Failure::Promotion, LOST);
     let first = reissue(&mut env, 20);
     let (ended, _) = recover(&env, &[]);
@@ -272,7 +269,7 @@ fn a_worker_that_keeps_its_slot_warns_and_a_later_recover_still_distrusts_the_lo
     worker.stop();
     assert_eq!(env.topic.count(), i64::try_from(before + 21).unwrap());
     env.insert(1, 5);
-    drop_slot(&mut env);
+    env.drop_slot();
     let (ended, report) = recover(&env, &[]);
     assert!(report["unproven"].as_u64().unwrap() >= 5, "{ended:#?}");
     let last = (first + 25).to_string();
@@ -313,7 +310,7 @@ fn a_rerun_recognizes_its_own_records_and_a_later_recover_remembers_the_loss() {
     assert_eq!(report["published"], 0, "{ended:#?}");
 
     env.insert(1, 7);
-    drop_slot(&mut env);
+    env.drop_slot();
     let (ended, report) = recover(&env, &[]);
     assert_eq!(report["published"], 7, "{ended:#?}");
     assert_eq!(env.topic.read().len(), before + 27);
@@ -363,8 +360,7 @@ fn a_worker_that_may_not_read_the_outbox_still_prints_the_setval() {
     let url = env.settings.url.clone();
     let port = env.postgres.port.to_string();
     fail_over(&mut env, Failure::Promotion, LOST);
-    env.settings.url = url.replace(&port, &env.postgres.port.to_string());
-    env.write_config();
+    env.configure(set().url(url.replace(&port, &env.postgres.port.to_string())));
     let mut worker = env.start();
     let logged = worker.wait_for_log(WARNING);
     assert!(
@@ -444,9 +440,9 @@ fn a_topic_that_only_the_lost_history_used_is_searched() {
         1,
         &[],
     );
-    env.settings.outbox =
-        format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{prefix}.{{event_type}}'\n");
-    env.write_config();
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{prefix}.{{event_type}}'\n"
+    )));
     let mut worker = env.start_streaming();
     publish(&mut env, KEPT);
     let standby = Postgres::stopped_standby_of(&env.postgres, &[]);

@@ -12,6 +12,7 @@ use outbox_tailer::internal::{WitnessSink, WitnessWriter};
 use crate::monitoring::metrics::wait_for_metric;
 use crate::support::oracle::{self, Committed, Topic};
 use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv};
 use crate::support::worker::Worker;
 use crate::support::{env_number, eventually};
@@ -49,8 +50,7 @@ fn kills_at_random_moments_lose_and_reorder_nothing() {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut env = TestEnv::new();
     // Keep events in flight for a while, so that some kills interrupt them.
-    env.settings.properties = "\"linger.ms\" = 20".to_owned();
-    env.write_config();
+    env.configure(set().properties("\"linger.ms\" = 20"));
     env.init();
     let load = Load::start(&env, 3, Duration::from_millis(1));
     let kills = env_number("OUTBOX_KILLS", 8);
@@ -128,8 +128,7 @@ pub fn wait_until_sent(env: &mut TestEnv) {
 fn sigterm_while_kafka_is_down_ends_in_time_and_reports_undelivered_events() {
     const SHUTDOWN: Duration = Duration::from_millis(1500);
     let mut env = own_kafka();
-    env.settings.worker = format!("shutdown_timeout_ms = {}", SHUTDOWN.as_millis());
-    env.write_config();
+    env.configure(set().worker(format!("shutdown_timeout_ms = {}", SHUTDOWN.as_millis())));
     env.init();
     let mut worker = env.start_and_deliver(10);
     env.kafka.stop("KILL");
@@ -156,8 +155,7 @@ fn sigterm_while_kafka_is_down_ends_in_time_and_reports_undelivered_events() {
 #[before_release]
 fn a_second_signal_forces_the_exit() {
     let mut env = own_kafka();
-    env.settings.worker = "shutdown_timeout_ms = 600000".to_owned();
-    env.write_config();
+    env.configure(set().worker("shutdown_timeout_ms = 600000"));
     env.init();
     let mut worker = env.start_streaming();
     env.kafka.stop("KILL");
@@ -244,9 +242,11 @@ fn a_fast_shutdown_does_not_wait_for_an_idle_worker() {
 fn a_fast_shutdown_does_not_wait_for_a_backlog() {
     let mut env = own_postgres(&[NO_SENDER_TIMEOUT]);
     // Slow the worker down, so that the shutdown happens in the middle of the backlog.
-    env.settings.properties = "\"linger.ms\" = 50".to_owned();
-    env.settings.worker = "window_events = 200".to_owned();
-    env.write_config();
+    env.configure(
+        set()
+            .properties("\"linger.ms\" = 50")
+            .worker("window_events = 200"),
+    );
     env.init();
     env.insert_in_transactions(1, 20_000, 10);
     let mut worker = env.start_streaming();
@@ -299,9 +299,11 @@ fn outage(signal: &str) {
     let outage = Duration::from_secs(env_number("OUTBOX_OUTAGE_S", 14));
     let postgres = Postgres::start(&["wal_sender_timeout=13s"]);
     let mut env = TestEnv::on(Arc::new(postgres), Arc::new(Kafka::start(&[])));
-    env.settings.properties =
-        "\"socket.timeout.ms\" = 2000\n\"topic.metadata.propagation.max.ms\" = 2000".to_owned();
-    env.write_config();
+    env.configure(
+        set().properties(
+            "\"socket.timeout.ms\" = 2000\n\"topic.metadata.propagation.max.ms\" = 2000",
+        ),
+    );
     env.init();
     let mut worker = env.start_streaming();
     let load = Load::start(&env, 2, Duration::from_millis(2));
@@ -334,8 +336,7 @@ fn outage(signal: &str) {
 fn the_worker_survives_a_frozen_broker() {
     let postgres = Postgres::start(&["wal_sender_timeout=10s"]);
     let mut env = TestEnv::on(Arc::new(postgres), Arc::new(Kafka::start(&[])));
-    env.settings.properties = "\"socket.timeout.ms\" = 2000".to_owned();
-    env.write_config();
+    env.configure(set().properties("\"socket.timeout.ms\" = 2000"));
     env.init();
     let mut worker = env.start_streaming();
     let load = Load::start(&env, 2, Duration::from_millis(2));
@@ -359,9 +360,11 @@ fn the_worker_survives_a_frozen_broker() {
 fn the_worker_survives_a_fenced_broker() {
     let mut env = own_kafka();
     // Turn off librdkafka's occasional recovery, and make its statistics report the loss quickly.
-    env.settings.properties =
-        "\"metadata.recovery.strategy\" = \"none\"\n\"statistics.interval.ms\" = 500".to_owned();
-    env.write_config();
+    env.configure(
+        set().properties(
+            "\"metadata.recovery.strategy\" = \"none\"\n\"statistics.interval.ms\" = 500",
+        ),
+    );
     env.init();
     let mut worker = env.start_streaming();
     let load = Load::start(&env, 2, Duration::from_millis(2));
@@ -384,10 +387,11 @@ fn the_worker_survives_a_fenced_broker() {
 fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
     let mut env = own_kafka();
     env.exempt(EVENTS, crate::delivery::exactly_once::VISIBLE_LATER);
-    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    env.settings.properties =
-        "'metadata.recovery.strategy' = 'none'\n'statistics.interval.ms' = 500".to_owned();
-    env.write_config();
+    env.configure(
+        set()
+            .kafka("delivery = 'exactly_once'")
+            .properties("'metadata.recovery.strategy' = 'none'\n'statistics.interval.ms' = 500"),
+    );
     env.init();
     let mut worker = env.start_streaming();
     let load = Load::start(&env, 2, Duration::from_millis(20));
@@ -467,8 +471,7 @@ fn start_fenced(kafka: &Kafka) {
 fn the_worker_waits_until_a_deleted_topic_is_recreated() {
     let mut env = TestEnv::new();
     env.exempt(EVENTS, "the topic's records are deleted with it");
-    env.settings.properties = "\"topic.metadata.propagation.max.ms\" = 2000".to_owned();
-    env.write_config();
+    env.configure(set().properties("\"topic.metadata.propagation.max.ms\" = 2000"));
     env.init();
     let mut worker = env.start_and_deliver(50);
     let (confirmed, _) = env.positions();
@@ -557,8 +560,7 @@ fn a_standby_worker_survives_a_login_failure_that_is_fatal_at_startup() {
 fn a_frozen_worker_that_resumes_after_a_takeover_changes_neither_epoch_nor_order() {
     let mut env = TestEnv::new();
     // Keep many events in flight, so that the frozen worker has records to send when it resumes.
-    env.settings.properties = "\"linger.ms\" = 20".to_owned();
-    env.write_config();
+    env.configure(set().properties("\"linger.ms\" = 20"));
     env.init();
     let load = Load::start(&env, 4, Duration::ZERO);
     let mut first = env.start_streaming();
@@ -674,8 +676,7 @@ fn init_and_startup_do_not_block_on_a_wildcard_in_synchronous_standby_names() {
 #[before_release]
 fn a_deadlock_between_a_publication_change_and_the_worker_is_reported() {
     let mut env = own_postgres(&["max_replication_slots=2"]);
-    env.settings.worker = "idle_interval_ms = 50".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 50"));
     env.init();
     let mut worker = env.start_streaming();
     env.sql("SET synchronous_commit = local");
@@ -760,8 +761,7 @@ fn the_worker_waits_while_a_privilege_on_the_position_table_is_revoked() {
 #[before_release]
 fn a_small_producer_queue_and_an_unavailable_broker_only_delay_the_stream() {
     let mut env = own_kafka();
-    env.settings.properties = "\"queue.buffering.max.messages\" = 1000".to_owned();
-    env.write_config();
+    env.configure(set().properties("\"queue.buffering.max.messages\" = 1000"));
     env.init();
     env.insert_in_transactions(1, 10_000, 100);
     env.kafka.stop("KILL");

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 fn new_env(server: Postgres, witness: &str) -> TestEnv {
     let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
     env.exempt(EVENTS, "two histories share one topic");
     env.exempt(POSITIONS, "there are two slots and two rows");
-    env.settings.witness = witness.to_owned();
-    env.write_config();
+    env.configure(set().witness(witness.to_owned()));
     env
 }
 
@@ -200,11 +200,10 @@ fn on_another_server_recover_warns_of_ids_that_a_sequence_issues_twice() {
         table,
         &[],
     );
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'outbox'\npreset = 'debezium'\nheaders = []\ntopic = '{}'\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.init();
     env.exempt(
         POSITIONS,
@@ -236,8 +235,7 @@ fn an_unparsable_witness_halts_the_worker_and_start_over_rewrites_it() {
     let mut env = TestEnv::new();
     env.exempt(EVENTS, "--start-over abandons events");
     env.exempt(POSITIONS, "--start-over creates another slot");
-    env.settings.witness = format!("kind = 'file'\nfile = '{}'", file.display());
-    env.write_config();
+    env.configure(set().witness(format!("kind = 'file'\nfile = '{}'", file.display())));
     env.init();
     deliver(&mut env, 10);
     std::fs::write(&file, "").unwrap();
@@ -424,8 +422,7 @@ fn a_clone_of_a_streaming_original_is_refused() {
 fn the_position_row_precedes_the_witness_and_the_witness_precedes_the_slot() {
     let mut env = TestEnv::new();
     let topic = format!("{}.witness", env.database);
-    env.settings.witness = format!("topic = '{topic}'");
-    env.write_config();
+    env.configure(set().witness(format!("topic = '{topic}'")));
     env.init();
     let witness = Topic::at(&env.brokers, &topic, 1);
     let mut worker = env.start_streaming();
@@ -457,8 +454,7 @@ fn the_position_row_precedes_the_witness_and_the_witness_precedes_the_slot() {
 fn the_worker_waits_for_a_missing_witness_topic_and_init_creates_it() {
     let mut env = TestEnv::new();
     env.init();
-    env.settings.witness = format!("topic = '{}.late'", env.database);
-    env.write_config();
+    env.configure(set().witness(format!("topic = '{}.late'", env.database)));
     let mut worker = env.start();
     let message = worker.wait_for_log(&format!(
         "witness topic {}.late does not exist",

@@ -27,6 +27,7 @@ use crate::setup::init::configure;
 use crate::support::oracle::{self, Topic};
 use crate::support::poller::{self, Poller};
 use crate::support::servers::Postgres;
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, POSITIONS, TestEnv};
 use crate::support::worker::{self, Worker};
 use crate::support::{eventually, servers};
@@ -550,8 +551,7 @@ fn bypassing_trigger(env: &mut TestEnv, write: impl Fn(&mut TestEnv)) {
 #[apply(test)]
 fn new_rows_are_stream_owned_whatever_the_application_writes() {
     let mut env = shop(poller::TABLES);
-    env.settings.worker = "watermark_interval_ms = 1".to_owned();
-    env.write_config();
+    env.configure(set().worker("watermark_interval_ms = 1"));
     (0..3).for_each(|_| pay_all(&mut env, 1..11));
     let before = env.inventory();
     let plan = env.run_ok(&["cutover", "--dry-run"]);
@@ -1138,8 +1138,7 @@ fn rerunning_a_cutover_does_not_move_the_cutover_lsn() {
             env.topic.name
         )
     };
-    env.settings.outbox = ["outbox_event", "other_event"].map(entry).concat();
-    env.write_config();
+    env.configure(set().outbox(["outbox_event", "other_event"].map(entry).concat()));
     env.assert_usage_error(&["cutover"], &["was created without table", "other_event"]);
 }
 
@@ -1356,8 +1355,7 @@ fn a_table_that_never_had_pollers_is_not_handed_back() {
             env.topic.name
         )
     };
-    env.settings.outbox = ["outbox_event", "other_event"].map(entry).concat();
-    env.write_config();
+    env.configure(set().outbox(["outbox_event", "other_event"].map(entry).concat()));
     env.run_ok(&["init"]);
     env.assert_usage_error(&["handback"], &["other_event never had pollers"]);
 }
@@ -1481,11 +1479,10 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
     );
     env.sql(poller::TABLES);
     let configure = |env: &mut TestEnv, table: &str| {
-        env.settings.outbox = format!(
+        env.configure(set().outbox(format!(
             "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n",
             env.topic.name
-        );
-        env.write_config();
+        )));
     };
     for (table, expected) in [
         ("without", "no column \"published_at\""),
@@ -1507,8 +1504,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
         }
     }
     configure(&mut env, "outbox_event");
-    env.settings.postgres = "row_filter = true".to_owned();
-    env.write_config();
+    env.configure(set().postgres("row_filter = true"));
     env.assert_usage_error(
         &["cutover"],
         &["postgres.row_filter", "take over the whole outbox"],
@@ -1783,11 +1779,10 @@ fn cutover_works_with_a_custom_schema_and_ownership_column() {
         tables,
         &[],
     );
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'sales.events'\ntopic = {:?}\nid = 'id'\nkey = 'order_id'\nheaders = []\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
     let check = |more: &[&str]| {
         env.run(&[&["check", "--for", "cutover"], more].concat())
             .stdout

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::support::oracle::{Message, Topic};
 use crate::support::servers::{ROOT, shared_kafka, shared_postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::verification::verify;
 
@@ -194,15 +195,10 @@ fn with_tables(tables: &str) -> TestEnv {
     env
 }
 
-fn drop_slot(env: &mut TestEnv) {
-    env.wait_slot_released();
-    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
-}
-
 /// Returns the names of the faults, warnings and notes that `check` reports.
 fn findings(env: &TestEnv) -> Vec<String> {
     let output = env.run_retrying_timeouts(&["check", "--json"]);
-    let report: Value = serde_json::from_str(&output.stdout).unwrap();
+    let report = output.json();
     let lists = report.as_object().unwrap().values();
     let all = lists.filter_map(Value::as_array).flatten();
     all.filter_map(|finding| Some(finding["name"].as_str()?.to_owned()))
@@ -290,7 +286,7 @@ impl RecipeEnv {
         self.assert_published();
         worker.stop();
         self.insert();
-        drop_slot(&mut self.env);
+        self.env.drop_slot();
         self.env.run_ok(&["recover", "--wait", "100"]);
         self.assert_published();
     }
@@ -335,8 +331,7 @@ fn the_recipes_with_a_row_filter_leave_the_other_rows_alone() {
         site.env.write_config();
         site.env
             .assert_usage_error(&["init"], &["other_rows", "postgres.row_filter"]);
-        site.env.settings.postgres = postgres;
-        site.env.write_config();
+        site.env.configure(set().postgres(postgres));
         site.stream_and_recover();
         let found = findings(&site.env);
         let has = |name: &str| found.iter().any(|found| found == name);
@@ -410,11 +405,10 @@ fn cutover_drains_every_row_although_their_ids_are_equal() {
         r#"CREATE TABLE events (n serial, payload jsonb, published_at timestamptz);
            INSERT INTO events (payload) SELECT '{"id": 1}' FROM generate_series(1, 1010)"#,
     );
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'm'\nkey = 'n'\nheaders = []\nmembers.m = {{ column = 'payload', path = 'id' }}",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.run_ok(&["cutover", "--drain", "--wait", "100"]);
     assert_eq!(env.topic.count(), 1010);
 }

@@ -14,6 +14,7 @@ use crate::setup::init::configure;
 use crate::support::eventually;
 use crate::support::oracle;
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput, Worker};
 
@@ -28,8 +29,7 @@ fn streaming(version: &str, tables: &str) -> (TestEnv, Worker) {
         "the test compares the topic with the table at the end",
     );
     env.exempt(POSITIONS, "the two servers have unrelated LSNs");
-    env.settings.worker = "idle_interval_ms = 100".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 100"));
     let created = env.run(&["init"]);
     assert_eq!(created.code, Some(0), "{}", created.stderr);
     let worker = env.start_streaming();

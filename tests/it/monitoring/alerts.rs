@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Kafka, Postgres, ROOT, debian_package, no_postgres_19};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, TestEnv};
 
 #[allow(dead_code)] // `tests/docker` uses the rest
@@ -295,8 +296,7 @@ fn alerts_fire_and_clear_and_the_dashboard_has_data() {
     // Use dedicated servers, because the WAL of other tests would look like lag.
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), Arc::new(Kafka::start(&[])));
     let port = servers::free_port();
-    env.settings.observe = format!("listen = '127.0.0.1:{port}'");
-    env.write_config();
+    env.configure(set().observe(format!("listen = '127.0.0.1:{port}'")));
     env.init();
     let mut worker = env.start_streaming();
     let exporter = exporter(&env);

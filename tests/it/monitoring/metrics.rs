@@ -11,6 +11,7 @@ use crate::faults::network_faults::signal_all;
 use crate::faults::servers_fail::wait_until_confirmed;
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{Load, TestEnv};
 use crate::support::worker::Worker;
 
@@ -71,8 +72,7 @@ fn slot_value(env: &mut TestEnv, what: &str) -> f64 {
 #[before_release]
 fn the_metrics_agree_with_those_of_the_servers() {
     let (mut env, proxy) = kafka_through_a_proxy();
-    env.settings.observe = "listen = '127.0.0.1:0'\nwal_budget_bytes = 10_000_000_000".to_owned();
-    env.write_config();
+    env.configure(set().observe("listen = '127.0.0.1:0'\nwal_budget_bytes = 10_000_000_000"));
     let mut worker = env.start_streaming();
     for key in 1..=10 {
         env.insert(key, 5);
@@ -140,8 +140,7 @@ fn the_metrics_agree_with_those_of_the_servers() {
 fn duplicates_and_latencies_agree_with_the_topic() {
     let mut env = TestEnv::new();
     // Delay position writes, so that acknowledged events are published again after a reconnect.
-    env.settings.worker = "position_interval_ms = 600000".to_owned();
-    env.write_config();
+    env.configure(set().worker("position_interval_ms = 600000"));
     env.init();
     let mut worker = env.start_streaming();
     let began = Instant::now();
@@ -234,8 +233,7 @@ fn an_old_transaction_retains_wal_that_is_confirmed() {
     // Use a dedicated server, because the open transaction would keep other tests from creating
     // slots.
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
-    env.settings.worker = "idle_interval_ms = 100".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 100"));
     env.init();
     let mut worker = env.start_streaming();
     let mut old = env.connect();
@@ -412,24 +410,22 @@ fn a_standby_that_could_not_take_over_is_not_ready() {
     let topic = env.topic.name.clone();
     let outbox =
         |topic: &str| format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'");
-    env.settings.outbox = outbox("not-there");
-    env.write_config();
+    env.configure(set().outbox(outbox("not-there")));
     let mut standby = env.start();
     says(&mut standby, 503, "topic not-there does not exist");
     standby.kill();
-    env.settings.outbox = outbox(&topic);
-    env.settings.witness = "topic = 'no-witness'".to_owned();
-    env.write_config();
+    env.configure(set().outbox(outbox(&topic)).witness("topic = 'no-witness'"));
     let mut standby = env.start();
     says(&mut standby, 503, "witness topic no-witness does not exist");
     standby.kill();
-    env.settings.witness = String::new();
-    env.settings.outbox = outbox(&topic) + "\nkey = 'nobody'";
-    env.write_config();
+    env.configure(
+        set()
+            .witness("")
+            .outbox(outbox(&topic) + "\nkey = 'nobody'"),
+    );
     let mut standby = env.start();
     assert_eq!(standby.wait().code(), Some(2), "{:#?}", standby.log());
-    env.settings.outbox = String::new();
-    env.write_config();
+    env.configure(set().outbox(""));
     let mut standby = env.start();
     says(&mut standby, 200, "standby: ");
     // The active worker was not disturbed by any of this.
@@ -446,8 +442,7 @@ fn a_listen_address_in_use_does_not_delay_events() {
     let mut env = TestEnv::new();
     env.init();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    env.settings.observe = format!("listen = '{}'", taken.local_addr().unwrap());
-    env.write_config();
+    env.configure(set().observe(format!("listen = '{}'", taken.local_addr().unwrap())));
     let mut worker = env.start_streaming();
     worker.wait_for_log("observe.listen is already in use");
     env.insert(1, 5);
@@ -455,8 +450,7 @@ fn a_listen_address_in_use_does_not_delay_events() {
     drop(taken);
     wait_for_readyz(&mut worker, 200, "streaming");
     worker.stop();
-    env.settings.observe = "listen = '192.0.2.1:9464'".to_owned();
-    env.write_config();
+    env.configure(set().observe("listen = '192.0.2.1:9464'"));
     env.assert_usage_error(&["run"], &["192.0.2.1:9464", "observe.listen", "off"]);
 }
 

@@ -29,7 +29,7 @@ fn missing() -> Option<String> {
     {
         return None;
     }
-    let script = format!("{ROOT}/scripts/debian.sh");
+    let script = format!("{ROOT}/scripts/install/debian.sh");
     let output = Command::new(script)
         .arg("chromium")
         .stdin(Stdio::null())

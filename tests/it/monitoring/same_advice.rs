@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::setup::check::findings;
 use crate::support::eventually;
 use crate::support::servers::{free_port, shared_kafka, short_transaction_postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
 
 /// The name of `check`'s finding, the exit code of `status` and the worker, and the statement that causes the problem.
@@ -66,8 +67,7 @@ fn sql(env: &mut TestEnv, statements: &str) {
 /// Returns an environment in which `check` and `status` can ask the worker.
 fn with_reachable_worker() -> TestEnv {
     let mut env = TestEnv::on(short_transaction_postgres(), shared_kafka());
-    env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
-    env.write_config();
+    env.configure(set().observe(format!("listen = '127.0.0.1:{}'", free_port())));
     env
 }
 
@@ -224,8 +224,7 @@ fn a_change_that_excluded_a_row_is_a_refusal_everywhere_once_the_worker_has_chec
 fn check_does_not_repeat_a_disconnection_whose_cause_it_examines_itself() {
     let mut env = with_reachable_worker();
     env.init();
-    env.settings.witness = format!("topic = 'missing_{}'", env.slot);
-    env.write_config();
+    env.configure(set().witness(format!("topic = 'missing_{}'", env.slot)));
     let mut worker = env.start();
     eventually("the worker advises `init`", || {
         let status: Value = serde_json::from_str(&worker.get("/status.json").1).ok()?;

@@ -11,6 +11,7 @@ use crate::security::quoting::{insert_too_large, text_outbox};
 use crate::support::eventually;
 use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Postgres, free_port};
+use crate::support::settings::set;
 use crate::support::test_env::{Invariant, Load, OUTBOX, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
@@ -49,14 +50,13 @@ fn status(env: &TestEnv, arguments: &[&str], code: i32) -> (String, Value) {
 
 fn document(output: &CommandOutput) -> Value {
     assert_eq!(output.stdout.lines().count(), 1, "{output:#?}");
-    serde_json::from_str(&output.stdout).unwrap()
+    output.json()
 }
 
 /// Returns an initialized environment whose worker listens on a known port.
 fn observed() -> TestEnv {
     let mut env = TestEnv::new();
-    env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
-    env.write_config();
+    env.configure(set().observe(format!("listen = '127.0.0.1:{}'", free_port())));
     env.init();
     env
 }
@@ -171,8 +171,7 @@ fn without_a_worker_the_status_goes_from_waiting_to_lagging() {
 fn a_frozen_worker_is_not_fine_with_or_without_its_page() {
     let server = Postgres::start(&["wal_sender_timeout=0", "autovacuum=off"]);
     let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
-    env.write_config();
+    env.configure(set().observe(format!("listen = '127.0.0.1:{}'", free_port())));
     env.init();
     env.log_in_as_tailer();
     let mut worker = env.start_and_deliver(1);
@@ -187,8 +186,7 @@ fn a_frozen_worker_is_not_fine_with_or_without_its_page() {
     says(&env, &[], "FINE: streaming");
     worker.signal("STOP");
     says(&env, &[], "WAITING: the worker accepts HTTP connections");
-    env.settings.observe = "listen = 'off'".to_owned();
-    env.write_config();
+    env.configure(set().observe("listen = 'off'"));
     env.insert(2, 1);
     assert_eq!(says(&env, &["--lag-seconds", "2"], "LAGGING"), Some(6));
     says(
@@ -207,8 +205,7 @@ fn a_recovered_position_is_not_said_to_precede_the_first_event() {
     let mut env = TestEnv::with_small_wal_limit();
     env.init();
     env.start_and_deliver(1).stop();
-    env.wait_slot_released();
-    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
+    env.drop_slot();
     env.run_ok(&["recover"]);
     let screen = eventually("PostgreSQL answers", || {
         Some(env.run(&["status"]).stdout).filter(|screen| screen.contains("\nposition "))
@@ -222,8 +219,7 @@ fn a_recovered_position_is_not_said_to_precede_the_first_event() {
 fn the_lag_of_a_remote_worker_is_detected() {
     let server = Postgres::start(&[]);
     let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    env.settings.worker = "window_events = 1".to_owned();
-    env.write_config();
+    env.configure(set().worker("window_events = 1"));
     env.init();
     env.insert_in_transactions(1, 20_000, 1);
     env.sql("CHECKPOINT");
@@ -355,8 +351,7 @@ fn postgresql_that_is_down_or_unresponsive_is_reported() {
     let url = env.settings.url.clone();
     let proxy = Proxy::start(env.postgres.port);
     for port in [free_port(), proxy.port] {
-        env.settings.url = url.replace(&env.postgres.port.to_string(), &port.to_string());
-        env.write_config();
+        env.configure(set().url(url.replace(&env.postgres.port.to_string(), &port.to_string())));
         proxy.black_hole();
         let (first, json) = eventually("Kafka answers in time", || {
             Some(status(&env, &[], 4)).filter(|(_, json)| json["topics"].is_object())

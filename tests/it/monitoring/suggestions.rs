@@ -1,5 +1,6 @@
 //! Suggested commands can be run as printed, and a command does not suggest itself.
 
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::worker::{Worker, run_in};
 
@@ -64,11 +65,10 @@ fn suggested_sql_runs_for_a_schema_whose_name_contains_a_dot() {
            CREATE PUBLICATION {} WITH (publish = 'insert')"#,
         env.publication
     ));
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = '\"a.b\".\"c.d\"'\ntopic = {:?}",
         env.topic.name
-    );
-    env.write_config();
+    )));
     let output = env.assert_usage_error(&["init"], &["is not in publication"]);
     let fix = output
         .line()

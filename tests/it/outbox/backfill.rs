@@ -9,6 +9,7 @@ use crate::faults::lost_topics::recreate;
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event, Message, Topic};
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
@@ -19,8 +20,7 @@ fn backfill_ok(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
 /// Returns a test environment whose worker advances its position promptly when idle.
 fn env_on(server: Arc<Postgres>) -> TestEnv {
     let mut env = TestEnv::on(server, servers::shared_kafka());
-    env.settings.worker = "idle_interval_ms = 200".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 200"));
     env
 }
 
@@ -67,12 +67,11 @@ fn backfilled_records_are_identical_to_streamed_ones() {
             .iter()
             .map(|name| format!("{{ name = 'x-{name}', column = '{name}' }}"))
             .collect();
-        env.settings.outbox = format!(
+        env.configure(set().outbox(format!(
             "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\norder = 'revision'\nheaders = [{}]\n",
             env.topic.name,
             headers.join(", ")
-        );
-        env.write_config();
+        )));
         env.init();
         let mut worker = env.start_streaming();
         env.sql(
@@ -417,9 +416,9 @@ fn a_killed_backfill_resumes_among_events_without_a_key() {
     let mut env = new_env();
     env.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL");
     let topic = &env.topic.name;
-    env.settings.outbox =
-        format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nnull_key = 'spread'\n");
-    env.write_config();
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nnull_key = 'spread'\n"
+    )));
     env.exempt(&[Invariant::Topic], "without a key there is no order");
     env.init();
     let mut worker = env.start_streaming();
@@ -531,12 +530,10 @@ fn debezium(id: &str, default: &str) -> TestEnv {
         &table,
         &[],
     );
-    env.settings.worker = "idle_interval_ms = 200".to_owned();
-    env.settings.outbox = format!(
+    env.configure(set().worker("idle_interval_ms = 200").outbox(format!(
         "[[outbox]]\ntable = 'outbox_event'\npreset = 'debezium'\ntopic = '{}'\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.init();
     env
 }

@@ -14,13 +14,13 @@ use crate::outbox::verify::produce;
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
 
 const EVERY_SECOND: &str = "interval = '1s'";
 
 fn configure(env: &mut TestEnv, verify: &str) {
-    env.settings.worker = format!("{EAGER}\n[verify]\n{verify}");
-    env.write_config();
+    env.configure(set().worker(format!("{EAGER}\n[verify]\n{verify}")));
 }
 
 fn verifying(mut env: TestEnv) -> TestEnv {
@@ -37,19 +37,12 @@ pub fn next_pass(env: &mut TestEnv) -> Value {
     eventually("a pass is complete", || {
         env.value::<bool>(&passed).then_some(())
     });
-    status(env)["verification"].take()
-}
-
-fn status(env: &TestEnv) -> Value {
-    eventually("PostgreSQL answers", || {
-        let status: Value = serde_json::from_str(&env.run(&["status", "--json"]).stdout).unwrap();
-        status["errors"]["postgres"].is_null().then_some(status)
-    })
+    env.status()["verification"].take()
 }
 
 fn finding(env: &TestEnv, purpose: &str, name: &str) -> Option<Value> {
     let output = env.run_retrying_timeouts(&["check", "--json", "--for", purpose]);
-    let report: Value = serde_json::from_str(&output.stdout).unwrap();
+    let report = output.json();
     let mut findings = ["findings", "notes"]
         .into_iter()
         .flat_map(|list| report[list].as_array().unwrap());
@@ -57,7 +50,7 @@ fn finding(env: &TestEnv, purpose: &str, name: &str) -> Option<Value> {
 }
 
 fn unverified_ids(env: &TestEnv) -> Vec<String> {
-    let list: Value = serde_json::from_str(&env.run_ok(&["unverified", "--json"]).stdout).unwrap();
+    let list = env.run_ok(&["unverified", "--json"]).json();
     let events = list["events"].as_array().unwrap().iter();
     let mut ids = Vec::from_iter(events.map(|event| event["id"].as_str().unwrap().to_owned()));
     ids.sort();
@@ -245,11 +238,10 @@ fn events_that_are_published_late_are_verified_then() {
     let mut env = verifying(calm());
     env.exempt(EVENTS, "events are parked and backfilled");
     env.topic.set("max.message.bytes", "10000");
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\non_poison = 'park_key'\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.insert(1, 2);
     env.init_with(&["--from-now"]);
     let mut worker = env.start_streaming();

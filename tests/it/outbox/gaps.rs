@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::outbox::prune::{calm, prune, stored, watermark_passed};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput, Worker};
 use crate::support::{env_number, eventually};
@@ -96,7 +97,7 @@ fn check_gap(env: &mut TestEnv, make_gap: &str) {
         (before, 0)
     );
     let accepted = accept(env, &["--reason", "a test", "--json"]);
-    let report: serde_json::Value = serde_json::from_str(&accepted.stdout).unwrap();
+    let report = accepted.json();
     assert_eq!(report["rows_not_streamed"], 4, "{report}");
     let audit = "SELECT detail->>'reason' FROM outbox_tailer.audit WHERE action = 'accept-gap'";
     assert_eq!(env.value::<String>(audit), "a test");
@@ -121,8 +122,7 @@ fn a_recreated_slot_records_exactly_the_skipped_events() {
 fn an_externally_advanced_position_is_moved_back_without_loss() {
     for witness in ["", "kind = 'none'"] {
         let mut env = calm();
-        env.settings.witness = witness.to_owned();
-        env.write_config();
+        env.configure(set().witness(witness.to_owned()));
         env.exempt(POSITIONS, "the position is raised by hand");
         env.exempt(
             &[Invariant::PositionBehindTopic],
@@ -280,13 +280,7 @@ fn a_killed_accept_gap_can_be_run_again() {
     }
     // Later gaps include the events of key 3 too, except those of the last round.
     let last = "SELECT event_id::text FROM outbox_event WHERE order_id = 3 ORDER BY revision DESC LIMIT 50";
-    let last: BTreeSet<String> = env
-        .client
-        .query(last, &[])
-        .unwrap()
-        .iter()
-        .map(|row| row.get(0))
-        .collect();
+    let last: BTreeSet<String> = env.texts(last);
     let missed = &(&of_key(&mut env, 2) | &of_key(&mut env, 3)) - &last;
     let mut worker = env.start_streaming();
     assert_resumes_without(&mut env, &mut worker, &missed);

@@ -12,6 +12,7 @@ use crate::security::quoting::{insert, insert_too_large, text_outbox};
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 #[track_caller]
@@ -19,7 +20,7 @@ fn locate(env: &TestEnv, arguments: &[&str], code: i32) -> Value {
     let output =
         env.run_retrying_timeouts(&[&["locate", "--json", "--wait", "120"], arguments].concat());
     assert_eq!(output.code, Some(code), "{output:#?}");
-    serde_json::from_str(&output.stdout).unwrap()
+    output.json()
 }
 
 /// Returns the revision, the state and the offsets of each event.
@@ -50,8 +51,7 @@ fn searched(env: &TestEnv, story: &Value) -> Vec<i64> {
 fn edited(mut env: TestEnv) -> TestEnv {
     env.exempt(EVENTS, "the test edits the topic");
     env.exempt(POSITIONS, "the test edits the topic");
-    env.settings.worker = "idle_interval_ms = 100\nwindow_events = 5".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 100\nwindow_events = 5"));
     env
 }
 
@@ -130,11 +130,10 @@ fn only_the_records_around_a_known_time_are_read() {
     let postgres = Arc::new(Postgres::start(&["track_commit_timestamp=on"]));
     let mut env = edited(TestEnv::on(postgres, servers::shared_kafka()));
     env.sql("ALTER TABLE outbox_event ADD at timestamptz NOT NULL DEFAULT now()");
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nkey_format = 'json'\ntimestamp_column = 'at'\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.init();
     let mut worker = env.start_streaming();
     // Revision 100 has the time of its commit, and each other one is ten minutes after its predecessor.
@@ -206,9 +205,9 @@ pub fn two_tenants() -> TestEnv {
         ));
     }
     let topic = &env.topic.name;
-    env.settings.outbox =
-        format!("[[outbox]]\ntable = '*.events'\npreset = 'debezium'\ntopic = '{topic}'\n");
-    env.write_config();
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = '*.events'\npreset = 'debezium'\ntopic = '{topic}'\n"
+    )));
     env
 }
 

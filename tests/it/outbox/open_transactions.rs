@@ -10,6 +10,7 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
 use crate::outbox::recover::delete_records;
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::{eventually, worker};
 
@@ -19,8 +20,7 @@ fn environment(delivery: &str) -> TestEnv {
     let mut env = TestEnv::new();
     env.exempt(EVENTS, "another producer writes to the topic");
     env.exempt(POSITIONS, "the slot is dropped");
-    env.settings.kafka = format!("delivery = '{delivery}'");
-    env.write_config();
+    env.configure(set().kafka(format!("delivery = '{delivery}'")));
     env.init();
     env
 }
@@ -137,8 +137,7 @@ fn with_at_least_once_recover_reports_the_transaction_and_continues() {
 fn a_reader_continues_at_the_oldest_record_that_retention_has_left() {
     let mut env = TestEnv::new();
     // One small batch per fetch, and no prefetching.
-    env.settings.properties = "'queued.min.messages' = 1\n'fetch.message.max.bytes' = 1".to_owned();
-    env.write_config();
+    env.configure(set().properties("'queued.min.messages' = 1\n'fetch.message.max.bytes' = 1"));
     let mut config = ClientConfig::new();
     config
         .set("bootstrap.servers", &env.topic.brokers)

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::servers::{self, Postgres, free_port};
+use crate::support::settings::set;
 use crate::support::test_env::{Load, OUTBOX, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
@@ -289,8 +290,7 @@ fn peek_resolves_the_partitions_of_a_topic_without_events() {
         "ALTER TABLE outbox_event ADD topic text DEFAULT '{}'",
         env.topic.name
     ));
-    env.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n".to_owned();
-    env.write_config();
+    env.configure(set().outbox("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n"));
     env.init();
     (1..9).for_each(|key| env.insert(key, 1));
     let shown = peek(&env, &[]);

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::outbox::backfill::{commit_times, measured};
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::{CommandOutput, Worker};
 use crate::support::{eventually, within};
@@ -15,8 +16,7 @@ use crate::support::{eventually, within};
 pub const EAGER: &str = "watermark_interval_ms = 0\nidle_interval_ms = 20";
 
 pub fn eager(mut env: TestEnv) -> TestEnv {
-    env.settings.worker = EAGER.to_owned();
-    env.write_config();
+    env.configure(set().worker(EAGER));
     env
 }
 
@@ -126,7 +126,7 @@ fn delivered_events_are_deleted_and_others_are_kept() {
     );
     assert_eq!(stored(&mut env).len(), 710);
     let rest = prune(&env, &["--json"]);
-    let report: serde_json::Value = serde_json::from_str(&rest.stdout).unwrap();
+    let report = rest.json();
     assert_eq!(
         (&report["rows"], &report["dry_run"]),
         (&700.into(), &false.into())

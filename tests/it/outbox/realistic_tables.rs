@@ -10,6 +10,7 @@ use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::poller::{self, Poller};
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{Invariant, TestEnv};
 use crate::support::worker::Worker;
 
@@ -65,8 +66,7 @@ fn events_that_other_tables_reference_are_kept_and_the_others_are_pruned() {
          GRANT SELECT, DELETE ON outbox_event TO {name}"
     ));
     let url = env.settings.url.clone();
-    env.settings.url = url.replace("postgres@", &format!("{name}@"));
-    env.write_config();
+    env.configure(set().url(url.replace("postgres@", &format!("{name}@"))));
     let dry = prune(&env, &["--dry-run"]);
     assert!(
         dry.stdout
@@ -213,11 +213,10 @@ fn with_uuids(server: Arc<Postgres>, column: &str) -> TestEnv {
         &[Invariant::SlotBehindPosition],
         "the new slot exists before the new position does",
     );
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'outbox_event'\npreset = 'debezium'\ntopic = '{}'\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.run_ok(&["init", "--wait", "100"]);
     env
 }

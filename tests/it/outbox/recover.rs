@@ -20,6 +20,7 @@ use crate::outbox::prune::{eager, partitioned, watermark_passed};
 use crate::setup::check::findings;
 use crate::support::oracle::{self, Committed, Event, Message, Topic};
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput, Worker};
 use crate::support::{env_number, eventually};
@@ -273,8 +274,7 @@ fn a_publication_change_is_recovered_and_out_of_order_keys_are_reported() {
         "the new slot is there before the new position",
     );
     env.exempt(EVENTS, "events come after later ones of their key");
-    env.settings.worker = "position_interval_ms = 600000".to_owned();
-    env.write_config();
+    env.configure(set().worker("position_interval_ms = 600000"));
     env.init();
     let mut worker = env.start_streaming();
     let name = env.publication.clone();
@@ -461,8 +461,7 @@ fn events_before_a_watermark_are_not_republished_after_retention_deleted_them() 
         &[Invariant::SlotBehindPosition],
         "the new slot is there before the new position",
     );
-    env.settings.worker = "watermark_interval_ms = 1".to_owned();
-    env.write_config();
+    env.configure(set().worker("watermark_interval_ms = 1"));
     env.init();
     let mut worker = env.start_streaming();
     env.insert(1, 50);
@@ -684,8 +683,7 @@ fn a_partitioned_outbox_is_recovered() {
         PARTITIONED,
         &[],
     );
-    env.settings.worker = "watermark_interval_ms = 1".to_owned();
-    env.write_config();
+    env.configure(set().worker("watermark_interval_ms = 1"));
     half_delivered(&mut env);
     drop_slot(&mut env);
     let output = recovers(&env, &[]);
@@ -840,8 +838,7 @@ fn events_of_two_tables_with_the_same_ids_are_distinguished() {
             env.topic.name
         )
     };
-    env.settings.outbox = outbox("orders") + &outbox("invoices");
-    env.write_config();
+    env.configure(set().outbox(outbox("orders") + &outbox("invoices")));
     env.init();
     let insert = |table: &str, rows: i64| {
         format!(
@@ -917,8 +914,7 @@ fn a_table_that_the_slot_never_streamed_does_not_count_as_delivered() {
     worker.stop();
     let topic = env.topic.name.clone();
     let entry = |table: &str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{topic}'\n");
-    env.settings.outbox = entry("outbox_event") + &entry("extra");
-    env.write_config();
+    env.configure(set().outbox(entry("outbox_event") + &entry("extra")));
     env.sql(&format!(
         "ALTER PUBLICATION {} ADD TABLE extra",
         env.publication
@@ -940,8 +936,7 @@ fn a_table_that_the_slot_never_streamed_does_not_count_as_delivered() {
     worker.stop();
 
     // Conversely, the events of a table that is no longer configured would be lost with the slot.
-    env.settings.outbox = entry("outbox_event");
-    env.write_config();
+    env.configure(set().outbox(entry("outbox_event")));
     env.sql(&format!(
         "ALTER PUBLICATION {} SET (publish = 'insert')",
         env.publication

@@ -7,6 +7,7 @@ use crate::outbox::recover::drop_slot;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers;
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
 
@@ -27,9 +28,11 @@ fn environment(tables: &str) -> TestEnv {
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), tables, &limit);
     env.exempt(EVENTS, "the payloads identify the events");
     env.exempt(POSITIONS, "the slot is replaced");
-    env.settings.worker = EAGER.to_owned();
-    env.settings.outbox = by_revision("outbox_event", &env.topic.name);
-    env.write_config();
+    env.configure(
+        set()
+            .worker(EAGER)
+            .outbox(by_revision("outbox_event", &env.topic.name)),
+    );
     env
 }
 
@@ -60,7 +63,7 @@ fn lose_slot(env: &mut TestEnv, mut worker: Worker) {
 
 fn recover(env: &TestEnv, arguments: &[&str]) -> Value {
     let output = env.run_ok(&[&["recover", "--json", "--wait", "100"], arguments].concat());
-    serde_json::from_str(&output.stdout).unwrap()
+    output.json()
 }
 
 #[apply(test)]

@@ -14,6 +14,7 @@ use crate::outbox::recover::delete_records;
 use crate::security::quoting::{insert, insert_too_large, text_outbox};
 use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
 use crate::support::verification::{named, sorted, verify};
 use crate::support::worker;
@@ -25,8 +26,7 @@ fn edited_env() -> TestEnv {
     let mut env = TestEnv::new();
     env.exempt(EVENTS, "the test edits the topic");
     env.exempt(POSITIONS, "the test edits the topic");
-    env.settings.worker = QUICK.to_owned();
-    env.write_config();
+    env.configure(set().worker(QUICK));
     env
 }
 
@@ -265,9 +265,9 @@ fn only_a_revision_proves_that_overlapping_writers_are_out_of_order() {
 
     let mut verdicts = |order: &str, code| {
         let topic = &env.topic.name;
-        env.settings.outbox =
-            format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\norder = '{order}'\n");
-        env.write_config();
+        env.configure(set().outbox(format!(
+            "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\norder = '{order}'\n"
+        )));
         named(&verify(&env, &[], code))
     };
     for order in ["serial", "cached", "clock", "supplied_time", "supplied_id"] {
@@ -286,9 +286,11 @@ fn only_a_revision_proves_that_overlapping_writers_are_out_of_order() {
 fn kills_under_load_raise_no_false_alarm() {
     for delivery in ["at_least_once", "exactly_once"] {
         let mut env = TestEnv::new();
-        env.settings.kafka = format!("delivery = '{delivery}'");
-        env.settings.worker = QUICK.to_owned();
-        env.write_config();
+        env.configure(
+            set()
+                .kafka(format!("delivery = '{delivery}'"))
+                .worker(QUICK),
+        );
         env.init();
         let load = Load::start(&env, 2, Duration::from_millis(10));
         for _ in 0..2 {
@@ -321,8 +323,7 @@ fn set_up_a_and_b(env: &mut TestEnv) {
             env.topic.name
         )
     };
-    env.settings.outbox = outbox("a") + &outbox("b");
-    env.write_config();
+    env.configure(set().outbox(outbox("a") + &outbox("b")));
     env.init();
 }
 
@@ -408,7 +409,7 @@ fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
         "--dry-run",
         "--json",
     ]);
-    let counts: Value = serde_json::from_str(&dry_run.stdout).unwrap();
+    let counts = dry_run.json();
     assert_eq!([&counts["events"], &counts["omitted"]["skipped"]], [1, 1]);
     env.run_ok(&["repair", "--id", "1"]);
     assert_eq!(env.topic.count(), before + 2);
@@ -444,10 +445,9 @@ fn topics_read_during_a_large_scan_and_after_it_are_each_read_once() {
     let prefix = env.topic.name.clone();
     let topics = ["first", "second"].map(|name| format!("{prefix}.{name}"));
     let topics = Topic::create_all(&env.brokers, &topics, 2, &[]);
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'large'\npreset = 'debezium'\ntopic = '{prefix}.{{type}}'\norder = 'id'\n"
-    );
-    env.write_config();
+    )));
     env.init();
     let mut worker = env.start_streaming();
     env.sql(&format!(
@@ -478,8 +478,7 @@ fn topics_read_during_a_large_scan_and_after_it_are_each_read_once() {
 fn a_small_comparison_needs_no_temporary_directory() {
     let mut env = TestEnv::new();
     // The commands must not depend on this timer either.
-    env.settings.worker = "idle_interval_ms = 600000".to_owned();
-    env.write_config();
+    env.configure(set().worker("idle_interval_ms = 600000"));
     env.init();
     let mut worker = env.start_and_deliver(5);
     env.sql("CREATE TABLE other ()");

@@ -14,6 +14,7 @@ use crate::faults::failovers::promote;
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{OUTBOX, TestEnv};
 use crate::support::verification::verify;
 use crate::support::worker::{self, Worker};
@@ -114,25 +115,29 @@ impl Platform {
             "127.0.0.1:{},127.0.0.1:{}/{}",
             env.postgres.port, standby.port, env.database
         );
-        env.settings.kafka = format!("delivery = {delivery:?}");
-        env.settings.outbox = format!(
-            "[[outbox]]\ntable = 'tenant_*.outbox_event'\ntopic = {:?}\n\
+        env.configure(
+            set()
+                .kafka(format!("delivery = {delivery:?}"))
+                .outbox(format!(
+                    "[[outbox]]\ntable = 'tenant_*.outbox_event'\ntopic = {:?}\n\
              [recover]\nautomatic = true\n[prune]\nretention = '7d'\n[verify]\ninterval = '5s'\n",
-            env.topic.name
+                    env.topic.name
+                ))
+                .url(format!("postgres://postgres@{location}")),
         );
-        env.settings.url = format!("postgres://postgres@{location}");
-        env.write_config();
         let owner_config = env.config.with_file_name("owner.toml");
         std::fs::copy(&env.config, &owner_config).unwrap();
 
         let credentials = servers::folder("credentials");
-        env.settings.url = format!("postgres://{location}");
-        env.settings.postgres = format!(
-            "user_file = {:?}\npassword_command = ['cat', {:?}]",
-            credentials.join("user"),
-            credentials.join("password")
+        env.configure(
+            set()
+                .url(format!("postgres://{location}"))
+                .postgres(format!(
+                    "user_file = {:?}\npassword_command = ['cat', {:?}]",
+                    credentials.join("user"),
+                    credentials.join("password")
+                )),
         );
-        env.write_config();
         let mut platform = Platform {
             env,
             owner_url: format!("postgres://postgres@{location}?target_session_attrs=read-write"),

@@ -6,6 +6,7 @@ use crate::faults::servers_fail::wait_until_confirmed;
 use crate::setup::usage_errors::{TestCa, server_with_tls};
 use crate::support::eventually;
 use crate::support::servers;
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::users::SecuredKafka;
 
@@ -53,13 +54,15 @@ fn a_rotated_certificate_and_password_are_read_at_the_next_connection() {
     env.sql(&format!(
         "CREATE ROLE {user} LOGIN SUPERUSER REPLICATION PASSWORD 'before'"
     ));
-    env.settings.url = format!("postgres://{user}@localhost:{port}/{database}");
-    env.settings.postgres = format!(
-        "tls_mode = 'verify-full'\ntls_ca_file = '{}'\npassword_file = '{}'",
-        trusted.display(),
-        password.display()
+    env.configure(
+        set()
+            .url(format!("postgres://{user}@localhost:{port}/{database}"))
+            .postgres(format!(
+                "tls_mode = 'verify-full'\ntls_ca_file = '{}'\npassword_file = '{}'",
+                trusted.display(),
+                password.display()
+            )),
     );
-    env.write_config();
     env.init();
     let mut worker = env.start_streaming();
     env.insert(1, 10);

@@ -9,6 +9,7 @@ use crate::setup::check::findings;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers;
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::users::{CREATE, DESCRIBE, DESCRIBE_CONFIGS, READ, SecuredKafka, WRITE};
 use crate::support::worker::Worker;
@@ -179,11 +180,10 @@ fn init_needs_no_create_acl_for_an_existing_witness_topic() {
     );
     let outbox = env.settings.outbox.clone();
     let letters = format!("{}.dead", env.topic.name);
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{}'\non_poison = 'dead_letter'\ndead_letter_topic = '{letters}'\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
     let denied = env.run(&["init", "--dry-run"]);
     assert!(
         denied.code == Some(4) && denied.line().contains("not authorized to describe"),
@@ -205,8 +205,7 @@ fn init_needs_no_create_acl_for_an_existing_witness_topic() {
             &[&format!("creation of dead-letter topic {letters}")],
         );
     }
-    env.settings.outbox = outbox;
-    env.write_config();
+    env.configure(set().outbox(outbox));
     init(&env);
     let mut worker = env.start_streaming();
     env.insert(1, 10);
@@ -218,9 +217,9 @@ fn init_needs_no_create_acl_for_an_existing_witness_topic() {
 fn the_acl_for_topics_chosen_by_a_column_uses_their_prefix() {
     let broker = guarded_broker();
     let mut env = env(&broker, "new", &[]);
-    env.settings.outbox =
-        "[[outbox]]\ntable = 'outbox_event'\ntopic = 'billing.{event_type}'\n".to_owned();
-    env.write_config();
+    env.configure(
+        set().outbox("[[outbox]]\ntable = 'outbox_event'\ntopic = 'billing.{event_type}'\n"),
+    );
     let denied = eventually("the user may write nowhere", || {
         findings(&env, &[])
             .into_iter()

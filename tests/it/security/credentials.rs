@@ -8,6 +8,7 @@ use crate::faults::servers_fail::wait_until_confirmed;
 use crate::setup::usage_errors::server_with_passwords;
 use crate::support::eventually;
 use crate::support::servers::{self, ROOT};
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::worker::Worker;
 
@@ -160,7 +161,7 @@ fn the_rds_recipe_gets_a_token_for_each_connection() {
     );
     std::fs::write(folder.join("aws"), script).unwrap();
     std::fs::set_permissions(folder.join("aws"), PermissionsExt::from_mode(0o755)).unwrap();
-    let command = recipe("docs/configuration.md", "password_command", "aws rds");
+    let command = recipe("docs/setup.md", "password_command", "aws rds");
     leases.configure(&format!("user_file = 'DIR/user'\n{command}"));
     let env = &mut leases.env;
     let path = format!("{}:/usr/bin:/bin", folder.display());
@@ -206,8 +207,7 @@ fn a_rotation_between_the_user_and_the_password_is_noticed() {
 fn a_slow_password_command_does_not_look_like_an_outage() {
     let mut env = TestEnv::new();
     env.init();
-    env.settings.postgres = "password_command = ['sh', '-c', 'sleep 4.5; echo x']".to_owned();
-    env.write_config();
+    env.configure(set().postgres("password_command = ['sh', '-c', 'sleep 4.5; echo x']"));
     let mut worker = env.start_and_deliver(1);
     eventually("the worker has sampled the slot", || {
         let (_, metrics) = worker.get("/metrics");
@@ -254,8 +254,7 @@ fn invalid_sources_of_credentials_are_explained() {
         let output = env.assert_usage_error(&["init"], &[expected]);
         assert!(!output.stderr.contains("S3cr3t"), "{output:#?}");
     }
-    env.settings.postgres = "url_file = '/dev/null'".to_owned();
-    env.write_config();
+    env.configure(set().postgres("url_file = '/dev/null'"));
     env.assert_usage_error(&["init"], &["both set"]);
     for (command, expected) in [
         ("['false']", "false failed with exit status: 1"),

@@ -9,6 +9,7 @@ use crate::outbox::prune::{EAGER, prune, watermark_passed};
 use crate::setup::check::{apply_fixes, findings, names};
 use crate::support::eventually;
 use crate::support::servers;
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput};
 
@@ -38,10 +39,13 @@ fn locked_down(columns: &str, topic: &[(&str, &str)]) -> TestEnv {
          ALTER TABLE outbox_event SET SCHEMA \"The Shop\"; SET search_path = \"The Shop\";
          REVOKE TEMPORARY ON DATABASE {name} FROM PUBLIC"
     ));
-    env.settings.outbox =
-        format!("[[outbox]]\ntable = '\"The Shop\".outbox_event'\ntopic = '{topic}'\n");
-    env.settings.worker = EAGER.to_owned();
-    env.write_config();
+    env.configure(
+        set()
+            .outbox(format!(
+                "[[outbox]]\ntable = '\"The Shop\".outbox_event'\ntopic = '{topic}'\n"
+            ))
+            .worker(EAGER),
+    );
     env
 }
 
@@ -80,12 +84,6 @@ fn does(env: &TestEnv, arguments: &[&str], expected: &str) -> CommandOutput {
         "{arguments:?} does not say {expected:?}: {output:#?}"
     );
     output
-}
-
-fn drop_slot(env: &mut TestEnv) {
-    env.wait_slot_released();
-    let drop = format!("SELECT pg_drop_replication_slot('{}')", env.slot);
-    env.sql(&drop);
 }
 
 #[apply(test)]
@@ -152,7 +150,7 @@ fn the_suggested_grants_suffice_to_resume_after_a_gap() {
     role_granted_for(&mut env, "makes", "init");
     does(&env, &["init", "--wait", "100"], "created replication slot");
     env.insert(1, 10);
-    drop_slot(&mut env);
+    env.drop_slot();
     role_granted_for(&mut env, "recovers", "recover");
     does(&env, &["recover"], "published 10 events");
 
@@ -193,7 +191,7 @@ fn the_suggested_grants_suffice_for_cutover_and_handback() {
         "delivered 20 events",
     );
     env.insert(1, 5);
-    drop_slot(&mut env);
+    env.drop_slot();
     role_granted_for(&mut env, "recovers", "recover");
     does(&env, &["recover"], "published 5 events");
     // This role is not the one that created the trigger.
@@ -245,8 +243,7 @@ fn before_init_the_grants_for_afterwards_are_listed() {
     ] {
         assert!(grants.contains(grant), "{grants}");
     }
-    env.settings.url = env.postgres.url(&env.database);
-    env.write_config();
+    env.configure(set().url(env.postgres.url(&env.database)));
     env.init();
     apply_fixes(&env.postgres.url(&env.database), &found, PRIVILEGE_FINDINGS);
     let worker = format!("works_{}", env.database);
@@ -301,8 +298,7 @@ fn recover_as_the_workers_role_publishes_nothing() {
 fn a_command_that_lacks_a_privilege_changes_nothing() {
     let mut env = TestEnv::new();
     env.exempt(EVENTS, "an event from before the slot is not published");
-    env.settings.worker = EAGER.to_owned();
-    env.write_config();
+    env.configure(set().worker(EAGER));
     env.insert(1, 1);
     env.run_ok(&["init", "--from-now"]);
     let mut worker = env.start_streaming();

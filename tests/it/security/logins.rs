@@ -13,6 +13,7 @@ use crate::setup::usage_errors::TestCa;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, ROOT};
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::worker::Worker;
 
@@ -267,8 +268,9 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
     let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");
     let script = broker.folder.join("token.sh");
     let runs = broker.folder.join(&env.database);
-    env.settings.kafka = format!("oauth_token_command = ['sh', {script:?}, '14', {runs:?}]");
-    env.write_config();
+    env.configure(set().kafka(format!(
+        "oauth_token_command = ['sh', {script:?}, '14', {runs:?}]"
+    )));
     let output = env.run(&["init"]);
     assert!(
         output.code == Some(2) && output.line().contains("create it manually"),
@@ -300,8 +302,7 @@ fn a_token_from_a_file_is_reread() {
     let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");
     let file = broker.folder.join(format!("{}.token", env.database));
     std::fs::write(&file, "e30.eyJleHAiOjF9.").unwrap(); // expired in 1970
-    env.settings.kafka = format!("oauth_token_file = {file:?}");
-    env.write_config();
+    env.configure(set().kafka(format!("oauth_token_file = {file:?}")));
     let _witness = create_witness_topic(&env);
     let output = env.run(&["init"]);
     assert!(
@@ -318,8 +319,7 @@ fn a_token_from_a_file_is_reread() {
 fn the_msk_recipe_has_a_fixed_session_name() {
     let broker = authenticating_broker();
     let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&broker.kafka));
-    env.settings.witness = format!("topic = '{}'", witness(&env));
-    env.write_config();
+    env.configure(set().witness(format!("topic = '{}'", witness(&env))));
     env.init();
     let folder = servers::folder("signer");
     let module = format!(
@@ -330,9 +330,11 @@ fn the_msk_recipe_has_a_fixed_session_name() {
     );
     std::fs::write(folder.join("aws_msk_iam_sasl_signer.py"), module).unwrap();
     env.brokers = format!("127.0.0.1:{}", broker.bearer);
-    env.settings.properties = "'security.protocol' = 'SASL_PLAINTEXT'".to_owned();
-    env.settings.kafka = recipe("docs/setup.md", "oauth_token_command", "aws_msk");
-    env.write_config();
+    env.configure(
+        set()
+            .properties("'security.protocol' = 'SASL_PLAINTEXT'")
+            .kafka(recipe("docs/setup.md", "oauth_token_command", "aws_msk")),
+    );
     let path = std::env::var("PATH").unwrap();
     let variables = [("PYTHONPATH", folder.to_str().unwrap()), ("PATH", &path)];
     let mut worker = Worker::start_in(&variables, &env.config, &[]);

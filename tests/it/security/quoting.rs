@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::setup::check::{apply_fixes, findings};
 use crate::support::servers::{free_port, shared_kafka, shared_postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::{eventually, worker};
 
@@ -30,11 +31,13 @@ pub fn text_outbox(settings: &str) -> TestEnv {
         "the events are in another table than the order outbox",
     );
     let topic = &env.topic.name;
-    env.settings.outbox = format!(
-        "[[outbox]]\ntable = 'texts'\npreset = 'debezium'\ntopic = '{topic}'\n{settings}\n"
+    env.configure(
+        set()
+            .outbox(format!(
+                "[[outbox]]\ntable = 'texts'\npreset = 'debezium'\ntopic = '{topic}'\n{settings}\n"
+            ))
+            .observe(format!("listen = '127.0.0.1:{}'", free_port())),
     );
-    env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
-    env.write_config();
     env.init();
     env
 }

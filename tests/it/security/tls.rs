@@ -16,6 +16,7 @@ use openssl::x509::{X509, X509Name};
 
 use crate::setup::usage_errors::server_with_passwords;
 use crate::support::servers::{self, shared_kafka};
+use crate::support::settings::set;
 use crate::support::test_env::{Invariant, TestEnv};
 use crate::support::{eventually, worker};
 
@@ -109,8 +110,9 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
     let port = env.postgres.port;
     let database = env.database.clone();
     let connects = |env: &mut TestEnv, host: &str, user: &str, parameters: &str| {
-        env.settings.url = format!("postgres://{user}@{host}:{port}/{database}?{parameters}");
-        env.write_config();
+        env.configure(set().url(format!(
+            "postgres://{user}@{host}:{port}/{database}?{parameters}"
+        )));
         let output = env.run(&["init", "--dry-run"]);
         assert!(
             output.code == Some(0) || output.stderr.lines().count() == 1,
@@ -206,9 +208,11 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
 #[apply(test)]
 fn the_worker_streams_with_each_password_method() {
     let mut env = env(&certify("root.example", None));
-    env.settings.postgres = "tls_mode = 'require'".to_owned();
-    env.settings.url = env.settings.url.replace("postgres@", "app:right@");
-    env.write_config();
+    env.configure(
+        set()
+            .postgres("tls_mode = 'require'")
+            .url(env.settings.url.replace("postgres@", "app:right@")),
+    );
     env.init();
     let methods = [
         ("scram-sha-256", "scram-sha-256"),
@@ -232,9 +236,11 @@ fn the_worker_streams_with_each_password_method() {
 #[before_release]
 fn a_server_without_tls_is_fatal_at_startup_and_transient_later() {
     let mut env = env(&certify("root.example", None));
-    env.settings.postgres = "tls_mode = 'require'".to_owned();
-    env.settings.url = env.settings.url.replace("postgres@", "app:right@");
-    env.write_config();
+    env.configure(
+        set()
+            .postgres("tls_mode = 'require'")
+            .url(env.settings.url.replace("postgres@", "app:right@")),
+    );
     env.init();
     let mut worker = env.start_streaming();
     env.sql("ALTER SYSTEM SET ssl = off");
@@ -260,9 +266,11 @@ fn a_server_without_tls_is_fatal_at_startup_and_transient_later() {
 #[apply(test)]
 fn a_backlog_arrives_over_tls_and_the_worker_survives_a_server_crash() {
     let mut env = env(&certify("root.example", None));
-    env.settings.postgres = "tls_mode = 'require'".to_owned();
-    env.settings.url = env.settings.url.replace("postgres@", "app:right@");
-    env.write_config();
+    env.configure(
+        set()
+            .postgres("tls_mode = 'require'")
+            .url(env.settings.url.replace("postgres@", "app:right@")),
+    );
     env.init();
     env.exempt(
         &[Invariant::SlotForward],
@@ -315,11 +323,10 @@ fn error_response(code: &str, message: &str) -> Vec<u8> {
 fn permanent_connection_failures_are_distinguished_from_transient_ones() {
     let mut env = TestEnv::new();
     let mut answered = |expected: Vec<u8>, mode: &str| {
-        env.settings.url = format!(
+        env.configure(set().url(format!(
             "postgres://app@127.0.0.1:{}/shop?sslmode={mode}",
             listener(expected)
-        );
-        env.write_config();
+        )));
         worker::run(&env.config, &["init"])
     };
     let http = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n".to_vec();
@@ -514,11 +521,10 @@ fn the_replication_connection_enforces_channel_binding() {
     ];
     for (route, expected) in cases {
         let (port, received) = route_replication(env.postgres.port, route);
-        env.settings.url = format!(
+        env.configure(set().url(format!(
             "postgres://app:right@127.0.0.1:{port}/{}?sslmode=prefer&channel_binding=require",
             env.database
-        );
-        env.write_config();
+        )));
         let output = env.run(&["accept-gap"]);
         assert!(
             output.code != Some(0) && output.stderr.contains(expected),
@@ -528,11 +534,10 @@ fn the_replication_connection_enforces_channel_binding() {
     }
 
     let port = env.postgres.port;
-    env.settings.url = format!(
+    env.configure(set().url(format!(
         "postgres://app:right@127.0.0.1:{port}/{}?channel_binding=require",
         env.database
-    );
-    env.write_config();
+    )));
     env.init();
     env.start_and_deliver(1).stop();
 }
@@ -540,8 +545,7 @@ fn the_replication_connection_enforces_channel_binding() {
 #[apply(test)]
 fn verify_ca_without_a_ca_file_is_reported() {
     let mut env = TestEnv::new();
-    env.settings.postgres = "tls_mode = 'verify-ca'".to_owned();
-    env.write_config();
+    env.configure(set().postgres("tls_mode = 'verify-ca'"));
     let checked = env.run(&["check"]);
     assert!(
         checked.stdout.contains("note  tls_verify_ca"),

@@ -15,6 +15,7 @@ use serde_json::Value;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
 use crate::support::users::SecuredKafka;
 
@@ -165,8 +166,7 @@ fn configure(env: &mut TestEnv, tables: &[&str]) {
             env.topic.name
         )
     };
-    env.settings.outbox = tables.iter().map(entry).collect();
-    env.write_config();
+    env.configure(set().outbox(tables.iter().map(entry).collect::<String>()));
 }
 
 /// Combines every fault of the server's settings with every fault of a publication's tables.
@@ -400,8 +400,7 @@ fn faults_of_slot_and_position_are_found() {
     );
     assert_findings(&env, &[], &always);
 
-    env.settings.postgres = "failover = false".to_owned();
-    env.write_config();
+    env.configure(set().postgres("failover = false"));
     for Fault { name, seed, undo } in FAULTS {
         sql(&mut env, seed);
         let found = assert_findings(&env, &[], &[&always[..], &[name]].concat());
@@ -433,11 +432,9 @@ fn faults_of_slot_and_position_are_found() {
     env.log_in_as("postgres");
     sql(&mut env, COPY_BACK);
     env.run_ok(&["recover", "--wait", "100"]); // the fix of the last fault above
-    env.settings.witness = "topic = 'none'".to_owned();
-    env.write_config();
+    env.configure(set().witness("topic = 'none'"));
     assert_findings(&env, &[], &[&always[..], &["witness_topic"]].concat());
-    env.settings.witness = "kind = 'file'\nfile = '/no/folder/witness'".to_owned();
-    env.write_config();
+    env.configure(set().witness("kind = 'file'\nfile = '/no/folder/witness'"));
     assert_findings(&env, &[], &[&always[..], &["witness"]].concat());
 }
 
@@ -505,9 +502,11 @@ fn faults_of_topics_are_found_and_gone_after_their_fix() {
         |(n, topic): (usize, &str)| format!("[[outbox]]\ntable = 'outbox{n}'\ntopic = '{topic}'\n");
     let of_faults = topics.iter().map(|topic| topic.name.as_str());
     let all = of_faults.chain([env.topic.name.as_str(), "no-such-topic"]);
-    env.settings.outbox = all.enumerate().map(entry).collect();
-    env.settings.properties = "\"message.max.bytes\" = 40000".to_owned();
-    env.write_config();
+    env.configure(
+        set()
+            .outbox(all.enumerate().map(entry).collect::<String>())
+            .properties("\"message.max.bytes\" = 40000"),
+    );
     let of_kafka = |found: &[Value]| {
         let others = [
             "table_missing",
@@ -550,8 +549,7 @@ fn faults_of_topics_are_found_and_gone_after_their_fix() {
     eventually("the topics are fixed", || {
         (of_kafka(&findings(&env, &[])) == remain).then_some(())
     });
-    env.settings.properties = "\"no.such.property\" = 1".to_owned();
-    env.write_config();
+    env.configure(set().properties("\"no.such.property\" = 1"));
     assert!(names(&findings(&env, &[])).contains("kafka_settings"));
 }
 
@@ -560,9 +558,11 @@ fn a_missing_topic_is_not_reported_once_its_only_event_is_skipped() {
     let mut env = TestEnv::new();
     env.exempt(EVENTS, "the only event is skipped");
     let typo = format!("{}.typo", env.topic.name);
-    env.settings.outbox = "[[outbox]]\ntable = 'outbox_event'\ntopic = '{event_type}'\n".to_owned();
-    env.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
-    env.write_config();
+    env.configure(
+        set()
+            .outbox("[[outbox]]\ntable = 'outbox_event'\ntopic = '{event_type}'\n")
+            .observe(format!("listen = '127.0.0.1:{}'", servers::free_port())),
+    );
     env.init();
     let mut worker = env.start_streaming();
     let id: String = env.value(&format!(
@@ -656,8 +656,7 @@ fn missing_kafka_acls_are_reported() {
         2,
         "for the witness, too: {write}"
     );
-    env.settings.kafka = "sasl_password = 'wr0ng'".to_owned();
-    env.write_config();
+    env.configure(set().kafka("sasl_password = 'wr0ng'"));
     let found = assert_findings(&env, &[], &["kafka_refused", "not_set_up", "wal_unlimited"]);
     assert!(!format!("{found:?}").contains("wr0ng"), "{found:#?}");
 }
@@ -694,9 +693,11 @@ fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
     // It never responds, so `check` ends only if it gives up.
     let silent = listener(Vec::new());
     let good = env.settings.url.clone();
-    env.settings.url = format!("postgres://postgres@127.0.0.1:{silent}/x");
-    env.settings.postgres = "connect_timeout_ms = 1000".to_owned();
-    env.write_config();
+    env.configure(
+        set()
+            .url(format!("postgres://postgres@127.0.0.1:{silent}/x"))
+            .postgres("connect_timeout_ms = 1000"),
+    );
     assert_findings(&env, &[], &["postgres_unreachable", "replication_factor"]);
     env.settings.url = good.clone();
     env.settings.postgres.clear();
@@ -704,8 +705,7 @@ fn an_unreachable_server_is_reported_and_the_other_is_still_checked() {
     env.write_config();
     assert_findings(&env, &[], &["kafka_unreachable", "wal_unlimited"]);
     env.brokers = env.kafka.brokers();
-    env.settings.url = good.replace(&env.database, "no_such_database");
-    env.write_config();
+    env.configure(set().url(good.replace(&env.database, "no_such_database")));
     assert_findings(&env, &[], &["postgres_refused", "replication_factor"]);
 }
 
@@ -720,8 +720,7 @@ fn standbys_poolers_and_multiple_primaries_are_reported() {
         format!("host=127.0.0.1,127.0.0.1 port={first},{second} user=postgres dbname=postgres")
     };
     let mut named = |url: String, expected: &str, exists: bool| {
-        env.settings.url = url;
-        env.write_config();
+        env.configure(set().url(url));
         let found = findings(&env, &[]);
         assert_eq!(
             names(&found).contains(expected),

@@ -14,6 +14,7 @@ use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::Topic;
 use crate::support::servers;
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
 use crate::support::verification::verify;
 use crate::support::worker;
@@ -21,7 +22,7 @@ use crate::support::worker;
 const INIT: &[&str] = &["init", "--publish-existing", "--json", "--wait", "100"];
 
 fn json(env: &TestEnv, arguments: &[&str]) -> Value {
-    serde_json::from_str(&env.run_ok(arguments).stdout).unwrap()
+    env.run_ok(arguments).json()
 }
 
 fn finish(init: Child) -> Value {
@@ -44,8 +45,7 @@ fn without_observer(mut env: TestEnv) -> TestEnv {
 fn streaming_another_table(env: TestEnv) -> TestEnv {
     let mut env = without_observer(env);
     env.sql("CREATE TABLE other (LIKE outbox_event INCLUDING ALL)");
-    env.settings.outbox = section(&env, "other", "");
-    env.write_config();
+    env.configure(set().outbox(section(&env, "other", "")));
     env.init();
     env
 }
@@ -407,8 +407,7 @@ fn a_slot_with_a_row_filter_publishes_only_its_own_rows() {
         "CREATE PUBLICATION {} FOR TABLE outbox_event WHERE (order_id < 3) WITH (publish = 'insert')",
         env.publication
     ));
-    env.settings.postgres = "row_filter = true".to_owned();
-    env.write_config();
+    env.configure(set().postgres("row_filter = true"));
     assert_eq!(json(&env, INIT)["existing_rows"]["published"], 30);
     assert_topic_has(&mut env, "outbox_event WHERE order_id < 3");
 }
@@ -428,8 +427,7 @@ fn create_tenants(env: &mut TestEnv, numbers: std::ops::Range<u32>) {
 fn five_hundred_matching_tables_are_added_although_one_has_no_order() {
     let mut env = without_observer(TestEnv::new());
     env.sql("SET synchronous_commit = off");
-    env.settings.outbox = section(&env, "tenant_*.outbox", "");
-    env.write_config();
+    env.configure(set().outbox(section(&env, "tenant_*.outbox", "")));
     let init = ["init", "--json", "--wait", "100"];
     create_tenants(&mut env, 0..1);
     assert_eq!(json(&env, &init)["existing_rows"]["published"], 2);
@@ -440,7 +438,7 @@ fn five_hundred_matching_tables_are_added_although_one_has_no_order() {
     let partial = env.run(&init);
     println!("adding 499 tables took {:?}", began.elapsed());
     assert_eq!(partial.code, Some(2), "{partial:#?}");
-    let report: Value = serde_json::from_str(&partial.stdout).unwrap();
+    let report = partial.json();
     assert_eq!(report["added_tables"].as_array().unwrap().len(), 499);
     assert_eq!(report["left_out_tables"][0]["table"], "tenant_77.outbox");
     assert_eq!(env.topic.count(), 1000);
@@ -478,7 +476,7 @@ fn faulty_tenants_do_not_keep_the_others_from_being_added() {
     );
     let partial = env.run_retrying_timeouts(&init);
     assert_eq!(partial.code, Some(2), "{partial:#?}");
-    let report: Value = serde_json::from_str(&partial.stdout).unwrap();
+    let report = partial.json();
     assert_eq!(
         report["added_tables"],
         json!(["tenant_0.outbox", "tenant_4.outbox"])

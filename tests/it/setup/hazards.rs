@@ -6,6 +6,7 @@ use crate::outbox::prune::{EAGER, watermark_passed};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{free_port, shared_kafka, short_transaction_postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::{CommandOutput, Worker};
 
@@ -17,10 +18,12 @@ fn new_env(outbox: &str) -> TestEnv {
     let mut env = TestEnv::with(short_transaction_postgres(), shared_kafka(), TABLE, &[]);
     env.exempt(EVENTS, "the events are in another table");
     env.exempt(POSITIONS, "recover creates the slot before the position");
-    env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
-    env.settings.worker = EAGER.to_owned();
-    env.settings.outbox = outbox.replace('@', &env.topic.name);
-    env.write_config();
+    env.configure(
+        set()
+            .observe(format!("listen = '127.0.0.1:{}'", free_port()))
+            .worker(EAGER)
+            .outbox(outbox.replace('@', &env.topic.name)),
+    );
     env
 }
 

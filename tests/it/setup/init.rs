@@ -14,6 +14,7 @@ use crate::support::oracle::Message;
 use crate::support::servers::{
     Kafka, Postgres, ROOT, no_oldest_kafka, no_postgres_19, shared_kafka, shared_postgres,
 };
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
 use crate::support::verification::verify;
 use crate::support::worker::{self, Worker};
@@ -699,8 +700,7 @@ pub fn configure(env: &mut TestEnv, tables: &[&str]) {
             env.topic.name
         )
     };
-    env.settings.outbox = tables.iter().map(entry).collect();
-    env.write_config();
+    env.configure(set().outbox(tables.iter().map(entry).collect::<String>()));
 }
 
 fn insert_extra(client: &mut postgres::Client, key: i64) {
@@ -764,8 +764,7 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
             .then_some(())
     });
     old.stop();
-    env.settings.worker = EAGER.to_owned();
-    env.write_config();
+    env.configure(set().worker(EAGER));
     let mut new = env.start_streaming();
     let (messages, _) = env.wait_delivered();
     watermark_passed(&mut env);
@@ -899,8 +898,7 @@ fn the_stream_of_another_service_is_not_replaced() {
         "postgres.slot and postgres.publication",
     ];
     for topic in ["", "topic = 'billing'", "topic = '{event_type}'"] {
-        env.settings.outbox = format!("[[outbox]]\ntable = 'extra'\n{topic}\n");
-        env.write_config();
+        env.configure(set().outbox(format!("[[outbox]]\ntable = 'extra'\n{topic}\n")));
         env.assert_usage_error(&["init"], &says);
     }
     env.assert_usage_error(&["init", "--start-over"], &says);
@@ -912,8 +910,7 @@ fn the_stream_of_another_service_is_not_replaced() {
     worker.stop();
     env.wait_slot_released();
     env.sql("ALTER TABLE outbox_event RENAME TO retired");
-    env.settings.outbox = "[[outbox]]\ntable = 'extra'\n".to_owned();
-    env.write_config();
+    env.configure(set().outbox("[[outbox]]\ntable = 'extra'\n"));
     env.run_ok(&["init"]);
 }
 
@@ -1137,8 +1134,7 @@ fn the_oldest_kafka_works_in_both_delivery_modes() {
         // `check` warns about this broker's smaller default.
         let limit = [("max.message.bytes", "1048588")];
         let mut env = TestEnv::with(Arc::clone(&server), Arc::clone(&kafka), OUTBOX, &limit);
-        env.settings.kafka = format!("delivery = '{delivery}'");
-        env.write_config();
+        env.configure(set().kafka(format!("delivery = '{delivery}'")));
         works(&mut env);
     }
 }

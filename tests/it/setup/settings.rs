@@ -9,6 +9,7 @@ use rdkafka::producer::DefaultProducerContext;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, shared_postgres};
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::worker::CommandOutput;
 
@@ -123,8 +124,9 @@ fn an_applications_url_connects_to_its_server() {
         let output = env.run(&["init"]);
         assert_eq!(output.code, Some(0), "{url}: {}", output.stderr);
     }
-    env.settings.url = format!("postgres://postgres@127.0.0.1:{port}/{database}?sslrotcert=/x");
-    env.write_config();
+    env.configure(set().url(format!(
+        "postgres://postgres@127.0.0.1:{port}/{database}?sslrotcert=/x"
+    )));
     env.assert_usage_error(
         &["init"],
         &[
@@ -169,8 +171,10 @@ fn a_passfile_logs_in() {
 #[apply(test)]
 fn ignored_url_parameters_are_logged() {
     let mut env = TestEnv::new();
-    env.settings.url = format!("{}?pool=5&schema=public", env.postgres.url(&env.database));
-    env.write_config();
+    env.configure(set().url(format!(
+        "{}?pool=5&schema=public",
+        env.postgres.url(&env.database)
+    )));
     let output = env.run(&["--log", "Information", "init"]);
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     assert!(
@@ -272,8 +276,9 @@ fn a_topic_that_is_new_to_the_slot_is_logged() {
     env.start_streaming().stop();
     let other = format!("{}.other", env.topic.name);
     Topic::create(&env.brokers, &other, 3, &[]);
-    env.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{other}'\n");
-    env.write_config();
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{other}'\n"
+    )));
     env.wait_slot_released();
     for is_new in [true, false] {
         let mut worker = env.start_streaming();

@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::setup::check::{apply_fixes, findings, names};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 const KEEPS_SLOTS: &[&str] = &[
@@ -38,7 +39,7 @@ fn standby_findings(env: &TestEnv) -> Vec<Value> {
 }
 
 fn status(env: &TestEnv) -> Value {
-    serde_json::from_str(&env.run(&["status", "--json"]).stdout).unwrap()
+    env.run(&["status", "--json"]).json()
 }
 
 /// Waits until the standby has synchronized the slot, which it does only once the slot needs no
@@ -66,8 +67,7 @@ fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
         &env.postgres,
         &["hot_standby_feedback=on", "primary_slot_name=standby"],
     );
-    env.settings.url = host_of(&env, &[&env.postgres, &standby]);
-    env.write_config();
+    env.configure(set().url(host_of(&env, &[&env.postgres, &standby])));
     let mut worker = env.start_streaming();
 
     // `sync_replication_slots` is still off on the standby.
@@ -148,7 +148,7 @@ fn a_standby_that_is_not_in_the_url_causes_a_note_and_no_standby_causes_none() {
     env.init();
     let notes = |env: &TestEnv| -> Value {
         let output = env.run(&["check", "--json"]);
-        let found: Value = serde_json::from_str(&output.stdout).unwrap();
+        let found = output.json();
         assert_eq!(output.code, Some(6), "{found:#}"); // the test broker always causes the replication_factor warning
         found["notes"].clone()
     };

@@ -10,6 +10,7 @@ use crate::support::eventually;
 use crate::support::interceptor::Interceptor;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres, shared_kafka};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::worker::{CommandOutput, run_in};
 
@@ -91,8 +92,7 @@ fn a_privilege_error_suggests_the_check_command() {
 #[apply(test)]
 fn a_missing_database_is_named() {
     let mut env = TestEnv::new();
-    env.settings.url = env.postgres.url("no_such_database");
-    env.write_config();
+    env.configure(set().url(env.postgres.url("no_such_database")));
     for command in ["init", "run"] {
         env.assert_usage_error(&[command], &["\"no_such_database\" does not exist"]);
     }
@@ -130,11 +130,10 @@ fn a_dropped_publication_is_a_refusal_even_at_the_first_start() {
 
 /// Configures one `[[outbox]]` section for `table`, with extra lines of TOML.
 fn outbox(env: &mut TestEnv, table: &str, lines: &str) {
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n{lines}\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
 }
 
 #[apply(test)]
@@ -382,8 +381,7 @@ fn bad_configuration_is_rejected_before_any_connection() {
     env.write_config();
     // Only librdkafka can validate this property, when the first Kafka client is created.
     env.init();
-    env.settings.properties = "'no.such.property' = 1".to_owned();
-    env.write_config();
+    env.configure(set().properties("'no.such.property' = 1"));
     env.assert_usage_error(&["run"], &["no.such.property"]);
     std::fs::write(&env.config, "[postgres\nurl = 1").unwrap();
     let place = format!("{}, line 1", env.config.display());
@@ -397,8 +395,9 @@ fn an_invalid_topic_is_rejected_by_name() {
     let mut env = TestEnv::new();
     let long = "t".repeat(250);
     for topic in ["bad topic", "a/b", "créé", "..", "", &long] {
-        env.settings.outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n");
-        env.write_config();
+        env.configure(set().outbox(format!(
+            "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n"
+        )));
         env.assert_usage_error(
             &["init"],
             &[&format!("topic {topic:?} is not a valid Kafka topic name")],
@@ -501,8 +500,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
     // (a) The environment alone is enough.
     works(run_in(&all, &["init", "--wait", "100"]));
     // (b) The environment overrides the file, and a flag overrides both.
-    env.settings.url = "postgres://nobody@127.0.0.1:1/nowhere".to_owned();
-    env.write_config();
+    env.configure(set().url("postgres://nobody@127.0.0.1:1/nowhere"));
     works(run_in(
         &[("OUTBOX_TAILER_CONFIG", &config), all[0]],
         &["init"],
@@ -636,8 +634,7 @@ fn passwords_of_any_characters_log_in() {
         ("password = 'wrong'", "password authentication failed"),
         ("password_file = '/no/file'", "/no/file"),
     ] {
-        env.settings.postgres = settings.to_owned();
-        env.write_config();
+        env.configure(set().postgres(settings.to_owned()));
         env.assert_usage_error(&["init"], &[expected]);
         env.assert_usage_error(&["run"], &[expected]);
     }
@@ -685,8 +682,7 @@ fn no_secret_is_printed() {
     runs(&mut env, "a misspelt key", 2, &["init"]);
     env.settings.postgres = format!("password = ['{}']", SECRETS[1]);
     runs(&mut env, "a password of another type", 2, &["init"]);
-    env.settings.postgres = "password = 2718281828".to_owned();
-    env.write_config();
+    env.configure(set().postgres("password = 2718281828"));
     assert!(
         !env.assert_usage_error(&["init"], &["password"])
             .line()
@@ -717,9 +713,7 @@ fn no_secret_is_printed() {
     env.topic.wait_for_count(1);
     worker.stop();
     hides("a worker", &format!("{:?}", worker.log()));
-    env.settings.kafka = format!("sasl_password = '{}'", SECRETS[1]);
-    env.settings.properties = "'security.protocol' = 'SASL_PLAINTEXT'\n'sasl.mechanisms' = 'PLAIN'\n'sasl.username' = 'u'\ndebug = 'security,broker'".to_owned();
-    env.write_config();
+    env.configure(set().kafka(format!("sasl_password = '{}'", SECRETS[1])).properties("'security.protocol' = 'SASL_PLAINTEXT'\n'sasl.mechanisms' = 'PLAIN'\n'sasl.username' = 'u'\ndebug = 'security,broker'"));
     let mut worker = env.start_with(&["--log", "trace"]);
     worker.wait_for_log("waiting: no answer from Kafka");
     worker.stop();
@@ -876,8 +870,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
         let ca = ca.map_or(String::new(), |ca| {
             format!("tls_ca_file = '{}'", ca.file.display())
         });
-        env.settings.postgres = format!("tls_mode = '{mode}'\n{ca}");
-        env.write_config();
+        env.configure(set().postgres(format!("tls_mode = '{mode}'\n{ca}")));
     };
     let right_file = right.file.clone();
     let right = Some(&right);
@@ -981,11 +974,10 @@ fn scram_is_bound_to_the_tls_channel() {
             connection,
         };
         let port = interceptor.start();
-        env.settings.url = format!(
+        env.configure(set().url(format!(
             "postgres://{user}:{}@localhost:{port}/{database}",
             percent_encoded(PASSWORD)
-        );
-        env.write_config();
+        )));
         env.run(&["init"])
     };
     // The interception works: it goes unnoticed if the server asks for no password.

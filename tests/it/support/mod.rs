@@ -11,6 +11,7 @@ pub mod proxy;
 pub mod registry;
 pub mod released;
 pub mod servers;
+pub mod settings;
 pub mod skips;
 mod system_identifier;
 pub mod tally;

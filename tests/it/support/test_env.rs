@@ -16,6 +16,7 @@ use postgres::{Client, NoTls, Statement};
 
 use super::oracle::{self, Committed, Event, Message, Topic, Verdict};
 use super::servers::{self, Kafka, Postgres};
+use super::settings::{Changes, Settings};
 use super::timeouts;
 use super::worker::{self, CommandOutput, Worker};
 
@@ -80,20 +81,6 @@ pub const POSITIONS: &[Invariant] = &[
     Invariant::SlotForward,
     Invariant::PositionForward,
 ];
-
-/// The sections of the configuration file, as lines of TOML.
-#[derive(Debug, Clone, Default)]
-pub struct Settings {
-    pub url: String,
-    pub postgres: String,
-    pub kafka: String,
-    pub properties: String,
-    pub witness: String,
-    pub worker: String,
-    pub observe: String,
-    /// Whole `[[outbox]]` tables; empty means the order outbox with the test's topic.
-    pub outbox: String,
-}
 
 /// The sample schema's outbox table without the orders table, which most tests do not need.
 pub const OUTBOX: &str = "CREATE TABLE outbox_event (
@@ -175,6 +162,12 @@ impl TestEnv {
         };
         env.write_config();
         env
+    }
+
+    /// Replaces some sections, and writes the configuration file.
+    pub fn configure(&mut self, changes: Changes) {
+        changes.apply(&mut self.settings);
+        self.write_config();
     }
 
     /// Writes the configuration file from the settings.
@@ -400,6 +393,26 @@ impl TestEnv {
         self.write_config();
         self.postgres = server;
         self.client = self.postgres.connect(&self.database);
+    }
+
+    /// Drops the worker's slot, once no worker uses it.
+    pub fn drop_slot(&mut self) {
+        self.wait_slot_released();
+        self.sql(&format!("SELECT pg_drop_replication_slot('{}')", self.slot));
+    }
+
+    /// Returns the JSON of `status`, once PostgreSQL has answered in time.
+    pub fn status(&self) -> serde_json::Value {
+        super::eventually("PostgreSQL answers", || {
+            let status = self.run(&["status", "--json"]).json();
+            status["errors"]["postgres"].is_null().then_some(status)
+        })
+    }
+
+    /// Returns the first column of a query's rows.
+    pub fn texts<C: FromIterator<String>>(&mut self, sql: &str) -> C {
+        let rows = self.client.query(sql, &[]).unwrap();
+        rows.iter().map(|row| row.get::<_, String>(0)).collect()
     }
 
     pub fn connect(&self) -> Client {

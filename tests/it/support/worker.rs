@@ -26,6 +26,11 @@ pub struct CommandOutput {
 }
 
 impl CommandOutput {
+    /// Parses the standard output.
+    pub fn json(&self) -> Value {
+        serde_json::from_str(&self.stdout).unwrap_or_else(|e| panic!("{e}: {self:#?}"))
+    }
+
     /// Returns the error line that the command printed.
     pub fn line(&self) -> &str {
         self.stderr.trim()

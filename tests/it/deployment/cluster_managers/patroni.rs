@@ -49,7 +49,7 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster with the manual's settings for this version of PostgreSQL.
     pub fn start(version: u32) -> Self {
-        let mut fetch = Command::new(format!("{ROOT}/scripts/patroni.sh"));
+        let mut fetch = Command::new(format!("{ROOT}/scripts/install/patroni.sh"));
         assert!(fetch.arg("fetch").status().unwrap().success());
         let mut cluster = Cluster {
             home: servers::folder("patroni"),
@@ -115,7 +115,7 @@ impl Cluster {
         let file = self.home.join(format!("{name}.yml"));
         std::fs::write(&file, settings.to_string()).unwrap();
         let log = File::create(self.home.join(format!("{name}.log"))).unwrap();
-        let mut command = Command::new(format!("{ROOT}/scripts/patroni.sh"));
+        let mut command = Command::new(format!("{ROOT}/scripts/install/patroni.sh"));
         command
             .arg("run")
             .arg(&self.home)

@@ -2,6 +2,7 @@
 //! would.
 
 use crate::support::servers;
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 
 const TABLE: &str =
@@ -150,12 +151,10 @@ fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
         )
     };
     let after_id = ["cutover", "--after-id", "0"];
-    env.settings.outbox = outbox("key = 'order_id'\nheaders = []");
-    env.write_config();
+    env.configure(set().outbox(outbox("key = 'order_id'\nheaders = []")));
     both_refuse(&mut env, FLAG, "could not determine the order");
     both_refuse(&mut env, &after_id, "could not determine the order");
-    env.settings.outbox = outbox("key = 'missing'\nheaders = []");
-    env.write_config();
+    env.configure(set().outbox(outbox("key = 'missing'\nheaders = []")));
     both_refuse(&mut env, &after_id, "missing");
 
     env.settings.outbox.clear();

@@ -3,10 +3,11 @@
 
 use serde_json::json;
 
-use super::{drop_slot, with_tables};
+use super::with_tables;
 use crate::outbox::continuous_verification::next_pass;
 use crate::outbox::prune::{prune, watermark_passed};
 use crate::support::eventually;
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::verification::{sorted, verify};
 
@@ -20,7 +21,7 @@ const NOW_MS: &str = "floor(extract(epoch FROM now()) * 1000)";
 /// Returns an environment whose `key` setting has this value.
 fn new_env(key: &str) -> TestEnv {
     let mut env = with_tables(TABLE);
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]
         table = 'message'
         topic = '{{destination}}'
@@ -34,8 +35,7 @@ fn new_env(key: &str) -> TestEnv {
         members.destination = {{ column = 'headers', path = 'DESTINATION' }}
         members.time = {{ column = 'headers', path = 'TIME', type = 'bigint' }}
         "
-    );
-    env.write_config();
+    )));
     env
 }
 
@@ -105,7 +105,7 @@ fn operate(mut env: TestEnv) {
     watermark_passed(&mut env);
     worker.stop();
     insert(&mut env, 6);
-    drop_slot(&mut env);
+    env.drop_slot();
     env.run_ok(&["recover", "--wait", "100"]);
     assert_published(&env, "e1 e2 e2 e3 e5 e6");
 

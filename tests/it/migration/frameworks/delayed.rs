@@ -1,9 +1,10 @@
 //! Rows that are meant for later, for a user who has not read the recipes.
 
-use super::{TABLES, drop_slot, findings, with_tables};
+use super::{TABLES, findings, with_tables};
 use crate::outbox::prune::{prune, watermark_passed};
 use crate::support::eventually;
 use crate::support::servers::free_port;
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 
 const CUTOVER: [&str; 9] = [
@@ -24,9 +25,7 @@ fn cap_table() -> TestEnv {
     let mut env = with_tables(TABLES);
     env.sql("ALTER TABLE cap.published ADD published_at timestamptz");
     insert(&mut env, 1, "Succeeded");
-    env.settings.outbox = "[[outbox]]\ntable = 'cap.published'\ntopic = '{Name}'\nid = 'Id'\nkey = 'Id'\npayload = 'Content'\nheaders = []\n".to_owned();
-    env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
-    env.write_config();
+    env.configure(set().outbox("[[outbox]]\ntable = 'cap.published'\ntopic = '{Name}'\nid = 'Id'\nkey = 'Id'\npayload = 'Content'\nheaders = []\n").observe(format!("listen = '127.0.0.1:{}'", free_port())));
     env
 }
 
@@ -100,7 +99,7 @@ fn a_row_with_a_delayed_status_is_left_to_the_pollers_and_reported() {
         refused.code == Some(2) && refused.stderr.contains("3 delayed events wait"),
         "{refused:#?}"
     );
-    drop_slot(&mut env);
+    env.drop_slot();
     env.run_ok(&["recover", "--wait", "100"]);
     assert_eq!(env.topic.count(), 1);
 
@@ -130,11 +129,13 @@ fn a_constraint_on_the_ownership_column_never_makes_a_delayed_insert_fail() {
     env.write_config();
     env.assert_usage_error(&CUTOVER, &["delayed rows", "CHECK constraint"]);
 
-    env.settings.outbox = env
-        .settings
-        .outbox
-        .replace(DELAYED, "delayed = { column = 'expires' }\n");
-    env.write_config();
+    env.configure(
+        set().outbox(
+            env.settings
+                .outbox
+                .replace(DELAYED, "delayed = { column = 'expires' }\n"),
+        ),
+    );
     let plan = env.run_ok(&[&CUTOVER[..], &["--dry-run"]].concat());
     assert!(
         plan.stderr.contains("will hide the delayed rows"),
@@ -182,8 +183,7 @@ fn a_repeated_cutover_removes_a_delayed_value_only_if_others_are_named() {
     let mut env = cap_table();
     let without = env.settings.outbox.clone();
     let cutover = |env: &mut TestEnv, delayed: &str| {
-        env.settings.outbox = format!("{without}{delayed}");
-        env.write_config();
+        env.configure(set().outbox(format!("{without}{delayed}")));
         env.run_ok(&CUTOVER)
     };
     cutover(&mut env, DELAYED);
@@ -220,8 +220,7 @@ fn the_trigger_is_not_removed_while_only_it_knows_a_delayed_status() {
     let mut env = cap_table();
     let without = env.settings.outbox.clone();
     let configure = |env: &mut TestEnv, delayed: &str| {
-        env.settings.outbox = format!("{without}{delayed}");
-        env.write_config();
+        env.configure(set().outbox(format!("{without}{delayed}")));
     };
     configure(&mut env, DELAYED);
     env.run_ok(&CUTOVER);
@@ -282,12 +281,11 @@ fn a_partition_with_a_delayed_row_is_not_dropped() {
         "CREATE TABLE events (id text NOT NULL, payload jsonb, day date) PARTITION BY RANGE (day);
          CREATE TABLE old PARTITION OF events FOR VALUES FROM ('2001-01-01') TO ('2001-02-01')",
     );
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'id'\nkey = 'id'\nheaders = []
          delayed = {{ column = 'step', values = [2] }}\nmembers.step = {{ column = 'payload', path = 'step' }}\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.run_ok(&["init", "--wait", "100"]);
     let mut worker = env.start_streaming();
     env.sql("INSERT INTO events VALUES ('1', '{}', '2001-01-01'), ('2', '{}', '2001-01-01')");
@@ -348,11 +346,10 @@ fn only_the_label_of_a_status_column_suggests_a_delay() {
         "CREATE TYPE kind AS ENUM ('FlightBooked', 'FlightDelayed'); CREATE TYPE progress AS ENUM ('New', 'Delayed');
          CREATE TABLE events (id text NOT NULL, payload text, event_type kind, flight_status progress)",
     );
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'id'\nkey = 'id'\nheaders = []\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
     let warns = |env: &TestEnv| findings(env).iter().any(|found| found == "delayed_rows");
     assert!(!warns(&env));
     env.sql("ALTER TABLE events ADD status progress");
@@ -377,8 +374,7 @@ fn delayed_values_match_booleans_and_padded_text_or_are_rejected() {
             )
         };
         let tables = [("flags", flag), ("padded", "'Delayed'")].map(table);
-        env.settings.outbox = tables.concat();
-        env.write_config();
+        env.configure(set().outbox(tables.concat()));
     };
     configure(&mut env, "'yes'");
     env.assert_usage_error(&["init"], &["\"yes\" in delayed cannot be compared"]);

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use super::{FREQUENT_WATERMARKS, drop_slot, with_tables};
+use super::{FREQUENT_WATERMARKS, with_tables};
 use crate::outbox::prune::{prune, watermark_passed};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::registry::Registry;
 use crate::support::servers::{Postgres, shared_kafka};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::verification::{sorted, verify};
 
@@ -75,7 +76,7 @@ fn insert_documents(env: &mut TestEnv, round: &str) -> (Vec<String>, usize) {
 
 fn sql_and_the_stream_read_the_same_ids(mut env: TestEnv) {
     let letters = Topic::create(&env.brokers, &format!("{}_dead", env.database), 1, &[]);
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         r#"[[outbox]]
         table = 'documents'
         topic = '{}'
@@ -88,8 +89,7 @@ fn sql_and_the_stream_read_the_same_ids(mut env: TestEnv) {
         members.event_id = {{ column = 'body', path = ['e', 'id'], fallback = "it's \\" }}
         "#,
         env.topic.name, letters.name
-    );
-    env.write_config();
+    )));
     let (ids, _) = insert_documents(&mut env, "old");
     env.run_ok(&["init", "--from-now", "--wait", "100"]);
     let recorded: Vec<String> =
@@ -132,8 +132,7 @@ fn sql_and_the_stream_agree_on_postgres_14() {
 fn the_commands_select_rows_by_their_members() {
     let mut env = with_tables("CREATE TABLE events (meta jsonb, route json, body text)");
     let letters = Topic::create(&env.brokers, &format!("{}_dead", env.database), 1, &[]);
-    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    env.settings.outbox = format!(
+    env.configure(set().kafka("delivery = 'exactly_once'").outbox(format!(
         "[[outbox]]
         table = 'events'
         topic = '{{to}}'
@@ -151,8 +150,7 @@ fn the_commands_select_rows_by_their_members() {
         members.data = {{ column = 'body', path = 'data', type = 'base64' }}
         ",
         letters.name
-    );
-    env.write_config();
+    )));
     // The ids fall while the steps rise, and the steps pass from one digit to two.
     let insert = |env: &mut TestEnv, steps: &str| {
         env.sql(&format!(
@@ -182,7 +180,7 @@ fn the_commands_select_rows_by_their_members() {
     }
     worker.stop();
     insert(&mut env, "9, 12");
-    drop_slot(&mut env);
+    env.drop_slot();
     env.run_ok(&["recover", "--wait", "100"]);
 
     let messages = env.topic.read();
@@ -257,11 +255,10 @@ fn an_invalid_mapping_is_a_usage_error() {
             "has type bytea",
         ),
     ] {
-        env.settings.outbox = format!(
+        env.configure(set().outbox(format!(
             "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'id'\nheaders = []\n{member}\n{lines}\n",
             env.topic.name
-        );
-        env.write_config();
+        )));
         env.assert_usage_error(&["init"], &[says]);
     }
 }
@@ -293,9 +290,9 @@ fn members_work_in_logical_messages_and_as_avro() {
         "{}[[outbox]]\ntable = 'events'\n{mapping}\n",
         registry.config()
     );
-    env.settings.outbox =
-        format!("{table}[[outbox]]\nprefix = 'p'\ndelayed = {{ column = 'due' }}\n{mapping}\n");
-    env.write_config();
+    env.configure(set().outbox(format!(
+        "{table}[[outbox]]\nprefix = 'p'\ndelayed = {{ column = 'due' }}\n{mapping}\n"
+    )));
     env.run_ok(&["init", "--wait", "100"]);
     let mut worker = env.start_streaming();
     let body = r#"{"customer": 7, "kind": "paid", "data": {"n": 1}}"#;
@@ -322,12 +319,11 @@ fn members_work_in_logical_messages_and_as_avro() {
 #[before_release]
 fn an_event_beyond_the_limits_is_skipped_under_its_id_and_its_row_is_kept() {
     let mut env = with_tables("CREATE TABLE events (n integer, body jsonb)");
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'm'\nkey = 'n'\npayload = 'n'\nheaders = []
          members.m = {{ column = 'body', path = ['e', 'id'] }}",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.run_ok(&["init", "--wait", "100"]);
     let mut worker = env.start_streaming();
     let others = [

@@ -16,6 +16,7 @@ use crate::setup::check::{apply_fixes, findings, names};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
 
@@ -26,8 +27,7 @@ const RANDOM: &str = "uuid DEFAULT gen_random_uuid()";
 fn turn_on(env: &mut TestEnv, more: &str) {
     env.exempt(EVENTS, "the table shows which events are expected");
     env.exempt(POSITIONS, "the new slot is there before the new position");
-    env.settings.worker = format!("{EAGER}\n[recover]\nautomatic = true\n{more}");
-    env.write_config();
+    env.configure(set().worker(format!("{EAGER}\n[recover]\nautomatic = true\n{more}")));
 }
 
 /// Logs in as a new role that has only the privileges which `check` asks for, and returns its name.
@@ -112,17 +112,10 @@ fn declines(env: &mut TestEnv, reason: &str) -> Worker {
 }
 
 /// Returns the output of `status --json`, once PostgreSQL has answered in time.
-fn status(env: &TestEnv) -> Value {
-    eventually("PostgreSQL answers", || {
-        let status: Value = serde_json::from_str(&env.run(&["status", "--json"]).stdout).unwrap();
-        status["errors"]["postgres"].is_null().then_some(status)
-    })
-}
-
 /// Returns the text of a finding or a note of `check`.
 fn finding(env: &TestEnv, name: &str) -> String {
     eventually(name, || {
-        let report: Value = serde_json::from_str(&env.run(&["check", "--json"]).stdout).unwrap();
+        let report = env.run(&["check", "--json"]).json();
         let lists = ["findings", "notes"].map(|list| report[list].as_array().unwrap());
         let mut all = lists.into_iter().flatten();
         all.find(|finding| finding["name"] == name)
@@ -168,7 +161,7 @@ fn one_of_two_workers_replaces_a_dropped_slot_under_load() {
         );
         (counts == (2, published)).then_some(())
     });
-    let last = status(&env)["last_automatic_recovery"].take();
+    let last = env.status()["last_automatic_recovery"].take();
     assert!(
         last["cause"].as_str().unwrap().contains("does not exist"),
         "{last}"
@@ -184,7 +177,7 @@ fn a_deleted_event_is_left_to_an_operator_even_after_a_restart() {
     env.sql("CREATE TABLE saved AS SELECT * FROM outbox_event WHERE revision = 7; DELETE FROM outbox_event WHERE revision = 7");
     let reason = "event number 7 of key 1";
     declines(&mut env, reason).kill();
-    let status = status(&env);
+    let status = env.status();
     assert!(
         status["status"] == "refused" && status["summary"].as_str().unwrap().contains(reason),
         "{status:#}"
@@ -364,8 +357,7 @@ fn evidence_in_the_slot_of_a_dropped_or_replaced_table_stops_recover() {
             env.topic.name
         )
     };
-    env.settings.outbox = entry("public.outbox_event") + &entry("tenant_*.outbox_event");
-    env.write_config();
+    env.configure(set().outbox(entry("public.outbox_event") + &entry("tenant_*.outbox_event")));
     env.run_ok(&["init", "--wait", "100"]);
     env.insert(1, 2);
     env.sql("SET search_path = tenant_a");
@@ -450,8 +442,7 @@ fn the_streamed_tables_of_a_pattern_are_recovered_and_a_new_one_is_left_to_init(
 #[before_release]
 fn a_recovery_excludes_others_and_survives_signals_and_a_lost_connection() {
     let mut env = set_up(Arc::new(Postgres::start(&[])), OUTBOX, "");
-    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    env.write_config();
+    env.configure(set().kafka("delivery = 'exactly_once'"));
     drop_slot(&mut env);
     let mut open = env.connect();
     open.batch_execute("BEGIN; SELECT pg_current_xact_id()")
@@ -468,7 +459,7 @@ fn a_recovery_excludes_others_and_survives_signals_and_a_lost_connection() {
     assert_eq!(first.get("/healthz").0, 200);
     let (code, body) = first.get("/readyz");
     assert!(code == 503 && body.starts_with("recovering: "), "{body}");
-    let shown = status(&env);
+    let shown = env.status();
     assert!(
         shown["status"] == "waiting" && shown["recovering"] == true,
         "{shown:#}"
@@ -697,8 +688,7 @@ fn with_exactly_once_a_rewritten_row_is_searched_for_in_the_whole_topic() {
 #[before_release]
 fn with_exactly_once_an_expired_event_is_not_published_again() {
     let mut env = environment("");
-    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-    env.write_config();
+    env.configure(set().kafka("delivery = 'exactly_once'"));
     let mut worker = env.start_streaming();
     watermark_passed(&mut env);
     watermark_passed(&mut env);

@@ -9,6 +9,7 @@ use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
 const FETCH: i16 = 1;
@@ -53,8 +54,7 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
             "[[outbox]]\ntable = 't{n}'\npreset = 'debezium-router'\ntopic = '{prefix}.{{aggregatetype}}'\n"
         )
     };
-    env.settings.outbox = (0..tables).map(outbox).collect();
-    env.write_config();
+    env.configure(set().outbox((0..tables).map(outbox).collect::<String>()));
     env.init();
     let insert = |n| {
         format!(
@@ -125,11 +125,9 @@ fn missing_topics_are_checked_and_created_in_batches() {
     let proxy = KafkaProxy::start(&env.brokers);
     env.brokers = proxy.brokers();
     let prefix = env.topic.name.clone();
-    env.settings.kafka = "new_topics = { partitions = 1 }".to_owned();
-    env.settings.outbox = format!(
+    env.configure(set().kafka("new_topics = { partitions = 1 }").outbox(format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{prefix}.{{event_type}}'\non_poison = 'park_key'\n"
-    );
-    env.write_config();
+    )));
     env.init();
     drop_slot(&mut env);
     // The last two names collide with each other, although neither topic exists.

@@ -11,6 +11,7 @@ use crate::faults::refusals::small_limit;
 use crate::outbox::backfill::measured;
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::{self, Topic};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::{eventually, worker};
 
@@ -103,8 +104,7 @@ fn events_that_only_the_broker_rejects_are_parked_with_their_keys() {
 #[before_release]
 fn large_rows_are_parked_in_bounded_memory() {
     let (mut env, _) = environment("park_key", "", "");
-    env.settings.worker = "window_bytes = 4000000\nset_aside_max_bytes = 500000000".to_owned();
-    env.write_config();
+    env.configure(set().worker("window_bytes = 4000000\nset_aside_max_bytes = 500000000"));
     env.sql(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          SELECT 6, n, 'Large', to_jsonb(repeat('x', 1000000)) FROM generate_series(1, 150) n",
@@ -124,8 +124,7 @@ fn hold_recovery(
     env: &mut TestEnv,
     meanwhile: impl FnOnce(&mut TestEnv, &mut std::process::Child),
 ) -> std::process::Output {
-    env.settings.worker = "window_events = 2".to_owned();
-    env.write_config();
+    env.configure(set().worker("window_events = 2"));
     let mut other = env.connect();
     let mut open = other.transaction().unwrap();
     open.batch_execute("SELECT pg_current_xact_id()").unwrap();
@@ -228,8 +227,7 @@ fn backfill_does_not_apply_on_poison_and_names_the_event_that_the_broker_rejects
 #[before_release]
 fn the_limit_on_parked_events_holds() {
     let (mut env, _) = environment("park_key", "", "");
-    env.settings.worker = "set_aside_max_events = 5".to_owned();
-    env.write_config();
+    env.configure(set().worker("set_aside_max_events = 5"));
     let output = env.run_retrying_timeouts(&["recover", "--wait", "100"]);
     assert!(
         output.code == Some(3) && output.stderr.contains("worker.set_aside_max_events is 5"),

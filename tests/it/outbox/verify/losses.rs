@@ -17,6 +17,7 @@ use crate::outbox::recover::delete_records;
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, END_TXN, NOT_LEADER_OR_FOLLOWER};
 use crate::support::released::{self, missing as no_release};
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::verification::{named, sorted, verify};
 use crate::support::worker::with_program;
@@ -64,8 +65,7 @@ fn assert_found_and_repaired(env: &mut TestEnv, verdict: &str, condition: &str, 
 #[track_caller]
 fn upgrade_and_repair(mut env: TestEnv, verdict: &str, condition: &str, repair: &[&str]) {
     env.brokers = env.kafka.brokers();
-    env.settings.worker = QUICK.to_owned();
-    env.write_config();
+    env.configure(set().worker(QUICK));
     let mut worker = env.start_streaming();
     assert_found_and_repaired(&mut env, verdict, condition, repair);
     worker.stop();
@@ -222,8 +222,7 @@ fn the_events_with_reused_ids_that_recover_skipped_are_different() {
 fn a_failover_raises_no_false_alarm_and_hides_no_loss() {
     let mut env = reused_ids::environment(IDENTITY, "", "at_least_once");
     reused_ids::fail_over(&mut env, Failure::Promotion, 20);
-    env.settings.worker = QUICK.to_owned();
-    env.write_config();
+    env.configure(set().worker(QUICK));
     reuse_ids(&mut env);
     assert_named(&mut env, 6, "pending -", &format!("event_id > {KEPT}"));
     env.run_ok(&["recover", "--wait", "100"]);
@@ -270,11 +269,10 @@ fn added_partitions_move_keys_without_a_false_alarm() {
 fn events_without_a_key_are_found_in_any_partition_and_repaired() {
     let mut env = edited_env();
     env.sql("ALTER TABLE outbox_event ALTER order_id DROP NOT NULL");
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nnull_key = 'spread'\n",
         env.topic.name
-    );
-    env.write_config();
+    )));
     env.init();
     let mut worker = env.start_streaming();
     // Their revisions descend, which would be out of order within a key.

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::outbox::prune::EAGER;
 use crate::setup::check::{apply_fixes, findings, names};
 use crate::support::eventually;
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker;
 
@@ -25,7 +26,7 @@ fn with_roles(env: &mut TestEnv, attributes: &str) -> String {
 
 fn init(env: &TestEnv, arguments: &[&str]) -> Value {
     let output = env.run_ok(&[&["init", "--json", "--wait", "100"], arguments].concat());
-    serde_json::from_str(&output.stdout).unwrap()
+    output.json()
 }
 
 /// Returns the role's privileges on tables, as the server lists them.
@@ -91,8 +92,7 @@ fn a_later_init_grants_what_new_settings_need() {
     let mut env = crate::outbox::prune::calm();
     env.exempt(EVENTS, "the rows are pruned");
     let role = with_roles(&mut env, "LOGIN REPLICATION");
-    env.settings.postgres = format!("worker_role = '{role}'");
-    env.write_config();
+    env.configure(set().postgres(format!("worker_role = '{role}'")));
     init(&env, &[]);
     env.settings.worker = format!("{EAGER}\n[verify]\ninterval = '1s'\n[prune]\nretention = '1h'");
     crate::delivery::quarantine::configure_on_poison(&mut env, "park_key");
@@ -126,8 +126,7 @@ fn init_says_what_the_owner_cannot_grant() {
         "REVOKE CONNECT ON DATABASE {name} FROM PUBLIC; GRANT CONNECT ON DATABASE {name} TO owner_{name};
          ALTER TABLE outbox_event ENABLE ROW LEVEL SECURITY"
     ));
-    env.settings.worker = "[prune]\nretention = '1h'".to_owned();
-    env.write_config();
+    env.configure(set().worker("[prune]\nretention = '1h'"));
     let report = init(&env, &["--worker-role", &role]);
     let missing = report["worker_role"]["missing"].as_array().unwrap();
     let expected = ["privileges", "role_replication", "row_security"];
@@ -210,16 +209,15 @@ fn check_accepts_named_warnings_and_still_shows_them() {
         Some(env.run(&["check", "--json", "--accept", "wal_unlimited"]))
             .filter(|output| output.code == Some(6))
     });
-    let report: Value = serde_json::from_str(&some.stdout).unwrap();
+    let report = some.json();
     let mut found = report["findings"].as_array().unwrap().clone();
     found.retain(|finding| finding["accepted"] == true);
     assert_eq!(names(&found), ["wal_unlimited"].into());
     // A missing configured topic is a fault with the name of a warning.
-    env.settings.outbox = format!(
+    env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}.none'\n",
         env.database
-    );
-    env.write_config();
+    )));
     let fault = env.run(&["check", "--accept", "topic_missing"]);
     assert!(
         fault.code == Some(3) && fault.stdout.contains("FAULT  topic_missing\n"),

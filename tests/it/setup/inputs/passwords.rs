@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use crate::setup::usage_errors::server_with_passwords;
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::users::SecuredKafka;
 use crate::support::{eventually, servers};
@@ -34,9 +35,11 @@ fn an_empty_password_file_is_mentioned_only_when_a_login_fails() {
     server.start_again();
     let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
     let file = env.config.with_file_name("password");
-    env.settings.postgres = format!("password_file = {file:?}");
-    env.settings.kafka = format!("sasl_password_file = {file:?}");
-    env.write_config();
+    env.configure(
+        set()
+            .postgres(format!("password_file = {file:?}"))
+            .kafka(format!("sasl_password_file = {file:?}")),
+    );
     for empty in ["", "\n", "\r\n"] {
         std::fs::write(&file, empty).unwrap();
         assert!(!env.run_ok(&["init", "--dry-run"]).stderr.contains("empty"));
