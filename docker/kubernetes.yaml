@@ -64,7 +64,7 @@ spec:
             matchLabels: { app: outbox-tailer }
       containers:
         - name: worker
-          image: registry.example.com/outbox-tailer:0.1.0 # EDIT
+          image: registry.example.com/outbox-tailer:1.0.0 # EDIT
           args: [--config, /etc/outbox-tailer/outbox-tailer.toml, --log-format, json, run]
           ports:
             - { name: http, containerPort: 9464 }

@@ -43,9 +43,17 @@ fn row(arg: &Arg) -> String {
     format!("| `{}` | {default} | {meaning} |\n", typed.trim()).replace("|  |", "| |")
 }
 
-fn table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
+/// Formats an option table. Options whose row is in `seen` share the last row.
+fn table<'a>(args: impl Iterator<Item = &'a Arg>, seen: &mut BTreeSet<String>) -> String {
     let args = args.filter(|arg| !["help", "version"].contains(&arg.get_id().as_str()));
-    format!("{HEAD}{}", args.map(row).collect::<String>())
+    let (new, repeated): (Vec<_>, Vec<_>) = args.partition(|arg| seen.insert(row(arg)));
+    let mut table = format!("{HEAD}{}", new.into_iter().map(row).collect::<String>());
+    let names = repeated.iter().filter_map(|arg| arg.get_long());
+    let names: Vec<String> = names.map(|name| format!("`--{name}`")).collect();
+    if !names.is_empty() {
+        table += &format!("| {} | | As above |\n", names.join(", "));
+    }
+    table
 }
 
 /// Returns the section with the command's summary as its first sentence and an up-to-date option
@@ -90,18 +98,22 @@ fn commands_page_lists_every_command_and_option() {
         names.into_iter().chain(others).collect(),
         "the sections of {COMMANDS}"
     );
+    let mut seen = BTreeSet::new();
     for section in &mut sections {
         let title = section.split('\n').next().unwrap().to_owned();
         if title == "Global options" {
             *section = corrected(
                 section,
                 None,
-                &table(program.get_arguments().filter(|arg| arg.is_global_set())),
+                &table(
+                    program.get_arguments().filter(|arg| arg.is_global_set()),
+                    &mut seen,
+                ),
             );
         } else if let Some(command) = commands.iter().find(|command| command.get_name() == title) {
             let about = format!("{}.", command.get_about().unwrap());
             let own = command.get_arguments().filter(|arg| !arg.is_global_set());
-            *section = corrected(section, Some(about), &table(own));
+            *section = corrected(section, Some(about), &table(own, &mut seen));
         }
         assert!(!section.is_empty());
     }
@@ -128,7 +140,15 @@ fn pages() -> Vec<String> {
     let files = std::fs::read_dir(root("docs")).unwrap();
     let names = files.map(|file| format!("docs/{}", file.unwrap().file_name().to_str().unwrap()));
     names
-        .chain(["README.md".to_owned()])
+        .chain(
+            [
+                "README.md",
+                "CHANGELOG.md",
+                "CONTRIBUTING.md",
+                "SECURITY.md",
+            ]
+            .map(str::to_owned),
+        )
         .filter(|name| name.ends_with(".md"))
         .collect()
 }
@@ -259,7 +279,7 @@ fn readme_figures_match_the_benchmarks() {
     let numbers: Vec<&str> = section
         .split(|c: char| !(c.is_ascii_digit() || ",.".contains(c)))
         .map(|number| number.trim_matches([',', '.']))
-        .filter(|number| number.contains(['.', ',']))
+        .filter(|number| !number.is_empty())
         .collect();
     assert!(numbers.len() >= 4, "{numbers:?}");
     for number in numbers {
@@ -267,5 +287,21 @@ fn readme_figures_match_the_benchmarks() {
             figures.contains(number),
             "{number} is not in docs/benchmarks.md"
         );
+    }
+}
+
+#[test]
+fn the_tests_that_the_guarantees_name_exist() {
+    let files = crate::files::files_under(&root("tests/it"));
+    let sources = files
+        .iter()
+        .filter_map(|file| std::fs::read_to_string(file).ok());
+    let sources: String = sources.collect();
+    let promises = crate::files::section_text("docs/guarantees.md", "## What is promised");
+    let names = code(&promises);
+    let tests = Vec::from_iter(names.iter().filter(|name| name.matches('_').count() > 2));
+    assert!(tests.len() >= 8, "{tests:?}");
+    for test in tests {
+        assert!(sources.contains(&format!("fn {test}(")), "{test}");
     }
 }

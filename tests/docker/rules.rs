@@ -127,7 +127,7 @@ pub fn queried() -> BTreeSet<String> {
 
 /// Returns the worker's metrics that the manual lists.
 pub fn documented() -> BTreeSet<String> {
-    let manual = text("docs/operations.md");
+    let manual = text("docs/reference.md");
     let rows = manual
         .lines()
         .filter_map(|line| line.strip_prefix("| `outbox_tailer_"));

@@ -1,6 +1,22 @@
 //! Runs the targets of `make fuzz` on the saved corpus and on messages captured from PostgreSQL. A
 //! target is a function of arbitrary bytes that panics if an invariant is violated. `fuzz/` passes
 //! the same functions to libFuzzer.
+//!
+//! `make test` replays `fuzz/corpus` and the seeds without libFuzzer. `scripts/fuzz.sh keep`
+//! minimizes new inputs and adds them to the corpus.
+//!
+//! | target | what is checked |
+//! |---|---|
+//! | `decode` | a decoded message re-encodes to the same bytes, and one byte more or less is an error |
+//! | `record` | for any relation, mapping and row, the relay's record matches a naive implementation, and its size matches an encoded batch |
+//! | `relay` | the relay matches a simple model for WAL, keepalives, acknowledgements and failures in any order, including from servers that violate the protocol |
+//! | `streaming` | interleaved streamed transactions with savepoints and DDL give the same records, positions and counts as without streaming; corrupted ones stay within the memory limit |
+//! | `logical` | any content of a logical decoding message gives a record, or a dead letter or parked copy with that content; generated objects give the expected record |
+//! | `convert` | value conversion to the record formats |
+//! | `members` | for any text in a JSON column, its members, base64 headers and embedded JSON match an independent parser's, or the event is unpublishable. The seeds include each limit of nesting and size |
+//! | `config` | any file and environment give either a configuration or a one-line error that identifies the location and contains no password |
+//! | `documents` | witness records and publication definitions round-trip, the greater witness record wins, and every definition change is detected |
+//! | `stream` | the result does not depend on how the byte stream is split |
 
 #[cfg(feature = "worker")]
 mod avro;

@@ -1,6 +1,48 @@
 //! `make torture` repeatedly kills the worker, PostgreSQL and Kafka and promotes standbys under a
 //! steady load, then verifies the delivery guarantee for every event. `Plan` lists the options.
 //! Under `cargo test` it injects a few faults of each kind.
+//!
+//! The load is 300 transactions per second across 50 orders. Most transactions update one order and
+//! write one event; the rest write several events, roll back, or roll back to a savepoint. All
+//! random choices derive from the printed seed, so `SEED=n` repeats them.
+//!
+//! | variable | fault |
+//! |---|---|
+//! | `KILLS` | SIGKILL of the worker at a random moment, followed by an immediate restart. A quarter of the kills hit a worker that is starting or catching up |
+//! | `PG` | immediate shutdown and restart of PostgreSQL |
+//! | `BROKER` | SIGKILL and restart of one of three brokers. The next kill waits until all replicas are in sync |
+//! | `REQUESTS` | a proxy delays individual Kafka requests, drops their responses, delivers them after the connection has closed, and returns each retriable error code. Brokers expire producer state after 1 ms, or 300 ms with `EXACTLY_ONCE` |
+//! | `PROMOTIONS` | immediate shutdown of the primary and promotion of its standby, which alternates between in sync (`synchronized_standby_slots`) and lagging |
+//! | `REGISTRY` | an outage of the schema registry. The worker must continue with its cached schema; it is then killed, and its successor must wait until the registry returns with a new version |
+//! | `COPIED_SLOTS` | in a separate round, failovers during long transactions to a standby with a copy of the slot's file, as under Patroni. The worker may halt with `gap`, and `recover` must then publish the rest |
+//!
+//! If several kinds of fault are selected, each runs alone first, and the last quarter of the run
+//! mixes them. After each round of at most 200 faults, the whole topic must contain every committed
+//! event, in order, and nothing else, each with its own payload. The run also fails if a worker
+//! halts, exits, or publishes nothing for a minute. After a lagging standby is promoted, the topic
+//! may contain events that were lost with the old primary, provided that the worker logged an LSN
+//! range that covers all of those that had been confirmed to the slot.
+//!
+//! `verify` runs during one in ten faults, and must not report a discrepancy. At the end of each
+//! round, its counts of present, missing and duplicated events must equal the test's own for the
+//! rows.
+//!
+//! - `POISON=n` makes one in n events too large for its topic, half of them in a way that only the
+//!   broker can detect. The event's key is parked. Periodically, the limit is raised and the parked
+//!   events are retried, including while the worker is being killed.
+//! - `EXACTLY_ONCE=1` uses Kafka transactions, and fails the run on any duplicate among the
+//!   committed records.
+//! - `STREAMING=1` sets `logical_decoding_work_mem = 64kB` and makes some transactions exceed it,
+//!   with a buffer so small that the worker also falls back.
+//! - `MESSAGES=1` writes half of the events as logical messages, with the same keys and in the same
+//!   transactions and savepoints as the rows. A table that the worker does not know records them
+//!   for the check. Transactions that roll back also emit a non-transactional message. With
+//!   `COPIED_SLOTS`, messages in a gap are lost: `recover` must refuse without
+//!   `--abandon-messages`, and the run counts them as `accepted_losses`.
+//! - `AVRO=1` encodes the payloads as Avro. If neither variable is set, only the rounds that mix
+//!   faults use logical messages and Avro; `0` turns each off.
+//! - `ROWS=n` and `BACKLOG=n` measure memory instead, for one large transaction and for a backlog
+//!   that built up while Kafka was down. `AS_MB=n` limits the worker's address space.
 
 mod copied_slot;
 mod environment;

@@ -1,4 +1,4 @@
-# docs/helm.md has an example, and describes the keys of a stream.
+# docs/helm.md has an example.
 
 image:
   repository: "" # required: where you pushed the image that docker/Dockerfile builds
@@ -9,17 +9,33 @@ image:
 commonLabels: {} # added to every object and pod
 
 # Each stream has its own replication slot, `init` Job and workers.
+#   name         required: lower-case letters, digits and hyphens. The objects are named RELEASE-NAME
+#   slot         outbox_DATABASE__NAME by default, with a hash if that is too long or has other characters. Set it to
+#                take over a stream that was set up without the chart. Slots on one host must differ
+#   publication  the slot's name by default
+# A stream also takes every key of `defaults`. An unknown key is an error.
 streams: []
 
 # Applies to every stream that does not set the key itself. Maps are merged, and lists are replaced.
+#   host          required: host:port, or several of them separated by commas
+#   database      required
+#   parameters    connection parameters, such as sslmode
+#   ownerSecret   required: a Secret with the table owner's `username` and `password`. Only the Jobs get it
+#   workerSecret  a Secret with the workers' `password`, unless config.postgres has other credentials
+#   secrets       other Secrets and their keys, mounted as /run/secrets/SECRET/KEY
+# These are as in Kubernetes, for the workers and the Jobs: securityContext, podLabels, podAnnotations,
+# serviceAccountName, automountServiceAccountToken, env, volumes, volumeMounts, initContainers (a sidecar has
+# restartPolicy: Always), nodeSelector, tolerations, affinity, priorityClassName, and, for the workers only,
+# topologySpreadConstraints. Each pod has an emptyDir at /tmp, unless volumeMounts has another volume there.
 defaults:
-  workerRole: tailer
+  workerRole: tailer # gets the worker's privileges, and logs in unless config.postgres has user_file or url_file
   replicas: 2
-  config: {}
+  config: {} # the configuration file, as YAML. The chart sets postgres.url and observe.listen
+  # `postgres`, `parameters` and `serviceAccountName` in here apply to the Jobs alone.
   init:
-    enabled: true
-    args: []
-    backoffLimit: 3
+    enabled: true # false for a stream that you set up with `cutover` or `adopt`
+    args: [] # for every deployment, so --start-over and the --accept- options are rejected
+    backoffLimit: 3 # a configuration error is not retried
     # Limits all attempts together, including the time for publishing existing rows.
     activeDeadlineSeconds: 1800
   resources:
