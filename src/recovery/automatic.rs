@@ -4,30 +4,22 @@
 //! commands. The other holds the slot's recovery lock, which keeps workers from starting, and the
 //! recovery ends as soon as that session does. No other recovery can begin until both are gone.
 
-use tokio_postgres::Client;
+use std::time::Duration;
 
 use crate::config::Config;
-use crate::core::Diagnostic;
-use crate::core::plural::counted_as;
 use crate::core::recovery::{Admission, Decline, Situation, admit};
-use crate::core::start_check::Checkpoint;
-use crate::core::startup::Startup;
+use crate::core::{Diagnostic, plural::counted_as, start_check::Checkpoint, startup::Startup};
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::postgres::replication::ReplicationSession;
-use crate::postgres::{self, SqlSession, sql_error};
-use crate::recovery::context::{AutomaticRun, RecoveryContext};
-use crate::recovery::decline::declined;
-use crate::recovery::options::RecoverOptions;
-use crate::recovery::replace_slot;
-use crate::recovery::report::RecoveryReport;
+use crate::postgres::{self, Query, SqlSession};
+use crate::recovery::plan::{AutomaticRun, RecoverOptions, RecoveryPlan};
+use crate::recovery::{evidence::declined, replace_slot, report::RecoveryReport};
 use crate::state::audit::{self, AuditAction};
-use crate::state::context::Context;
-use crate::state::diagnosis;
-use crate::state::ownership::OwnershipPhase;
 use crate::state::recovery::{self, RecoveryFacts};
-use crate::state::refusal::LastRefusal;
-use crate::state::snapshot::StateSnapshot;
 use crate::state::tables::{self, Scope};
+use crate::state::{
+    context::Context, diagnosis, ownership::OwnershipPhase, refusal::LastRefusal,
+    snapshot::StateSnapshot,
+};
 
 /// How long one attempt waits for older transactions, in PostgreSQL or in Kafka.
 const WAIT_SECONDS: u64 = 600;
@@ -42,7 +34,7 @@ pub(crate) struct AdmittedRecovery {
     config: Config,
     sql: SqlSession,
     guard: SqlSession,
-    context: RecoveryContext,
+    plan: RecoveryPlan,
 }
 
 impl AdmittedRecovery {
@@ -56,38 +48,33 @@ impl AdmittedRecovery {
         gap: &Error,
     ) -> Result<Option<Self>> {
         let slot = &config.postgres.slot;
-        let sql = connect(config).await?;
+        let ctx = context(config, connect(config).await?);
         let guard = connect(config).await?;
-        let ctx = Context {
-            config,
-            sql,
-            dry_run: false,
-            wait: std::time::Duration::ZERO,
-        };
-        let is_locked = ctx.try_lock_setup().await?;
-        let sql = ctx.sql;
-        let client = &sql.client;
-        if !is_locked || !recovery::try_lock(&guard.client, slot).await? {
-            let busy = Diagnostic::new("another worker or a command is changing the setup");
+        if !ctx.try_lock_setup().await? || !recovery::try_lock(&guard.client, slot).await? {
             return Err(Error::new(
                 ErrorKind::Standby,
-                busy.with_detail(gap.cause()),
-            ));
+                "another worker or a command is changing the setup",
+            )
+            .because(gap.cause()));
         }
+        let client = ctx.client();
         let config = &tables::expand(client, config, Scope::Streamed).await?;
         let (decision, _) = audit::last_decision(client, slot, i64::MAX).await?;
-        let mut replication = ReplicationSession::connect(&config.postgres, &sql.endpoint).await?;
-        let snapshot = StateSnapshot::of(client, config, Some(&mut replication))
+        let snapshot = StateSnapshot::of(client, config, Some(&mut ctx.replication().await?))
             .await?
             .require_witness()?;
-        drop(replication);
         let facts = RecoveryFacts::read(client, config).await?;
         let setup_change = setup_change(client, config, &snapshot).await?;
         let row = snapshot.row.as_ref();
         let refusal = row.and_then(|row| row.refusal.as_ref());
-        let witness = snapshot.witness.clone().flatten();
-        let remembered = startup.last_checkpoint().cloned().into_iter();
-        let checkpoints = Vec::from_iter(remembered.chain(witness.clone().map(Checkpoint::from)));
+        let witness = snapshot.witness.clone().flatten().map(Checkpoint::from);
+        let checkpoints = Vec::from_iter(
+            startup
+                .last_checkpoint()
+                .cloned()
+                .into_iter()
+                .chain(witness),
+        );
         let database = &snapshot.server.database;
         let other_name = facts.database.filter(|name| name != database);
         let admission = admit(&Situation {
@@ -108,73 +95,89 @@ impl AdmittedRecovery {
         let loss = match admission {
             Admission::Examine(loss) => loss,
             Admission::Restart => {
-                unlock([&sql, &guard]).await;
+                unlock([&ctx.sql, &guard]).await;
                 return Ok(None);
             }
-            Admission::Decline(reason)
-                if refusal.and_then(LastRefusal::decline) == Some(reason) =>
-            {
-                return Err(
-                    refusal.map_or_else(|| declined(reason, None), LastRefusal::decline_error)
-                );
-            }
             Admission::Decline(reason) => {
+                if let Some(refusal) = refusal
+                    && refusal.decline() == Some(reason)
+                {
+                    return Err(refusal.decline_error());
+                }
                 let evidence = match reason {
                     Decline::Setup => setup_change.map(Diagnostic::new),
                     Decline::OtherDatabase => other_name.map(|name| {
                         format!("the position row was created in database {name}").into()
                     }),
-                    Decline::Limit => Some(too_often(facts.started)),
+                    Decline::Limit => {
+                        let started = counted_as(
+                            facts.started,
+                            "automatic recovery has",
+                            "automatic recoveries have",
+                        );
+                        Some(
+                            Diagnostic::new(format!(
+                                "{started} started in the last 24 hours (recover.max_per_day)"
+                            ))
+                            .with_hint("find out what drops or invalidates the slot"),
+                        )
+                    }
                     _ => None,
                 };
                 return Err(declined(reason, evidence));
             }
         };
-        let context = RecoveryContext {
-            position: row.map(|row| witness.iter().fold(row.confirmed, |p, w| p.min(w.position))),
+        let args = RecoverOptions {
+            wait: WAIT_SECONDS,
+            ..RecoverOptions::default()
+        };
+        let plan = RecoveryPlan {
             is_slot_intact: snapshot.start().is_ok(),
-            cause: Some(Error::refusal(Refusal::Gap, gap.cause())),
             automatic: Some(AutomaticRun {
                 loss,
                 may_be_pruned: facts.may_be_pruned,
             }),
-            row: snapshot.row,
-            witness,
+            ..RecoveryPlan::new(
+                snapshot,
+                args,
+                Some(Error::refusal(Refusal::Gap, gap.cause())),
+            )
         };
         Ok(Some(AdmittedRecovery {
             config: config.clone(),
-            sql,
+            sql: ctx.sql,
             guard,
-            context,
+            plan,
         }))
     }
 
     /// Publishes the missing events and replaces the slot. Returns a refusal if an operator must
     /// recover instead. Like the command, it can be interrupted at any point.
     pub(crate) async fn run(mut self) -> Result<RecoveryReport> {
-        let options = RecoverOptions {
-            wait: WAIT_SECONDS,
-            ..RecoverOptions::default()
-        };
-        let mut init = Context {
-            config: &self.config,
-            sql: self.sql,
-            dry_run: false,
-            wait: std::time::Duration::from_secs(WAIT_SECONDS),
-        };
+        let mut ctx = context(&self.config, self.sql);
         let report = tokio::select! {
             lost = self.guard.closed() => return Err(lost),
-            report = Box::pin(replace_slot(&mut init, &options, &self.context, None, false)) => report?,
+            report = Box::pin(replace_slot(&mut ctx, &self.plan)) => report?,
         };
-        unlock([&init.sql, &self.guard]).await;
+        unlock([&ctx.sql, &self.guard]).await;
         Ok(report)
+    }
+}
+
+fn context(config: &Config, sql: SqlSession) -> Context<'_> {
+    Context {
+        config,
+        sql,
+        dry_run: false,
+        wait: Duration::from_secs(WAIT_SECONDS),
     }
 }
 
 async fn connect(config: &Config) -> Result<SqlSession> {
     let sql = postgres::connect(&config.postgres).await?;
-    let set = sql.client.batch_execute(KEEPALIVES).await;
-    set.map_err(|e| sql_error("could not set the server's TCP keepalives", e))?;
+    sql.client
+        .script("set the server's TCP keepalives", KEEPALIVES)
+        .await?;
     Ok(sql)
 }
 
@@ -189,21 +192,9 @@ async fn unlock(sessions: [&SqlSession; 2]) {
     }
 }
 
-fn too_often(started: u32) -> Diagnostic {
-    Diagnostic::new(format!(
-        "{} started in the last 24 hours (recover.max_per_day)",
-        counted_as(
-            started,
-            "automatic recovery has",
-            "automatic recoveries have"
-        )
-    ))
-    .with_hint("find out what drops or invalidates the slot")
-}
-
 /// Describes the first difference from a complete setup that nothing but the slot is missing from.
 async fn setup_change(
-    client: &Client,
+    client: &tokio_postgres::Client,
     config: &Config,
     snapshot: &StateSnapshot<'_>,
 ) -> Result<Option<String>> {

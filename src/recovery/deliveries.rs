@@ -18,7 +18,7 @@ pub(super) enum Delivery {
     Delivered,
 }
 
-/// The rows that have one digest, and that only their number tells apart.
+/// The rows that have one digest, and that can only be counted.
 #[derive(Default)]
 struct Event {
     rows: u32,

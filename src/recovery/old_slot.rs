@@ -1,22 +1,18 @@
 //! Checks that the old slot has no event whose row is gone, and only then drops it.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::{Client, Transaction};
 
 use crate::config::{Config, DroppedTable};
-use crate::core::plural::counted_as;
-use crate::core::{Diagnostic, Lsn};
-use crate::error::{Destructive, ErrorKind, Refusal, Result};
-use crate::outbox::{reading, slot_changes};
+use crate::core::{Diagnostic, Lsn, plural::counted_as};
+use crate::error::{Destructive, Refusal, Result};
+use crate::outbox::{reading::READ_TABLE, slot_changes};
 use crate::output::note;
 use crate::postgres::catalog::descriptor::{Descriptor, is_recreated};
-use crate::postgres::catalog::slot::read_slot;
-use crate::postgres::{self, sql_error};
-use crate::recovery::Recovery;
-use crate::recovery::context::RecoveryContext;
+use crate::postgres::{self, Query, catalog::slot::read_slot};
+use crate::recovery::rows::OutboxRows;
 use crate::state::consistent_point;
 
 /// The SQLSTATEs of a slot that no retry can decode: its publication was recreated (before
@@ -29,66 +25,64 @@ pub(super) struct Replaceable<'a>(&'a str);
 impl Replaceable<'_> {
     pub(super) async fn drop_slot(self, client: &Client) -> Result<()> {
         let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
-        let dropped = client.execute(drop, &[&self.0]).await;
-        let dropped = dropped.map_err(|e| sql_error("could not drop the old replication slot", e));
-        dropped.map(|_| ())
+        client
+            .run("drop the old replication slot", drop, &[&self.0])
+            .await?;
+        Ok(())
     }
 }
 
-impl<'a> Recovery<'a> {
-    /// Compares the slot's events with the rows that the transaction sees, and describes those
-    /// whose rows were deleted. `until` is the LSN from which a new slot has the events.
-    pub(super) async fn check_old_slot(
-        &self,
-        transaction: &Transaction<'_>,
-        now: &Descriptor,
-        context: &RecoveryContext,
-        until: Option<Lsn>,
-    ) -> Result<Result<Replaceable<'a>, Diagnostic>> {
-        let slot = &self.config.postgres.slot;
-        let replaceable = Ok(Ok(Replaceable(slot)));
-        let mut decoder = postgres::connect(&self.config.postgres).await?;
-        if (read_slot(&decoder.client, slot).await?).is_none_or(|found| found.lost(slot).is_some())
-        {
+/// Compares the slot's events with the rows that the transaction sees, and describes those
+/// whose rows were deleted. `until` is the LSN from which a new slot has the events.
+pub(super) async fn check<'a>(
+    rows: &OutboxRows<'a>,
+    transaction: &Transaction<'_>,
+    now: &Descriptor,
+    until: Option<Lsn>,
+) -> Result<Result<Replaceable<'a>, Diagnostic>> {
+    let (plan, slot) = (rows.plan, &rows.config.postgres.slot);
+    let replaceable = Ok(Ok(Replaceable(slot)));
+    let mut decoder = postgres::connect(&rows.config.postgres).await?;
+    if (read_slot(&decoder.client, slot).await?).is_none_or(|found| found.lost(slot).is_some()) {
+        return replaceable;
+    }
+    let config = &with_former_tables(rows);
+    let decoded = async {
+        // Without a consistent point, the read below would wait for older transactions without a limit.
+        let wait = Duration::from_secs(plan.args.wait);
+        consistent_point::locate(rows.config, &decoder, wait).await?;
+        let commits = plan.position.unwrap_or(0.into())..until.unwrap_or(u64::MAX.into());
+        slot_changes::store_pending_ids(transaction, &mut decoder.client, config, now, commits)
+            .await
+    };
+    match decoded.await {
+        Err(e) if e.sqlstate().is_some_and(|code| UNDECODABLE.contains(&code)) => {
+            if until.is_none() {
+                note(&format!(
+                    "could not decode replication slot {slot}, so unpublished events that were deleted from the outbox table cannot be recovered: {}",
+                    e.line()
+                ));
+            }
             return replaceable;
         }
-        let config = &self.with_former_tables(context);
-        let decoded = async {
-            // Without a consistent point, the read below would wait for older transactions without a limit.
-            let wait = Duration::from_secs(self.args.wait);
-            consistent_point::locate(self.config, &decoder, wait).await?;
-            let commits = context.position.unwrap_or(0.into())..until.unwrap_or(u64::MAX.into());
-            slot_changes::store_pending_ids(transaction, &mut decoder.client, config, now, commits)
-                .await
-        };
-        match decoded.await {
-            Err(e) if e.sqlstate().is_some_and(|code| UNDECODABLE.contains(&code)) => {
-                if until.is_none() {
-                    note(&format!(
-                        "could not decode replication slot {slot}, so unpublished events that were deleted from the outbox table cannot be recovered: {}",
-                        e.line()
-                    ));
-                }
-                return replaceable;
-            }
-            decoded => decoded?, // a transient error must not lead to dropping the slot
-        }
-        let configured = self.tables.iter().map(|table| (table.oid, Some(table)));
-        // A table that has taken the name can have copies of the rows.
-        let dropped = config
-            .matches
-            .dropped
-            .iter()
-            .map(|DroppedTable { table, oid }| {
-                (
-                    *oid,
-                    self.tables.iter().find(|new| new.name == table.name()),
-                )
-            });
-        let (mut deleted, mut replaced) = (0, None);
-        for (oid, table) in configured.chain(dropped) {
-            let coming = format!("FROM pg_temp.coming WHERE table_oid = {oid}");
-            let count = table.map_or(format!("SELECT count(*) {coming}"), |table| {
+        decoded => decoded?, // a transient error must not lead to dropping the slot
+    }
+    let configured = rows.tables.iter().map(|table| (table.oid, Some(table)));
+    // A table that has taken the name can have copies of the rows.
+    let dropped = config
+        .matches
+        .dropped
+        .iter()
+        .map(|DroppedTable { table, oid }| {
+            (
+                *oid,
+                rows.tables.iter().find(|new| new.name == table.name()),
+            )
+        });
+    let (mut deleted, mut replaced) = (0, None);
+    for (oid, table) in configured.chain(dropped) {
+        let coming = format!("FROM pg_temp.coming WHERE table_oid = {oid}");
+        let count = table.map_or(format!("SELECT count(*) {coming}"), |table| {
                 let (column, identity) = slot_changes::identity(&table.standings.event);
                 format!(
                     "SELECT CASE WHEN EXISTS (SELECT {coming}) THEN (SELECT count(*) FROM (
@@ -97,77 +91,66 @@ impl<'a> Recovery<'a> {
                     table.from
                 )
             });
-            let row = transaction.query_one(&count, &[]).await;
-            let lost: i64 = row.map_err(reading::unreadable)?.get(0);
-            deleted += lost;
-            let successor = table.filter(|table| lost > 0 && table.oid != oid);
-            replaced = successor.map(|table| &table.name).or(replaced);
-        }
-        if deleted == 0 {
-            return replaceable;
-        }
-        let found = Diagnostic::new(format!(
-            "{} in replication slot {slot} but no longer in the outbox table",
-            counted_as(deleted, "event is", "events are")
-        ));
-        if self.is_automatic {
-            return Ok(Err(found));
-        }
-        let is_gap = context.cause.as_ref().is_some_and(|why| {
-            matches!(
-                why.kind,
-                ErrorKind::Refusal(Refusal::Publication | Refusal::Gap)
-            )
-        });
-        // With a recreated publication, `accept-gap` would skip everything that was written before
-        // it.
-        let is_recreated = context
-            .row
-            .as_ref()
-            .is_some_and(|row| is_recreated(&row.descriptor, now));
-        let mut diagnostic =
-            found.with_detail("recovery publishes only from the table and replaces the slot");
-        if let Some(name) = replaced {
-            diagnostic = diagnostic.with_hint(format!(
+        let lost: i64 = transaction.one(READ_TABLE, &count, &[]).await?;
+        deleted += lost;
+        let successor = table.filter(|table| lost > 0 && table.oid != oid);
+        replaced = successor.map(|table| &table.name).or(replaced);
+    }
+    if deleted == 0 {
+        return replaceable;
+    }
+    let found = Diagnostic::new(format!(
+        "{} in replication slot {slot} but no longer in the outbox table",
+        counted_as(deleted, "event is", "events are")
+    ));
+    if plan.automatic.is_some() {
+        return Ok(Err(found));
+    }
+    let is_gap = plan.is_caused_by(Refusal::Publication) || plan.is_caused_by(Refusal::Gap);
+    // With a recreated publication, `accept-gap` would skip everything that was written before
+    // it.
+    let is_recreated = plan
+        .row
+        .as_ref()
+        .is_some_and(|row| is_recreated(&row.descriptor, now));
+    let mut diagnostic =
+        found.with_detail("recovery publishes only from the table and replaces the slot");
+    if let Some(name) = replaced {
+        diagnostic = diagnostic.with_hint(format!(
                 "table {name} was replaced: if the old one still exists, rename it back or copy its rows to the new one, and run this command again"
             ));
-        } else if is_gap && !is_recreated && !self.includes_bypassed {
-            let condition = "to keep the slot and resume streaming from it";
-            diagnostic = Destructive::AcceptGap.suggest(diagnostic, condition);
-        }
-        Ok(Err(diagnostic.with_hint(format!(
-            "to discard the deleted events, drop the slot first: SELECT pg_drop_replication_slot({})",
-            escape_literal(slot)
-        ))))
+    } else if is_gap && !is_recreated && !plan.includes_bypassed {
+        let condition = "to keep the slot and resume streaming from it";
+        diagnostic = Destructive::AcceptGap.suggest(diagnostic, condition);
     }
+    Ok(Err(diagnostic.with_hint(format!(
+        "to discard the deleted events, drop the slot first: SELECT pg_drop_replication_slot({})",
+        escape_literal(slot)
+    ))))
+}
 
-    /// Returns the configuration in which every recorded table that is not recovered from counts as
-    /// dropped, so that its events in the slot are decoded.
-    fn with_former_tables(&self, context: &RecoveryContext) -> Config {
-        let mut config = self.config.clone();
-        let read: BTreeSet<u32> = self.tables.iter().map(|table| table.oid).collect();
-        let dropped = self.config.matches.dropped.iter().map(|table| table.oid);
-        let known: BTreeSet<u32> = dropped.chain(read).collect();
-        for (name, recorded) in context.row.iter().flat_map(|row| &row.descriptor.tables) {
-            let Some(oid) = recorded
-                .as_ref()
-                .map(|table| table.oid)
-                .filter(|oid| !known.contains(oid))
-            else {
-                continue;
-            };
-            // The settings only locate the id column. Events are counted even without it.
-            let named = self
-                .config
-                .tables
-                .iter()
-                .find(|table| table.name() == *name);
-            let table = named.or(self.config.entries().next()).cloned();
-            config
-                .matches
-                .dropped
-                .extend(table.map(|table| DroppedTable { table, oid }));
+/// Returns the configuration in which every recorded table that is not recovered from counts as
+/// dropped, so that its events in the slot are decoded.
+fn with_former_tables(rows: &OutboxRows<'_>) -> Config {
+    let mut config = rows.config.clone();
+    let mut known = rows.oids();
+    known.extend(config.matches.dropped.iter().map(|table| table.oid));
+    for (name, recorded) in rows.plan.row.iter().flat_map(|row| &row.descriptor.tables) {
+        // The settings only locate the id column. Events are counted even without it.
+        let named = rows
+            .config
+            .tables
+            .iter()
+            .find(|table| table.name() == *name);
+        if let Some(recorded) = recorded
+            && !known.contains(&recorded.oid)
+            && let Some(table) = named.or(rows.config.entries().next())
+        {
+            config.matches.dropped.push(DroppedTable {
+                table: table.clone(),
+                oid: recorded.oid,
+            });
         }
-        config
     }
+    config
 }

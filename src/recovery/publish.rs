@@ -1,59 +1,113 @@
 //! Publishes the missing events.
 
-use std::pin::pin;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_postgres::Transaction;
 
-use crate::core::pgoutput::texts::marked;
-use crate::core::quarantine::Disposition;
-use crate::core::{Diagnostic, quote};
+use crate::core::{event::OnPoison, pgoutput::texts::marked, quarantine::Disposition, quote};
 use crate::error::{Error, Result};
-use crate::outbox::digest::digest_of;
-use crate::outbox::reading;
-use crate::outbox::schemas::WITHOUT_SCHEMA;
+use crate::outbox::{
+    digest::digest_of, publisher::Publisher, reading::Scan, schemas::WITHOUT_SCHEMA,
+};
 use crate::output::{ProgressMeter, note};
-use crate::recovery::Recovery;
+use crate::postgres::encoding::Utf8Converter;
+use crate::recovery::{report::RecoveryReport, rows::OutboxRows, skips::Skips};
 
 /// One run reports at most this many unpublishable events.
 const NAMED_MAX: usize = 1000;
 
-impl Recovery<'_> {
+pub(super) struct Republisher {
+    pub publisher: Publisher,
+    /// The keys, with their table OID, of which an event was published after a later one.
+    keys_out_of_order: BTreeSet<(u32, Vec<u8>)>,
+    /// `None` if the database stores UTF-8.
+    encoding: Option<Utf8Converter>,
+    /// The unpublishable events that `on_poison` does not quarantine, by the name that `--skip`
+    /// takes.
+    unpublishable: BTreeMap<String, Error>,
+}
+
+impl Republisher {
+    pub(super) fn new(publisher: Publisher) -> Self {
+        Republisher {
+            publisher,
+            keys_out_of_order: BTreeSet::new(),
+            encoding: None,
+            unpublishable: BTreeMap::new(),
+        }
+    }
+
+    /// Finds the events with text that the server cannot convert to UTF-8, and excludes them from
+    /// all reads but the one that publishes.
+    pub(super) async fn check_encoding(&mut self, rows: &mut OutboxRows<'_>) -> Result<()> {
+        self.encoding = Utf8Converter::of(&rows.config.postgres).await?;
+        for (at, settings) in rows.config.tables.iter().enumerate() {
+            let Some(encoding) = &self.encoding else {
+                break;
+            };
+            let condition = rows.condition(&rows.tables[at]);
+            let table = &mut rows.tables[at];
+            for unconvertible in table
+                .find_unconvertible(rows.config, encoding, &condition)
+                .await?
+            {
+                let (id, event) = (&unconvertible.id, unconvertible.digest);
+                let key = Some(&*unconvertible.key).filter(|key| !key.contains('\\'));
+                if unconvertible.withheld(table).is_some() {
+                    rows.skips.events.insert(event);
+                } else if !rows.skips.resolve(&table.name, id, key, event)
+                    && settings.on_poison == OnPoison::Stop
+                {
+                    self.note_unpublishable(&rows.skips, unconvertible.refusal(&table.name))?;
+                }
+                table.exclude(unconvertible);
+            }
+        }
+        Ok(())
+    }
+
     /// Publishes the undelivered rows that the transaction sees, and waits until Kafka has
     /// acknowledged them.
-    pub(super) async fn publish(&mut self, transaction: &Transaction<'_>) -> Result<()> {
+    pub(super) async fn publish(
+        &mut self,
+        rows: &mut OutboxRows<'_>,
+        transaction: &Transaction<'_>,
+        report: &mut RecoveryReport,
+    ) -> Result<()> {
         self.publisher
-            .add_topics(std::mem::take(&mut self.topics))
+            .add_topics(std::mem::take(&mut rows.topics))
             .await?;
         if !self.unpublishable.is_empty() {
             self.publisher.stop_sending().await?;
         }
         let before = self.publisher.rows();
         let mut progress =
-            ProgressMeter::new("published", Some(self.events.missing()).filter(|n| *n > 0));
+            ProgressMeter::new("published", Some(rows.events.missing()).filter(|n| *n > 0));
         // The numbers of the rows that precede a delivered event of their key, with that key.
         let mut overtaken = Vec::new();
-        self.events.rewind();
-        for at in 0..self.tables.len() {
-            let table = &self.tables[at];
+        rows.events.rewind();
+        for table in &rows.tables {
             let digest = format!(", {}", table.standings.event.digest());
-            let sql = table.select_with_unconvertible(&digest, &self.unproven(table));
-            let mut rows = pin!(reading::rows(transaction, &sql).await?);
+            let sql = table.select_with_unconvertible(&digest, &rows.unproven(table));
+            let mut scan = Scan::start(transaction, &sql).await?;
             // The key of the last event published here, and the number of its first row since a
             // delivered one.
             let mut run: Option<(Vec<u8>, u64)> = None;
-            while let Some(row) = reading::next(&mut rows).await? {
+            while let Some(row) = scan.next().await? {
                 let committed = self.publisher.commit_if_due().await;
-                self.note_failure(committed).await?;
-                let table = &self.tables[at];
+                self.note_failure(&rows.skips, committed).await?;
                 let key = table.key_of(&row);
                 // Set if the row is in the database's encoding, because a value cannot be converted.
-                let encoding = (self.encoding.as_ref()).filter(|_| row.get(table.columns.len()));
+                let encoding = self
+                    .encoding
+                    .as_ref()
+                    .filter(|_| row.get(table.columns.len()));
                 let event = digest_of(&row, table.columns.len() + 1);
-                if self.skips.events.contains(&event) {
+                if rows.skips.events.contains(&event) {
                     continue;
                 }
                 run.take_if(|(last_key, _)| Some(&last_key[..]) != key);
-                if !self.events.take(event) {
+                if !rows.events.take(event) {
                     if let Some((key, first)) = run.take() {
                         overtaken.push((first..=self.publisher.rows(), (table.oid, key)));
                     }
@@ -71,14 +125,14 @@ impl Recovery<'_> {
                     });
                 }
                 let published = self.publisher.publish_values(table, values).await;
-                self.note_failure(published).await?;
+                self.note_failure(&rows.skips, published).await?;
                 if self.unpublishable.is_empty() {
                     progress.update(self.publisher.rows().saturating_sub(before));
                 }
             }
         }
         while let Err(error) = self.publisher.flush().await {
-            self.note_failure(Err(error)).await?;
+            self.note_failure(&rows.skips, Err(error)).await?;
         }
         self.check_publishable()?;
         let quarantined = self.publisher.quarantined();
@@ -95,51 +149,45 @@ impl Recovery<'_> {
                 .filter(|event| event.way == way && event.why.is_some() == has_reason)
                 .count() as u64
         };
-        self.report.keys_out_of_order = self.keys_out_of_order.len() as u64;
-        self.report.published = self.publisher.rows() - events().count() as u64;
-        self.report.expired_events = self.publisher.expired();
-        self.report.hazards = self.publisher.hazards.clone();
-        self.report.unpublishable = count(Disposition::Parked, true);
-        self.report.parked = count(Disposition::Parked, false);
-        self.report.dead_letters = count(Disposition::DeadLetter, true);
+        report.keys_out_of_order = self.keys_out_of_order.len() as u64;
+        report.published = self.publisher.rows() - events().count() as u64;
+        report.expired_events = self.publisher.expired();
+        report.hazards = self.publisher.hazards.clone();
+        report.unpublishable = count(Disposition::Parked, true);
+        report.parked = count(Disposition::Parked, false);
+        report.dead_letters = count(Disposition::DeadLetter, true);
         Ok(())
     }
 
     /// Records an unpublishable event and stops sending. The remaining rows are still checked, so
     /// that one run reports all such events.
-    async fn note_failure(&mut self, result: Result<()>) -> Result<()> {
+    async fn note_failure(&mut self, skips: &Skips<'_>, result: Result<()>) -> Result<()> {
         let Err(error) = result else { return Ok(()) };
-        self.note_unpublishable(error)?;
+        self.note_unpublishable(skips, error)?;
         self.publisher.stop_sending().await
     }
 
     /// Remembers the event that `error` names. Any other error is returned.
-    pub(super) fn note_unpublishable(&mut self, error: Error) -> Result<()> {
-        let (Some(table), Some(id)) = (
-            error.detail["table"].as_str(),
-            error.detail["event_id"].as_str(),
-        ) else {
-            return Err(self.with_skip_hint(error));
+    fn note_unpublishable(&mut self, skips: &Skips<'_>, error: Error) -> Result<()> {
+        let name = |table: &serde_json::Value, id: &serde_json::Value| {
+            Some(skips.name(table.as_str()?, id.as_str()?))
         };
-        self.unpublishable
-            .entry(self.skips.name(table, id))
-            .or_insert(error);
-        if self.unpublishable.len() < NAMED_MAX {
-            Ok(())
-        } else {
-            self.check_publishable()
+        let (detail, without_schema) = (&error.detail, &error.detail[WITHOUT_SCHEMA]);
+        if let Some(name) = name(&detail["table"], &detail["event_id"]) {
+            self.unpublishable.entry(name).or_insert(error);
+            return if self.unpublishable.len() < NAMED_MAX {
+                Ok(())
+            } else {
+                self.check_publishable()
+            };
         }
-    }
-
-    /// Says how to skip the event if the registry has no schema for it. The error stays transient.
-    pub(super) fn with_skip_hint(&self, error: Error) -> Error {
-        let event = &error.detail[WITHOUT_SCHEMA];
-        let (Some(table), Some(id)) = (event[0].as_str(), event[1].as_str()) else {
-            return error;
+        // If the registry has no schema for the event, the error stays transient.
+        let Some(name) = name(&without_schema[0], &without_schema[1]) else {
+            return Err(error);
         };
-        let skip = quote::option("--skip", self.skips.name(table, id));
-        let hint = format!("or, to skip this event permanently, add {skip}");
-        Error::new(error.kind, error.diagnostic().with_hint(hint))
+        let skip = quote::option("--skip", name);
+        Err(Error::new(error.kind, error.diagnostic())
+            .with_hint(format!("or, to skip this event permanently, add {skip}")))
     }
 
     /// Fails if events cannot be published, and says how to skip them.
@@ -153,24 +201,20 @@ impl Recovery<'_> {
                 .map(|name| quote::option("--skip", name)),
         )
         .join(" ");
-        let count = self.unpublishable.len();
-        if count == 1 {
-            let hint = format!(
-                "remove the cause and run this command again, or, to skip this event permanently, add {skips}"
-            );
-            return Err(Error::new(
-                first.kind,
-                first.diagnostic().with_hint_after("; ", hint),
-            ));
-        }
-        self.unpublishable
-            .values()
-            .for_each(|error| note(&error.line()));
-        let at_least = if count < NAMED_MAX { "" } else { "at least " };
-        let diagnostic = Diagnostic::new(format!("{at_least}{count} events cannot be published"));
-        Err(Error::new(
-            first.kind,
-            diagnostic.with_hint_after("; ", format!("remove the causes and run this command again, or, to skip them permanently, add {skips}")),
-        ))
+        let (problem, causes, events) = match self.unpublishable.len() {
+            1 => (first.diagnostic(), "cause", "this event"),
+            count => {
+                self.unpublishable
+                    .values()
+                    .for_each(|error| note(&error.line()));
+                let at_least = if count < NAMED_MAX { "" } else { "at least " };
+                (
+                    format!("{at_least}{count} events cannot be published").into(),
+                    "causes",
+                    "them",
+                )
+            }
+        };
+        Err(Error::new(first.kind, problem).with_hint(format!("remove the {causes} and run this command again, or, to skip {events} permanently, add {skips}")))
     }
 }

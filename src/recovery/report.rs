@@ -1,18 +1,18 @@
 //! The report that `recover` prints.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use serde::Serialize;
 
+use crate::config::Config;
 use crate::core::hazards::Hazards;
 use crate::core::plural::{counted, counted_as};
-use crate::core::quote;
-use crate::error::{Error, Result};
-use crate::outbox::gaps::MissingRange;
-use crate::outbox::reused_ids::ReusedIds;
-use crate::output::{print, visible};
-use crate::recovery::messages::LostMessages;
-use crate::recovery::options::RecoverOptions;
+use crate::core::quote::{self, Command};
+use crate::error::{Error, Refusal};
+use crate::outbox::{gaps::MissingRange, reused_ids::ReusedIds};
+use crate::output::{Report, visible};
+use crate::recovery::plan::RecoveryPlan;
 use crate::state::expired;
 
 /// The text report lists at most this many gaps; `--json` lists all.
@@ -55,105 +55,150 @@ pub(crate) struct RecoveryReport {
     pub reused_ids: Vec<ReusedIds>,
 }
 
-impl RecoveryReport {
-    pub(super) fn print(&self, args: &RecoverOptions) -> Result<()> {
-        let text = if args.json {
-            serde_json::to_string(self).map_err(|e| {
-                Error::bug("could not serialize the recovery report as JSON").with_source(e)
-            })? + "\n"
-        } else {
-            self.text()
-        };
-        print(&text).map(drop)
-    }
+impl Report for RecoveryReport {}
 
-    fn text(&self) -> String {
-        let RecoveryReport {
-            slot,
-            delivered,
-            published,
-            parked,
-            unpublishable,
-            keys_out_of_order,
-            left_out,
-            missing,
-            ..
-        } = self;
-        let verb = if self.dry_run {
-            "would publish"
-        } else {
-            "published"
-        };
-        let mut text = format!(
-            "{verb} {} missing from Kafka; {} already there\n",
-            counted(published, "event"),
-            counted_as(delivered, "was", "were")
-        );
-        text.push_str(&expired::line(self.expired_events));
+impl fmt::Display for RecoveryReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} {} missing from Kafka; {} already there\n{}",
+            if self.dry_run {
+                "would publish"
+            } else {
+                "published"
+            },
+            counted(self.published, "event"),
+            counted_as(self.delivered, "was", "were"),
+            expired::line(self.expired_events)
+        )?;
         if self.unproven > 0 {
-            text.push_str(&format!(
-                "{} counted as missing although Kafka has a record with the same key and id: that record has a different value, or might belong to an event that the database lost in a failover or restore\n",
+            writeln!(
+                f,
+                "{} counted as missing although Kafka has a record with the same key and id: that record has a different value, or might belong to an event that the database lost in a failover or restore",
                 counted_as(self.unproven, "event was", "events were")
-            ));
+            )?;
         }
-        if *unpublishable > 0 {
-            text.push_str(&format!(
-                "parked {} that cannot be published; see `outbox-tailer parked`\n",
-                counted(unpublishable, "event")
-            ));
+        if self.unpublishable > 0 {
+            writeln!(
+                f,
+                "parked {} that cannot be published; see `outbox-tailer parked`",
+                counted(self.unpublishable, "event")
+            )?;
         }
         if self.dead_letters > 0 {
-            text.push_str(&format!(
-                "published {}; see `outbox-tailer parked`\n",
+            writeln!(
+                f,
+                "published {}; see `outbox-tailer parked`",
                 counted(self.dead_letters, "dead letter")
-            ));
+            )?;
         }
-        if *parked > 0 {
-            text.push_str(&format!(
-                "parked {} behind an earlier parked event with the same key\n",
-                counted(parked, "event")
-            ));
+        if self.parked > 0 {
+            writeln!(
+                f,
+                "parked {} behind an earlier parked event with the same key",
+                counted(self.parked, "event")
+            )?;
         }
-        if *keys_out_of_order > 0 {
-            text.push_str(&format!(
-                "{} now out of order: a later event with the same key was already in Kafka\n",
-                counted_as(keys_out_of_order, "key is", "keys are")
-            ));
+        if self.keys_out_of_order > 0 {
+            writeln!(
+                f,
+                "{} now out of order: a later event with the same key was already in Kafka",
+                counted_as(self.keys_out_of_order, "key is", "keys are")
+            )?;
         }
-        for (table, id) in left_out {
-            text.push_str(&format!(
-                "skipped permanently: event {} of {}\n",
+        for (table, id) in &self.left_out {
+            writeln!(
+                f,
+                "skipped permanently: event {} of {}",
                 quote::value(id),
                 visible(table)
-            ));
+            )?;
         }
         for MissingRange {
             table,
             key,
             from,
             to,
-        } in missing.iter().take(SHOWN_GAPS)
+        } in self.missing.iter().take(SHOWN_GAPS)
         {
             let numbers = if from == to {
                 format!("number {from}")
             } else {
                 format!("numbers {from} to {to}")
             };
-            text.push_str(&format!(
-                "missing: {}, key {}, sequence {numbers}: neither in the table nor in the topic\n",
+            writeln!(
+                f,
+                "missing: {}, key {}, sequence {numbers}: neither in the table nor in the topic",
                 visible(table),
                 quote::value(key)
-            ));
+            )?;
         }
-        if missing.len() > SHOWN_GAPS {
-            text.push_str(&format!(
-                "missing: {} more (--json lists them all)\n",
-                missing.len() - SHOWN_GAPS
-            ));
+        if let more @ 1.. = self.missing.len().saturating_sub(SHOWN_GAPS) {
+            writeln!(f, "missing: {more} more (--json lists them all)")?;
         }
         if let Some(position) = &self.position {
-            text.push_str(&format!("created replication slot {slot} at position {position}; the worker resumes from there\n"));
+            writeln!(
+                f,
+                "created replication slot {} at position {position}; the worker resumes from there",
+                self.slot
+            )?;
         }
-        text
+        Ok(())
+    }
+}
+
+/// The logical decoding messages that are lost when the slot is replaced. No table holds them.
+#[derive(Debug, Serialize)]
+pub(crate) struct LostMessages {
+    prefixes: Vec<String>,
+    /// The LSN up to which they were published, if one is known.
+    after: Option<String>,
+}
+
+impl LostMessages {
+    /// Returns `None` if the slot has no prefix, neither recorded nor configured.
+    pub(super) fn of(config: &Config, plan: &RecoveryPlan) -> Option<Self> {
+        let mut prefixes = config.prefix_ids();
+        if let Some(row) = &plan.row {
+            prefixes.extend(row.descriptor.prefixes.clone());
+        }
+        (!prefixes.is_empty()).then(|| LostMessages {
+            prefixes: prefixes.into_keys().collect(),
+            after: plan.position.map(|lsn| lsn.to_string()),
+        })
+    }
+
+    /// Returns the error of a recovery that an operator has not allowed to lose the messages.
+    pub(super) fn refusal(&self, plan: &RecoveryPlan) -> Error {
+        let mut error = Error::refusal(Refusal::Gap, format!("cannot recover {}", self.describe()))
+            .because("they exist only in the WAL, and nothing was changed");
+        if plan.is_slot_intact {
+            let accept = Command::tailer("accept-gap --dry-run");
+            error = error
+                .with_hint(format!("the slot still holds them: run `{accept}` to see whether streaming can resume from it"))
+                .suggesting(accept);
+        }
+        error.with_hint("to replace the slot and lose them, add --abandon-messages")
+    }
+
+    /// Returns the error with which a recovery ends although it has replaced the slot.
+    pub(super) fn incomplete(&self, is_dry_run: bool) -> Error {
+        let (is, are) = if is_dry_run {
+            ("would be", "would not be")
+        } else {
+            ("is", "were not")
+        };
+        Error::refusal(Refusal::Gap, format!("the recovery {is} incomplete"))
+            .because(format!("{} {are} recovered", self.describe()))
+            .with_hint("have the application emit them again once the slot is replaced")
+    }
+
+    fn describe(&self) -> String {
+        let prefixes = self.prefixes.iter().map(|prefix| format!("{prefix:?}"));
+        let prefixes = Vec::from_iter(prefixes).join(" or ");
+        match &self.after {
+            Some(lsn) => format!("the messages with prefix {prefixes} that committed after {lsn}"),
+            None => format!("the unpublished messages with prefix {prefixes}"),
+        }
     }
 }

@@ -130,7 +130,7 @@ impl Sightings {
         (!records.is_empty()).then(|| schemas.collect())
     }
 
-    /// Gives each record to at most one of the rows, and tells `events` the results.
+    /// Gives each record to at most one of the rows, and records the results in `events`.
     pub(super) fn judge(
         &mut self,
         mut rows: Vec<Candidate>,

@@ -1,182 +1,172 @@
-//! Searches the topics for the records of the unproven events.
+//! Reads the topics, and collects what their records show about the unproven events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-use rdkafka::Message as _;
-use rdkafka::message::BorrowedMessage;
+use rdkafka::{Message as _, message::BorrowedMessage};
 
-use crate::config::KafkaConfig;
 use crate::core::Outbox;
-use crate::error::{Error, Result};
-use crate::kafka::{self, TopicDescription};
-use crate::outbox::digest::fingerprint;
+use crate::error::{Result, blocking};
+use crate::kafka;
+use crate::outbox::digest::{Digest, fingerprint};
 use crate::outbox::record_schemas::{KeyTexts, RecordSchemas};
 use crate::outbox::records::{RecordIdentity, headers_of};
-use crate::outbox::reused_ids::has_column_timestamps;
 use crate::outbox::topic::{ReadStart, TopicReader, header, origin};
+use crate::outbox::{
+    fingerprints::Fingerprinter, gaps::NumberGaps, reused_ids::has_column_timestamps,
+};
 use crate::output::note;
-use crate::recovery::Recovery;
-use crate::recovery::missing::UnprovenRows;
+use crate::recovery::{avro_keys::AvroKeySearch, rows::OutboxRows, sightings::Sightings};
 
-/// How to scan one topic.
+/// What is searched for in the topics, and what was found.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// The gaps in the sequence numbers of each table.
+    pub gaps: Vec<NumberGaps>,
+    pub topics: BTreeMap<String, TopicSearch>,
+    pub avro_keys: AvroKeySearch,
+    pub sightings: Sightings,
+}
+
+#[derive(Default)]
+pub(super) struct TopicSearch {
+    /// Whether a record that was published to the topic was not read.
+    pub is_incomplete: bool,
+    /// Whether retention might have removed records from the time that was searched.
+    pub is_cut: bool,
+    /// With `exactly_once`, the events that the stream might have passed.
+    pub passed: Vec<Digest>,
+    /// With `exactly_once`, the events whose rows might be older than their `xmin`.
+    pub rewritten: Vec<Digest>,
+}
+
+/// How to read one topic.
 struct TopicScan {
-    start: ReadStart,
     /// Whether the slot has published to the topic before.
     was_used: bool,
-    is_uncompacted: bool,
+    /// Whether the topic is read from its beginning, and is not compacted.
+    has_every_offset: bool,
     has_column_timestamps: bool,
     /// The names of the headers that contain event ids.
     id_headers: Vec<String>,
     /// The tables with gaps that can route to the topic: the index of each, its sequence number
     /// header and its record format.
-    sequence_headers: Vec<(usize, (String, Outbox))>,
+    sequence_headers: Vec<(usize, String, Outbox)>,
 }
 
-/// The state for recognizing keys that were written with any version of their Avro schema.
-struct AvroKeys {
-    schemas: RecordSchemas,
-    /// For each table with Avro keys, the keys that have gaps.
-    with_gaps: Vec<Option<KeyTexts>>,
-}
-
-impl Recovery<'_> {
-    /// Returns the known topics to which these tables can have routed events.
-    pub(super) fn topics_of(&self, tables: &[usize]) -> BTreeSet<String> {
-        let known = self.recorded_partitions.keys().cloned();
-        let known = known.chain(self.config.topics());
-        let is_routed = |topic: &String| {
-            let mut tables = tables.iter().map(|at| &self.tables[*at]);
-            tables.any(|table| table.topic.may_route_to(topic))
-        };
-        known.filter(is_routed).collect()
+impl Findings {
+    pub(super) fn has_all_records(&self) -> bool {
+        self.topics.values().all(|topic| !topic.is_incomplete)
     }
 
     /// Reads the topics from the time `since`, or else from their beginning.
-    pub(super) async fn scan_topics(
-        &self,
+    pub(super) async fn read(
+        mut self,
+        rows: &OutboxRows<'_>,
+        labels: &[Fingerprinter],
         topics: BTreeSet<String>,
         since: Option<SystemTime>,
-        mut rows: UnprovenRows,
-    ) -> Result<UnprovenRows> {
-        let kafka = self.config.kafka.clone();
+    ) -> Result<Self> {
+        let kafka = rows.config.kafka.clone();
         let facts = kafka::existing_topics(&kafka, topics.iter().cloned().collect()).await?;
-        let plan = |topic: String| {
-            let scan = self.plan_scan(&topic, since, &facts.topics, &rows);
-            (topic, scan)
-        };
-        let wanted = topics.into_iter().map(plan).collect();
-        let with_gaps = (self.labels.iter().zip(&rows.tables))
-            .map(|(labels, table)| Some(KeyTexts::new(labels.avro_keys?, table.gaps.keys())));
-        let mut keys = AvroKeys {
-            schemas: RecordSchemas::new(self.config),
-            with_gaps: with_gaps.collect(),
-        };
-        let reading = move || read(&kafka, &wanted, &mut keys, &mut rows).map(|()| rows);
-        let read = tokio::task::spawn_blocking(reading).await;
-        read.map_err(|e| Error::bug("the task that reads the Kafka topics failed").with_source(e))?
-    }
-
-    /// Plans the scan of a topic. None of the unproven events was published before `known`.
-    fn plan_scan(
-        &self,
-        topic: &str,
-        known: Option<SystemTime>,
-        facts: &BTreeMap<String, TopicDescription>,
-        rows: &UnprovenRows,
-    ) -> TopicScan {
-        let tables = || {
-            self.config
-                .tables
-                .iter()
-                .filter(|table| table.topic.may_route_to(topic))
-        };
-        // Timestamps from a column can have any value, so they cannot limit the scan.
-        let has_times = has_column_timestamps(self.config, topic);
-        let start = known.filter(|_| !has_times);
-        let all = self.tables.iter().zip(&self.config.tables).enumerate();
-        let numbers = all.filter(|(at, (_, table))| {
-            !rows.tables[*at].gaps.is_empty() && table.topic.may_route_to(topic)
-        });
-        let numbers = numbers.filter_map(|(at, (stored, table))| {
-            Some((at, (stored.number_header.clone()?, table.outbox.clone())))
-        });
-        TopicScan {
-            start: start.map_or(ReadStart::Beginning, ReadStart::Time),
-            is_uncompacted: facts.get(topic).is_some_and(|facts| facts.is_uncompacted),
-            has_column_timestamps: has_times,
-            was_used: self.recorded_partitions.contains_key(topic),
-            id_headers: tables().map(|table| table.id_header.clone()).collect(),
-            sequence_headers: numbers.collect(),
+        let (mut starts, mut scans) = (BTreeMap::new(), BTreeMap::new());
+        for topic in topics {
+            // Timestamps from a column can have any value, so they cannot limit the scan.
+            let has_column_timestamps = has_column_timestamps(rows.config, &topic);
+            let since = since.filter(|_| !has_column_timestamps);
+            let mut scan = TopicScan {
+                was_used: rows.recorded_partitions.contains_key(&topic),
+                has_every_offset: since.is_none()
+                    && facts
+                        .topics
+                        .get(&topic)
+                        .is_some_and(|facts| facts.is_uncompacted),
+                has_column_timestamps,
+                id_headers: Vec::new(),
+                sequence_headers: Vec::new(),
+            };
+            for (at, table) in rows.config.tables.iter().enumerate() {
+                if table.topic.may_route_to(&topic) {
+                    scan.id_headers.push(table.id_header.clone());
+                    if let Some(name) = &rows.tables[at].number_header
+                        && !self.gaps[at].is_empty()
+                    {
+                        scan.sequence_headers
+                            .push((at, name.clone(), table.outbox.clone()));
+                    }
+                }
+            }
+            starts.insert(
+                topic.clone(),
+                since.map_or(ReadStart::Beginning, ReadStart::Time),
+            );
+            scans.insert(topic, scan);
         }
+        // These recognize the keys with gaps that were written with any version of their Avro schema.
+        let keys = labels
+            .iter()
+            .zip(&self.gaps)
+            .map(|(labels, gaps)| Some(KeyTexts::new(labels.avro_keys?, gaps.keys())));
+        let (mut keys, mut schemas) = (Vec::from_iter(keys), RecordSchemas::new(rows.config));
+        blocking("reads the Kafka topics", move || {
+            let mut added = Ok(());
+            let take = |message: &BorrowedMessage<'_>| {
+                if added.is_ok() {
+                    added = self.add(message, &scans[message.topic()], &mut keys, &mut schemas);
+                }
+            };
+            let read = TopicReader::new(&kafka)?.read(&starts, take, |_, e| Err(e))?;
+            added?;
+            for (name, scan) in scans {
+                let (is_incomplete, is_cut) = if let Some(coverage) = read.get(&name) {
+                    (
+                        !coverage.is_complete(scan.has_every_offset),
+                        coverage.is_cut,
+                    )
+                } else {
+                    note(&format!("topic {name} does not exist"));
+                    (scan.was_used, scan.was_used)
+                };
+                let topic = self.topics.entry(name).or_default();
+                topic.is_incomplete = is_incomplete;
+                topic.is_cut |= is_cut;
+            }
+            Ok(self)
+        })
+        .await?
     }
-}
 
-fn read(
-    kafka: &KafkaConfig,
-    wanted: &BTreeMap<String, TopicScan>,
-    keys: &mut AvroKeys,
-    rows: &mut UnprovenRows,
-) -> Result<()> {
-    let mut add = |message: &BorrowedMessage<'_>| -> Result<()> {
-        let wanted = &wanted[message.topic()];
+    fn add(
+        &mut self,
+        message: &BorrowedMessage<'_>,
+        scan: &TopicScan,
+        avro_keys_with_gaps: &mut [Option<KeyTexts>],
+        schemas: &mut RecordSchemas,
+    ) -> Result<()> {
         let identity = RecordIdentity::new(
             message.topic(),
             message.key(),
             headers_of(message),
-            &wanted.id_headers,
+            &scan.id_headers,
         );
         if identity.id.is_some() {
-            let record = origin(message, wanted.has_column_timestamps);
-            let mut fingerprints = rows.avro_keys.fingerprints(identity, &mut keys.schemas)?;
+            let record = origin(message, scan.has_column_timestamps);
+            let mut fingerprints = self.avro_keys.fingerprints(identity, schemas)?;
             fingerprints.push(fingerprint(identity));
-            let value = message.payload();
-            (rows.sightings).add_record(&fingerprints, record, value, &mut keys.schemas)?;
+            self.sightings
+                .add_record(&fingerprints, record, message.payload(), schemas)?;
         }
-        for (table, numbered) in &wanted.sequence_headers {
-            if let Some((mut key, number)) = key_and_sequence(message, numbered) {
-                if let Some(texts) = &mut keys.with_gaps[*table] {
-                    key = texts.text_of(&mut keys.schemas, &key)?;
+        for (table, name, outbox) in &scan.sequence_headers {
+            if let Some((key, number)) = message.key().zip(header(message, name))
+                && let Ok(Ok(number)) = str::from_utf8(&outbox.plain_header(number)).map(str::parse)
+            {
+                let mut key = outbox.plain_key(key).into_owned();
+                if let Some(texts) = &mut avro_keys_with_gaps[*table] {
+                    key = texts.text_of(schemas, &key)?;
                 }
-                rows.tables[*table].gaps.published(&key, number);
+                self.gaps[*table].published(&key, number);
             }
         }
         Ok(())
-    };
-    let mut added = Ok(());
-    let take = |message: &BorrowedMessage<'_>| {
-        if added.is_ok() {
-            added = add(message);
-        }
-    };
-    let starts = wanted
-        .iter()
-        .map(|(topic, wanted)| (topic.clone(), wanted.start))
-        .collect();
-    let read = TopicReader::new(kafka)?.read(&starts, take, |_, e| Err(e))?;
-    added?;
-    for (topic, wanted) in wanted {
-        let (is_whole, is_cut) = if let Some(coverage) = read.get(topic) {
-            let is_from_start = matches!(wanted.start, ReadStart::Beginning);
-            let is_whole = coverage.is_complete(wanted.is_uncompacted && is_from_start);
-            (is_whole, coverage.is_cut)
-        } else {
-            note(&format!("topic {topic} does not exist"));
-            (!wanted.was_used, wanted.was_used)
-        };
-        let topic = rows.topics.entry(topic.clone()).or_default();
-        topic.is_incomplete = !is_whole;
-        topic.is_cut |= is_cut;
     }
-    Ok(())
-}
-
-/// Returns the key and the sequence number of a record, in the format that the table stores.
-fn key_and_sequence(
-    message: &BorrowedMessage<'_>,
-    (name, outbox): &(String, Outbox),
-) -> Option<(Vec<u8>, i64)> {
-    let number = outbox.plain_header(header(message, name)?);
-    let number = std::str::from_utf8(&number).ok()?.parse().ok()?;
-    Some((outbox.plain_key(message.key()?).into_owned(), number))
 }

@@ -175,7 +175,7 @@ pub(crate) async fn publication_may_be_newer(
 }
 
 impl Descriptor {
-    pub(super) fn table_oids(&self) -> Vec<u32> {
+    pub(crate) fn table_oids(&self) -> Vec<u32> {
         self.tables
             .values()
             .flatten()

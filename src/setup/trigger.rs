@@ -6,19 +6,24 @@ pub(crate) mod dependents;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio_postgres::GenericClient;
-use tokio_postgres::error::SqlState;
+use tokio_postgres::{error::SqlState, types::ToSql};
 
 use self::dependents::{Dependency, Dependent, dependents};
 use crate::config::{TableConfig, qualified};
-use crate::core::Diagnostic;
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED};
-use crate::core::quote;
+use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
-use crate::postgres::catalog::delayed::DELAYED_STATUS;
-use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::sql_error;
+use crate::postgres::catalog::{delayed::DELAYED_STATUS, descriptor::Descriptor};
+use crate::postgres::{CouldNot, Query, apply, from_row};
 use crate::state::ownership::{OwnerColumn, midnight};
+
+/// Selects the OIDs of table `$1` and of its partitions, as `relid`.
+const TREE: &str =
+    "(SELECT $1::oid AS relid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))";
+
+const READ_TRIGGERS: &str = "read the triggers of the outbox table";
+const READ_COLUMNS: &str = "read the columns of the outbox table";
+const READ_CONSTRAINTS: &str = "read the constraints of the outbox table";
 
 /// The trigger's name. PostgreSQL fires triggers in name order, so the `~` makes this one fire
 /// last.
@@ -49,14 +54,22 @@ pub(crate) struct FlagColumn {
 impl FlagColumn {
     /// Returns the `--flag`, `--pending` and `--delivered` options that specify this flag.
     pub(crate) fn options(&self) -> String {
-        let options = [
+        [
             ("--flag", &self.column),
             ("--pending", &self.pending),
             ("--delivered", &self.delivered),
-        ];
-        options
-            .map(|(name, value)| quote::option(name, value))
-            .join(" ")
+        ]
+        .map(|(name, value)| quote::option(name, value))
+        .join(" ")
+    }
+
+    /// Returns the column's name, its pending value and its delivered value, quoted for SQL.
+    fn quoted(&self) -> [String; 3] {
+        [
+            escape_identifier(&self.column),
+            escape_literal(&self.pending),
+            escape_literal(&self.delivered),
+        ]
     }
 
     /// Returns the values of this column that the table's `delayed` setting names.
@@ -67,17 +80,16 @@ impl FlagColumn {
     }
 
     /// Reads the flag column that a table's cutover trigger maintains, if any.
-    async fn of(client: &impl GenericClient, table: u32) -> Result<Option<Self>> {
+    async fn of(client: &impl Query, table: u32) -> Result<Option<Self>> {
         let sql = "SELECT obj_description(tgfoid, 'pg_proc') FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
-        let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
-        let found =
-            found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
-        Ok(found.and_then(|row| serde_json::from_str(row.get::<_, Option<&str>>(0)?).ok()))
+        Ok(query_comment(client, sql, &table)
+            .await?
+            .map(|comment| comment.flag))
     }
 
     /// Returns why the trigger cannot maintain this flag column, for example because the existing
     /// trigger uses another one.
-    async fn obstacle(&self, client: &impl GenericClient, table: u32) -> Result<Option<String>> {
+    async fn obstacle(&self, client: &impl Query, table: u32) -> Result<Option<String>> {
         match FlagColumn::of(client, table).await? {
             Some(known) if known == *self => return Ok(None),
             Some(other) => return Ok(Some(format!("this cutover was started with {}", other.options()))),
@@ -89,16 +101,11 @@ impl FlagColumn {
         let name = &self.column;
         let sql = "SELECT format_type(a.atttypid, a.atttypmod), a.attgenerated <> ''
                    FROM pg_attribute a WHERE a.attrelid = $1 AND a.attname = $2::text::name AND a.attnum > 0 AND NOT a.attisdropped";
-        let row = client.query_opt(sql, &[&table, name]).await;
-        let Some(row) =
-            row.map_err(|e| sql_error("could not read the columns of the outbox table", e))?
-        else {
-            return Ok(Some(format!("the table has no column {name:?}")));
+        let kind: String = match client.optional(READ_COLUMNS, sql, &[&table, name]).await? {
+            None => return Ok(Some(format!("the table has no column {name:?}"))),
+            Some((_, true)) => return Ok(Some(format!("column {name:?} is generated"))),
+            Some((kind, false)) => kind,
         };
-        if row.get(1) {
-            return Ok(Some(format!("column {name:?} is generated")));
-        }
-        let kind: &str = row.get(0);
         // A cast would truncate a value that is too long for the column, but the trigger's assignment fails.
         let differ = format!(
             "SELECT pending <> delivered FROM jsonb_to_record($1) AS r(pending {kind}, delivered {kind})"
@@ -145,7 +152,7 @@ impl CutoverTable {
     /// Checks and describes all outbox tables. `given` is the flag column from the command line, if
     /// any. Returns a usage error if a table cannot have the cutover trigger.
     pub(crate) async fn all(
-        client: &impl GenericClient,
+        client: &impl Query,
         tables: &[TableConfig],
         now: &Descriptor,
         column: &str,
@@ -159,13 +166,11 @@ impl CutoverTable {
             let type_name = check_ownership_column(client, oid, column, given)
                 .await?
                 .map_err(|obstacle| {
-                    Error::usage(
-                        Diagnostic::new(format!("cannot use the cutover trigger on table {name}"))
-                            .with_detail(obstacle),
-                    )
+                    Error::usage(format!("cannot use the cutover trigger on table {name}"))
+                        .because(obstacle)
                 })?;
             let function = function_name(client, oid).await?;
-            let (flag, installed_delayed) = match read_comment(client, &qualified(table)).await? {
+            let (flag, installed_delayed) = match read_comment(client, table).await? {
                 Some(comment) => (Some(comment.flag), comment.delayed),
                 None => (given.cloned(), Vec::new()),
             };
@@ -175,12 +180,10 @@ impl CutoverTable {
                 .filter(|values| !values.is_empty())
                 .unwrap_or_else(|| installed_delayed.clone());
             let is_constrained = !delayed.is_empty() && is_constrained(client, oid, column).await?;
-            let table = qualified(table);
-            let column = OwnerColumn::new(column);
             all.push(CutoverTable {
                 oid,
-                table,
-                column,
+                table: qualified(table),
+                column: OwnerColumn::new(column),
                 type_name,
                 function,
                 flag,
@@ -195,39 +198,28 @@ impl CutoverTable {
     /// Returns the SQL condition for rows that are flagged as delivered but have no delivery
     /// timestamp yet, or `None` without a flag column.
     pub(crate) fn only_flagged(&self) -> Option<String> {
-        let FlagColumn {
-            column, delivered, ..
-        } = self.flag.as_ref()?;
-        let column = escape_identifier(column);
-        let delivered = escape_literal(delivered);
+        let [flag, _, delivered] = self.flag.as_ref()?.quoted();
         Some(format!(
-            "({} AND r.{column} = {delivered})",
+            "({} AND r.{flag} = {delivered})",
             self.column.is_pending()
         ))
     }
 
     /// Counts the rows that match `which`, an SQL condition on the alias `r`.
-    pub(crate) async fn count(&self, client: &impl GenericClient, which: &str) -> Result<i64> {
-        let row = client
-            .query_one(
-                &format!("SELECT count(*) FROM {} r WHERE {which}", self.table),
-                &[],
-            )
-            .await;
-        Ok(row
-            .map_err(|e| sql_error("could not count the events in the outbox", e))?
-            .get(0))
+    pub(crate) async fn count(&self, client: &impl Query, which: &str) -> Result<i64> {
+        let sql = format!("SELECT count(*) FROM {} r WHERE {which}", self.table);
+        client
+            .one("count the events in the outbox", &sql, &[])
+            .await
     }
 
     /// Returns the SQL condition for rows that the pollers have not delivered, according to both
     /// the ownership column and the flag.
     pub(crate) fn is_pending(&self) -> String {
-        let flagged = self
-            .only_flagged()
-            .map_or_else(String::new, |which| format!(" AND {which} IS NOT TRUE"));
-        let delayed = self.is_delayed("r");
-        let delayed = delayed.map_or_else(String::new, |which| format!(" AND {which} IS NOT TRUE"));
-        format!("{}{flagged}{delayed}", self.column.is_pending())
+        let excluded = self.only_flagged().into_iter().chain(self.is_delayed("r"));
+        excluded.fold(self.column.is_pending(), |sql, which| {
+            format!("{sql} AND {which} IS NOT TRUE")
+        })
     }
 
     /// Returns the SQL condition that the flag of `row` has a value with which it is left to the
@@ -262,26 +254,22 @@ impl CutoverTable {
         }
     }
 
-    /// Returns the part of the trigger that leaves a new or pending row to the pollers if it has one
-    /// of the `delayed` values. The row keeps its flag, and has the marker `held` until a poller
-    /// delivers it. That distinguishes it from a row that a handback holds, whose flag is the
-    /// delivered value.
-    fn left_to_pollers_sql(&self, mode: TriggerMode, held: &str) -> String {
-        let Some(flag) = &self.flag else {
-            return String::new();
-        };
+    /// Returns the part of the trigger that runs first if there is a flag.
+    ///
+    /// It leaves a new or pending row to the pollers if it has one of the `delayed` values. The row
+    /// keeps its flag, and has the marker `held` until a poller delivers it. That distinguishes it
+    /// from a row that a handback holds, whose flag is the delivered value. In other rows, it
+    /// converts a delivered flag into a timestamp, even one set before the trigger existed.
+    fn read_flag_sql(&self, flag: &FlagColumn, mode: TriggerMode, held: &str) -> String {
         let column = self.column.quoted();
-        let [pending, delivered] = [&flag.pending, &flag.delivered].map(|v| escape_literal(v));
-        let flag = escape_identifier(&flag.column);
-        let (inserted, waiting) = match (mode, self.is_delayed("NEW")) {
-            (TriggerMode::StreamOwned | TriggerMode::Held, None) => (String::new(), held),
-            (TriggerMode::StreamOwned | TriggerMode::Held, Some(is_delayed)) => (
-                format!(
-                    "{is_delayed} AND (TG_OP = 'INSERT' OR OLD.{column} IS NULL AND (NEW.{column} IS NULL OR NEW.{column} = {held}))\n     OR "
-                ),
-                held,
+        let [flag, pending, delivered] = flag.quoted();
+        let marks = matches!(mode, TriggerMode::StreamOwned | TriggerMode::Held);
+        let waiting = if marks { held } else { "NULL" };
+        let inserted = match self.is_delayed("NEW") {
+            Some(is_delayed) if marks => format!(
+                "{is_delayed} AND (TG_OP = 'INSERT' OR OLD.{column} IS NULL AND (NEW.{column} IS NULL OR NEW.{column} = {held}))\n     OR "
             ),
-            (TriggerMode::PassThrough | TriggerMode::KeepDelivered, _) => (String::new(), "NULL"),
+            _ => String::new(),
         };
         // The trigger overwrites the flag, so the worker cannot notice such a value.
         let warning = if mode == TriggerMode::StreamOwned {
@@ -303,7 +291,10 @@ impl CutoverTable {
       NEW.{column} := now();
     END IF;
     RETURN NEW;
-  END IF;{warning}"
+  END IF;{warning}
+  IF NEW.{flag} = {delivered} AND NEW.{column} IS NULL AND (OLD.{column} IS NULL OR OLD.{flag} IS DISTINCT FROM {delivered}) THEN
+    NEW.{column} := now();
+  END IF;"
         )
     }
 
@@ -318,84 +309,57 @@ impl CutoverTable {
         let day = |day| format!("{}::{}", escape_literal(&midnight(day)), self.type_name);
         let ours = day(STREAM_OWNED);
         let held = day(HELD_FOR_POLLERS);
-        // The first fragment converts a delivered flag into a timestamp, even one set before the
-        // trigger existed. The second runs last and makes the flag match the ownership column.
-        let (marked, sync_flag) = self.flag.as_ref().map_or_else(Default::default, |flag| {
-            let [pending, delivered] = [&flag.pending, &flag.delivered].map(|value| escape_literal(value));
-            let flag = escape_identifier(&flag.column);
-            (
-                format!(
-                    "
-  IF NEW.{flag} = {delivered} AND NEW.{column} IS NULL AND (OLD.{column} IS NULL OR OLD.{flag} IS DISTINCT FROM {delivered}) THEN
-    NEW.{column} := now();
-  END IF;"
-                ),
-                format!(
-                    "
-  IF NEW.{column} IS NOT NULL THEN
-    NEW.{flag} := {delivered};
-  ELSIF NEW.{flag} = {delivered} THEN
-    NEW.{flag} := {pending};
-  END IF;"
-                ),
-            )
-        });
-        let marked = self.left_to_pollers_sql(mode, &held) + &marked;
-        let body = match mode {
+        let (function, table, trigger) = (&self.function, &self.table, escape_identifier(TRIGGER));
+        let mut steps = match mode {
             // An ORM can write back an ownership marker that it read earlier.
             TriggerMode::PassThrough => format!(
                 "
-BEGIN{marked}
   IF TG_OP = 'UPDATE' AND NEW.{column} IN ({ours}, {held}) THEN
     NEW.{column} := OLD.{column};
-  END IF;{sync_flag}
-  RETURN NEW;
-END"
+  END IF;"
             ),
             TriggerMode::KeepDelivered => format!(
                 "
-BEGIN{marked}
   IF TG_OP = 'UPDATE' THEN
     NEW.{column} := coalesce(nullif(nullif(NEW.{column}, {ours}), {held}), nullif(OLD.{column}, {held}));
-  END IF;{sync_flag}
-  RETURN NEW;
-END"
+  END IF;"
             ),
             TriggerMode::StreamOwned | TriggerMode::Held => format!(
                 "
-BEGIN{marked}
   IF TG_OP = 'INSERT' THEN
     NEW.{column} := {owner};
   ELSIF OLD.{column} IS NOT NULL OR NEW.{column} IN ({ours}, {held}) THEN
     NEW.{column} := OLD.{column};
-  END IF;{sync_flag}
-  RETURN NEW;
-END",
+  END IF;",
                 owner = if mode == TriggerMode::StreamOwned { &ours } else { &held }
             ),
         };
-        let function = &self.function;
-        let body = escape_literal(&body);
-        let table = &self.table;
-        let trigger = escape_identifier(TRIGGER);
-        let column = self.column.quoted();
+        let (mut used, mut comment) = (String::new(), String::new());
+        if let Some(flag) = &self.flag {
+            let [name, pending, delivered] = flag.quoted();
+            // The last step makes the flag match the ownership column.
+            steps = format!(
+                "{}{steps}
+  IF NEW.{column} IS NOT NULL THEN
+    NEW.{name} := {delivered};
+  ELSIF NEW.{name} = {delivered} THEN
+    NEW.{name} := {pending};
+  END IF;",
+                self.read_flag_sql(flag, mode, &held)
+            );
+            used = format!(" OR NEW.{name} IS NULL");
+            let mut stored = json!(flag);
+            if !self.values_left_to_pollers().is_empty() {
+                stored["delayed"] = json!(self.delayed);
+            }
+            comment = format!(
+                ";\nCOMMENT ON FUNCTION {function}() IS {}",
+                escape_literal(&stored.to_string())
+            );
+        }
+        let body = escape_literal(&format!("\nBEGIN{steps}\n  RETURN NEW;\nEND"));
         // The WHEN condition is always true. It creates a dependency on the columns, so that they
         // cannot be dropped without the trigger, which would make every INSERT fail.
-        let (used, comment) = self.flag.as_ref().map_or_else(Default::default, |flag| {
-            let name = escape_identifier(&flag.column);
-            let mut comment = json!(flag);
-            if !self.values_left_to_pollers().is_empty() {
-                comment["delayed"] = json!(self.delayed);
-            }
-            let text = comment.to_string();
-            (
-                format!(" OR NEW.{name} IS NULL"),
-                format!(
-                    ";\nCOMMENT ON FUNCTION {function}() IS {}",
-                    escape_literal(&text)
-                ),
-            )
-        });
         format!(
             "CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql AS {body};
 CREATE OR REPLACE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW
@@ -414,24 +378,32 @@ struct TriggerComment {
     delayed: Vec<String>,
 }
 
-async fn read_comment(client: &impl GenericClient, table: &str) -> Result<Option<TriggerComment>> {
+async fn read_comment(client: &impl Query, table: &TableConfig) -> Result<Option<TriggerComment>> {
     // Unlike a cast to regclass, this needs no privilege on the table's schema.
     let sql = "SELECT obj_description(g.tgfoid, 'pg_proc') FROM pg_trigger g
                JOIN pg_class c ON c.oid = g.tgrelid JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname = (parse_ident($1))[1] AND c.relname = (parse_ident($1))[2] AND g.tgname = $2::text::name";
-    let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
-    let found =
-        found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
-    Ok(found.and_then(|row| serde_json::from_str(row.get::<_, Option<&str>>(0)?).ok()))
+    query_comment(client, sql, &qualified(table)).await
+}
+
+async fn query_comment(
+    client: &impl Query,
+    sql: &str,
+    table: &(dyn ToSql + Sync),
+) -> Result<Option<TriggerComment>> {
+    let comment: Option<Option<String>> = client
+        .optional(READ_TRIGGERS, sql, &[table, &TRIGGER])
+        .await?;
+    Ok(comment.and_then(|comment| serde_json::from_str(&comment?).ok()))
 }
 
 /// Returns a value with which the table's trigger leaves rows to the pollers, although `delayed` does
 /// not name it.
 pub(crate) async fn unnamed_delayed_value(
-    client: &impl GenericClient,
+    client: &impl Query,
     table: &TableConfig,
 ) -> Result<Option<String>> {
-    let comment = read_comment(client, &qualified(table)).await?;
+    let comment = read_comment(client, table).await?;
     Ok(comment.and_then(|TriggerComment { flag, delayed }| {
         let named = flag.delayed_values(table);
         delayed.into_iter().find(|value| !named.contains(value))
@@ -441,16 +413,17 @@ pub(crate) async fn unnamed_delayed_value(
 /// Returns a warning for each table whose cutover trigger overwrites a value that `delayed` names,
 /// so that the worker never sees it.
 pub(crate) async fn overwritten_delayed_values(
-    client: &impl GenericClient,
+    client: &impl Query,
     tables: &[TableConfig],
 ) -> Result<Vec<Diagnostic>> {
     let mut warnings = Vec::new();
     for table in tables.iter().filter(|table| table.delayed.is_some()) {
-        let Some(comment) = read_comment(client, &qualified(table)).await? else {
-            continue;
-        };
-        let values = comment.flag.delayed_values(table);
-        if let Some(value) = values.iter().find(|value| !comment.delayed.contains(value)) {
+        if let Some(TriggerComment { flag, delayed }) = read_comment(client, table).await?
+            && let Some(value) = flag
+                .delayed_values(table)
+                .iter()
+                .find(|value| !delayed.contains(value))
+        {
             let fact = format!(
                 "rows of table {} with the status {value:?} are published immediately",
                 table.name()
@@ -466,14 +439,12 @@ pub(crate) async fn overwritten_delayed_values(
 }
 
 /// Returns whether a CHECK constraint of the table or of a partition involves `column`.
-async fn is_constrained(client: &impl GenericClient, table: u32, column: &str) -> Result<bool> {
-    let sql = "SELECT EXISTS (SELECT FROM pg_constraint c JOIN pg_attribute a ON a.attrelid = c.conrelid AND a.attnum = ANY (c.conkey)
-                              WHERE c.contype = 'c' AND a.attname::text = $2
-                                AND c.conrelid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid)))";
-    let row = client.query_one(sql, &[&table, &column]).await;
-    Ok(row
-        .map_err(|e| sql_error("could not read the constraints of the outbox table", e))?
-        .get(0))
+async fn is_constrained(client: &impl Query, table: u32, column: &str) -> Result<bool> {
+    let sql = format!(
+        "SELECT EXISTS (SELECT FROM pg_constraint c JOIN pg_attribute a ON a.attrelid = c.conrelid AND a.attnum = ANY (c.conkey)
+                        WHERE c.contype = 'c' AND a.attname::text = $2 AND c.conrelid IN {TREE})"
+    );
+    client.one(READ_CONSTRAINTS, &sql, &[&table, &column]).await
 }
 
 /// Returns the SQL that drops the cutover trigger and its function. It works even if the ownership
@@ -485,47 +456,54 @@ pub(crate) fn drop_trigger_sql(table: &str, function: &str) -> String {
 
 /// Returns the name of a table's cutover trigger function, or a new random name if it has none. The
 /// name is not derived from an OID, because a dump and restore keeps names but changes OIDs.
-pub(crate) async fn function_name(client: &impl GenericClient, table: u32) -> Result<String> {
+pub(crate) async fn function_name(client: &impl Query, table: u32) -> Result<String> {
     let sql = "SELECT tgfoid::regproc::text FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
-    let found = client.query_opt(sql, &[&table, &TRIGGER]).await;
-    let found =
-        found.map_err(|e| sql_error("could not read the triggers of the outbox table", e))?;
-    Ok(found.map_or_else(
-        || format!("outbox_tailer.stamp_{:016x}", fastrand::u64(..)),
-        |row| row.get(0),
-    ))
+    let found = client
+        .optional(READ_TRIGGERS, sql, &[&table, &TRIGGER])
+        .await?;
+    Ok(found.unwrap_or_else(|| format!("outbox_tailer.stamp_{:016x}", fastrand::u64(..))))
 }
 
 /// Returns whether the cutover trigger exists and is enabled ALWAYS on a table and all its
 /// partitions.
-pub(crate) async fn has_cutover_trigger(client: &impl GenericClient, table: u32) -> Result<bool> {
-    let sql = "SELECT bool_and(EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = tree.relid
-                                       AND g.tgname = $2::text::name AND g.tgenabled = 'A'))
-               FROM (SELECT $1::oid AS relid UNION SELECT relid::oid FROM pg_partition_tree($1::oid)) tree";
-    let row = client.query_one(sql, &[&table, &TRIGGER]).await;
-    Ok(row
-        .map_err(|e| sql_error("could not read the triggers of the outbox table", e))?
-        .get(0))
+pub(crate) async fn has_cutover_trigger(client: &impl Query, table: u32) -> Result<bool> {
+    let sql = format!(
+        "SELECT bool_and(EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = tree.relid
+                                 AND g.tgname = $2::text::name AND g.tgenabled = 'A')) FROM {TREE} tree"
+    );
+    client.one(READ_TRIGGERS, &sql, &[&table, &TRIGGER]).await
+}
+
+#[apply(from_row)]
+struct ColumnFacts {
+    type_name: String,
+    attnotnull: bool,
+    is_generated: bool,
+    is_time: bool,
+    /// The first trigger that fires after the cutover trigger and can change the row.
+    later_trigger: Option<String>,
+    row_security_active: bool,
 }
 
 /// Returns the type of the ownership column, or the reason why the cutover trigger could not mark
 /// every row of the table.
 pub(crate) async fn check_ownership_column(
-    client: &impl GenericClient,
+    client: &impl Query,
     table: u32,
     column: &str,
     given: Option<&FlagColumn>,
 ) -> Result<Result<String, String>> {
-    let sql = "WITH tree AS (SELECT $1::oid AS relid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))
-               SELECT format_type(a.atttypid, a.atttypmod), a.attnotnull, a.attgenerated <> '',
-                      a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype),
-                      (SELECT min(g.tgname::text) FROM tree JOIN pg_trigger g ON g.tgrelid = tree.relid
-                       WHERE NOT g.tgisinternal AND g.tgtype & 3 = 3 AND g.tgtype & 20 <> 0 AND g.tgname > $3::text::name),
-                      row_security_active($1::oid)
-               FROM pg_attribute a WHERE a.attrelid = $1 AND a.attname = $2::text::name AND a.attnum > 0 AND NOT a.attisdropped";
-    let row = client.query_opt(sql, &[&table, &column, &TRIGGER]).await;
-    let Some(row) =
-        row.map_err(|e| sql_error("could not read the columns of the outbox table", e))?
+    let sql = format!(
+        "SELECT format_type(atttypid, atttypmod) AS type_name, attnotnull, attgenerated <> '' AS is_generated,
+                atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype) AS is_time,
+                (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid IN {TREE}
+                   AND NOT tgisinternal AND tgtype & 3 = 3 AND tgtype & 20 <> 0 AND tgname > $3::text::name) AS later_trigger,
+                row_security_active($1::oid)
+         FROM pg_attribute WHERE attrelid = $1 AND attname = $2::text::name AND attnum > 0 AND NOT attisdropped"
+    );
+    let Some(found) = client
+        .optional::<ColumnFacts>(READ_COLUMNS, &sql, &[&table, &column, &TRIGGER])
+        .await?
     else {
         return Ok(Err(format!(
             "the table has no column {column:?} in which pollers mark delivered rows; use --column to name another column, or \
@@ -533,21 +511,21 @@ pub(crate) async fn check_ownership_column(
              with type timestamptz and name their column with --flag"
         )));
     };
-    let (type_name, later): (String, Option<String>) = (row.get(0), row.get(4));
-    let obstacle = if row.get(2) {
+    let type_name = found.type_name;
+    let obstacle = if found.is_generated {
         format!("column {column:?} is generated, so a trigger cannot write it")
-    } else if !row.get::<_, bool>(3) {
+    } else if !found.is_time {
         format!(
             "column {column:?} has type {type_name}, but the ownership column must be timestamptz, timestamp or date; if it is a flag \
              or a status, name it with --flag and add a separate timestamptz column"
         )
-    } else if row.get(1) {
+    } else if found.attnotnull {
         format!("column {column:?} is NOT NULL, but pending rows are identified by NULL")
-    } else if let Some(later) = later {
+    } else if let Some(later) = found.later_trigger {
         format!(
             "trigger {later:?} fires after the cutover trigger and could overwrite the ownership column; use ALTER TRIGGER ... RENAME TO to give it a name that does not begin with '~'"
         )
-    } else if row.get(5) {
+    } else if found.row_security_active {
         "row-level security hides some of the table's rows from this role; run ALTER ROLE ... BYPASSRLS".to_owned()
     } else if let Some(flag) = given
         && let Some(obstacle) = flag.obstacle(client, table).await?
@@ -563,18 +541,18 @@ pub(crate) async fn check_ownership_column(
     Ok(Err(obstacle))
 }
 
+fn written_columns<'a>(column: &'a str, flag: Option<&'a FlagColumn>) -> Vec<&'a str> {
+    flag.map_or(vec![column], |flag| vec![column, &flag.column])
+}
+
 /// Returns why an object that depends on the trigger's columns rules out the trigger.
 async fn conflicting_dependent(
-    client: &impl GenericClient,
+    client: &impl Query,
     table: u32,
     column: &str,
     given: Option<&FlagColumn>,
 ) -> Result<Option<String>> {
-    let columns: Vec<&str> = [column]
-        .into_iter()
-        .chain(given.map(|flag| &*flag.column))
-        .collect();
-    let mut found = dependents(client, table, &columns).await?;
+    let mut found = dependents(client, table, &written_columns(column, given)).await?;
     if has_cutover_trigger(client, table).await? {
         // The application's INSERTs already test the other kinds, which must not prevent a handback.
         found.retain(|found| {
@@ -591,59 +569,67 @@ async fn conflicting_dependent(
 /// The number of pending rows, and of arbitrary rows, with which a CHECK constraint is tested.
 const SAMPLE: u32 = 1000;
 
+#[apply(from_row)]
+struct CheckConstraint {
+    name: String,
+    expression: String,
+    /// The table or partition that has the constraint.
+    holder: String,
+    root: String,
+    has_table_privilege: bool,
+    has_several_columns: bool,
+}
+
 /// Returns why a CHECK constraint might reject a row that the cutover trigger has marked. A
 /// constraint that also involves other columns is tested with existing rows that could be pending.
 async fn conflicting_constraint(
-    client: &impl GenericClient,
+    client: &impl Query,
     table: u32,
     column: &str,
     given: Option<&FlagColumn>,
 ) -> Result<Option<String>> {
     let known = FlagColumn::of(client, table).await?;
     let flag = known.as_ref().or(given);
-    let failed = |e| sql_error("could not read the constraints of the outbox table", e);
-    let sql = "SELECT c.conname::text, pg_get_expr(c.conbin, c.conrelid), c.conrelid::regclass::text, $1::oid::regclass::text,
-                      has_table_privilege($1::oid, 'SELECT'), cardinality(c.conkey) > 1
-               FROM pg_constraint c JOIN pg_attribute a ON a.attrelid = c.conrelid AND a.attnum = ANY (c.conkey)
-               WHERE c.contype = 'c' AND a.attname::text = ANY ($2)
-                 AND c.conrelid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))";
-    let set = |value: &str, flagged: Option<(&String, &String)>| {
-        let flagged = flagged
-            .map(|(name, value)| format!(", {}, {}", escape_literal(name), escape_literal(value)));
-        format!(
-            "jsonb_build_object({}, {value}{})",
-            escape_literal(column),
-            flagged.unwrap_or_default()
-        )
-    };
-    let stamp = set(
-        &escape_literal(&midnight(STREAM_OWNED)),
-        flag.map(|flag| (&flag.column, &flag.delivered)),
+    let sql = format!(
+        "SELECT conname::text AS name, pg_get_expr(conbin, conrelid) AS expression, conrelid::regclass::text AS holder,
+                $1::oid::regclass::text AS root, has_table_privilege($1::oid, 'SELECT'), cardinality(conkey) > 1 AS has_several_columns
+         FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
+         WHERE contype = 'c' AND attname::text = ANY ($2) AND conrelid IN {TREE}"
     );
-    let pending = set("NULL", flag.map(|flag| (&flag.column, &flag.pending)));
-    let columns: Vec<&str> = [column]
-        .into_iter()
-        .chain(flag.map(|flag| &*flag.column))
-        .collect();
-    for row in client
-        .query(sql, &[&table, &columns])
-        .await
-        .map_err(failed)?
+    let marker = midnight(STREAM_OWNED);
+    let (mut stamp, mut pending) = (json!({ column: marker }), json!({ column: null }));
+    if let Some(flag) = flag {
+        stamp[&flag.column] = json!(flag.delivered);
+        pending[&flag.column] = json!(flag.pending);
+    }
+    let [stamp, pending] = [stamp, pending].map(|row| escape_literal(&row.to_string()) + "::jsonb");
+    for found in client
+        .rows::<CheckConstraint>(
+            READ_CONSTRAINTS,
+            &sql,
+            &[&table, &written_columns(column, flag)],
+        )
+        .await?
     {
-        let (name, check, holder, root): (String, String, String, String) =
-            (row.get(0), row.get(1), row.get(2), row.get(3));
+        let CheckConstraint {
+            name,
+            expression: check,
+            holder,
+            root,
+            ..
+        } = &found;
         let alone = format!("SELECT {check} FROM jsonb_populate_record(NULL::{holder}, {stamp})");
         let mut holds: Option<bool> = match client.query_one(&alone, &[]).await {
             // The worker's role is not required to have privileges on the table's schema.
             Err(e) if known.is_some() && e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
                 continue;
             }
-            row => row.map_err(failed)?.get(0),
+            row => row.could_not(READ_CONSTRAINTS)?.get(0),
         };
         if holds.is_none() {
             // Skip the test if this role cannot read the table, or if the trigger exists and new
             // rows already satisfy the constraint.
-            if !row.get::<_, bool>(4) || has_cutover_trigger(client, table).await? {
+            if !found.has_table_privilege || has_cutover_trigger(client, table).await? {
                 continue;
             }
             let quoted = escape_identifier(column);
@@ -656,33 +642,24 @@ async fn conflicting_constraint(
                    WHERE ({check}) IS NOT FALSE) p,
                  LATERAL jsonb_populate_record(NULL::{holder}, \"~pending\" || {stamp})"
             );
-            holds = client.query_one(&stored, &[]).await.map_err(failed)?.get(0);
+            holds = client.one(READ_CONSTRAINTS, &stored, &[]).await?;
         }
-        let stamp = match flag {
-            Some(FlagColumn {
-                column, delivered, ..
-            }) => format!("{} with {column} = {delivered}", midnight(STREAM_OWNED)),
-            None if row.get(5) => {
-                format!(
-                    "{} on its own (use --flag to name a status column that must change with it)",
-                    midnight(STREAM_OWNED)
-                )
+        let written = match flag {
+            Some(flag) => format!(" with {} = {}", flag.column, flag.delivered),
+            None if found.has_several_columns => {
+                " on its own (use --flag to name a status column that must change with it)"
+                    .to_owned()
             }
-            None => midnight(STREAM_OWNED),
+            None => String::new(),
         };
-        match holds {
-            Some(true) => {}
-            Some(false) => {
-                return Ok(Some(format!(
-                    "constraint {name:?} rejects the value that the cutover trigger writes, {stamp}"
-                )));
-            }
-            None => {
-                return Ok(Some(format!(
-                    "no existing row can be used to test whether constraint {name:?} allows the value that the cutover trigger writes, {stamp}; try again while an event is pending"
-                )));
-            }
-        }
+        let value = format!("the value that the cutover trigger writes, {marker}{written}");
+        return Ok(Some(match holds {
+            Some(true) => continue,
+            Some(false) => format!("constraint {name:?} rejects {value}"),
+            None => format!(
+                "no existing row can be used to test whether constraint {name:?} allows {value}; try again while an event is pending"
+            ),
+        }));
     }
     Ok(None)
 }

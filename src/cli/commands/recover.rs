@@ -7,7 +7,7 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::output::{note, print};
 use crate::postgres::catalog::columns::check_columns;
-use crate::recovery::{RecoverOptions, RecoveryContext, run_recovery};
+use crate::recovery::{RecoverOptions, RecoveryPlan, run_recovery};
 use crate::setup::preconditions::refuse_after_handback;
 use crate::state::context::{Context, Lock};
 use crate::state::ownership::{Ownership, OwnershipPhase};
@@ -29,21 +29,21 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
     if args.whole_topic {
         note(DELETED_RECORDS);
     }
-    let context = RecoveryContext::read(&ctx, args).await?;
+    let mut plan = RecoveryPlan::read(&ctx, args).await?;
     let ownership = Ownership::read(ctx.client(), slot).await?;
     if let Some(ownership) = &ownership {
         // Pending poller-owned rows must be published before any stream-owned row.
         ownership.allows_stream(ctx.client()).await?;
     }
-    if context.cause.is_none() {
+    if plan.cause.is_none() {
         return print(&format!("nothing to recover: replication slot {slot} can resume streaming from the stored position\n")).map(drop);
     }
     if args.dry_run {
-        hazards::warn(hazards::check_stream(config, context.row.as_ref()).await);
+        hazards::warn(hazards::check_stream(config, plan.row.as_ref()).await);
     } else {
         require_privileges(config, Purpose::Recover).await?;
     }
-    let is_stream_owned =
+    plan.includes_bypassed =
         ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Streaming);
-    run_recovery(&mut ctx, args, &context, None, is_stream_owned).await
+    run_recovery(&mut ctx, &plan).await
 }

@@ -1,23 +1,31 @@
 //! Database objects that depend on a column that the cutover trigger writes, and that could make an INSERT fail.
 
-use tokio_postgres::GenericClient;
-
 use crate::error::Result;
-use crate::postgres::sql_error;
+use crate::postgres::Query;
 
-/// How an object depends on a column that the trigger writes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// How an object depends on a column that the trigger writes. [`DEPENDENTS`] numbers the variants
+/// in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::FromRepr)]
+#[repr(i32)]
 pub(crate) enum Dependency {
     /// A BEFORE trigger cannot move a row to another partition (PostgreSQL manual, "Table Partitioning", limitations).
+    #[strum(to_string = "the partition key of")]
     PartitionKey,
+    #[strum(to_string = "unique index")]
     UniqueIndex,
+    #[strum(to_string = "exclusion constraint")]
     ExclusionConstraint,
     /// A row security policy. Its `WITH CHECK` is enforced after BEFORE triggers (PostgreSQL
     /// manual, "CREATE POLICY"), and applies to the application's roles.
+    #[strum(to_string = "row security policy")]
     Policy,
+    #[strum(to_string = "the CHECK OPTION of view")]
     CheckedView,
+    #[strum(to_string = "foreign key")]
     ForeignKey,
+    #[strum(to_string = "generated column")]
     GeneratedColumn,
+    #[strum(to_string = "index")]
     IndexExpression,
 }
 
@@ -27,18 +35,6 @@ pub(crate) struct Dependent {
     name: String,
     pub column: String,
 }
-
-/// The kinds in the order of the numbers in [`DEPENDENTS`].
-const KINDS: [Dependency; 8] = [
-    Dependency::PartitionKey,
-    Dependency::UniqueIndex,
-    Dependency::ExclusionConstraint,
-    Dependency::Policy,
-    Dependency::CheckedView,
-    Dependency::ForeignKey,
-    Dependency::GeneratedColumn,
-    Dependency::IndexExpression,
-];
 
 /// `$1`: the table, `$2`: the columns. Each partition has its own column numbers. A `pg_node_tree` has `:varattno N` for
 /// a reference to column N, and 0 for the whole row.
@@ -91,26 +87,20 @@ ORDER BY 1, 2, 3";
 /// Lists the objects that depend on these columns of a table or of its partitions at any level. CHECK constraints are
 /// not listed, because they can be evaluated.
 pub(crate) async fn dependents(
-    client: &impl GenericClient,
+    client: &impl Query,
     table: u32,
     columns: &[&str],
 ) -> Result<Vec<Dependent>> {
-    let rows = client.query(DEPENDENTS, &[&table, &columns]).await;
-    let rows = rows.map_err(|e| {
-        sql_error(
-            "could not read the objects that depend on the outbox table",
-            e,
-        )
-    })?;
-    let dependent = |row: &tokio_postgres::Row| {
-        let dependency = *KINDS.get(usize::try_from(row.get::<_, i32>(0)).ok()?)?;
+    let what = "read the objects that depend on the outbox table";
+    let rows = client.rows(what, DEPENDENTS, &[&table, &columns]).await?;
+    let dependent = |(kind, name, column)| {
         Some(Dependent {
-            dependency,
-            name: row.get(1),
-            column: row.get(2),
+            dependency: Dependency::from_repr(kind)?,
+            name,
+            column,
         })
     };
-    Ok(rows.iter().filter_map(dependent).collect())
+    Ok(rows.into_iter().filter_map(dependent).collect())
 }
 
 impl Dependent {
@@ -139,20 +129,10 @@ impl Dependent {
 
 impl std::fmt::Display for Dependent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let kind = match self.dependency {
-            Dependency::PartitionKey => "the partition key of",
-            Dependency::UniqueIndex => "unique index",
-            Dependency::ExclusionConstraint => "exclusion constraint",
-            Dependency::Policy => "row security policy",
-            Dependency::CheckedView => "the CHECK OPTION of view",
-            Dependency::ForeignKey => "foreign key",
-            Dependency::GeneratedColumn => "generated column",
-            Dependency::IndexExpression => "index",
-        };
         write!(
             f,
-            "{kind} {} depends on column {:?}",
-            self.name, self.column
+            "{} {} depends on column {:?}",
+            self.dependency, self.name, self.column
         )
     }
 }

@@ -1,0 +1,287 @@
+//! The options of a recovery, and the state from which it starts.
+
+use std::time::SystemTime;
+
+use crate::core::{Diagnostic, Lsn, fork::HistoryLoss, quote::Command};
+use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::kafka::witness::WitnessRecord;
+use crate::postgres::{Query, catalog::descriptor::Descriptor};
+use crate::state::{
+    consistent_point, context::Context, diagnosis, position::PositionRow, problem::StartProblem,
+    refusal::LastRefusal, snapshot::StateSnapshot,
+};
+
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct RecoverOptions {
+    /// Report which events would be published and which are unrecoverable, without changing
+    /// anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Print the result as a JSON object on the last line
+    #[arg(long)]
+    pub json: bool,
+    /// Maximum number of events to publish per second
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub rate: Option<u32>,
+    /// Skip an event that cannot be published; can be repeated. Append /KEY if the ID is not unique
+    #[arg(long, value_name = "EVENT_ID")]
+    pub skip: Vec<String>,
+    /// Search each topic from its beginning for published events; this also finds the events of old
+    /// rows that were updated later
+    #[arg(long)]
+    pub whole_topic: bool,
+    /// Also publish old events that might already have been published, at the risk of duplicates
+    #[arg(long)]
+    pub repeat_unproven: bool,
+    /// Accept a different or restored PostgreSQL server in place of the recorded one
+    #[arg(long)]
+    pub accept_identity: bool,
+    /// Replace the slot although the logical decoding messages in the gap cannot be recovered
+    #[arg(long)]
+    pub abandon_messages: bool,
+    /// Seconds to wait for locks and for older transactions
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+}
+
+/// What a recovery starts from.
+#[derive(Default)]
+pub(crate) struct RecoveryPlan {
+    pub args: RecoverOptions,
+    pub row: Option<PositionRow>,
+    pub witness: Option<WitnessRecord>,
+    /// The error that keeps the worker from streaming, or `None` if there is nothing to recover.
+    pub cause: Option<Error>,
+    /// The LSN up to which Kafka has certainly acknowledged all events, if one is known.
+    pub position: Option<Lsn>,
+    /// Whether the slot could still stream from the position.
+    pub is_slot_intact: bool,
+    /// Set if a worker recovers by itself.
+    pub automatic: Option<AutomaticRun>,
+    /// Set only for the first start after a poller.
+    pub backlog: Option<PollerBacklog>,
+    /// Whether to publish pending poller-owned rows too. After a completed cutover, such rows have
+    /// bypassed the cutover trigger and no poller will deliver them.
+    pub includes_bypassed: bool,
+}
+
+/// The rows that a stopped poller has not published.
+pub(crate) struct PollerBacklog {
+    /// An SQL condition that selects the rows.
+    pub condition: String,
+    /// None of the rows was published before this time.
+    pub since: SystemTime,
+    /// The epoch for the new position row, greater than any in the witness record.
+    pub epoch: i64,
+}
+
+/// The facts that the admission check passes to an automatic recovery.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AutomaticRun {
+    pub loss: HistoryLoss,
+    /// Whether `prune` could explain deleted rows.
+    pub may_be_pruned: bool,
+}
+
+fn identity_error(what: &str) -> Error {
+    let hint = "to publish from this server from now on, add --accept-identity";
+    let diagnostic = Diagnostic::new(what).with_detail_after("; ", "nothing was published");
+    Error::refusal(Refusal::Identity, diagnostic.with_hint(hint))
+}
+
+impl RecoveryPlan {
+    /// Reads the state and determines what has to be recovered. Fails if `recover` must not run
+    /// with these options.
+    pub(crate) async fn read(ctx: &Context<'_>, args: &RecoverOptions) -> Result<Self> {
+        let name = ctx.slot_name();
+        let mut snapshot = StateSnapshot::of(
+            ctx.client(),
+            ctx.config,
+            Some(&mut ctx.replication().await?),
+        )
+        .await?;
+        if let Some(slot) = &snapshot.slot
+            && let Some(what) = slot.kind_mismatch(name, &snapshot.server.database)
+        {
+            let problem = Diagnostic::new(what).with_detail_after("; ", "the slot was not changed");
+            return Err(Error::usage(problem).with_hint("choose another name for postgres.slot"));
+        }
+        let seal = snapshot
+            .row
+            .as_ref()
+            .and_then(|row| diagnosis::seal(name, row));
+        let is_sealed = seal.is_some();
+        if args.accept_identity {
+            // A witness record that cannot be parsed is overwritten.
+            snapshot
+                .witness_error
+                .take_if(|e| matches!(e.kind, ErrorKind::Refusal(_)));
+        } else if let Some(seal) = seal {
+            return Err(seal.error());
+        }
+        let snapshot = snapshot.require_witness()?;
+        let start = snapshot.holder().map_or_else(|| snapshot.start(), Err);
+        let is_slot_intact = start.is_ok();
+        let refusal = snapshot.row.as_ref().and_then(|row| row.refusal.as_ref());
+        // An externally modified position row proves nothing.
+        let is_modified = matches!(start, Err(StartProblem::ModifiedExternally(_)))
+            || refusal.is_some_and(LastRefusal::is_persistent);
+        let cause = match start {
+            Err(StartProblem::InUse(what)) => {
+                return Err(Error::usage(format!(
+                    "{what}: a worker is streaming, so there is nothing to recover"
+                )));
+            }
+            Err(
+                problem @ (StartProblem::NotSetUp(_)
+                | StartProblem::Pollers(_)
+                | StartProblem::NotReady(_)),
+            ) => return Err(problem.error()),
+            Err(StartProblem::Identity(what)) if !args.accept_identity => {
+                return Err(identity_error(&what));
+            }
+            // A seal takes precedence over any problem with the slot.
+            _ if is_sealed => Some(Error::transient("the stream was sealed")),
+            Err(problem) => Some(problem.error()),
+            Ok(_) if refusal.is_some_and(LastRefusal::is_last_event_missing) => {
+                if !args.accept_identity {
+                    return Err(identity_error(
+                        "the replication stream does not contain the last published event",
+                    ));
+                }
+                refusal.map(LastRefusal::error)
+            }
+            Ok(start) => match other_refusal(&snapshot, refusal) {
+                // If no worker has started since a failover, the gap has not been detected yet.
+                None => consistent_point::find_gap(ctx.config, start.from).await?,
+                refusal => refusal,
+            },
+        };
+        // The position is meaningless on another server, but the watermarks of a sealed slot stay
+        // valid on any server that has the same data files.
+        let is_same_wal = snapshot.row.as_ref().is_some_and(|row| {
+            row.system_identifier == snapshot.server.system.identifier
+                || row.seal.as_ref().is_some_and(|seal| seal.same_files)
+        });
+        let plan = Self::new(snapshot, args.clone(), cause);
+        Ok(RecoveryPlan {
+            position: plan.position.filter(|_| is_same_wal && !is_modified),
+            is_slot_intact,
+            ..plan
+        })
+    }
+
+    /// Creates a plan that trusts the position row and the witness record.
+    pub(super) fn new(
+        snapshot: StateSnapshot<'_>,
+        args: RecoverOptions,
+        cause: Option<Error>,
+    ) -> Self {
+        let (row, witness) = (snapshot.row, snapshot.witness.flatten());
+        let position = row.as_ref().map(|row| {
+            witness
+                .iter()
+                .fold(row.confirmed, |lsn, witness| lsn.min(witness.position))
+        });
+        RecoveryPlan {
+            args,
+            row,
+            witness,
+            cause,
+            position,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn is_caused_by(&self, refusal: Refusal) -> bool {
+        self.cause
+            .as_ref()
+            .is_some_and(|cause| cause.kind == ErrorKind::Refusal(refusal))
+    }
+
+    /// Returns the OIDs of the tables and partitions that might have rows which were never
+    /// streamed, although they precede the position.
+    pub(super) fn unproven_relations(&self, now: &Descriptor) -> Vec<u32> {
+        let Some(row) = &self.row else {
+            return Vec::new();
+        };
+        let mut doubtful = Vec::new();
+        for (name, table) in &now.tables {
+            let Some(table) = table else { continue };
+            let is_carried = row.carries(table);
+            if !is_carried {
+                doubtful.push(table.oid);
+            }
+            let leaves = now
+                .partitions_of(name)
+                .filter(|(_, key, leaf)| !is_carried || row.was_detached(key, leaf));
+            doubtful.extend(leaves.map(|(oid, _, _)| oid));
+        }
+        doubtful
+    }
+
+    /// Fails if the configuration lacks a table or the publication of the slot that still exists.
+    pub(super) async fn check_configured(&self, ctx: &Context<'_>, now: &Descriptor) -> Result<()> {
+        let Some(row) = &self.row else { return Ok(()) };
+        // Replacing the slot would lose the table's events.
+        let exists = "SELECT EXISTS (SELECT FROM pg_class WHERE oid = $1)";
+        for (name, table) in &row.descriptor.tables {
+            if let Some(table) = table
+                && self.position.is_some()
+                && !now.tables.contains_key(name)
+                && !now.table_oids().contains(&table.oid)
+                && ctx
+                    .client()
+                    .one("read the system catalogs", exists, &[&table.oid])
+                    .await?
+            {
+                let init = Command::tailer("init");
+                return Err(Error::usage(format!("table {name} is published through this replication slot but is no longer configured"))
+                    .with_hint(format!("restore its [[outbox]] section and run this command again; afterwards, remove the section and run `{init}`"))
+                    .suggesting(init));
+            }
+        }
+        // A mistyped name would create a second publication and switch to it. A renamed publication
+        // is accepted.
+        let (configured, recorded) = (ctx.publication(), &row.publication);
+        let exists = "SELECT EXISTS (SELECT FROM pg_publication WHERE pubname::text = $1)";
+        if configured != recorded
+            && ctx
+                .client()
+                .one("read the publications", exists, &[recorded])
+                .await?
+        {
+            return Err(Error::usage(format!(
+                "postgres.publication is {configured}, but replication slot {} was set up with publication {recorded}",
+                ctx.slot_name()
+            ))
+            .with_hint("correct postgres.publication"));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the reason why the worker halts although the slot and the position are consistent.
+fn other_refusal(snapshot: &StateSnapshot<'_>, record: Option<&LastRefusal>) -> Option<Error> {
+    for problem in snapshot.problems() {
+        match problem {
+            StartProblem::Recorded(_) => {}
+            // The operator has chosen not to wait until the worker has checked the WAL.
+            StartProblem::PublicationAltered(what) => {
+                return Some(StartProblem::PublicationChanged(what).error());
+            }
+            problem => return Some(problem.error()),
+        }
+    }
+    // The worker detects these problems only while it streams, so its record is the only
+    // evidence.
+    let shows_in_stream = [
+        Refusal::Gap,
+        Refusal::Publication,
+        Refusal::Columns,
+        Refusal::Fence,
+    ];
+    record
+        .filter(|record| shows_in_stream.iter().any(|kind| record.is(*kind)))
+        .map(LastRefusal::error)
+}

@@ -1,0 +1,217 @@
+//! The outbox rows that a recovery works on, and what is known about their delivery.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use tokio_postgres::{Client, Transaction};
+
+use crate::config::{Config, qualified};
+use crate::error::{Refusal, Result};
+use crate::kafka::witness::{self, WitnessRecord};
+use crate::outbox::reused_ids::{ReusedIds, find_reused_ids, numbered_tables, routed_topics};
+use crate::outbox::{
+    offsets::high_watermarks, order::EventOrder, rows::StoredTable, unproven::PassedWatermark,
+};
+use crate::postgres::{Query, catalog::slot::database};
+use crate::recovery::deliveries::{Deliveries, Delivery};
+use crate::recovery::{plan::RecoveryPlan, skips::Skips};
+use crate::state::{context::Context, facts, forks::Forks, standing::Standing};
+
+pub(super) struct OutboxRows<'a> {
+    pub config: &'a Config,
+    pub plan: &'a RecoveryPlan,
+    pub tables: Vec<StoredTable>,
+    pub passed: Option<PassedWatermark>,
+    /// Where the database might have lost published events. Records from a lost history prove no
+    /// delivery.
+    pub forks: Forks,
+    /// Whether Kafka has events that the position row does not show as published.
+    pub is_witness_ahead: bool,
+    pub events: Deliveries,
+    pub skips: Skips<'a>,
+    /// The topics to which the unproven events are routed.
+    pub topics: BTreeSet<String>,
+    /// The partition count that the partitioner has used so far, by topic.
+    pub recorded_partitions: BTreeMap<String, i32>,
+}
+
+impl OutboxRows<'_> {
+    /// Returns the SQL condition for the rows that must be published unless Kafka has them.
+    pub(super) fn unproven(&self, table: &StoredTable) -> String {
+        let is_covered = (self.passed.as_ref()).map_or("false".into(), |passed| passed.covers());
+        let unproven = table.standings.any(&is_covered, |standing| match standing {
+            Standing::Unproven => true,
+            Standing::Bypassed => self.plan.includes_bypassed,
+            Standing::Parked
+            | Standing::Skipped
+            | Standing::PartialDeadLetter
+            | Standing::Pollers
+            | Standing::NotStreamed
+            | Standing::DeadLetter
+            | Standing::Polled
+            | Standing::Disputed
+            | Standing::Acknowledged => false,
+        });
+        match &self.plan.backlog {
+            Some(backlog) => format!("{unproven} AND {}", backlog.condition),
+            None => unproven,
+        }
+    }
+
+    /// Works like [`Self::unproven`], but excludes the rows that cannot be converted to UTF-8.
+    pub(super) fn condition(&self, table: &StoredTable) -> String {
+        table.without_unconvertible(&self.unproven(table))
+    }
+
+    /// Fails if a key has several missing events whose order is unknown. Call it before anything is
+    /// published.
+    pub(super) async fn check_order(&self, transaction: &Transaction<'_>) -> Result<()> {
+        for table in &self.tables {
+            let is_missing = |event| {
+                !self.skips.events.contains(&event)
+                    && self.events.of(event) != Some(Delivery::Delivered)
+            };
+            table
+                .check_order(self.config, transaction, &self.condition(table), is_missing)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the order check stricter than for an operator, who vouches for the `order` column.
+    pub(super) fn distrust_order(&mut self) {
+        for table in &mut self.tables {
+            table.order_source = match &table.order_source {
+                EventOrder::Configured { column, .. } => EventOrder::Column(column.clone()),
+                EventOrder::Unreliable(..) => EventOrder::Unknown,
+                other => other.clone(),
+            };
+        }
+    }
+
+    pub(super) fn oids(&self) -> Vec<u32> {
+        self.tables.iter().map(|table| table.oid).collect()
+    }
+
+    /// Returns the recorded and configured topics to which these tables can have routed events.
+    pub(super) fn topics_of(&self, tables: &[&StoredTable]) -> BTreeSet<String> {
+        let known = self
+            .recorded_partitions
+            .keys()
+            .cloned()
+            .chain(self.config.topics());
+        known
+            .filter(|topic| tables.iter().any(|table| table.topic.may_route_to(topic)))
+            .collect()
+    }
+
+    /// Returns the topics to which events of the outbox tables might have been routed.
+    async fn event_topics(&self) -> Result<BTreeSet<String>> {
+        let mut topics = routed_topics(self.config).await?;
+        topics.extend(self.topics_of(&Vec::from_iter(&self.tables)));
+        let is_routed = |topic: &&String| {
+            self.tables
+                .iter()
+                .any(|table| table.topic.may_route_to(topic))
+        };
+        topics.extend(self.topics.iter().filter(is_routed).cloned());
+        Ok(topics)
+    }
+
+    /// Returns the time from which the topics are searched. `otherwise` applies without a watermark.
+    pub(super) fn search_start(&self, otherwise: Option<SystemTime>) -> Option<SystemTime> {
+        let since = self
+            .passed
+            .as_ref()
+            .map_or(otherwise, |passed| passed.since);
+        since.filter(|_| !self.plan.args.whole_topic)
+    }
+
+    /// Determines the forks. Call it once the earlier producers are fenced.
+    pub(super) async fn find_forks(&mut self, ctx: &Context<'_>) -> Result<()> {
+        let (client, row) = (ctx.client(), self.plan.row.as_ref());
+        let (_, server) =
+            facts::connect(&self.config.postgres, &ctx.sql, database(client).await?).await?;
+        let mut witness = self.plan.witness.clone();
+        if let Some(record) = witness.take_if(|record| record.in_transaction) {
+            // The witness record is exact only after fencing, and only if no open transaction hides
+            // a newer one.
+            let settled = witness::read_final(self.config, &server.system.identifier).await;
+            witness = settled.ok().flatten().or(Some(WitnessRecord {
+                in_transaction: false,
+                ..record
+            }));
+        }
+        let is_older_copy = self.plan.is_caused_by(Refusal::Identity);
+        self.forks = Forks::find(
+            client,
+            ctx.slot_name(),
+            &server,
+            row,
+            witness.as_ref(),
+            is_older_copy,
+        )
+        .await?;
+        let published = witness.and_then(|witness| witness.published).zip(row);
+        self.is_witness_ahead =
+            published.is_some_and(|(last, row)| last.at.commit_lsn >= row.confirmed);
+        Ok(())
+    }
+
+    /// Returns a result for each table with numeric ids, if the database might have lost history.
+    pub(super) async fn search_reused_ids(&self, client: &Client) -> Result<Vec<ReusedIds>> {
+        let since = self.search_start(None);
+        let forks = self.forks.recent(since);
+        if forks.is_empty() {
+            return Ok(Vec::new());
+        }
+        let tables = numbered_tables(client, self.config).await?;
+        if tables.is_empty() {
+            return Ok(Vec::new());
+        }
+        let topics = self.event_topics().await?;
+        Ok(find_reused_ids(self.config, tables, forks, &topics, since).await)
+    }
+
+    /// Stores the new forks with the current end offsets. Call it before anything is published.
+    pub(super) async fn store_forks(&mut self, client: &Client) -> Result<()> {
+        if self.forks.has_new() {
+            let ends = high_watermarks(
+                &self.config.kafka,
+                self.topics.clone(),
+                self.event_topics().await?,
+            )
+            .await?;
+            self.forks.set_end_offsets(&ends);
+        }
+        self.forks.store(client, &self.config.postgres.slot).await
+    }
+
+    /// Marks the rows that bypassed the cutover trigger as delivered.
+    ///
+    /// This must run in the transaction whose snapshot was published, so that it marks no later
+    /// row. The worker halts at those.
+    pub(super) async fn mark_bypassed(&self, transaction: &Transaction<'_>) -> Result<()> {
+        for (stored, table) in self.tables.iter().zip(&self.config.tables) {
+            if let Some(column) = &stored.standings.owner_column {
+                // The subquery selects the rows that were published, which excludes those of other
+                // slots.
+                let mark = format!(
+                    "UPDATE {} SET {} = now() WHERE (tableoid, ctid) IN
+                       (SELECT r.tableoid, r.ctid FROM {} WHERE {} AND {})",
+                    qualified(table),
+                    column.quoted(),
+                    stored.from,
+                    column.is_pending(),
+                    stored
+                        .standings
+                        .any("false", |standing| standing != Standing::NotStreamed)
+                );
+                let what =
+                    "update the ownership column of the rows that bypassed the cutover trigger";
+                transaction.run(what, &mark, &[]).await?;
+            }
+        }
+        Ok(())
+    }
+}
