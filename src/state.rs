@@ -3,32 +3,35 @@
 
 pub(crate) mod acknowledged;
 pub(crate) mod audit;
-pub(crate) mod backfill;
-pub(crate) mod blocked;
 pub(crate) mod consistent_point;
 pub(crate) mod context;
 pub(crate) mod diagnosis;
 pub(crate) mod expired;
-pub(crate) mod facts;
 pub(crate) mod forks;
-pub(crate) mod heap;
-pub(crate) mod key_schemas;
 pub(crate) mod lost_topics;
 pub(crate) mod not_streamed;
 pub(crate) mod notes;
 pub(crate) mod ownership;
 pub(crate) mod parked;
 pub(crate) mod position;
-pub(crate) mod prefixes;
-pub(crate) mod problem;
 pub(crate) mod quarantine;
 pub(crate) mod recovery;
 pub(crate) mod refusal;
 pub(crate) mod schema;
-pub(crate) mod slot_state;
 pub(crate) mod snapshot;
 pub(crate) mod standing;
 pub(crate) mod tables;
 pub(crate) mod unverified;
 pub(crate) mod verification;
 pub(crate) mod watermark;
+
+// Former paths, until their users have moved.
+pub(crate) use {
+    acknowledged as heap, acknowledged as slot_state, audit as backfill, diagnosis as problem,
+    notes as blocked, position as prefixes, snapshot as facts,
+};
+pub(crate) mod key_schemas {
+    pub(crate) use crate::state::notes::{
+        KeySchema, key_schema as read, replace_key_schema as replace,
+    };
+}

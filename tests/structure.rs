@@ -83,11 +83,25 @@ fn only_the_state_module_queries_the_workers_tables() {
 #[test]
 fn only_the_state_module_uses_audit_action_names() {
     let audit = fs::read_to_string("src/state/audit.rs").unwrap();
-    let names: Vec<&str> = audit
-        .split("Action::")
-        .filter_map(|arm| arm.split_once(" => \"")?.1.split('"').next())
+    let (_, variants) = audit.split_once("enum AuditAction {").unwrap();
+    let kebab_case = |variant: &str| {
+        let letters = variant.chars().map(|c| match c.is_uppercase() {
+            true => format!("-{}", c.to_lowercase()),
+            false => c.to_string(),
+        });
+        String::from_iter(letters).split_off(1)
+    };
+    let names: Vec<String> = variants
+        .lines()
+        .take_while(|line| *line != "}")
+        .filter(|line| !line.contains("//"))
+        .filter_map(|line| line.trim().strip_suffix(','))
+        .map(kebab_case)
         .collect();
-    assert!(names.contains(&"start-over"), "no actions found: {names:?}");
+    assert!(
+        names.contains(&"start-over".to_owned()),
+        "no actions found: {names:?}"
+    );
     for (path, text) in files_outside("src/state") {
         let named = names
             .iter()

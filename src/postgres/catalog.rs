@@ -1,6 +1,7 @@
 //! Reads the publication, its tables, the replication slot and server state from PostgreSQL's
 //! system catalogs.
 
+mod attributes;
 pub(crate) mod columns;
 pub(crate) mod delayed;
 pub(crate) mod descriptor;

@@ -9,14 +9,12 @@
 
 use bytes::Bytes;
 use serde_json::Value;
-use tokio_postgres::GenericClient;
 
+use super::{Query, SqlResult, SqlSession, connect, replication::ReplicationSession};
 use crate::config::PostgresConfig;
 use crate::core::pgoutput::texts::{Text, marked, replace, texts};
 use crate::core::quote;
 use crate::error::{Error, Result};
-use crate::postgres::replication::ReplicationSession;
-use crate::postgres::{self, SqlSession, sql_error};
 
 /// The SQLSTATEs `character_not_in_repertoire` and `untranslatable_character`.
 const NO_SUCH_CHARACTER: [&str; 2] = ["22021", "22P05"];
@@ -44,10 +42,7 @@ pub(crate) fn lacks_character(error: &tokio_postgres::Error) -> bool {
 /// only be text from elsewhere, such as the content of a logical decoding message.
 ///
 /// In that case the query fails, which aborts an open transaction.
-pub(crate) async fn storable(
-    client: &impl GenericClient,
-    text: &str,
-) -> Result<String, tokio_postgres::Error> {
+pub(crate) async fn storable(client: &impl Query, text: &str) -> SqlResult<String> {
     if !text.is_ascii() {
         match client.execute("SELECT $1::text", &[&text]).await {
             Err(e) if lacks_character(&e) => return Ok(quote::ascii(text)),
@@ -58,10 +53,7 @@ pub(crate) async fn storable(
 }
 
 /// Applies [`storable`] to each string of a JSON value.
-pub(crate) async fn storable_json(
-    client: &impl GenericClient,
-    mut json: Value,
-) -> Result<Value, tokio_postgres::Error> {
+pub(crate) async fn storable_json(client: &impl Query, mut json: Value) -> SqlResult<Value> {
     let mut open = vec![&mut json];
     while let Some(value) = open.pop() {
         match value {
@@ -84,14 +76,15 @@ pub(crate) struct Utf8Converter {
 impl Utf8Converter {
     /// Connects and returns a converter, or `None` if the database uses UTF-8.
     pub(crate) async fn of(settings: &PostgresConfig) -> Result<Option<Self>> {
-        let sql = postgres::connect(settings).await?;
-        let row = sql
+        let sql = connect(settings).await?;
+        let name: String = sql
             .client
-            .query_one("SELECT current_setting('server_encoding')", &[])
-            .await;
-        let name: String = row
-            .map_err(|e| sql_error("could not read the database encoding", e))?
-            .get(0);
+            .one(
+                "read the database encoding",
+                "SELECT getdatabaseencoding()",
+                &[],
+            )
+            .await?;
         Ok((name != "UTF8").then_some(Utf8Converter { name, sql }))
     }
 
@@ -141,16 +134,15 @@ impl Utf8Converter {
             // client's encoding.
             return Ok(std::str::from_utf8(stored).ok().map(str::to_owned));
         }
-        let convert = "SELECT convert_from($1, $2)";
+        let sql = "SELECT convert_from($1, $2)";
         match self
             .sql
             .client
-            .query_one(convert, &[&stored, &self.name])
+            .one("convert a value to UTF-8", sql, &[&stored, &self.name])
             .await
         {
-            Ok(row) => Ok(Some(row.get(0))),
-            Err(e) if lacks_character(&e) => Ok(None),
-            Err(e) => Err(sql_error("could not convert a value to UTF-8", e)),
+            Err(e) if is_untranslatable(&e) => Ok(None),
+            converted => converted,
         }
     }
 }

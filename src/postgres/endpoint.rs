@@ -1,10 +1,10 @@
 //! The configured PostgreSQL hosts, and the settings that each session starts with.
 
+use std::{fmt, net::IpAddr};
+
 use tokio_postgres::config::Host;
-use tokio_postgres::error::SqlState;
 
 use crate::config::{PostgresConfig, TlsMode};
-use crate::error::Error;
 
 /// Settings for every session, so that no role, database or server default changes the text output
 /// of values or ends the session early. They follow the options in the URL and so override them.
@@ -23,29 +23,25 @@ const PINNED_OPTIONS: &str = "-c DateStyle=ISO,MDY -c TimeZone=UTC -c IntervalSt
 /// not wait for a synchronous standby that is the worker itself. A row security policy must raise
 /// an error, because hidden rows would count as published. Compiling our large expressions takes
 /// longer than evaluating them.
-const SQL_OPTIONS: &str = "-c default_transaction_read_only=off -c synchronous_commit=local -c statement_timeout=30s \
+pub(super) const SQL_OPTIONS: &str = "-c default_transaction_read_only=off -c synchronous_commit=local -c statement_timeout=30s \
      -c lock_timeout=20s -c idle_in_transaction_session_timeout=60s -c search_path=pg_catalog \
      -c row_security=off -c jit=off";
 
 /// Additional settings for walsenders: PostgreSQL's default `search_path`, which determines the
 /// output of `reg...` columns, and LOG messages, which report a slot's consistent point.
-const STREAM_OPTIONS: &str = "-c search_path=\"$user\",public -c client_min_messages=log";
+pub(super) const STREAM_OPTIONS: &str =
+    "-c search_path=\"$user\",public -c client_min_messages=log";
 
 /// The first statement of every session, which turns off `transaction_timeout` on servers that have
 /// it. The walsender decodes each transaction, including those on other tables, inside a
 /// transaction of its own, which that timeout would abort.
 pub(crate) const AFTER_LOGIN: &str = "SELECT set_config('transaction_timeout', '0', false) WHERE current_setting('transaction_timeout', true) IS NOT NULL";
 
-/// Returns the startup options for an SQL session or a walsender.
-pub(crate) fn options(settings: &PostgresConfig, walsender: bool) -> String {
-    let given = settings.url.get_options().unwrap_or_default();
+/// Returns the startup options, with [`SQL_OPTIONS`] or [`STREAM_OPTIONS`].
+pub(super) fn options(settings: &PostgresConfig, additional: &str) -> String {
     format!(
-        "{given} {PINNED_OPTIONS} {}",
-        if walsender {
-            STREAM_OPTIONS
-        } else {
-            SQL_OPTIONS
-        }
+        "{} {PINNED_OPTIONS} {additional}",
+        settings.url.get_options().unwrap_or_default()
     )
 }
 
@@ -57,37 +53,32 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    pub(crate) fn is_local(&self) -> bool {
+    /// Returns the host's name or address, or the directory of its Unix socket.
+    pub(super) fn host_name(&self) -> String {
         match &self.host {
-            Host::Unix(_) => true,
-            Host::Tcp(name) => {
-                name == "localhost"
-                    || name
-                        .trim_matches(['[', ']'])
-                        .parse()
-                        .is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
-            }
+            Host::Tcp(name) => name.clone(),
+            Host::Unix(path) => path.display().to_string(),
         }
     }
 
     /// Returns the TLS mode for this host. The default for a remote host is verify-full.
     pub(crate) fn tls_mode(&self, settings: &PostgresConfig) -> TlsMode {
-        match settings.tls.mode {
-            _ if matches!(self.host, Host::Unix(_)) => TlsMode::Disable,
-            Some(mode) => mode,
-            None if settings.tls.ca_file.is_some() => TlsMode::VerifyFull,
-            None if self.is_local() => TlsMode::Prefer,
-            None => TlsMode::VerifyFull,
-        }
+        let Host::Tcp(name) = &self.host else {
+            return TlsMode::Disable;
+        };
+        let is_local = name == "localhost" || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let default = if is_local && settings.tls.ca_file.is_none() {
+            TlsMode::Prefer
+        } else {
+            TlsMode::VerifyFull
+        };
+        settings.tls.mode.unwrap_or(default)
     }
 }
 
-impl std::fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.host {
-            Host::Unix(path) => write!(f, "{}:{}", path.display(), self.port),
-            Host::Tcp(name) => write!(f, "{name}:{}", self.port),
-        }
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.host_name(), self.port)
     }
 }
 
@@ -105,11 +96,4 @@ pub(crate) fn endpoints(settings: &PostgresConfig) -> Vec<Endpoint> {
             port: ports.get(i).or(ports.first()).copied().unwrap_or(5432),
         })
         .collect()
-}
-
-/// Returns whether to retry a rejected login without TLS. `pg_hba.conf` might allow only
-/// unencrypted connections, and libpq retries likewise with `sslmode=prefer`.
-pub(crate) fn should_retry_without_tls(mode: TlsMode, e: &Error) -> bool {
-    mode == TlsMode::Prefer
-        && e.sqlstate() == Some(SqlState::INVALID_AUTHORIZATION_SPECIFICATION.code())
 }

@@ -2,9 +2,6 @@
 
 use std::sync::OnceLock;
 
-use tokio_postgres::error::SqlState;
-
-use crate::core::Diagnostic;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind};
 
@@ -55,40 +52,35 @@ pub(crate) async fn setting_up<T>(command: impl Future<Output = T>) -> T {
 
 /// Converts a tokio-postgres error, classifying it by SQLSTATE. `what` becomes the primary message.
 pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
-    let kind = match e.code() {
-        Some(code) => sqlstate_kind(code.code()),
+    let Some(db) = e.as_db_error() else {
         // The client does not support the authentication method, or no password is configured.
-        None if ["authentication error", "invalid configuration"]
-            .iter()
-            .any(|t| e.to_string().contains(t)) =>
-        {
-            ErrorKind::Usage
+        let text = e.to_string();
+        let is_usage =
+            text.contains("authentication error") || text.contains("invalid configuration");
+        return if is_usage {
+            Error::usage(what)
+        } else {
+            Error::transient(what)
         }
-        None => ErrorKind::Transient,
+        .with_source(e);
     };
-    let with_hint = |problem: Diagnostic| {
-        match e.code().map(SqlState::code) {
-        Some("42501") => problem
-            .with_hint(format!("grant the missing privileges, which `outbox-tailer check --for {}` lists, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner", COMMAND.get().map_or("init", String::as_str))),
-        Some("42P01" | "3F000") if SETTING_UP.try_with(|()| ()).is_err() => problem
-            .with_hint("check that this database has been set up, by `outbox-tailer init` or, when migrating from a poller, by `outbox-tailer cutover`"),
-        _ => problem,
-    }
-    };
-    let detail = e.as_db_error().map(|db| {
-        let detail = db.detail().map_or(String::new(), |d| format!(" ({d})"));
-        server_text(&format!(
-            "{}{detail} (SQLSTATE {})",
-            db.message(),
-            db.code().code()
-        ))
-    });
-    match (detail, e.code()) {
-        (Some(detail), Some(code)) => {
-            Error::new(kind, with_hint(Diagnostic::new(what).with_detail(detail)))
-                .with_sqlstate(code.code())
-        }
-        _ => Error::new(kind, what).with_source(e),
+    let code = db.code().code();
+    let detail = db.detail().map_or(String::new(), |d| format!(" ({d})"));
+    let error = Error::new(sqlstate_kind(code), what)
+        .because(server_text(&format!(
+            "{}{detail} (SQLSTATE {code})",
+            db.message()
+        )))
+        .with_sqlstate(code);
+    match code {
+        "42501" => error.with_hint(format!(
+            "grant the missing privileges, which `outbox-tailer check --for {}` lists, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner",
+            COMMAND.get().map_or("init", String::as_str)
+        )),
+        "42P01" | "3F000" if SETTING_UP.try_with(|()| ()).is_err() => error.with_hint(
+            "check that this database has been set up, by `outbox-tailer init` or, when migrating from a poller, by `outbox-tailer cutover`",
+        ),
+        _ => error,
     }
 }
 

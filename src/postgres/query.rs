@@ -46,6 +46,11 @@ pub(crate) trait Query: GenericClient {
         self.execute(sql, params).await.could_not(what)
     }
 
+    /// Works like [`Self::run`], if the number of rows does not matter.
+    async fn write(&self, what: &str, sql: &str, params: Params<'_>) -> Result<()> {
+        self.run(what, sql, params).await.map(drop)
+    }
+
     /// Runs any number of statements without parameters.
     async fn script(&self, what: &str, sql: &str) -> Result<()> {
         self.batch_execute(sql).await.could_not(what)

@@ -8,7 +8,6 @@
 //! applied LSNs explicitly.
 
 mod messages;
-mod notices;
 mod stream;
 
 use std::time::Duration;
@@ -19,36 +18,21 @@ use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{
     ChannelBinding, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256,
 };
-use postgres_protocol::escape::escape_identifier;
-use postgres_protocol::message::frontend;
+use postgres_protocol::{escape::escape_identifier, message::frontend};
 use tokio::time::timeout;
-use tokio_postgres::error::SqlState;
 
-use messages::{TextRow, data_row, server_error, take_message};
-
-use crate::config::{PostgresConfig, TlsMode};
-use crate::core::Lsn;
-use crate::core::start_check::System;
+use self::messages::{TextRow, data_row, restart_lsn, server_error, take_message};
+use super::endpoint::{AFTER_LOGIN, Endpoint, STREAM_OPTIONS, options};
+use super::login::{self, Login, SessionKind};
+use super::{APPLICATION_NAME, errors::login_kind, socket::Socket};
+use crate::config::PostgresConfig;
+use crate::core::{Lsn, start_check::System};
 use crate::error::{Error, Result};
-use crate::postgres::credentials::Credentials;
-use crate::postgres::login::{self, SessionKind};
-use crate::postgres::socket::Socket;
-use crate::postgres::{
-    AFTER_LOGIN, APPLICATION_NAME, Endpoint, login_kind, options, should_retry_without_tls,
-};
 
 pub(crate) use stream::{Preamble, ReplicationStream};
 pub use stream::{StreamMessage, take};
 
-/// The progress of authentication.
-enum AuthState {
-    /// The server has not begun a SCRAM exchange.
-    Started,
-    Scram(Box<ScramSha256>),
-    /// The server has proved that it knows the password.
-    ServerVerified,
-    Accepted,
-}
+const OUT_OF_ORDER: &str = "an authentication message arrived out of order";
 
 /// A walsender session that is not streaming yet.
 pub(crate) struct ReplicationSession {
@@ -75,223 +59,191 @@ impl ReplicationSession {
     /// Opens a walsender session to the configured database. `endpoint` is the host that the SQL
     /// session found to be the primary.
     pub(crate) async fn connect(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<Self> {
-        login::attempt(
-            settings,
-            endpoint,
-            SessionKind::Replication,
-            Box::pin(Self::log_in(settings, endpoint)),
-        )
-        .await
+        login::attempt(settings, endpoint, SessionKind::Replication, Self::log_in).await
     }
 
-    async fn log_in(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<Self> {
-        let credentials = Credentials::read(settings, endpoint).await?;
-        let mode = endpoint.tls_mode(&credentials.settings);
-        match Self::connect_with(&credentials, endpoint, mode).await {
-            Err(e) if should_retry_without_tls(mode, &e) => {
-                Self::connect_with(&credentials, endpoint, TlsMode::Disable).await
-            }
-            connected => connected,
-        }
-    }
-
-    async fn connect_with(
-        Credentials { settings, password }: &Credentials,
-        endpoint: &Endpoint,
-        mode: TlsMode,
-    ) -> Result<Self> {
-        let limit = settings.connect_timeout;
+    async fn log_in(login: Login) -> Result<Self> {
+        let limit = login.settings.connect_timeout;
         let opening = async {
-            let socket = Socket::open(settings, endpoint, mode).await?;
-            let mut session = ReplicationSession {
-                socket,
+            let mut session = Self {
+                socket: Socket::open(&login).await?,
                 buffer: BytesMut::new(),
-                endpoint: endpoint.clone(),
+                endpoint: login.endpoint.clone(),
                 connect_timeout: limit,
                 backend_pid: 0,
                 missing_history: None,
             };
-            session.start_up(settings, password.as_deref()).await?;
+            session.authenticate(&login).await?;
+            if session.startup_message().await?.is_some() {
+                return Err(session.protocol_error(OUT_OF_ORDER));
+            }
             let sql = format!("{AFTER_LOGIN}; SELECT pg_catalog.pg_backend_pid()");
             let rows = session
                 .query("could not apply the session settings", &sql)
                 .await?;
-            let pid = rows
-                .last()
-                .and_then(|row| row.first()?.as_ref()?.parse().ok());
-            session.backend_pid =
-                pid.ok_or_else(|| session.protocol_error("it did not report its process id"))?;
+            session.backend_pid = field(&rows, 0)
+                .ok_or_else(|| session.protocol_error("it did not report its process id"))?;
             Ok(session)
         };
         timeout(limit, opening).await.map_err(|_| {
             Error::transient(format!(
-                "could not open a replication connection to {endpoint}: no response within {} s",
+                "could not open a replication connection to {}: no response within {} s",
+                login.endpoint,
                 limit.as_secs()
             ))
         })?
     }
 
-    async fn start_up(&mut self, settings: &PostgresConfig, password: Option<&[u8]>) -> Result<()> {
+    /// Returns the kind and data of the next authentication request, or `None` when the server is ready.
+    async fn startup_message(&mut self) -> Result<Option<(i32, Vec<u8>)>> {
+        loop {
+            match self.message().await? {
+                (b'R', body) => {
+                    let (kind, data) = parse_auth_request(&body)
+                        .map_err(|e| self.protocol_error(&e.to_string()))?;
+                    return Ok(Some((kind, data.to_vec())));
+                }
+                (b'E', body) => {
+                    let ErrorFields { code, message, .. } = ErrorFields::parse(&body);
+                    let mut error =
+                        self.error_response("rejected the replication connection", &body);
+                    error.kind =
+                        login_kind(&code.unwrap_or_default(), &message.unwrap_or_default());
+                    return Err(error);
+                }
+                (b'Z', _) => return Ok(None),
+                _ => {} // parameters, notices, the cancellation key
+            }
+        }
+    }
+
+    async fn auth_request(&mut self) -> Result<(i32, Vec<u8>)> {
+        self.startup_message().await?.ok_or_else(|| {
+            self.protocol_error("it reported ready before authentication had finished")
+        })
+    }
+
+    /// Sends the startup message, and answers requests until the server accepts the login.
+    async fn authenticate(
+        &mut self,
+        Login {
+            settings,
+            endpoint,
+            password,
+            ..
+        }: &Login,
+    ) -> Result<()> {
         let url = &settings.url;
         let user = url.get_user().unwrap_or_default();
-        let options = options(settings, true);
         let parameters = [
             ("user", user),
             ("database", url.get_dbname().unwrap_or(user)),
             ("replication", "database"),
             ("client_encoding", "UTF8"),
             ("application_name", APPLICATION_NAME),
-            ("options", options.as_str()),
+            ("options", &options(settings, STREAM_OPTIONS)),
         ];
         self.write(|out| frontend::startup_message(parameters, out))
             .await?;
-        let mut login = AuthState::Started;
-        loop {
-            let (tag, body) = self.message().await?;
-            match tag {
-                b'R' => {
-                    self.authenticate(settings, &body, user, password, &mut login)
-                        .await?
-                }
-                b'E' => {
-                    let fields = ErrorFields::parse(&body);
-                    let code = fields.code.as_deref().unwrap_or_default();
-                    let mut error =
-                        self.error_response("rejected the replication connection", &body);
-                    error.kind = login_kind(code, fields.message.as_deref().unwrap_or_default());
-                    return Err(error);
-                }
-                b'Z' if matches!(login, AuthState::Accepted) => return Ok(()),
-                b'Z' => {
-                    return Err(
-                        self.protocol_error("it reported ready before authentication had finished")
-                    );
-                }
-                _ => {} // parameters, notices, the cancellation key
-            }
-        }
-    }
-
-    async fn authenticate(
-        &mut self,
-        settings: &PostgresConfig,
-        body: &[u8],
-        user: &str,
-        password: Option<&[u8]>,
-        login: &mut AuthState,
-    ) -> Result<()> {
-        let (kind, data) =
-            parse_auth_request(body).map_err(|e| self.protocol_error(&e.to_string()))?;
-        let endpoint = self.endpoint.to_string();
-        let needed = || {
-            Error::usage(format!(
-                "PostgreSQL at {endpoint} requires a password, but none is configured"
-            ))
-        };
-        let broken = |e| {
-            Error::transient(format!(
-                "SCRAM authentication with PostgreSQL at {endpoint} failed"
-            ))
-            .with_source(e)
-        };
-        let authentication = |e| {
-            Error::usage(format!(
-                "SCRAM authentication with PostgreSQL at {endpoint} failed"
-            ))
-            .with_source(e)
+        let unusable = |what: &str| Error::usage(format!("PostgreSQL at {endpoint} {what}"));
+        let password = || {
+            password
+                .as_deref()
+                .ok_or_else(|| unusable("requires a password, but none is configured"))
         };
         // With channel_binding=require, send no response to any other method, as in libpq
         // (`check_expected_areq` in `fe-auth.c`).
-        let bound =
-            settings.url.get_channel_binding() == tokio_postgres::config::ChannelBinding::Require;
-        let unbound = |what: &str| {
-            Error::usage(format!(
+        let allow_unbound = |what| match url.get_channel_binding() {
+            tokio_postgres::config::ChannelBinding::Require => Err(Error::usage(format!(
                 "channel_binding=require, but PostgreSQL at {endpoint} {what}"
-            ))
+            ))),
+            _ => Ok(()),
         };
-        let in_order = match login {
-            AuthState::Started => true,
-            AuthState::Scram(_) => matches!(kind, auth::SASL_CONTINUE | auth::SASL_FINAL),
-            AuthState::ServerVerified => kind == auth::OK,
-            AuthState::Accepted => false,
-        };
-        if !in_order {
-            return Err(self.protocol_error("an authentication message arrived out of order"));
-        }
-        match kind {
-            auth::OK if bound && matches!(login, AuthState::Started) => Err(unbound(
-                "accepted the replication connection without SCRAM authentication",
-            )),
-            auth::OK => {
-                *login = AuthState::Accepted;
-                Ok(())
-            }
-            auth::CLEARTEXT_PASSWORD if bound => Err(unbound(
-                "requested a cleartext password for the replication connection",
-            )),
-            auth::MD5_PASSWORD if bound => Err(unbound(
-                "requested an MD5 password for the replication connection",
-            )),
-            auth::CLEARTEXT_PASSWORD => {
-                let password = password.ok_or_else(needed)?;
-                self.write(|out| frontend::password_message(password, out))
-                    .await
-            }
-            auth::MD5_PASSWORD => {
-                let salt: [u8; 4] = data
-                    .try_into()
-                    .map_err(|_| self.protocol_error("the MD5 salt is not four bytes long"))?;
-                let hash = md5_hash(user.as_bytes(), password.ok_or_else(needed)?, salt);
-                self.write(|out| frontend::password_message(hash.as_bytes(), out))
-                    .await
-            }
-            auth::SASL => {
-                let offered: Vec<&[u8]> = data.split(|b| *b == 0).collect();
-                let offers = |name: &str| offered.contains(&name.as_bytes());
-                let (mechanism, binding) = match self.socket.channel_binding() {
-                    Some(digest) if offers(SCRAM_SHA_256_PLUS) => (
-                        SCRAM_SHA_256_PLUS,
-                        ChannelBinding::tls_server_end_point(digest),
-                    ),
-                    Some(_) => (SCRAM_SHA_256, ChannelBinding::unrequested()),
-                    None => (SCRAM_SHA_256, ChannelBinding::unsupported()),
-                };
-                if bound && mechanism != SCRAM_SHA_256_PLUS {
-                    return Err(unbound(
-                        "does not offer channel binding on the replication connection",
-                    ));
+        loop {
+            let (kind, data) = self.auth_request().await?;
+            let response = match kind {
+                auth::OK => {
+                    return allow_unbound(
+                        "accepted the replication connection without SCRAM authentication",
+                    );
                 }
-                if !offers(mechanism) {
-                    return Err(Error::usage(format!(
-                        "PostgreSQL at {endpoint} does not offer SCRAM-SHA-256 authentication"
+                auth::CLEARTEXT_PASSWORD => {
+                    allow_unbound("requested a cleartext password for the replication connection")?;
+                    password()?.to_vec()
+                }
+                auth::MD5_PASSWORD => {
+                    allow_unbound("requested an MD5 password for the replication connection")?;
+                    let salt = data
+                        .try_into()
+                        .map_err(|_| self.protocol_error("the MD5 salt is not four bytes long"))?;
+                    md5_hash(user.as_bytes(), password()?, salt).into()
+                }
+                auth::SASL => {
+                    let offers = |name: &str| {
+                        data.split(|byte| *byte == 0)
+                            .any(|offer| offer == name.as_bytes())
+                    };
+                    let (mechanism, binding) = match self.socket.channel_binding() {
+                        Some(digest) if offers(SCRAM_SHA_256_PLUS) => (
+                            SCRAM_SHA_256_PLUS,
+                            ChannelBinding::tls_server_end_point(digest),
+                        ),
+                        Some(_) => (SCRAM_SHA_256, ChannelBinding::unrequested()),
+                        None => (SCRAM_SHA_256, ChannelBinding::unsupported()),
+                    };
+                    if mechanism == SCRAM_SHA_256 {
+                        allow_unbound(
+                            "does not offer channel binding on the replication connection",
+                        )?;
+                    }
+                    if !offers(mechanism) {
+                        return Err(unusable("does not offer SCRAM-SHA-256 authentication"));
+                    }
+                    return self
+                        .scram(mechanism, ScramSha256::new(password()?, binding))
+                        .await;
+                }
+                auth::SASL_CONTINUE | auth::SASL_FINAL => {
+                    return Err(self.protocol_error(OUT_OF_ORDER));
+                }
+                other => {
+                    return Err(unusable(&format!(
+                        "requested authentication method {other}, which is not supported"
                     )));
                 }
-                let state = ScramSha256::new(password.ok_or_else(needed)?, binding);
-                let first = state.message().to_vec();
-                *login = AuthState::Scram(Box::new(state));
-                self.write(|out| frontend::sasl_initial_response(mechanism, &first, out))
-                    .await
+            };
+            self.write(|out| frontend::password_message(&response, out))
+                .await?;
+        }
+    }
+
+    /// Runs a SCRAM exchange. The server's acceptance counts only after it has proved that it knows the password too.
+    async fn scram(&mut self, mechanism: &str, mut scram: ScramSha256) -> Result<()> {
+        let failed = &format!(
+            "SCRAM authentication with PostgreSQL at {} failed",
+            self.endpoint
+        );
+        self.write(|out| frontend::sasl_initial_response(mechanism, scram.message(), out))
+            .await?;
+        let mut is_verified = false;
+        loop {
+            match self.auth_request().await? {
+                (auth::SASL_CONTINUE, data) if !is_verified => {
+                    scram
+                        .update(&data)
+                        .map_err(|e| Error::usage(failed).with_source(e))?;
+                    self.write(|out| frontend::sasl_response(scram.message(), out))
+                        .await?;
+                }
+                (auth::SASL_FINAL, data) if !is_verified => {
+                    scram
+                        .finish(&data)
+                        .map_err(|e| Error::transient(failed).with_source(e))?;
+                    is_verified = true;
+                }
+                (auth::OK, _) if is_verified => return Ok(()),
+                _ => return Err(self.protocol_error(OUT_OF_ORDER)),
             }
-            auth::SASL_CONTINUE => {
-                let AuthState::Scram(state) = login else {
-                    return Err(self.protocol_error("a SASL message arrived out of order"));
-                };
-                state.update(data).map_err(authentication)?;
-                let next = state.message().to_vec();
-                self.write(|out| frontend::sasl_response(&next, out)).await
-            }
-            // This message proves that the server knows the password too.
-            auth::SASL_FINAL => {
-                let AuthState::Scram(state) = login else {
-                    return Err(self.protocol_error("a SASL message arrived out of order"));
-                };
-                state.finish(data).map_err(broken)?;
-                *login = AuthState::ServerVerified;
-                Ok(())
-            }
-            other => Err(Error::usage(format!(
-                "PostgreSQL at {endpoint} requested authentication method {other}, which is not supported"
-            ))),
         }
     }
 
@@ -324,12 +276,11 @@ impl ReplicationSession {
         let rows = self
             .query_with_timeout("IDENTIFY_SYSTEM", "IDENTIFY_SYSTEM")
             .await?;
-        let field = |i: usize| rows.first().and_then(|row| row.get(i)).cloned().flatten();
         let system = || {
             Some(System {
-                identifier: field(0)?,
-                timeline: field(1)?.parse().ok()?,
-                wal_end: field(2)?.parse().ok()?,
+                identifier: field(&rows, 0)?,
+                timeline: field(&rows, 1)?,
+                wal_end: field(&rows, 2)?,
             })
         };
         system()
@@ -348,17 +299,14 @@ impl ReplicationSession {
             .query_with_timeout("TIMELINE_HISTORY", &format!("TIMELINE_HISTORY {timeline}"))
             .await
         {
-            Err(e) if e.sqlstate() == Some(SqlState::UNDEFINED_FILE.code()) => {
+            // undefined_file
+            Err(e) if e.sqlstate() == Some("58P01") => {
                 self.missing_history = Some(timeline);
                 Vec::new()
             }
             rows => rows?,
         };
-        let content = rows
-            .into_iter()
-            .next()
-            .and_then(|mut row| row.pop().flatten())
-            .unwrap_or_default();
+        let content: String = field(&rows, 1).unwrap_or_default();
         let line = |line: &str| {
             let mut fields = line.split_whitespace();
             Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
@@ -372,10 +320,7 @@ impl ReplicationSession {
         let rows = self
             .query_with_timeout("the query for wal_sender_timeout", sql)
             .await?;
-        let ms = rows
-            .first()
-            .and_then(|row| row.first()?.as_ref()?.parse().ok())
-            .unwrap_or(60_000);
+        let ms = field(&rows, 0).unwrap_or(60_000);
         Ok((ms > 0).then(|| Duration::from_millis(ms)))
     }
 
@@ -420,39 +365,36 @@ impl ReplicationSession {
         } else {
             ""
         };
+        // The grammar of replication commands has doubled quotes but no `E'...'` syntax (`repl_scanner.l`).
         let command = format!(
-            "START_REPLICATION SLOT {} LOGICAL {from} ({options}{messages}, publication_names {})",
+            "START_REPLICATION SLOT {} LOGICAL {from} ({options}{messages}, publication_names '{}')",
             escape_identifier(slot),
-            option_value(&escape_identifier(publication)),
+            escape_identifier(publication).replace('\'', "''"),
         );
+        let failed = &format!("could not start streaming from replication slot {slot}");
         let limit = self.connect_timeout;
         let starting = async {
             self.write(|out| frontend::query(&command, out)).await?;
             let mut restart = None;
             loop {
-                let (tag, body) = self.message().await?;
-                match tag {
-                    b'W' => return Ok(restart),
-                    b'N' => restart = restart.or_else(|| notices::restart_lsn(&body)),
-                    b'E' => {
-                        return Err(self.error_response(
-                            &format!("could not start streaming from replication slot {slot}"),
-                            &body,
+                match self.message().await? {
+                    (b'W', _) => {
+                        return Ok(ReplicationStream::new(
+                            self.socket,
+                            self.buffer,
+                            self.backend_pid,
+                            restart,
                         ));
                     }
+                    (b'N', body) => restart = restart.or(restart_lsn(&body)),
+                    (b'E', body) => return Err(self.error_response(failed, &body)),
                     _ => {}
                 }
             }
         };
-        let restart = timeout(limit, starting)
-            .await
-            .map_err(|_| Error::transient(format!("could not start streaming from replication slot {slot}: PostgreSQL did not respond in time")))??;
-        Ok(ReplicationStream::new(
-            self.socket,
-            self.buffer,
-            self.backend_pid,
-            restart,
-        ))
+        timeout(limit, starting).await.map_err(|_| {
+            Error::transient(format!("{failed}: PostgreSQL did not respond in time"))
+        })?
     }
 
     async fn write(
@@ -494,10 +436,9 @@ impl ReplicationSession {
     }
 }
 
-/// Quotes a string for a replication command, whose grammar has doubled quotes but no `E'...'`
-/// syntax (`repl_scanner.l`).
-fn option_value(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
+/// Parses a column of the last row.
+fn field<T: std::str::FromStr>(rows: &[TextRow], column: usize) -> Option<T> {
+    rows.last()?.get(column)?.as_ref()?.parse().ok()
 }
 
 fn connection_lost(endpoint: &Endpoint, e: std::io::Error) -> Error {

@@ -18,22 +18,17 @@
 //! reader for each one on the CPU that the server needs. There a lagging reader sleeps for less
 //! than a millisecond, and also reads while it processes earlier messages.
 
-use std::io;
-use std::net::SocketAddr;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-use std::time::Duration;
+use std::{io, net::SocketAddr, os::fd::AsFd, time::Duration};
 
 use bytes::{BufMut, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio::time::{Instant, timeout};
 use tokio_postgres::config::Host;
 
+use super::{Endpoint, login::Login, tls};
 use crate::config::{PostgresConfig, TlsMode};
-use crate::core::Diagnostic;
 use crate::error::{Error, Result};
-use crate::postgres::{Endpoint, tls};
 
 /// The size of one read. A larger read would open the TCP window, and the server would again send a
 /// segment per message.
@@ -155,13 +150,10 @@ enum Transport {
 }
 
 impl Socket {
-    /// Connects, and negotiates TLS according to `mode`. An unreachable server is a transient
+    /// Connects, and negotiates TLS according to the login's mode. An unreachable server is a transient
     /// error. Required TLS that is unavailable is a configuration error.
-    pub(crate) async fn open(
-        settings: &PostgresConfig,
-        endpoint: &Endpoint,
-        mode: TlsMode,
-    ) -> Result<Self> {
+    pub(super) async fn open(login: &Login) -> Result<Self> {
+        let endpoint = &login.endpoint;
         let unreachable = |e| {
             Error::transient(format!("could not connect to PostgreSQL at {endpoint}"))
                 .with_source(e)
@@ -172,10 +164,10 @@ impl Socket {
                 Transport::Unix(UnixStream::connect(path).await.map_err(unreachable)?)
             }
             Host::Tcp(name) => {
-                let tcp = connect_tcp(settings, name, endpoint.port)
+                let tcp = connect_tcp(&login.settings, name, endpoint.port)
                     .await
                     .map_err(unreachable)?;
-                negotiate(settings, endpoint, mode, name, tcp).await?
+                negotiate(login, tcp).await?
             }
         };
         Ok(Socket {
@@ -220,6 +212,7 @@ impl Socket {
         buffer.reserve(READ_BYTES);
         let read = self
             .transport
+            .io()
             .read_buf(&mut buffer.limit(READ_BYTES))
             .await?;
         self.bytes_since_queue_check += read;
@@ -266,12 +259,12 @@ impl Socket {
     }
 
     pub(crate) async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.transport.write_all(bytes).await?;
-        self.transport.flush().await
+        self.transport.io().write_all(bytes).await?;
+        self.transport.io().flush().await
     }
 
     pub(crate) async fn shutdown(&mut self) -> io::Result<()> {
-        self.transport.shutdown().await
+        self.transport.io().shutdown().await
     }
 }
 
@@ -345,17 +338,23 @@ async fn request_tls(endpoint: &Endpoint, tcp: &mut TcpStream) -> Result<u8> {
 }
 
 fn no_tls(endpoint: &Endpoint) -> Error {
-    Error::usage(
-        Diagnostic::new(format!("PostgreSQL at {endpoint} does not support TLS, but postgres.tls_mode (sslmode) requires it"))
-            .with_hint("set ssl = on on the server or, on a trusted network only, set tls_mode = \"disable\""),
+    Error::usage(format!(
+        "PostgreSQL at {endpoint} does not support TLS, but postgres.tls_mode (sslmode) requires it"
+    ))
+    .with_hint(
+        "set ssl = on on the server or, on a trusted network only, set tls_mode = \"disable\"",
     )
 }
 
 /// Probes the port after a failed connection. Returns a configuration error if the peer is not
 /// PostgreSQL or lacks required TLS, and `None` if the failure might be transient.
-pub(crate) async fn probe_for_misconfiguration(
-    settings: &PostgresConfig,
-    endpoint: &Endpoint,
+pub(super) async fn probe_for_misconfiguration(
+    Login {
+        settings,
+        endpoint,
+        tls_mode,
+        ..
+    }: &Login,
 ) -> Option<Error> {
     let Host::Tcp(name) = &endpoint.host else {
         return None;
@@ -365,114 +364,72 @@ pub(crate) async fn probe_for_misconfiguration(
         let mut answer = vec![request_tls(endpoint, &mut tcp).await.ok()?];
         // PostgreSQL responds with one byte and waits, or sends an error.
         let _ = timeout(GREETING_TIMEOUT, tcp.read_buf(&mut answer)).await;
-        let needs_tls = !matches!(
-            endpoint.tls_mode(settings),
-            TlsMode::Disable | TlsMode::Prefer
-        );
+        let needs_tls = !matches!(tls_mode, TlsMode::Disable | TlsMode::Prefer);
         match answer[..] {
             [b'E', ..] | [b'S'] => None,
             [b'N'] => needs_tls.then(|| no_tls(endpoint)),
             _ => {
-                let message = answer
-                    .utf8_chunks()
-                    .next()
-                    .map_or("", |chunk| chunk.valid());
-                let message: String = message
-                    .chars()
-                    .take_while(|c| !c.is_control())
-                    .take(40)
-                    .collect();
-                Some(Error::usage(
-                    Diagnostic::new(format!("{endpoint} is not a PostgreSQL server"))
-                        .with_detail(format!("it responded with {message:?}"))
+                let text = answer.utf8_chunks().next()?.valid().chars();
+                let text = String::from_iter(text.take_while(|c| !c.is_control()).take(40));
+                Some(
+                    Error::usage(format!("{endpoint} is not a PostgreSQL server"))
+                        .because(format!("it responded with {text:?}"))
                         .with_hint("correct the host and port in postgres.url"),
-                ))
+                )
             }
         }
     };
     timeout(PROBE_TIMEOUT, asking).await.ok()?
 }
 
-async fn negotiate(
-    settings: &PostgresConfig,
-    endpoint: &Endpoint,
-    mode: TlsMode,
-    name: &str,
-    mut tcp: TcpStream,
-) -> Result<Transport> {
+async fn negotiate(login: &Login, mut tcp: TcpStream) -> Result<Transport> {
+    let (endpoint, mode) = (&login.endpoint, login.tls_mode);
     if mode == TlsMode::Disable {
         return Ok(Transport::Tcp(tcp));
     }
     match request_tls(endpoint, &mut tcp).await? {
-        b'S' => {}
-        b'N' if mode == TlsMode::Prefer => return Ok(Transport::Tcp(tcp)),
-        b'N' => return Err(no_tls(endpoint)),
-        _ => {
-            return Err(Error::transient(format!(
-                "PostgreSQL at {endpoint} sent an invalid response to the TLS request"
-            )));
+        b'S' => {
+            let stream = tls::connector(&login.settings.tls, mode, endpoint)?
+                .handshake(tcp)
+                .await
+                .map_err(|e| {
+                    let what = format!("could not connect to PostgreSQL at {endpoint}");
+                    tls::configuration_error(&what, &e).unwrap_or_else(|| {
+                        Error::transient(format!("{what}: the TLS handshake was interrupted"))
+                            .with_source(e)
+                    })
+                })?;
+            Ok(Transport::Tls(Box::new(stream)))
         }
+        b'N' if mode == TlsMode::Prefer => Ok(Transport::Tcp(tcp)),
+        b'N' => Err(no_tls(endpoint)),
+        _ => Err(Error::transient(format!(
+            "PostgreSQL at {endpoint} sent an invalid response to the TLS request"
+        ))),
     }
-    let stream = tls::connector(&settings.tls, mode)?
-        .handshake(name, tcp)
-        .await
-        .map_err(|e| {
-            let what = format!("could not connect to PostgreSQL at {endpoint}");
-            tls::configuration_error(&what, &e).unwrap_or_else(|| {
-                Error::transient(format!("{what}: the TLS handshake was interrupted"))
-                    .with_source(e)
-            })
-        })?;
-    Ok(Transport::Tls(Box::new(stream)))
 }
+
+trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Io for S {}
 
 impl Transport {
+    fn io(&mut self) -> &mut dyn Io {
+        match self {
+            Self::Tcp(stream) => stream,
+            Self::Unix(stream) => stream,
+            Self::Tls(stream) => stream,
+        }
+    }
+
     /// Returns the number of bytes in the kernel's receive queue.
     fn queued_bytes(&self) -> io::Result<usize> {
-        let queued = match self {
-            Transport::Unix(unix) => rustix::io::ioctl_fionread(unix)?,
-            Transport::Tcp(tcp) => rustix::io::ioctl_fionread(tcp)?,
-            Transport::Tls(stream) => rustix::io::ioctl_fionread(stream.socket())?,
+        let socket = match self {
+            Self::Unix(unix) => unix.as_fd(),
+            Self::Tcp(tcp) => tcp.as_fd(),
+            Self::Tls(stream) => stream.socket().as_fd(),
         };
-        Ok(usize::try_from(queued).unwrap_or(usize::MAX))
-    }
-}
-
-macro_rules! each {
-    ($self:ident, $stream:ident => $call:expr) => {
-        match $self.get_mut() {
-            Transport::Tcp($stream) => $call,
-            Transport::Unix($stream) => $call,
-            Transport::Tls($stream) => $call,
-        }
-    };
-}
-
-impl AsyncRead for Transport {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        each!(self, stream => Pin::new(stream).poll_read(cx, buf))
-    }
-}
-
-impl AsyncWrite for Transport {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        each!(self, stream => Pin::new(stream).poll_write(cx, bytes))
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        each!(self, stream => Pin::new(stream).poll_flush(cx))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        each!(self, stream => Pin::new(stream).poll_shutdown(cx))
+        Ok(rustix::io::ioctl_fionread(socket)? as usize)
     }
 }
 

@@ -1,22 +1,20 @@
 //! Opens SQL sessions on the primary server.
 
-use std::time::Duration;
+use std::{error::Error as _, time::Duration};
 
 use futures_util::FutureExt as _;
+use tokio::time::timeout;
 use tokio_postgres::config::{Host, SslMode};
-use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls, RowStream, Transaction};
 
+use super::endpoint::{AFTER_LOGIN, Endpoint, SQL_OPTIONS, endpoints, options};
+use super::errors::{login_kind, server_text, sql_error};
+use super::login::{self, Login, SessionKind};
+use super::query::{FromRow, SqlResult};
+use super::{socket, tls};
 use crate::config::{PostgresConfig, TlsMode};
 use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Result};
-use crate::postgres::credentials::Credentials;
-use crate::postgres::endpoint::{
-    AFTER_LOGIN, Endpoint, endpoints, options, should_retry_without_tls,
-};
-use crate::postgres::errors::{login_kind, server_text};
-use crate::postgres::login::{self, SessionKind};
-use crate::postgres::{socket, sql_error, tls};
 
 /// The `statement_timeout` of SQL sessions. It must match the value in `endpoint::SQL_OPTIONS`.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,7 +31,7 @@ pub(crate) struct SqlSession {
     pub endpoint: Endpoint,
     /// The server's `server_version_num`.
     pub version: i32,
-    driver: tokio::task::JoinHandle<Result<(), tokio_postgres::Error>>,
+    driver: tokio::task::JoinHandle<SqlResult<()>>,
 }
 
 impl SqlSession {
@@ -74,7 +72,8 @@ pub(crate) async fn connect(settings: &PostgresConfig) -> Result<SqlSession> {
     };
     let diagnostic = errors.iter().map(Error::diagnostic).reduce(append);
     let sqlstate = errors.iter().find_map(Error::sqlstate);
-    Err(login::error(kind, diagnostic.unwrap_or_default(), sqlstate))
+    let error = Error::new(kind, diagnostic.unwrap_or_default());
+    Err(sqlstate.into_iter().fold(error, Error::with_sqlstate))
 }
 
 /// Appends the failure of another host: its cause to the detail, and its hint to the hint.
@@ -89,38 +88,29 @@ pub(crate) async fn connect_to(
     settings: &PostgresConfig,
     endpoint: &Endpoint,
 ) -> Result<(SqlSession, bool)> {
-    login::attempt(
-        settings,
-        endpoint,
-        SessionKind::Sql,
-        Box::pin(log_in(settings, endpoint)),
-    )
-    .await
+    login::attempt(settings, endpoint, SessionKind::Sql, log_in).await
 }
 
-async fn log_in(settings: &PostgresConfig, endpoint: &Endpoint) -> Result<(SqlSession, bool)> {
-    let credentials = Credentials::read(settings, endpoint).await?;
-    let settings = &credentials.settings;
-    let mode = endpoint.tls_mode(settings);
-    match connect_with(&credentials, endpoint, mode).await {
-        Err(e) if should_retry_without_tls(mode, &e) => {
-            connect_with(&credentials, endpoint, TlsMode::Disable).await
-        }
+async fn log_in(login: Login) -> Result<(SqlSession, bool)> {
+    match open(&login).await {
         // The connection failed before any PostgreSQL response, so check for a permanent cause such
         // as a wrong port.
-        Err(e) if e.sqlstate().is_none() && std::error::Error::source(&e).is_some() => {
-            Err(socket::probe_for_misconfiguration(settings, endpoint)
+        Err(e) if e.sqlstate().is_none() && e.source().is_some() => {
+            Err(socket::probe_for_misconfiguration(&login)
                 .await
                 .unwrap_or(e))
         }
-        connected => connected,
+        opened => opened,
     }
 }
 
-async fn connect_with(
-    Credentials { settings, password }: &Credentials,
-    endpoint: &Endpoint,
-    mode: TlsMode,
+async fn open(
+    Login {
+        settings,
+        endpoint,
+        password,
+        tls_mode,
+    }: &Login,
 ) -> Result<(SqlSession, bool)> {
     let given = &settings.url;
     let mut config = tokio_postgres::Config::new();
@@ -134,7 +124,7 @@ async fn connect_with(
         .dbname(given.get_dbname().or(given.get_user()).unwrap_or_default())
         .application_name(APPLICATION_NAME)
         .channel_binding(given.get_channel_binding())
-        .options(options(settings, false))
+        .options(options(settings, SQL_OPTIONS))
         .connect_timeout(settings.connect_timeout)
         .keepalives_idle(Duration::from_secs(10))
         .keepalives_interval(Duration::from_secs(5))
@@ -143,28 +133,28 @@ async fn connect_with(
     if let Some(password) = password {
         config.password(password);
     }
-    config.ssl_mode(match mode {
+    config.ssl_mode(match tls_mode {
         TlsMode::Disable => SslMode::Disable,
         TlsMode::Prefer => SslMode::Prefer,
-        TlsMode::Require | TlsMode::VerifyCa | TlsMode::VerifyFull => SslMode::Require,
+        _ => SslMode::Require,
     });
     let failed = |e| connect_error(settings, endpoint, e);
+    let timed_out = |_| {
+        Error::transient(format!("could not connect to PostgreSQL at {endpoint}"))
+            .because("timed out")
+    };
     let connecting = async {
-        if mode == TlsMode::Disable {
+        if *tls_mode == TlsMode::Disable {
             let (client, connection) = config.connect(NoTls).await.map_err(failed)?;
             Ok((client, tokio::spawn(connection)))
         } else {
-            let tls = tls::connector(&settings.tls, mode)?;
+            let tls = tls::connector(&settings.tls, *tls_mode, endpoint)?;
             let (client, connection) = config.connect(tls).await.map_err(failed)?;
             Ok((client, tokio::spawn(connection)))
         }
     };
-    let timed_out = |_| {
-        let message = format!("could not connect to PostgreSQL at {endpoint}");
-        Error::transient(Diagnostic::new(message).with_detail("timed out"))
-    };
     // connect_timeout covers the TCP handshake only.
-    let (client, driver) = tokio::time::timeout(settings.connect_timeout, connecting)
+    let (client, driver) = timeout(settings.connect_timeout, connecting)
         .await
         .map_err(timed_out)??;
     let mut sql = SqlSession {
@@ -177,26 +167,26 @@ async fn connect_with(
         sql.client.batch_execute(AFTER_LOGIN).await?;
         let facts = "SELECT current_setting('server_version_num')::int, pg_is_in_recovery(),
                             current_setting('row_security') = 'off' AND current_setting('search_path') = 'pg_catalog'";
-        sql.client.query_one(facts, &[]).await
+        FromRow::from_row(sql.client.query_one(facts, &[]).await?)
     };
-    let row = tokio::time::timeout(settings.connect_timeout, asking)
-        .await
-        .map_err(timed_out)?
-        .map_err(failed)?;
-    sql.version = row.get(0);
-    if !row.get::<_, bool>(2) {
+    let (version, is_standby, has_options): (_, _, bool) =
+        timeout(settings.connect_timeout, asking)
+            .await
+            .map_err(timed_out)?
+            .map_err(failed)?;
+    if !has_options {
         return Err(pooler_error(
             endpoint,
             "the startup options did not reach the server",
         ));
     }
-    if sql.version < 140_000 {
+    if version < 140_000 {
         return Err(Error::usage(format!(
-            "PostgreSQL at {endpoint} has server_version_num {}, but version 14 or newer is required",
-            sql.version
+            "PostgreSQL at {endpoint} has server_version_num {version}, but version 14 or newer is required"
         )));
     }
-    Ok((sql, row.get(1)))
+    sql.version = version;
+    Ok((sql, is_standby))
 }
 
 /// Returns the error for a session without its startup options. Row-level security could hide rows
@@ -204,13 +194,10 @@ async fn connect_with(
 ///
 /// The SQLSTATE is that of a pooler which rejects the options, whether this one rejects or drops them.
 fn pooler_error(endpoint: &Endpoint, detail: &str) -> Error {
-    let problem = Diagnostic::new(format!("cannot use the connection pooler at {endpoint}"));
-    Error::usage(
-        problem
-            .with_detail(server_text(detail))
-            .with_hint(CONNECT_DIRECTLY),
-    )
-    .with_sqlstate(SqlState::PROTOCOL_VIOLATION.code())
+    Error::usage(format!("cannot use the connection pooler at {endpoint}"))
+        .because(server_text(detail))
+        .with_hint(CONNECT_DIRECTLY)
+        .with_sqlstate("08P01")
 }
 
 /// Converts a failed connection attempt to an [`Error`], classified by whether a retry might
@@ -225,10 +212,11 @@ fn connect_error(
         if db.message().contains("startup parameter") {
             return pooler_error(endpoint, db.message());
         }
-        let kind = login_kind(db.code().code(), db.message());
-        if let Some(file) = settings
-            .password_file()
-            .filter(|_| *db.code() == SqlState::INVALID_PASSWORD)
+        let code = db.code().code();
+        let kind = login_kind(code, db.message());
+        // invalid_password
+        if code == "28P01"
+            && let Some(file) = settings.password_file()
         {
             what += &format!(" with the password in {}", file.display());
         }
@@ -236,7 +224,7 @@ fn connect_error(
         error.kind = kind;
         return error;
     }
-    let cause = std::error::Error::source(&e).and_then(|cause| cause.downcast_ref());
+    let cause = e.source().and_then(|cause| cause.downcast_ref());
     cause
         .and_then(|cause| tls::configuration_error(&what, cause))
         .unwrap_or_else(|| sql_error(&what, e))
@@ -248,7 +236,7 @@ fn connect_error(
 pub(crate) async fn rows_as_streamed(
     transaction: &Transaction<'_>,
     sql: &str,
-) -> Result<RowStream, tokio_postgres::Error> {
+) -> SqlResult<RowStream> {
     let statement = transaction.prepare(sql).await?;
     let portal = transaction.bind(&statement, &[]).await?;
     use_walsender_search_path(transaction, true).await?;
@@ -263,7 +251,7 @@ pub(crate) async fn rows_as_streamed(
 pub(crate) async fn use_walsender_search_path(
     transaction: &Transaction<'_>,
     streamed: bool,
-) -> Result<(), tokio_postgres::Error> {
+) -> SqlResult<()> {
     let path = if streamed {
         "\"$user\", public"
     } else {

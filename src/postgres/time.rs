@@ -1,11 +1,11 @@
 //! Converts PostgreSQL timestamps, which count microseconds since 2000-01-01.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Converts microseconds since 2000-01-01 to a system time.
-pub(crate) fn system_time(postgres_micros: i64) -> std::time::SystemTime {
+pub(crate) fn system_time(postgres_micros: i64) -> SystemTime {
     const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);
-    let epoch = std::time::UNIX_EPOCH + POSTGRES_EPOCH;
+    let epoch = UNIX_EPOCH + POSTGRES_EPOCH;
     let offset = Duration::from_micros(postgres_micros.unsigned_abs());
     if postgres_micros >= 0 {
         epoch + offset
@@ -15,7 +15,7 @@ pub(crate) fn system_time(postgres_micros: i64) -> std::time::SystemTime {
 }
 
 /// Converts a system time to microseconds since 2000-01-01.
-pub(crate) fn postgres_micros(at: std::time::SystemTime) -> i64 {
+pub(crate) fn postgres_micros(at: SystemTime) -> i64 {
     let epoch = system_time(0);
     let micros = |d: Duration| i64::try_from(d.as_micros()).unwrap_or(i64::MAX);
     at.duration_since(epoch)
@@ -24,5 +24,5 @@ pub(crate) fn postgres_micros(at: std::time::SystemTime) -> i64 {
 
 /// Returns the current time in milliseconds since 1970.
 pub(crate) fn now_ms() -> i64 {
-    crate::core::router::unix_ms(postgres_micros(std::time::SystemTime::now()))
+    crate::core::router::unix_ms(postgres_micros(SystemTime::now()))
 }

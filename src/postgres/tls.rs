@@ -1,16 +1,23 @@
 //! TLS for both kinds of PostgreSQL session, with libpq's meaning of the modes. Like libpq and librdkafka, it uses OpenSSL.
 
 mod names;
-mod stream;
 
-use std::path::Path;
+use std::task::{Context, Poll, ready};
+use std::{convert::Infallible, io, net::IpAddr, path::Path, pin::Pin};
 
+use futures_util::future::BoxFuture;
+use openssl::ssl::{self, ErrorCode, Ssl, SslContext, SslVerifyMode};
+use openssl::{error::ErrorStack, hash::MessageDigest, nid::Nid, x509::X509VerifyResult};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
+use tokio_openssl::SslStream;
+use tokio_postgres::Socket;
+use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
+
+use self::names::CertificateNames;
+use super::Endpoint;
 use crate::config::tls::{client_context, load_cas};
 use crate::config::{TlsConfig, TlsMode};
-use crate::core::Diagnostic;
 use crate::error::{Error, Result};
-
-pub(crate) use stream::{BufferedTlsStream, TlsConnector, configuration_error};
 
 /// The `sslrootcert` value that selects the system's trusted CAs instead of a file (PostgreSQL
 /// manual).
@@ -28,26 +35,216 @@ pub(crate) fn accepts_any_public_certificate(tls: &TlsConfig) -> bool {
 
 /// Builds a TLS connector. It reads the certificates at each call, so that the next connection uses
 /// rotated ones. An unreadable file, or one without a certificate, is a configuration error.
-pub(crate) fn connector(tls: &TlsConfig, mode: TlsMode) -> Result<TlsConnector> {
+pub(crate) fn connector(
+    tls: &TlsConfig,
+    mode: TlsMode,
+    endpoint: &Endpoint,
+) -> Result<TlsConnector> {
     let file = tls
         .ca_file
         .as_deref()
         .filter(|path| *path != Path::new(SYSTEM));
     if tls.ca_file.is_some() && file.is_none() && mode != TlsMode::VerifyFull {
         // Anyone can get a certificate from a public CA for a host name that they control.
-        return Err(Error::usage(
-            Diagnostic::new("sslrootcert=system requires TLS mode verify-full")
-                .with_detail("anyone can obtain a certificate from a public CA, so the host name must be verified")
-                .with_hint("set postgres.tls_mode to verify-full, or leave it unset"),
-        ));
+        return Err(Error::usage("sslrootcert=system requires TLS mode verify-full")
+            .because("anyone can obtain a certificate from a public CA, so the host name must be verified")
+            .with_hint("set postgres.tls_mode to verify-full, or leave it unset"));
     }
     let trusted_cas = match (mode, file) {
         (TlsMode::VerifyFull | TlsMode::VerifyCa, _) | (TlsMode::Require, Some(_)) => {
             Some(load_cas(file, "postgres.tls_ca_file")?)
         }
-        (TlsMode::Disable | TlsMode::Prefer | TlsMode::Require, _) => None,
+        _ => None,
     };
     let identity = tls.certificate_file.as_deref().zip(tls.key_file.as_deref());
-    let context = client_context(trusted_cas, identity)?;
-    Ok(TlsConnector::new(context, mode == TlsMode::VerifyFull))
+    Ok(TlsConnector {
+        context: client_context(trusted_cas, identity)?,
+        host: endpoint.host_name(),
+        checks_name: mode == TlsMode::VerifyFull,
+    })
+}
+
+/// `SSL_R_UNEXPECTED_EOF_WHILE_READING` (openssl/sslerr.h): OpenSSL 3 reports a closed socket as a protocol error.
+const UNEXPECTED_EOF: i32 = 294;
+
+/// The reason why the server's certificate was rejected.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct CertificateRejected(String);
+
+/// Returns a configuration error if `error` concerns the certificate or the TLS protocol, and
+/// `None` if the connection was merely lost.
+pub(crate) fn configuration_error(what: &str, error: &io::Error) -> Option<Error> {
+    let cause = error.get_ref()?;
+    if let Some(refused) = cause.downcast_ref::<CertificateRejected>() {
+        return Some(Error::usage(format!("{what} over TLS: {refused}")));
+    }
+    let errors = cause
+        .downcast_ref::<ssl::Error>()
+        .filter(|e| e.code() == ErrorCode::SSL)?
+        .ssl_error()?
+        .errors();
+    if errors.iter().any(|e| e.reason_code() == UNEXPECTED_EOF) {
+        return None;
+    }
+    let reason = errors
+        .iter()
+        .find_map(|e| e.reason())
+        .unwrap_or("protocol error");
+    Some(Error::usage(format!("{what} over TLS")).with_source(io::Error::other(reason)))
+}
+
+#[derive(Clone)]
+pub(crate) struct TlsConnector {
+    context: SslContext,
+    host: String,
+    checks_name: bool,
+}
+
+impl TlsConnector {
+    /// Performs the TLS handshake, during which OpenSSL verifies the chain. As in libpq, the host
+    /// name is checked afterwards, before anything is sent.
+    pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+        self,
+        socket: S,
+    ) -> io::Result<BufferedTlsStream<S>> {
+        let host = &self.host;
+        let mut ssl = Ssl::new(&self.context)?;
+        if host.parse::<IpAddr>().is_err() {
+            ssl.set_hostname(host.trim_end_matches('.'))?; // RFC 6066, section 3: no address, no trailing dot
+        }
+        let mut stream = SslStream::new(ssl, BufReader::with_capacity(16 << 10, socket))?;
+        let connected = Pin::new(&mut stream).connect().await;
+        let verdict = stream.ssl().verify_result();
+        if self.context.verify_mode() == SslVerifyMode::PEER && verdict != X509VerifyResult::OK {
+            let remedy = match verdict.as_raw() {
+                // X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED (openssl/x509_vfy.h)
+                9 | 10 => {
+                    "renew the server's or the CA's certificate, or check this machine's clock"
+                }
+                _ => {
+                    "set postgres.tls_ca_file (sslrootcert) to the certificate of the CA that signed it"
+                }
+            };
+            let why = format!(
+                "the server's certificate is not trusted: {}; {remedy}",
+                verdict.error_string()
+            );
+            return Err(io::Error::other(CertificateRejected(why)));
+        }
+        connected.map_err(|e| e.into_io_error().unwrap_or_else(io::Error::other))?;
+        let names = stream
+            .ssl()
+            .peer_certificate()
+            .as_ref()
+            .map(CertificateNames::of)
+            .unwrap_or_default();
+        if self.checks_name && !names.match_host(host) {
+            return Err(io::Error::other(CertificateRejected(format!(
+                "the server's certificate is for {}, not for {host}; use one of the certificate's names in postgres.url, or issue a certificate for this host",
+                names.list()
+            ))));
+        }
+        Ok(BufferedTlsStream(stream))
+    }
+}
+
+impl MakeTlsConnect<Socket> for TlsConnector {
+    type Stream = BufferedTlsStream<Socket>;
+    type TlsConnect = Self;
+    type Error = Infallible;
+
+    fn make_tls_connect(&mut self, _host: &str) -> Result<Self, Infallible> {
+        Ok(self.clone())
+    }
+}
+
+impl TlsConnect<Socket> for TlsConnector {
+    type Stream = BufferedTlsStream<Socket>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<BufferedTlsStream<Socket>>>;
+
+    fn connect(self, socket: Socket) -> Self::Future {
+        Box::pin(self.handshake(socket))
+    }
+}
+
+/// A TLS stream over a buffered socket. The buffer saves two system calls per TLS record, and the
+/// walsender sends one record per message.
+pub(crate) struct BufferedTlsStream<S>(SslStream<BufReader<S>>);
+
+impl<S: AsyncRead + Unpin> BufferedTlsStream<S> {
+    /// Returns the stream for an I/O call after clearing the thread's OpenSSL error queue, as
+    /// SSL_get_error(3) requires. Entries left by librdkafka would turn a read that would block
+    /// into a failure.
+    fn for_io(&mut self) -> Pin<&mut SslStream<BufReader<S>>> {
+        let _ = ErrorStack::get();
+        Pin::new(&mut self.0)
+    }
+
+    pub(crate) fn socket(&self) -> &S {
+        self.0.get_ref().get_ref()
+    }
+
+    /// Returns the digest of the server's certificate for `tls-server-end-point` channel binding
+    /// (RFC 5929). It uses the signature's hash, with SHA-256 in place of MD5 and SHA-1. Returns
+    /// `None` if the signature names no hash, as with Ed25519.
+    pub(crate) fn server_end_point(&self) -> Option<Vec<u8>> {
+        let certificate = self.0.ssl().peer_certificate()?;
+        let digest = match certificate
+            .signature_algorithm()
+            .object()
+            .nid()
+            .signature_algorithms()?
+            .digest
+        {
+            Nid::MD5 | Nid::SHA1 => MessageDigest::sha256(),
+            other => MessageDigest::from_nid(other)?,
+        };
+        Some(certificate.digest(digest).ok()?.to_vec())
+    }
+}
+
+impl TlsStream for BufferedTlsStream<Socket> {
+    fn channel_binding(&self) -> ChannelBinding {
+        self.server_end_point()
+            .map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for BufferedTlsStream<S> {
+    /// Reads all TLS records that are already buffered, because `SSL_read` returns at most one. If
+    /// a later record fails, the bytes before it are returned and the next call reports the error.
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.for_io().poll_read(cx, buf))?;
+        while buf.remaining() > 0 && !self.0.get_ref().buffer().is_empty() {
+            let before = buf.remaining();
+            if self.for_io().poll_read(cx, buf).is_pending() || buf.remaining() == before {
+                break;
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedTlsStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.for_io().poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.for_io().poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.for_io().poll_shutdown(cx)
+    }
 }

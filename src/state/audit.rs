@@ -7,15 +7,19 @@ use std::time::SystemTime;
 use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio_postgres::{Client, GenericClient};
 
-use crate::core::EventPosition;
-use crate::core::router::Partitioner;
+use crate::config::Config;
+use crate::core::{EventPosition, router::Partitioner};
 use crate::error::{Error, Result};
-use crate::postgres::sql_error;
+use crate::kafka::offsets::checks::Destination;
+use crate::postgres::Query;
 
-/// The action of an audit record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) const READ: &str = "read outbox_tailer.audit";
+const TRACK_BACKFILL: &str = "read or save the backfill's progress in outbox_tailer.audit";
+
+/// The action of an audit record. The stored name must not change, because other releases read it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum AuditAction {
     /// `init` has written the position row but has not created the slot yet.
     Init,
@@ -56,129 +60,73 @@ pub(crate) enum AuditAction {
     StopVerifying,
 }
 
-/// The actions that reset the position, after which it must not be compared with what was published
-/// before.
-const RESETS_POSITION: &[AuditAction] = &[
-    AuditAction::StartOver,
-    AuditAction::Recover,
-    AuditAction::AcceptGap,
-    AuditAction::Drop,
-    AuditAction::Handback,
-    AuditAction::Handover,
-];
-/// The actions that show that the slot of a position row has existed.
-const CREATES_SLOT: &[AuditAction] = &[
-    AuditAction::InitDone,
-    AuditAction::AdoptSlot,
-    AuditAction::Cutover,
-];
-const SETS_OR_CLEARS_SEAL: &[AuditAction] = &[
-    AuditAction::Seal,
-    AuditAction::Unseal,
-    AuditAction::Handover,
-    AuditAction::Init,
-    AuditAction::AdoptSlot,
-    AuditAction::StartOver,
-    AuditAction::Recover,
-    AuditAction::AcceptGap,
-    AuditAction::Drop,
-];
-
 impl AuditAction {
-    /// Returns the stored name, which must not change because other releases read it.
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            AuditAction::Init => "init",
-            AuditAction::InitDone => "init-done",
-            AuditAction::StartOver => "start-over",
-            AuditAction::AddTable => "add-table",
-            AuditAction::RemoveTable => "remove-table",
-            AuditAction::AddPrefix => "add-prefix",
-            AuditAction::RemovePrefix => "remove-prefix",
-            AuditAction::AcceptKafka => "accept-kafka",
-            AuditAction::Partitioner => "partitioner",
-            AuditAction::AcceptLostTopic => "accept-lost-topic",
-            AuditAction::Adopt => "adopt",
-            AuditAction::AdoptSlot => "adopt-slot",
-            AuditAction::Cutover => "cutover",
-            AuditAction::CutoverForGood => "cutover-for-good",
-            AuditAction::Handback => "handback",
-            AuditAction::Skip => "skip",
-            AuditAction::AcceptGap => "accept-gap",
-            AuditAction::Recover => "recover",
-            AuditAction::RecoverStart => "recover-start",
-            AuditAction::Fork => "fork",
-            AuditAction::Seal => "seal",
-            AuditAction::Unseal => "unseal",
-            AuditAction::Handover => "handover",
-            AuditAction::Drop => "drop",
-            AuditAction::Prune => "prune",
-            AuditAction::ReleaseUnverified => "release-unverified",
-            AuditAction::StopVerifying => "stop-verifying",
-        }
+        self.into()
     }
 
     /// Inserts an audit record for this action.
     pub(crate) async fn record(
         self,
-        client: &impl GenericClient,
+        client: &impl Query,
         slot: &str,
         detail: &Value,
     ) -> Result<()> {
         let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, $2, $3)";
-        let written = client.execute(sql, &[&slot, &self.name(), detail]).await;
-        written
-            .map(drop)
-            .map_err(|e| sql_error("could not write the audit record", e))
+        client
+            .write(
+                "write the audit record",
+                sql,
+                &[&slot, &self.name(), detail],
+            )
+            .await
     }
 
     /// Returns the statement that inserts an audit record for this action.
     pub(crate) fn insert_sql(self, slot: &str, detail: Option<&Value>) -> String {
-        let slot = escape_literal(slot);
-        let action = escape_literal(self.name());
+        let (slot, action) = (escape_literal(slot), self.name());
         let (column, detail) = match detail {
             Some(detail) => (
                 ", detail",
                 format!(", {}", escape_literal(&detail.to_string())),
             ),
-            None => ("", String::new()),
+            None => Default::default(),
         };
         format!(
-            "INSERT INTO outbox_tailer.audit (slot, action{column}) VALUES ({slot}, {action}{detail})"
+            "INSERT INTO outbox_tailer.audit (slot, action{column}) VALUES ({slot}, '{action}'{detail})"
         )
     }
 }
 
-/// Returns the SQL expression `ANY (...)` over the names of the actions.
-fn any_of(actions: &[AuditAction]) -> String {
-    let names: Vec<&str> = actions.iter().map(|action| action.name()).collect();
-    format!("ANY ('{{{}}}'::text[])", names.join(","))
-}
-
-fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("could not read outbox_tailer.audit", e)
+/// Returns a query for `columns` of the newest record of slot `$1` that meets `condition`.
+pub(super) fn last_sql(columns: &str, condition: &str) -> String {
+    format!(
+        "SELECT {columns} FROM outbox_tailer.audit a WHERE slot = $1 AND {condition} ORDER BY id DESC LIMIT 1"
+    )
 }
 
 /// Returns the WAL position and the id of each event that an operator has skipped.
 pub(crate) async fn skips(
-    client: &Client,
+    client: &impl Query,
     slot: &str,
 ) -> Result<BTreeSet<(EventPosition, String)>> {
     let sql =
         "SELECT (detail->>'commit_lsn')::pg_lsn, (detail->>'ordinal')::bigint, detail->>'event_id'
                FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip'";
     let rows = client
-        .query(sql, &[&slot])
-        .await
-        .map_err(|e| sql_error("could not read the skipped events", e))?;
-    let skip = |row: &tokio_postgres::Row| {
-        let place = EventPosition {
-            commit_lsn: row.get(0),
-            ordinal: row.get::<_, i64>(1).unsigned_abs(),
-        };
-        (place, row.get(2))
+        .rows("read the skipped events", sql, &[&slot])
+        .await?;
+    let skip = |(commit_lsn, ordinal, id)| {
+        let ordinal = i64::unsigned_abs(ordinal);
+        (
+            EventPosition {
+                commit_lsn,
+                ordinal,
+            },
+            id,
+        )
     };
-    Ok(rows.iter().map(skip).collect())
+    Ok(rows.into_iter().map(skip).collect())
 }
 
 /// Returns an SQL condition that an event was skipped. `slot` and `id` are SQL expressions.
@@ -190,35 +138,29 @@ pub(crate) fn is_skipped(slot: &str, id: &str) -> String {
 }
 
 /// Returns the id of the slot's newest audit record, and whether any record after id `since` has
-/// reset the position.
+/// reset the position, which then must not be compared with what was published before.
 ///
 /// A halted worker polls the id to notice that an operator has run a command.
-pub(crate) async fn last_decision(client: &Client, slot: &str, since: i64) -> Result<(i64, bool)> {
-    let sql = format!(
-        "SELECT coalesce(max(id), 0), coalesce(bool_or(action = {} AND id > $2), false)
-         FROM outbox_tailer.audit WHERE slot = $1 AND action NOT IN ('fork', 'recover-start')",
-        any_of(RESETS_POSITION)
-    );
-    let row = client
-        .query_one(&sql, &[&slot, &since])
-        .await
-        .map_err(unreadable)?;
-    Ok((row.get(0), row.get(1)))
+pub(crate) async fn last_decision(
+    client: &impl Query,
+    slot: &str,
+    since: i64,
+) -> Result<(i64, bool)> {
+    let sql = "SELECT coalesce(max(id), 0),
+                      coalesce(bool_or(id > $2 AND action IN ('start-over', 'recover', 'accept-gap', 'drop', 'handback', 'handover')), false)
+               FROM outbox_tailer.audit WHERE slot = $1 AND action NOT IN ('fork', 'recover-start')";
+    client.one(READ, sql, &[&slot, &since]).await
 }
 
 /// Returns the detail of the slot's newest audit record, if that record has this action.
 pub(crate) async fn newest(
-    client: &Client,
+    client: &impl Query,
     slot: &str,
     action: AuditAction,
 ) -> Result<Option<Value>> {
-    let sql = "SELECT detail FROM (SELECT action, detail FROM outbox_tailer.audit
-                                   WHERE slot = $1 ORDER BY id DESC LIMIT 1) newest WHERE action = $2";
-    let found = client
-        .query_opt(sql, &[&slot, &action.name()])
-        .await
-        .map_err(unreadable)?;
-    Ok(found.map(|row| row.get(0)))
+    let newest = last_sql("action, detail", "true");
+    let sql = format!("SELECT detail FROM ({newest}) newest WHERE action = $2");
+    client.optional(READ, &sql, &[&slot, &action.name()]).await
 }
 
 /// The audit detail of a cutover that created a cutover trigger.
@@ -234,29 +176,19 @@ pub(crate) struct CutoverDetail {
 }
 
 /// Returns the detail of the slot's last cutover, or an empty one if there was none.
-pub(crate) async fn last_cutover(client: &Client, slot: &str) -> Result<CutoverDetail> {
-    let sql = "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = $2 ORDER BY id DESC LIMIT 1";
-    let found = client
-        .query_opt(sql, &[&slot, &AuditAction::Cutover.name()])
-        .await
-        .map_err(unreadable)?;
-    Ok(found
-        .and_then(|row| serde_json::from_value(row.get(0)).ok())
-        .unwrap_or_default())
+pub(crate) async fn last_cutover(client: &impl Query, slot: &str) -> Result<CutoverDetail> {
+    let sql = last_sql("detail", "action = 'cutover'");
+    let found = client.optional(READ, &sql, &[&slot]).await?;
+    Ok(serde_json::from_value(found.unwrap_or_default()).unwrap_or_default())
 }
 
 /// Returns whether the latest setup got as far as creating the slot.
-pub(crate) async fn was_completed(client: &Client, slot: &str) -> Result<bool> {
-    let sql = format!(
-        "SELECT EXISTS (SELECT FROM outbox_tailer.audit a WHERE a.slot = $1 AND a.action = {}
-           AND a.id > coalesce((SELECT max(id) FROM outbox_tailer.audit WHERE slot = $1 AND action = 'init'), 0))",
-        any_of(CREATES_SLOT)
+pub(crate) async fn was_completed(client: &impl Query, slot: &str) -> Result<bool> {
+    let sql = last_sql(
+        "action <> 'init'",
+        "action IN ('init', 'init-done', 'adopt-slot', 'cutover')",
     );
-    Ok(client
-        .query_one(&sql, &[&slot])
-        .await
-        .map_err(unreadable)?
-        .get(0))
+    Ok(client.optional(READ, &sql, &[&slot]).await? == Some(true))
 }
 
 /// How a replication slot came to be used by this program.
@@ -270,96 +202,79 @@ pub(crate) enum SlotOrigin {
 }
 
 impl SlotOrigin {
-    pub(crate) async fn of(client: &Client, slot: &str) -> Result<Self> {
+    pub(crate) async fn of(client: &impl Query, slot: &str) -> Result<Self> {
         // A takeover writes two records, and only the first one names the publication.
-        let sql = format!(
-            "SELECT action, detail FROM outbox_tailer.audit WHERE slot = $1 AND action = {} ORDER BY id DESC LIMIT 2",
-            any_of(&[
-                AuditAction::Init,
-                AuditAction::Adopt,
-                AuditAction::AdoptSlot,
-                AuditAction::Drop
-            ])
-        );
-        let last = client.query(&sql, &[&slot]).await.map_err(unreadable)?;
-        let actions: Vec<&str> = last.iter().map(|row| row.get(0)).collect();
-        Ok(match actions[..] {
-            ["init", ..] => SlotOrigin::Init,
-            ["adopt", ..] => SlotOrigin::Debezium(last[0].get(1)),
-            ["adopt-slot", "adopt"] => SlotOrigin::Debezium(last[1].get(1)),
-            _ => SlotOrigin::Other,
+        let sql = "SELECT action, detail FROM outbox_tailer.audit
+                   WHERE slot = $1 AND action IN ('init', 'adopt', 'adopt-slot', 'drop') ORDER BY id DESC LIMIT 2";
+        let last: Vec<(String, Value)> = client.rows(READ, sql, &[&slot]).await?;
+        let last = Vec::from_iter(last.iter().map(|(action, detail)| (&**action, detail)));
+        Ok(match last[..] {
+            [("init", _), ..] => Self::Init,
+            [("adopt", detail), ..] | [("adopt-slot", _), ("adopt", detail)] => {
+                Self::Debezium(detail.clone())
+            }
+            _ => Self::Other,
         })
     }
 }
 
 /// Returns when the current `cutover --after-id` with this id started, if there is one.
 pub(crate) async fn cutover_after(
-    client: &Client,
+    client: &impl Query,
     slot: &str,
     id: &str,
 ) -> Result<Option<SystemTime>> {
-    let sql = format!(
-        "SELECT at FROM outbox_tailer.audit a WHERE slot = $1 AND action = 'cutover' AND detail->>'after_id' = $2
-           AND NOT EXISTS (SELECT FROM outbox_tailer.audit later
-                           WHERE later.slot = $1 AND later.id > a.id AND later.action = {})
-         ORDER BY id DESC LIMIT 1",
-        any_of(&[AuditAction::Drop, AuditAction::Init])
+    let sql = last_sql(
+        "at",
+        "action = 'cutover' AND detail->>'after_id' = $2
+         AND NOT EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND id > a.id AND action IN ('drop', 'init'))",
     );
-    let found = client
-        .query_opt(&sql, &[&slot, &id])
-        .await
-        .map_err(unreadable)?;
-    Ok(found.map(|row| row.get(0)))
+    client.optional(READ, &sql, &[&slot, &id]).await
 }
 
-/// Returns an SQL expression for the detail of slot `$1`'s seal, or NULL if the slot is not sealed.
+/// An SQL expression for the detail of slot `$1`'s seal, or NULL if the slot is not sealed.
 ///
-/// The detail also has the time of the seal and whether the data files are still the same.
-pub(crate) fn seal_sql() -> String {
-    // In a logical copy, the audit row has the xid of the copying transaction, and its table has
-    // another OID.
-    format!(
-        "(SELECT a.detail || jsonb_build_object('at', extract(epoch FROM a.at), 'same_files',
-                   a.xmin::text::bigint = (a.detail->>'xid')::bigint % 4294967296
-                   AND a.tableoid::bigint = (a.detail->>'table')::bigint)
-          FROM outbox_tailer.audit a
-          WHERE a.action = 'seal' AND a.id = (SELECT max(d.id) FROM outbox_tailer.audit d
-                                              WHERE d.slot = $1 AND d.action = {}))",
-        any_of(SETS_OR_CLEARS_SEAL)
-    )
-}
+/// The detail also has the time of the seal and whether the data files are still the same. In a
+/// logical copy, the audit row has the xid of the copying transaction, and its table has another OID.
+pub(super) const SEAL_SQL: &str = "
+(SELECT detail || jsonb_build_object('at', extract(epoch FROM at), 'same_files',
+          xmin::text::bigint = (detail->>'xid')::bigint % 4294967296 AND tableoid::bigint = (detail->>'table')::bigint)
+ FROM outbox_tailer.audit
+ WHERE action = 'seal' AND id = (
+   SELECT max(id) FROM outbox_tailer.audit
+   WHERE slot = $1 AND action IN ('seal', 'unseal', 'handover', 'init', 'adopt-slot', 'start-over', 'recover', 'accept-gap', 'drop')))";
 
 /// Records a seal. `held` has a checksum of each table's rows, all of which are delivered.
 pub(crate) async fn record_seal(
-    transaction: &impl GenericClient,
+    transaction: &impl Query,
     slot: &str,
     held: Option<&BTreeMap<String, String>>,
 ) -> Result<()> {
-    let here = "SELECT pg_current_xact_id()::text, 'outbox_tailer.audit'::regclass::oid";
-    let here = transaction.query_one(here, &[]).await.map_err(|e| {
-        sql_error(
-            "could not record in outbox_tailer.audit that `handover --seal` ended the stream",
-            e,
-        )
-    })?;
-    let (xid, table): (String, u32) = (here.get(0), here.get(1));
+    let what = "record in outbox_tailer.audit that `handover --seal` ended the stream";
+    let sql = "SELECT pg_current_xact_id()::text, 'outbox_tailer.audit'::regclass::oid";
+    let (xid, table): (String, u32) = transaction.one(what, sql, &[]).await?;
     let detail = json!({ "xid": xid, "table": table, "held": held });
     AuditAction::Seal.record(transaction, slot, &detail).await
 }
 
 /// Advances the audit id sequence past the existing records, because a logical copy has the rows
 /// but not the sequence's value.
-pub(crate) async fn advance_sequence(client: &Client) -> Result<()> {
+pub(crate) async fn advance_sequence(client: &impl Query) -> Result<()> {
     let sql = "SELECT setval('outbox_tailer.audit_id_seq', greatest(max(a.id), (SELECT last_value FROM outbox_tailer.audit_id_seq)))
                FROM outbox_tailer.audit a";
-    let set = client.query_one(sql, &[]).await;
-    set.map(drop)
-        .map_err(|e| sql_error("could not advance sequence outbox_tailer.audit_id_seq", e))
+    client
+        .write("advance sequence outbox_tailer.audit_id_seq", sql, &[])
+        .await
 }
 
 /// Marks skips as undone, so that their events count as published. `rows` is a query for the
 /// id and the key of every row with one of those ids, and whether it was published.
-pub(crate) async fn undo_skips(client: &Client, slot: &str, table: &str, rows: &str) -> Result<()> {
+pub(crate) async fn undo_skips(
+    client: &impl Query,
+    slot: &str,
+    table: &str,
+    rows: &str,
+) -> Result<()> {
     // A skip that has the key of no row might name any of them.
     let sql = format!(
         "WITH rows (id, key, is_published) AS ({rows})
@@ -368,31 +283,25 @@ pub(crate) async fn undo_skips(client: &Client, slot: &str, table: &str, rows: &
            AND (SELECT coalesce(bool_and(is_published) FILTER (WHERE key = detail->>'key'), bool_and(is_published))
                 FROM rows WHERE id = detail->>'event_id')"
     );
-    let undone = client.execute(&sql, &[&slot, &table]).await;
-    undone
-        .map(drop)
-        .map_err(|e| sql_error("could not record that the skip was undone", e))
+    client
+        .write("record that the skip was undone", &sql, &[&slot, &table])
+        .await
 }
 
 /// Returns an SQL condition that row `r` is older than the slot's takeover from another publisher.
 pub(crate) fn predates_takeover(slot: &str) -> String {
     format!(
-        "coalesce(age(r.xmin) >= (SELECT min(age(xmin)) FROM outbox_tailer.audit WHERE slot = {} AND action = {}), false)",
-        escape_literal(slot),
-        any_of(&[AuditAction::AdoptSlot, AuditAction::Cutover])
+        "coalesce(age(r.xmin) >= (SELECT min(age(xmin)) FROM outbox_tailer.audit WHERE slot = {} AND action IN ('adopt-slot', 'cutover')), false)",
+        escape_literal(slot)
     )
 }
 
 /// Returns the time of the slot's first audit record in milliseconds since 1970, and whether an
 /// operator has ever accepted another Kafka cluster, other partition counts or another partitioner.
-pub(crate) async fn overview(client: &Client, slot: &str) -> Result<(Option<i64>, bool)> {
-    let sql = "SELECT floor(extract(epoch FROM min(at)) * 1000)::bigint, coalesce(bool_or(action = $2), false)
+pub(crate) async fn overview(client: &impl Query, slot: &str) -> Result<(Option<i64>, bool)> {
+    let sql = "SELECT floor(extract(epoch FROM min(at)) * 1000)::bigint, coalesce(bool_or(action = 'accept-kafka'), false)
                FROM outbox_tailer.audit WHERE slot = $1";
-    let row = client
-        .query_one(sql, &[&slot, &AuditAction::AcceptKafka.name()])
-        .await
-        .map_err(unreadable)?;
-    Ok((row.get(0), row.get(1)))
+    client.one(READ, sql, &[&slot]).await
 }
 
 /// An SQL expression for the partitioners that slot `$1` has used, as a JSON array that ends with the current one.
@@ -402,14 +311,13 @@ pub(crate) const PARTITIONERS_SQL: &str = r#"coalesce((SELECT detail->'used' FRO
 /// Records that the slot uses the partitioner `now`, unless it does already. Its topics can still hold
 /// records that the `earlier` ones have placed.
 pub(crate) async fn record_partitioner(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     earlier: &[Partitioner],
     now: Partitioner,
 ) -> Result<()> {
-    let current = format!("SELECT {PARTITIONERS_SQL}->>-1");
-    let current = client.query_one(&current, &[&slot]).await;
-    if current.map_err(unreadable)?.get::<_, &str>(0) == now.name() {
+    let sql = format!("SELECT {PARTITIONERS_SQL}->>-1");
+    if client.one::<String>(READ, &sql, &[&slot]).await? == now.name() {
         return Ok(());
     }
     let used = Value::from_iter(earlier.iter().chain([&now]).map(|used| used.name()));
@@ -420,3 +328,167 @@ pub(crate) async fn record_partitioner(
 /// An SQL condition that row `r` was written after the newest audit record.
 pub(crate) const IS_NEWER_SQL: &str =
     "age(r.xmin) < (SELECT min(age(xmin)) FROM outbox_tailer.audit)";
+
+/// The point before which Kafka has acknowledged all events of a backfill.
+///
+/// A table's events are published key by key, followed by those without a key in the order of their
+/// ids.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct BackfillCursor {
+    pub table: String,
+    pub keyless: bool,
+    /// The next key, or the next id if `keyless` is set. `None` means the first one.
+    pub at: Option<String>,
+}
+
+/// One backfill. Its progress is saved in its audit record, so that another process can resume it.
+#[derive(Debug, Default)]
+pub(crate) struct BackfillRun {
+    pub id: i64,
+    pub cursor: Option<BackfillCursor>,
+    /// The number of events that earlier processes published.
+    pub published: u64,
+    /// How many of those had a timestamp past their topic's retention.
+    pub expired: u64,
+    /// The end of the WAL when the first snapshot was taken.
+    pub boundary: Option<String>,
+    pub destination: Destination,
+    /// Whether an earlier process started this backfill.
+    pub is_resumed: bool,
+}
+
+impl BackfillRun {
+    /// Resumes the last backfill of this selection, or starts a new one if that has finished, its
+    /// destination has changed or lost records, or `again` is set.
+    ///
+    /// An advisory lock excludes other processes until the SQL session ends. Fails with a usage
+    /// error if one holds it.
+    pub(crate) async fn begin(
+        client: &impl Query,
+        config: &Config,
+        selection: &Value,
+        again: bool,
+    ) -> Result<Self> {
+        let slot = &config.postgres.slot;
+        let lock = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer backfill ' || $1::text || $2::jsonb::text, 0))";
+        if !client
+            .one::<bool>(TRACK_BACKFILL, lock, &[slot, selection])
+            .await?
+        {
+            return Err(Error::usage(
+                "another process is already running the same backfill",
+            ));
+        }
+        let sql = last_sql(
+            "id, detail",
+            "action = 'backfill' AND detail->'selection' = $2",
+        );
+        let last: Option<(_, Value)> = client
+            .optional(TRACK_BACKFILL, &sql, &[slot, selection])
+            .await?;
+        let routes = Value::from_iter(config.tables.iter().map(|table| table.topic.route()));
+        if let Some((id, detail)) = last
+            && !again
+            && detail["done"] != true
+            // Earlier releases did not record the topic settings.
+            && detail.get("routes").is_none_or(|known| *known == routes)
+        {
+            let run = Self::read(id, &detail);
+            if run.destination.is_intact(&config.kafka).await? {
+                return Ok(run);
+            }
+        }
+        let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, 'backfill', $2) RETURNING id";
+        let detail = json!({ "routes": routes, "selection": selection });
+        let id = client.one(TRACK_BACKFILL, sql, &[slot, &detail]).await?;
+        Ok(Self {
+            id,
+            ..Self::default()
+        })
+    }
+
+    fn read(id: i64, detail: &Value) -> Self {
+        let text = |key| detail[key].as_str().map(str::to_owned);
+        let count = |key| detail[key].as_u64().unwrap_or(0);
+        let (at, keyless) = (text("key"), detail["keyless"] == true);
+        let table = text("table").filter(|_| at.is_some() || keyless);
+        Self {
+            id,
+            cursor: table.map(|table| BackfillCursor { table, keyless, at }),
+            published: count("published"),
+            expired: count("expired_events"),
+            boundary: text("boundary"),
+            destination: Destination::deserialize(&detail["destination"]).unwrap_or_default(),
+            is_resumed: true,
+        }
+    }
+
+    pub(crate) async fn save(
+        &self,
+        client: &impl Query,
+        place: Option<&BackfillCursor>,
+        published: u64,
+        expired: u64,
+    ) -> Result<()> {
+        let table = place.map(|place| &place.table);
+        let at = place.and_then(|place| place.at.as_ref());
+        let keyless = place.is_some_and(|place| place.keyless);
+        let detail = json!({
+            "table": table, "key": at, "keyless": keyless, "published": published, "boundary": self.boundary,
+            "destination": self.destination, "expired_events": expired
+        });
+        self.add(client, &detail).await
+    }
+
+    pub(crate) async fn finish(
+        &self,
+        client: &impl Query,
+        published: u64,
+        expired: u64,
+    ) -> Result<()> {
+        let detail = json!({ "done": true, "published": published, "expired_events": expired });
+        self.add(client, &detail).await
+    }
+
+    async fn add(&self, client: &impl Query, detail: &Value) -> Result<()> {
+        let sql = "UPDATE outbox_tailer.audit SET detail = detail || $2 WHERE id = $1";
+        client.write(TRACK_BACKFILL, sql, &[&self.id, detail]).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn actions_are_stored_in_kebab_case() {
+        assert_eq!(AuditAction::Init.name(), "init");
+        assert_eq!(AuditAction::CutoverForGood.name(), "cutover-for-good");
+    }
+
+    #[test]
+    fn resumes_at_a_key_or_at_the_keyless_events() {
+        let place = |detail: Value| BackfillRun::read(1, &detail).cursor;
+        let there = |keyless, at: Option<&str>| {
+            Some(BackfillCursor {
+                table: "public.o".to_owned(),
+                keyless,
+                at: at.map(str::to_owned),
+            })
+        };
+        assert_eq!(
+            place(json!({ "table": "public.o", "key": "k" })),
+            there(false, Some("k"))
+        );
+        assert_eq!(
+            place(json!({ "table": "public.o", "key": "7", "keyless": true })),
+            there(true, Some("7"))
+        );
+        assert_eq!(
+            place(json!({ "table": "public.o", "key": null, "keyless": true })),
+            there(true, None)
+        );
+        assert_eq!(place(json!({ "table": "public.o", "key": null })), None);
+        assert_eq!(place(json!({ "selection": {} })), None);
+    }
+}

@@ -6,25 +6,20 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::Client;
 
+use super::{diagnosis::StartProblem, position};
 use crate::config::Config;
+use crate::core::Lsn;
 use crate::core::start_check::consistent_point::{
     ConsistencyCheck, ConsistencyGap, Signal, Verdict,
 };
-use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
 use crate::output::{Waiter, note};
-use crate::postgres::catalog::slot::read_slot;
 use crate::postgres::replication::{Preamble, ReplicationSession, ReplicationStream};
-use crate::postgres::{self, SqlSession, sql_error};
-use crate::state::position;
-use crate::state::problem::StartProblem;
+use crate::postgres::{self, Query, SqlSession, catalog::slot::read_slot};
 
 /// A walsender that sends nothing for this long is asked for a keepalive.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const RELEASE_POLL: Duration = Duration::from_millis(10);
-
-/// Before its consistent point, a walsender waits for such a lock only in `SnapBuildWaitSnapshot`.
-const BLOCKED_SQL: &str = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = $1 AND locktype = 'transactionid' AND NOT granted)";
 
 /// Searches a newly started stream for the slot's consistent point, using an SQL session on the
 /// same server.
@@ -90,15 +85,18 @@ impl ConsistentPointSearch<'_> {
     }
 
     async fn is_blocked(&self) -> Result<bool> {
+        // Before its consistent point, a walsender waits for such a lock only in `SnapBuildWaitSnapshot`.
+        let sql = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = $1 AND locktype = 'transactionid' AND NOT granted)";
         let limit = self.config.postgres.connect_timeout;
-        let walsender = self.stream.walsender();
-        let row = timeout(limit, self.client.query_one(BLOCKED_SQL, &[&walsender])).await;
-        let row = row.map_err(|_| {
+        timeout(
+            limit,
+            self.client
+                .one("read pg_locks", sql, &[&self.stream.walsender()]),
+        )
+        .await
+        .map_err(|_| {
             Error::transient("could not read pg_locks: PostgreSQL did not answer in time")
-        })?;
-        Ok(row
-            .map_err(|e| sql_error("could not read pg_locks", e))?
-            .get(0))
+        })?
     }
 
     /// Reads until the walsender has finished searching for the consistent point, and returns the
@@ -106,22 +104,20 @@ impl ConsistentPointSearch<'_> {
     async fn outcome(&mut self, limit: Duration) -> Result<Signal> {
         let waiting = Waiter::new(limit);
         loop {
-            match self.next_signal(&mut print_warning).await? {
+            let signal = self.next_signal(&mut print_warning).await?;
+            if !matches!(
+                signal,
                 Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked
-                    if waiting.has_timed_out() =>
-                {
-                    let message = format!(
-                        "replication slot {} did not reach a consistent point within {} s",
-                        self.config.postgres.slot,
-                        limit.as_secs()
-                    );
-                    let diagnostic = Diagnostic::new(message)
-                        .with_detail("PostgreSQL waits for older transactions to end, including prepared ones")
-                        .with_hint("end those transactions, or raise --wait");
-                    return Err(Error::transient(diagnostic));
-                }
-                Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked => {}
-                signal => return Ok(signal),
+            ) {
+                return Ok(signal);
+            }
+            if waiting.has_timed_out() {
+                let (slot, limit) = (&self.config.postgres.slot, limit.as_secs());
+                return Err(Error::transient(format!(
+                    "replication slot {slot} did not reach a consistent point within {limit} s"
+                ))
+                .because("PostgreSQL waits for older transactions to end, including prepared ones")
+                .with_hint("end those transactions, or raise --wait"));
             }
         }
     }
@@ -158,8 +154,7 @@ pub(crate) async fn release(
 
 /// Returns the refusal for a gap after position `from`.
 pub(crate) fn refusal(gap: ConsistencyGap, slot: &str, from: Lsn) -> Error {
-    let slot = slot.to_owned();
-    StartProblem::ConsistentPoint { gap, slot, from }.error()
+    StartProblem::Gap(gap.explain(slot, from).cause().to_owned()).error()
 }
 
 /// Prints a warning from PostgreSQL to the user of a command.
@@ -187,23 +182,23 @@ async fn start(config: &Config, sql: &SqlSession) -> Result<(ReplicationStream, 
 pub(crate) async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>> {
     let slot = &config.postgres.slot;
     let sql = postgres::connect(&config.postgres).await?;
-    let row = position::read(&sql.client, slot).await?;
+    let client = &sql.client;
+    let row = position::read(client, slot).await?;
     // A seal advances the slot beyond the position. The stream and its first keepalive start there.
-    let from = read_slot(&sql.client, slot)
+    let confirmed = read_slot(client, slot)
         .await?
-        .and_then(|slot| slot.confirmed)
-        .unwrap_or(from)
-        .max(from);
+        .and_then(|slot| slot.confirmed);
+    let from = confirmed.unwrap_or(from).max(from);
     let (mut stream, timeline) = start(config, &sql).await?;
     let check = ConsistencyCheck::new(from, row.map_or(timeline, |row| row.timeline), timeline);
     let gap = ConsistentPointSearch {
         stream: &mut stream,
-        client: &sql.client,
+        client,
         config,
     }
     .verify(check, print_warning)
     .await;
-    release(stream, &sql.client, config, slot).await?;
+    release(stream, client, config, slot).await?;
     Ok(gap?.map(|gap| refusal(gap, slot, from)))
 }
 

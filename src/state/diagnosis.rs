@@ -1,118 +1,267 @@
-//! Turns a [`StateSnapshot`] into [`StartProblem`]s, without I/O.
-//!
-//! A starting worker reads the same facts step by step and calls the same functions.
+//! The problems that keep a worker from streaming: how they are detected, without I/O, and the
+//! message that all commands print for each.
 
 use std::collections::BTreeMap;
 
-use crate::config::{Config, WitnessConfig};
-use crate::core::start_check::{
-    Checkpoint, Facts, Server, Slot, Start, StartError, check_history, check_start,
-};
-use crate::error::Refusal;
-use crate::kafka::{ClusterMetadata, check_partition_counts};
-use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, PublicationMember};
-use crate::state::position::PositionRow;
-use crate::state::problem::StartProblem;
-use crate::state::snapshot::StateSnapshot;
-use crate::state::tables;
+use super::{position::PositionRow, refusal::LastRefusal, tables};
+use crate::config::{Config, PostgresConfig};
+use crate::core::Diagnostic;
+use crate::core::quote::{self, Command};
+use crate::core::start_check::{Server, Slot, StartError};
+use crate::error::{Error, ErrorKind, Refusal, with_wrong_server_hint};
+use crate::kafka::{ClusterMetadata, check_partition_counts, topics::fewer_partitions};
+use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 
-impl StateSnapshot<'_> {
-    /// Returns the problems that would stop a worker once it has the slot, in the order in which it
-    /// would detect them.
-    pub(crate) fn problems(&self) -> Vec<StartProblem> {
-        let sealed = self.row.as_ref().and_then(|row| seal(self.slot_name, row));
-        let history = self
-            .start()
-            .err()
-            .filter(|problem| !self.witness_might_explain(problem));
-        let mut problems = Vec::from_iter(sealed.or(history));
-        let Some(row) = &self.row else {
-            return problems;
-        };
-        // If the slot is active, its worker has already cleared the recorded refusal or is about
-        // to.
-        let is_free = self
-            .slot
-            .as_ref()
-            .is_none_or(|slot| slot.active_pid.is_none());
-        let is_unresolved = self.has_persistent_refusal || self.has_open_refusal;
-        let record = row
-            .refusal
-            .as_ref()
-            .filter(|_| is_free && is_unresolved && problems.is_empty());
-        if let Some((config, now)) = &self.catalog {
-            let has_checked_wal = record.is_some_and(|record| record.is(Refusal::Publication));
-            problems.extend(publication(config, row, now).into_iter().map(
-                |problem| match problem {
-                    StartProblem::PublicationAltered(what) if has_checked_wal => {
-                        StartProblem::PublicationChanged(what)
-                    }
-                    problem => problem,
-                },
-            ));
-        }
-        // The publication's current problem is more accurate than the recorded one.
-        if let Some(record) =
-            record.filter(|record| problems.is_empty() || !record.is(Refusal::Publication))
-        {
-            problems.insert(0, StartProblem::Recorded(record.clone().into()));
-        }
-        problems
+/// A reason why a worker cannot stream. A `String` is the message, including the relevant names and
+/// LSNs.
+#[derive(Debug, Clone)]
+pub(crate) enum StartProblem {
+    NotSetUp(String),
+    /// Nothing is set up because pollers deliver the outbox.
+    Pollers(String),
+    NotReady(String),
+    /// Another worker has the slot.
+    InUse(String),
+    SlotKind(Box<Diagnostic>),
+    SlotLost(String),
+    SlotMissing(String),
+    PositionMissing {
+        what: String,
+        slot: String,
+    },
+    Gap(String),
+    /// The slot's `confirmed_flush_lsn` is ahead of the position.
+    SlotAhead(String),
+    /// The position row was modified externally.
+    ModifiedExternally(String),
+    Identity(String),
+    Sealed(Box<Diagnostic>),
+    PublicationName(Box<Diagnostic>),
+    /// The slot exists, but its publication does not.
+    PublicationMissing(ErrorKind, Box<Diagnostic>),
+    TableMissing(String),
+    /// A table is configured but not set up for the slot, or the reverse.
+    TableMismatch(String),
+    /// A prefix is configured but not set up for the slot, or the reverse.
+    PrefixMismatch(String),
+    /// The publication was altered but publishes the same rows as before. The worker checks the WAL
+    /// for rows that were excluded in between.
+    PublicationAltered(Box<Diagnostic>),
+    PublicationChanged(Box<Diagnostic>),
+    /// The brokers belong to another cluster than the recorded one.
+    OtherCluster(Box<Diagnostic>),
+    FewerPartitions(Box<Diagnostic>),
+    /// A refusal that a worker has stored in the position row.
+    Recorded(Box<LastRefusal>),
+}
+
+pub(crate) const NOT_SET_UP: &str = "not_set_up";
+
+pub(crate) struct ProblemDescription {
+    /// The name of `check`'s finding, which does not change between versions.
+    pub name: &'static str,
+    /// The required state, which `check` prints as "needed".
+    pub needed: &'static str,
+    pub error: Error,
+}
+
+/// The findings that several problems share, each as its name and the required state.
+const SET_UP: (&str, &str) = (
+    NOT_SET_UP,
+    "a publication, a replication slot and a position row",
+);
+const READY: (&str, &str) = (
+    "slot_not_ready",
+    "a replication slot that is ready for streaming",
+);
+const GAP: (&str, &str) = (
+    "gap",
+    "a replication slot and a position row that only the worker has advanced",
+);
+const IDENTITY: (&str, &str) = (
+    "identity",
+    "the PostgreSQL server from which events were published so far",
+);
+const PUBLICATION: (&str, &str) = (
+    "publication_changed",
+    "the publication definition that `init` recorded; rows written since the change might be missing from the stream",
+);
+
+impl StartProblem {
+    pub(crate) fn publication_changed(what: impl Into<Diagnostic>) -> Self {
+        Self::PublicationChanged(Box::new(what.into()))
     }
 
-    /// Compares the slot, the position row, the witness record and the server, even if the slot is
-    /// in use.
-    pub(crate) fn start(&self) -> Result<Start, StartProblem> {
-        self.with_facts(check_history)
-            .map_err(|why| match (why, &self.pollers) {
-                (StartError::NotSetUp(_), Some(pollers)) => StartProblem::Pollers(pollers.clone()),
-                (why, _) => classify(
-                    why,
-                    self.slot_name,
-                    &self.server,
-                    self.slot.as_ref(),
-                    self.row.as_ref(),
+    pub(crate) fn error(self) -> Error {
+        self.explain().error
+    }
+
+    pub(crate) fn explain(self) -> ProblemDescription {
+        let recover = |what| needs_recover(Refusal::Gap, Diagnostic::new(what));
+        let mismatch = |what, sources| {
+            let init = Command::tailer("init");
+            let hint = format!(
+                "run `{init}` to add or remove {sources}, or correct [[outbox]] and restart the worker"
+            );
+            Error::refusal(Refusal::Publication, what)
+                .with_hint(hint)
+                .suggesting(init)
+        };
+        let ((name, needed), error) = match self {
+            Self::NotSetUp(what) => (
+                SET_UP,
+                Error::usage(Diagnostic::new(what).run(Command::tailer("init"))),
+            ),
+            Self::Pollers(what) => (SET_UP, Error::usage(what)),
+            Self::NotReady(what) => (READY, Error::transient(what)),
+            Self::InUse(what) => (READY, Error::new(ErrorKind::Standby, what)),
+            Self::SlotKind(what) => (
+                (
+                    "slot_kind",
+                    "a permanent logical replication slot in this database that uses pgoutput",
                 ),
-            })
-    }
-
-    /// Returns the problem that the slot is in use or not ready, if that is what would stop a
-    /// starting worker.
-    pub(crate) fn holder(&self) -> Option<StartProblem> {
-        let why = self.with_facts(check_start).err()?;
-        matches!(why, StartError::InUse(_) | StartError::NotYet(_)).then(|| why.into())
-    }
-
-    fn with_facts<T>(&self, decide: fn(&Facts<'_>) -> T) -> T {
-        let checkpoint = Vec::from_iter(self.witness.clone().flatten().map(Checkpoint::from));
-        let Server {
-            database,
-            system,
-            history,
-        } = &self.server;
-        let row = self.row.as_ref().map(PositionRow::persisted);
-        let slot = self.slot.as_ref();
-        decide(&Facts {
-            slot_name: self.slot_name,
-            database,
-            system,
-            history,
-            slot,
-            row,
-            checkpoint: &checkpoint,
-        })
-    }
-
-    /// Returns whether the unread witness record could justify a slot that is ahead of the position
-    /// row, as after a failover or a Kafka transaction.
-    fn witness_might_explain(&self, problem: &StartProblem) -> bool {
-        let (StartProblem::SlotAhead(_), None, Some((config, _)), Some(row)) =
-            (problem, &self.witness, &self.catalog, &self.row)
-        else {
-            return false;
+                Error::refusal(Refusal::Gap, *what),
+            ),
+            Self::SlotLost(what) => (
+                (
+                    "slot_lost",
+                    "a replication slot that retains all WAL that has not been streamed",
+                ),
+                recover(what),
+            ),
+            Self::SlotMissing(what) => (
+                (
+                    "slot_missing",
+                    "the replication slot that the position row belongs to",
+                ),
+                recover(what),
+            ),
+            Self::PositionMissing { what, slot } => {
+                let adopt = Command::tailer("init").option("--adopt-slot", slot);
+                let hint = format!(
+                    "to take over the slot at its confirmed_flush_lsn, run `{adopt}`; if it belongs to a Debezium connector, run `outbox-tailer adopt CONNECTOR_FILE` instead"
+                );
+                let error = Error::refusal(Refusal::Gap, what)
+                    .with_hint(hint)
+                    .suggesting(adopt);
+                (
+                    (
+                        "position_missing",
+                        "a position row for the replication slot",
+                    ),
+                    error,
+                )
+            }
+            Self::Gap(what) | Self::SlotAhead(what) => (GAP, recover(what)),
+            Self::ModifiedExternally(what) => (GAP, recover(what).into_persistent()),
+            Self::Identity(what) => (
+                IDENTITY,
+                Error::refusal(Refusal::Identity, with_wrong_server_hint(what)),
+            ),
+            Self::Sealed(what) => (
+                (
+                    "sealed",
+                    "a replication slot that `handover` has not sealed",
+                ),
+                Error::refusal(Refusal::Sealed, *what),
+            ),
+            Self::PublicationName(what) => (
+                (
+                    "publication_name",
+                    "the publication that the replication slot was set up with",
+                ),
+                Error::usage(*what),
+            ),
+            Self::PublicationMissing(kind, what) => (
+                (
+                    "publication_missing",
+                    "the publication that the slot is streamed with",
+                ),
+                Error::new(kind, *what),
+            ),
+            Self::TableMissing(what) => (
+                (
+                    "table_missing",
+                    "an existing table for each [[outbox]] section",
+                ),
+                Error::usage(what).with_hint("correct the table name"),
+            ),
+            Self::TableMismatch(what) => (
+                (
+                    "outbox_tables",
+                    "the same tables in [[outbox]] as were set up for the replication slot",
+                ),
+                mismatch(what, "tables"),
+            ),
+            Self::PrefixMismatch(what) => (
+                (
+                    "outbox_tables",
+                    "the same prefixes in [[outbox]] as were set up for the replication slot",
+                ),
+                mismatch(what, "prefixes"),
+            ),
+            Self::PublicationAltered(what) => {
+                let hint = "let the worker run: it checks the WAL for rows that the change excluded from the stream, and resumes if there are none";
+                (
+                    PUBLICATION,
+                    Error::refusal(Refusal::Publication, what.with_hint(hint)),
+                )
+            }
+            Self::PublicationChanged(what) => {
+                let detail = "rows written since the change might be missing from the stream, and reverting the change does not restore them";
+                (
+                    PUBLICATION,
+                    needs_recover(Refusal::Publication, what.with_detail(detail)),
+                )
+            }
+            Self::OtherCluster(what) => (
+                (
+                    "another_kafka_cluster",
+                    "the cluster that is recorded in the position row",
+                ),
+                Error::refusal(Refusal::Kafka, *what),
+            ),
+            Self::FewerPartitions(what) => (
+                ("partitions_gone", "at least as many partitions as recorded"),
+                Error::refusal(Refusal::Kafka, *what),
+            ),
+            Self::Recorded(record) => {
+                let finding = match record.kind() {
+                    Some(Refusal::Poison) => ("poison", "events that can be published"),
+                    Some(Refusal::Fence) => (
+                        "fence",
+                        "an ownership column value in every row written since the cutover",
+                    ),
+                    Some(Refusal::Publication) => PUBLICATION,
+                    Some(Refusal::Identity) => IDENTITY,
+                    _ => GAP,
+                };
+                (finding, record.error())
+            }
         };
-        config.witness != WitnessConfig::None
-            && (row.timeline < self.server.system.timeline || config.kafka.exactly_once)
+        ProblemDescription {
+            name,
+            needed,
+            error,
+        }
+    }
+}
+
+fn needs_recover(refusal: Refusal, what: Diagnostic) -> Error {
+    Error::refusal(refusal, what.run(Command::tailer("recover")))
+}
+
+impl From<StartError> for StartProblem {
+    fn from(why: StartError) -> Self {
+        match why {
+            StartError::NotSetUp(why) => Self::NotSetUp(why.cause().to_owned()),
+            StartError::NotYet(what) => Self::NotReady(what),
+            StartError::InUse(what) => Self::InUse(what),
+            StartError::Gap(why) => Self::Gap(why.cause().to_owned()),
+            StartError::Ahead(why) => Self::SlotAhead(why.cause().to_owned()),
+            StartError::ByHand(why) => Self::ModifiedExternally(why.cause().to_owned()),
+            StartError::Identity(what) => Self::Identity(what),
+        }
     }
 }
 
@@ -124,20 +273,17 @@ pub(crate) fn classify(
     slot: Option<&Slot>,
     row: Option<&PositionRow>,
 ) -> StartProblem {
-    let has_row = row.is_some();
     let problem = match (why.into(), slot) {
         (StartProblem::Gap(what), None) => StartProblem::SlotMissing(what),
-        (StartProblem::Gap(what), Some(slot)) => unusable(name, slot, &server.database)
-            .unwrap_or_else(|| {
-                if has_row {
-                    StartProblem::Gap(what)
-                } else {
-                    StartProblem::PositionMissing {
-                        what,
-                        slot: name.to_owned(),
-                    }
-                }
-            }),
+        (StartProblem::Gap(what), Some(slot)) => {
+            unusable(name, slot, &server.database).unwrap_or(match row {
+                Some(_) => StartProblem::Gap(what),
+                None => StartProblem::PositionMissing {
+                    what,
+                    slot: name.to_owned(),
+                },
+            })
+        }
         (problem, _) => problem,
     };
     let Some(row) = row.filter(|row| !row.descriptor.prefixes.is_empty()) else {
@@ -147,12 +293,14 @@ pub(crate) fn classify(
         "unpublished logical decoding messages after position {} cannot be recovered",
         row.confirmed
     );
+    let rows = if row.descriptor.tables.is_empty() {
+        ""
+    } else {
+        ", and rows only from the outbox table"
+    };
     match problem {
-        StartProblem::SlotMissing(_) if row.descriptor.tables.is_empty() => {
-            StartProblem::SlotMissing(format!("replication slot {name} does not exist: {lost}"))
-        }
         StartProblem::SlotMissing(_) => StartProblem::SlotMissing(format!(
-            "replication slot {name} does not exist: {lost}, and rows only from the outbox table"
+            "replication slot {name} does not exist: {lost}{rows}"
         )),
         StartProblem::SlotLost(what) => StartProblem::SlotLost(format!("{what}; {lost}")),
         other => other,
@@ -161,16 +309,14 @@ pub(crate) fn classify(
 
 /// Returns why no worker can stream from this slot.
 pub(crate) fn unusable(name: &str, slot: &Slot, database: &str) -> Option<StartProblem> {
-    match slot.kind_mismatch(name, database) {
-        Some(what) => Some(StartProblem::SlotKind {
-            what,
-            hint: slot.kind_mismatch_hint(database),
-        }),
-        None => slot.lost(name).map(|lost| match lost.into() {
-            StartProblem::Gap(what) => StartProblem::SlotLost(what),
-            other => other,
-        }),
+    if let Some(what) = slot.kind_mismatch(name, database) {
+        let what = Diagnostic::new(what).with_hint(slot.kind_mismatch_hint(database));
+        return Some(StartProblem::SlotKind(what.into()));
     }
+    Some(match slot.lost(name)?.into() {
+        StartProblem::Gap(what) => StartProblem::SlotLost(what),
+        other => other,
+    })
 }
 
 /// Returns the problem that a setup finds with an existing slot or position row.
@@ -203,38 +349,70 @@ pub(crate) fn missing_publication(
     has_row: bool,
     now: &Descriptor,
 ) -> Option<StartProblem> {
+    let PostgresConfig {
+        slot, publication, ..
+    } = &config.postgres;
+    let error = if has_row {
+        let what = format!(
+            "publication {publication} does not exist, although replication slot {slot} does"
+        );
+        needs_recover(Refusal::Publication, what.into())
+    } else {
+        Error::usage(format!(
+            "replication slot {slot} exists but publication {publication} does not"
+        ))
+        .because("the slot could not decode WAL that was written before the publication is created")
+        .with_hint("choose another name for postgres.slot")
+    };
     now.publication
         .is_none()
-        .then(|| StartProblem::PublicationMissing {
-            slot: config.postgres.slot.clone(),
-            publication: config.postgres.publication.clone(),
-            has_row,
-        })
+        .then_some(StartProblem::PublicationMissing(
+            error.kind,
+            error.diagnostic().into(),
+        ))
 }
 
 /// Compares the current Kafka cluster and partition counts with those that the position row
 /// records.
 pub(crate) fn kafka(row: &PositionRow, now: &ClusterMetadata) -> Vec<StartProblem> {
+    let mut problems = Vec::new();
     // Without recorded counts, only the cluster id is compared.
-    let other_cluster = check_partition_counts(row.kafka_cluster.as_deref(), &BTreeMap::new(), now)
-        .err()
-        .map(|error| StartProblem::OtherCluster(error.diagnostic().into()));
-    let fewer_partitions = now.topics.iter().filter_map(|(topic, description)| {
-        let recorded = *row.partitions.get(topic)?;
-        (description.partitions < recorded).then(|| StartProblem::FewerPartitions {
-            topic: topic.clone(),
-            found: description.partitions,
-            recorded,
-        })
-    });
-    other_cluster.into_iter().chain(fewer_partitions).collect()
+    if let Err(error) = check_partition_counts(row.kafka_cluster.as_deref(), &BTreeMap::new(), now)
+    {
+        problems.push(StartProblem::OtherCluster(error.diagnostic().into()));
+    }
+    for (topic, found) in &now.topics {
+        if let Some(&recorded) = row.partitions.get(topic)
+            && found.partitions < recorded
+        {
+            let error = fewer_partitions(topic, found.partitions, recorded);
+            problems.push(StartProblem::FewerPartitions(error.diagnostic().into()));
+        }
+    }
+    problems
 }
 
 pub(crate) fn seal(slot: &str, row: &PositionRow) -> Option<StartProblem> {
-    row.seal.as_ref().map(|seal| StartProblem::Sealed {
-        slot: slot.to_owned(),
-        is_complete: seal.held.is_some(),
-    })
+    let accept = Command::tailer("handover --accept");
+    let (is, hint) = match row.seal.as_ref()?.held {
+        Some(_) => (
+            "is",
+            format!("run `{accept}` on the server that the worker will use from now on"),
+        ),
+        None => (
+            "is being",
+            format!(
+                "if `outbox-tailer handover --seal` was interrupted, run it again; to resume on this server, run `{accept}`"
+            ),
+        ),
+    };
+    let what = format!("replication slot {slot} {is} sealed for a move to another server");
+    Some(StartProblem::Sealed(
+        Diagnostic::new(what)
+            .with_hint(hint)
+            .suggesting(accept)
+            .into(),
+    ))
 }
 
 /// Compares the current publication and tables (`now`) with those that the position row records.
@@ -243,40 +421,39 @@ pub(crate) fn publication(
     row: &PositionRow,
     now: &Descriptor,
 ) -> Vec<StartProblem> {
-    let configured = &config.postgres.publication;
-    let (accepted, now) = &tables::comparable(config, &row.descriptor, now);
-    if row.publication != *configured {
-        let slot = config.postgres.slot.clone();
-        return vec![StartProblem::PublicationName {
-            slot,
-            configured: configured.clone(),
-            recorded: row.publication.clone(),
-        }];
+    let PostgresConfig {
+        slot,
+        publication,
+        row_filter,
+        ..
+    } = &config.postgres;
+    let recorded = &row.publication;
+    if recorded != publication {
+        let what = format!(
+            "postgres.publication is {publication}, but replication slot {slot} was set up with publication {recorded}"
+        );
+        let value = quote::lines(&serde_json::json!(recorded).to_string()).replace('`', r"\u0060");
+        let what = Diagnostic::new(what)
+            .with_hint_after("; set ", format!("postgres.publication = {value}"));
+        return vec![StartProblem::PublicationName(what.into())];
     }
-    let added = || {
-        now.tables
-            .iter()
-            .filter(|(name, _)| !accepted.tables.contains_key(*name))
-    };
-    let missing = added().find(|(_, table)| table.is_none());
-    let mut problems =
-        Vec::from_iter(missing.map(|(name, _)| StartProblem::TableMissing(name.clone())));
-    if let Some(what) = accepted.renamed(now) {
-        problems.push(StartProblem::publication_changed(what));
-    } else if let Some(name) = accepted
-        .tables
-        .keys()
-        .find(|name| !now.tables.contains_key(*name))
+    let (accepted, now) = &tables::comparable(config, &row.descriptor, now);
+    let mut problems = Vec::new();
+    if let Some(table) = now
+        .tables_not_in(accepted)
+        .find(|name| now.table(name).is_none())
     {
-        problems.push(StartProblem::TableMismatch {
-            table: name.clone(),
-            is_configured: false,
-        });
-    } else if let Some((name, _)) = added().next() {
-        problems.push(StartProblem::TableMismatch {
-            table: name.clone(),
-            is_configured: true,
-        });
+        problems.push(StartProblem::TableMissing(format!(
+            "table {table} is configured in [[outbox]] but does not exist"
+        )));
+    }
+    match accepted.renamed(now) {
+        Some(what) => problems.push(StartProblem::publication_changed(what)),
+        None => problems.extend(
+            accepted
+                .table_mismatch(now)
+                .map(StartProblem::TableMismatch),
+        ),
     }
     problems.extend(
         accepted
@@ -291,40 +468,34 @@ pub(crate) fn publication(
             .retain(|name, _| accepted.tables.contains_key(name) && now.tables.contains_key(name));
         common
     };
-    if let DescriptorDiff::Changed(what) = common(accepted).difference(&common(now), configured) {
+    if let DescriptorDiff::Changed(what) = common(accepted).difference(&common(now), publication) {
+        let essential = unversioned(accepted).difference(&unversioned(now), publication);
         // With a row filter, the WAL also has the rows of other slots, so counting inserts would
         // prove nothing.
-        let can_verify = !config.postgres.row_filter && is_alike(accepted, now, configured);
-        problems.push(if can_verify {
-            StartProblem::PublicationAltered(what.into())
-        } else {
-            StartProblem::PublicationChanged(what.into())
-        });
+        problems.push(
+            if *row_filter || matches!(essential, DescriptorDiff::Changed(_)) {
+                StartProblem::PublicationChanged(what.into())
+            } else {
+                StartProblem::PublicationAltered(what.into())
+            },
+        );
     }
     problems
 }
 
-/// Returns whether two publication definitions differ only in catalog row versions, and in
-/// operations other than INSERT.
-fn is_alike(accepted: &Descriptor, now: &Descriptor, publication: &str) -> bool {
-    let unmarked = |descriptor: &Descriptor| {
-        let mut descriptor = descriptor.clone();
-        descriptor.prefixes.clear();
-        if let Some(publication) = &mut descriptor.publication {
-            publication.xmin.clear();
-            (publication.update, publication.delete, publication.truncate) = (false, false, false);
+/// Returns the definition without prefixes, catalog row versions and operations other than INSERT.
+fn unversioned(descriptor: &Descriptor) -> Descriptor {
+    let mut descriptor = descriptor.clone();
+    descriptor.prefixes.clear();
+    if let Some(publication) = &mut descriptor.publication {
+        publication.xmin.clear();
+        (publication.update, publication.delete, publication.truncate) = (false, false, false);
+    }
+    for table in descriptor.tables.values_mut().flatten() {
+        if let Some(member) = &mut table.member {
+            member.oid = 0;
+            member.xmin.clear();
         }
-        for table in descriptor.tables.values_mut().flatten() {
-            table.member = table.member.take().map(|member| PublicationMember {
-                oid: 0,
-                xmin: String::new(),
-                ..member
-            });
-        }
-        descriptor
-    };
-    !matches!(
-        unmarked(accepted).difference(&unmarked(now), publication),
-        DescriptorDiff::Changed(_)
-    )
+    }
+    descriptor
 }

@@ -8,18 +8,18 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
-use tokio_postgres::Client;
-use tokio_postgres::types::Json;
+use tokio_postgres::{Client, types::Json};
 
+use super::audit::{AuditAction, last_sql};
+use super::position::{PositionRow, WRITTEN_BY_SQL};
 use crate::core::Lsn;
 use crate::core::fork::{Fork, HistoryLoss, LossEvidence, PositionUpdate};
 use crate::core::start_check::{Checkpoint, Server};
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Refusal, Result};
 use crate::kafka::witness::WitnessRecord;
-use crate::postgres::sql_error;
-use crate::state::audit::AuditAction;
-use crate::state::position::{PositionRow, WRITTEN_BY_SQL};
+use crate::postgres::{Query, apply, from_row};
+
+const DETERMINE: &str = "determine whether the database has lost published events";
 
 /// The clocks of producers, brokers and PostgreSQL may differ by this much.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(3600);
@@ -36,7 +36,7 @@ pub(crate) struct Forks {
 }
 
 /// The state of the server when forks were found. While it is unchanged, no further history can have been lost.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Discovery {
     system_identifier: String,
     timeline: u32,
@@ -76,14 +76,8 @@ fn milliseconds(time: &str) -> String {
     format!("floor(extract(epoch FROM {time}) * 1000)::bigint")
 }
 
-fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error(
-        "could not determine whether the database has lost published events",
-        e,
-    )
-}
-
 /// The evidence of a failover or restore that the database itself contains.
+#[apply(from_row)]
 struct DatabaseEvidence {
     now_ms: i64,
     server_started_ms: i64,
@@ -91,7 +85,8 @@ struct DatabaseEvidence {
     /// The transaction that created the primary key of the position table.
     schema_xid: i64,
     /// The last write to the position row, other than a refusal.
-    update: Option<PositionUpdate>,
+    update_xid: i64,
+    updated_ms: Option<i64>,
     /// Whether a command has run since the position moved, and might have written the row instead
     /// of the worker.
     is_update_doubtful: bool,
@@ -103,39 +98,23 @@ struct DatabaseEvidence {
 
 impl DatabaseEvidence {
     async fn read(client: &Client, slot: &str) -> Result<Self> {
+        // The transaction id is NULL after a refusal of an older release.
         let sql = format!(
-            "SELECT {now}, {started}, k.conrelid, {schema_xid}, {update_xid}, {updated},
-                    EXISTS (SELECT FROM outbox_tailer.audit a WHERE a.slot = $1 AND a.at >= updated_at
-                              AND a.action NOT IN ('init', 'init-done', 'recover', 'recover-start', 'fork', 'prune', 'partitioner')),
-                    (SELECT coalesce(detail->>'lsn', detail->>'position')::pg_lsn FROM outbox_tailer.audit
-                     WHERE slot = $1 AND action IN ('init-done', 'recover', 'handover') ORDER BY id DESC LIMIT 1),
-                    (SELECT CASE WHEN action = 'start-over' THEN {at} END FROM outbox_tailer.audit
-                     WHERE slot = $1 AND action IN ('start-over', 'recover', 'fork') ORDER BY id DESC LIMIT 1)
+            "SELECT {} AS now_ms, {} AS server_started_ms, k.conrelid AS position_table, {} AS schema_xid,
+                    coalesce({}, 0) AS update_xid, {} AS updated_ms, ({}) AS began_at, ({}) AS started_over_ms,
+                    EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND at >= updated_at
+                              AND action NOT IN ('init', 'init-done', 'recover', 'recover-start', 'fork', 'prune', 'partitioner')) AS is_update_doubtful
              FROM pg_constraint k LEFT JOIN outbox_tailer.position ON slot = $1
              WHERE k.conrelid = 'outbox_tailer.position'::regclass AND k.contype = 'p'",
-            now = milliseconds("now()"),
-            started = milliseconds("pg_postmaster_start_time()"),
-            schema_xid = full_xid("k.xmin"),
-            update_xid = full_xid(WRITTEN_BY_SQL),
-            updated = milliseconds("updated_at"),
-            at = milliseconds("at"),
+            milliseconds("now()"),
+            milliseconds("pg_postmaster_start_time()"),
+            full_xid("k.xmin"),
+            full_xid(WRITTEN_BY_SQL),
+            milliseconds("updated_at"),
+            last_sql("coalesce(detail->>'lsn', detail->>'position')::pg_lsn", "action IN ('init-done', 'recover', 'handover')"),
+            last_sql(&milliseconds("CASE action WHEN 'start-over' THEN at END"), "action IN ('start-over', 'recover', 'fork')"),
         );
-        let row = client.query_one(&sql, &[&slot]).await.map_err(unreadable)?;
-        let (xid, at_ms): (Option<i64>, Option<i64>) = (row.get(4), row.get(5));
-        Ok(DatabaseEvidence {
-            now_ms: row.get(0),
-            server_started_ms: row.get(1),
-            position_table: row.get(2),
-            schema_xid: row.get(3),
-            // An older release did not keep the transaction id in its refusal.
-            update: at_ms.map(|at_ms| PositionUpdate {
-                xid: xid.unwrap_or(0),
-                at_ms,
-            }),
-            is_update_doubtful: row.get(6),
-            began_at: row.get(7),
-            started_over_ms: row.get(8),
-        })
+        client.one(DETERMINE, &sql, &[&slot]).await
     }
 
     /// Returns whether the position row is older than its table's primary key, which happens only
@@ -144,8 +123,7 @@ impl DatabaseEvidence {
     /// `pg_dump` restores all data before it adds constraints (its manual, `--section`), and
     /// `pg_upgrade` recreates the catalogs.
     fn is_restored_dump(&self) -> bool {
-        self.update
-            .is_some_and(|update| (1..=self.schema_xid).contains(&update.xid))
+        (1..=self.schema_xid).contains(&self.update_xid)
     }
 }
 
@@ -156,13 +134,11 @@ async fn between_watermarks(client: &Client, slot: &str, lsn: Lsn, now_ms: i64) 
          FROM outbox_tailer.watermark WHERE slot = $1",
         milliseconds("min(taken_at) FILTER (WHERE lsn > $2)")
     );
-    let row = client
-        .query_one(&sql, &[&slot, &lsn])
-        .await
-        .map_err(unreadable)?;
+    let (shared_below_xid, next_ms): (_, Option<_>) =
+        client.one(DETERMINE, &sql, &[&slot, &lsn]).await?;
     Ok(Fork {
-        shared_below_xid: row.get(0),
-        ..before(row.get::<_, Option<i64>>(1).unwrap_or(now_ms))
+        shared_below_xid,
+        ..before(next_ms.unwrap_or(now_ms))
     })
 }
 
@@ -188,7 +164,8 @@ impl Forks {
     ) -> Result<Self> {
         let traces = DatabaseEvidence::read(client, slot).await?;
         let system = &server.system;
-        let stored = stored(client, slot).await?;
+        let sql = "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'fork' ORDER BY id";
+        let stored: Vec<Json<ForkDetail>> = client.rows(DETERMINE, sql, &[&slot]).await?;
         let now = Discovery {
             system_identifier: system.identifier.clone(),
             timeline: system.timeline,
@@ -199,27 +176,33 @@ impl Forks {
                 .filter(|record| !record.instance.is_empty())
                 .map_or(0, |record| record.epoch),
         };
-        let is_here = |then: &Discovery| {
-            (&then.system_identifier, then.position_table)
-                == (&now.system_identifier, now.position_table)
-        };
-        let last = stored
-            .last()
-            .map(|detail| &detail.discovery)
-            .filter(|then| is_here(then));
-        let known_timeline = last.map_or(0, |then| then.timeline);
+        let mut all = Vec::new();
+        // The last discovery, if it was made in the same data files.
+        let mut last = None;
+        for Json(ForkDetail { discovery, forks }) in stored {
+            let same_xids = discovery.system_identifier == now.system_identifier
+                && discovery.position_table == now.position_table;
+            // Transaction ids are meaningless in a logical copy.
+            all.extend(forks.into_iter().map(|fork| {
+                Fork {
+                    is_certain: fork.is_certain,
+                    shared_below_xid: if same_xids { fork.shared_below_xid } else { 0 },
+                    last_update: fork
+                        .last_update
+                        .filter(|_| same_xids)
+                        .map(|(xid, at_ms)| PositionUpdate { xid, at_ms }),
+                    end_offsets: fork.end_offsets,
+                    settled_ms: fork.settled_ms,
+                }
+            }));
+            last = same_xids.then_some(discovery);
+        }
+        let known_timeline = last.as_ref().map_or(0, |then| then.timeline);
         let is_unchanged = last.is_some_and(|then| {
-            (then.timeline, then.server_started_ms) == (now.timeline, now.server_started_ms)
+            then.timeline == now.timeline
+                && then.server_started_ms == now.server_started_ms
                 && then.witness_epoch >= now.witness_epoch
         });
-        let mut all = Vec::new();
-        for ForkDetail { discovery, forks } in stored {
-            all.extend(
-                forks
-                    .into_iter()
-                    .map(|fork| fork.into_fork(is_here(&discovery))),
-            );
-        }
         let stored = all.len();
 
         // Add the promotions and the runs of `init --start-over` after which the worker has
@@ -244,26 +227,25 @@ impl Forks {
             witness: checkpoint.as_ref(),
             is_witness_exact: witness.is_some_and(|record| record.in_transaction),
             was_restarted: traces
-                .update
-                .is_some_and(|update| update.at_ms < traces.server_started_ms),
+                .updated_ms
+                .is_some_and(|at_ms| at_ms < traces.server_started_ms),
             is_logical_copy: is_other_server || traces.is_restored_dump(),
         };
         let refusal = row.and_then(|row| row.refusal.as_ref());
         let is_older_copy =
             is_older_copy || refusal.is_some_and(|refusal| refusal.is(Refusal::Identity));
         // Nothing is published after a complete seal.
-        let is_sealed = row
-            .and_then(|row| row.seal.as_ref())
-            .is_some_and(|seal| seal.held.is_some());
+        let is_sealed = row.is_some_and(|row| {
+            row.epoch >= now.witness_epoch && row.seal.iter().any(|seal| seal.held.is_some())
+        });
         let loss = match evidence.loss() {
             _ if is_unchanged => HistoryLoss::RuledOut,
             _ if is_older_copy && !is_other_server => HistoryLoss::Certain,
-            _ if is_sealed && row.is_some_and(|row| row.epoch >= now.witness_epoch) => {
-                HistoryLoss::RuledOut
-            }
+            _ if is_sealed => HistoryLoss::RuledOut,
             loss => loss,
         };
-        if loss != HistoryLoss::RuledOut {
+        let has_current = loss != HistoryLoss::RuledOut;
+        if has_current {
             let mut fork = Fork {
                 is_certain: loss == HistoryLoss::Certain,
                 ..before(traces.now_ms)
@@ -279,14 +261,18 @@ impl Forks {
                 fork.shared_below_xid = between_watermarks(client, slot, shared, 0)
                     .await?
                     .shared_below_xid;
-                fork.last_update = traces.update.filter(|_| !traces.is_update_doubtful);
+                let updated_ms = traces.updated_ms.filter(|_| !traces.is_update_doubtful);
+                fork.last_update = updated_ms.map(|at_ms| PositionUpdate {
+                    xid: traces.update_xid,
+                    at_ms,
+                });
             }
             all.push(fork);
         }
         Ok(Forks {
             all,
             stored,
-            has_current: loss != HistoryLoss::RuledOut,
+            has_current,
             discovery: now,
         })
     }
@@ -318,9 +304,9 @@ impl Forks {
 
     /// Sets the end offsets of the new forks. They must have been read before anything is published from this history.
     pub(crate) fn set_end_offsets(&mut self, end_offsets: &BTreeMap<String, Vec<i64>>) {
-        self.all[self.stored..]
-            .iter_mut()
-            .for_each(|fork| fork.end_offsets.clone_from(end_offsets));
+        for fork in &mut self.all[self.stored..] {
+            fork.end_offsets.clone_from(end_offsets);
+        }
     }
 
     /// Stores the new forks, if there are any.
@@ -328,61 +314,20 @@ impl Forks {
         if !self.has_new() {
             return Ok(());
         }
-        let mut detail = json!(self.discovery);
-        detail["forks"] = json!(
-            self.all[self.stored..]
-                .iter()
-                .map(StoredFork::from)
-                .collect::<Vec<_>>()
-        );
-        AuditAction::Fork.record(client, slot, &detail).await
-    }
-}
-
-async fn stored(client: &Client, slot: &str) -> Result<Vec<ForkDetail>> {
-    let sql =
-        "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'fork' ORDER BY id";
-    let rows = client.query(sql, &[&slot]).await.map_err(unreadable)?;
-    rows.iter()
-        .map(|row| {
-            row.try_get(0)
-                .map(|Json(detail)| detail)
-                .map_err(unreadable)
-        })
-        .collect()
-}
-
-impl StoredFork {
-    /// Restores the fork. Its transaction ids are dropped unless `same_xids` is set, because they
-    /// are meaningless in a logical copy.
-    fn into_fork(self, same_xids: bool) -> Fork {
-        let StoredFork {
-            is_certain,
-            shared_below_xid,
-            last_update,
-            end_offsets,
-            settled_ms,
-        } = self;
-        Fork {
-            is_certain,
-            shared_below_xid: if same_xids { shared_below_xid } else { 0 },
-            last_update: last_update
-                .filter(|_| same_xids)
-                .map(|(xid, at_ms)| PositionUpdate { xid, at_ms }),
-            end_offsets,
-            settled_ms,
-        }
-    }
-}
-
-impl From<&Fork> for StoredFork {
-    fn from(fork: &Fork) -> Self {
-        StoredFork {
+        let forks = Vec::from_iter(self.all[self.stored..].iter().map(|fork| StoredFork {
             is_certain: fork.is_certain,
             shared_below_xid: fork.shared_below_xid,
             last_update: fork.last_update.map(|update| (update.xid, update.at_ms)),
             end_offsets: fork.end_offsets.clone(),
             settled_ms: fork.settled_ms,
-        }
+        }));
+        let discovery = self.discovery.clone();
+        AuditAction::Fork
+            .record(
+                client,
+                slot,
+                &serde_json::json!(ForkDetail { discovery, forks }),
+            )
+            .await
     }
 }

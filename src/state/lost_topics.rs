@@ -7,16 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, GenericClient};
 
+use super::notes::NoteKind;
 use crate::config::{Config, TableConfig};
-use crate::core::Diagnostic;
-use crate::core::event::OnPoison;
+use crate::core::{Diagnostic, event::OnPoison};
 use crate::error::{Destructive, Result};
 use crate::kafka::offsets::checks::{ComparedTopics, compare_all};
 use crate::kafka::offsets::{OffsetMark, UnstoredOffsets};
-use crate::postgres::sql_error;
-use crate::state::notes::NoteKind;
+use crate::postgres::{CouldNot, Query, SqlResult};
 
 /// The stored offsets and recorded losses of the topics that the configured tables publish to.
 #[derive(Debug, Clone, Default)]
@@ -28,38 +26,26 @@ pub(crate) struct TopicNotes {
 
 impl TopicNotes {
     /// Reads the notes of a slot. A role without access to the watermarks gets none; it cannot prune either.
-    pub(crate) async fn read(client: &Client, config: &Config, slot: &str) -> Result<Self> {
-        let notes = async {
-            Ok((
-                NoteKind::Offset.read(client, slot).await?,
-                NoteKind::Lost.read(client, slot).await?,
-            ))
-        };
-        let notes: Result<_, tokio_postgres::Error> = notes.await;
-        let (marks, lost) = match notes {
+    pub(crate) async fn read(client: &impl Query, config: &Config, slot: &str) -> Result<Self> {
+        let what = "read the stored offsets of the topics";
+        let marks = match NoteKind::Offset.read(client, slot).await {
             Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
                 return Ok(Self::default());
             }
-            notes => notes
-                .map_err(|e| sql_error("could not read the stored offsets of the topics", e))?,
+            marks => marks.could_not(what)?,
         };
+        let lost = NoteKind::Lost.read(client, slot).await.could_not(what)?;
         let is_used = |topic: &String| config.entries().any(|table| publishes_to(table, topic));
-        let mark = |(topic, value): (String, String)| {
+        let marks = marks.into_iter().filter_map(|(topic, value)| {
             let (partition, end) = value.split_once('/')?;
-            Some((
-                topic,
-                OffsetMark {
-                    partition: partition.parse().ok()?,
-                    end: end.parse().ok()?,
-                },
-            ))
-        };
-        Ok(TopicNotes {
-            marks: marks
-                .into_iter()
-                .filter(|(topic, _)| is_used(topic))
-                .filter_map(mark)
-                .collect(),
+            let mark = OffsetMark {
+                partition: partition.parse().ok()?,
+                end: end.parse().ok()?,
+            };
+            is_used(&topic).then_some((topic, mark))
+        });
+        Ok(Self {
+            marks: marks.collect(),
             lost: lost.into_keys().filter(is_used).collect(),
         })
     }
@@ -111,38 +97,29 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
 
 /// Stores new losses and acknowledged offsets. Losses are written first, so that a crash cannot
 /// leave only the lower offset.
-pub(crate) async fn store(
-    client: &Client,
-    slot: &str,
-    new: &UnstoredOffsets,
-) -> Result<(), tokio_postgres::Error> {
-    let lost: Vec<&str> = new.lost.keys().map(String::as_str).collect();
+pub(crate) async fn store(client: &impl Query, slot: &str, new: &UnstoredOffsets) -> SqlResult<()> {
+    let lost = Vec::from_iter(new.lost.keys().map(String::as_str));
     NoteKind::Lost
-        .write(
-            client,
-            slot,
-            lost.iter()
-                .map(|topic| (*topic, String::new()))
-                .collect::<Vec<_>>(),
-        )
+        .write(client, slot, lost.iter().zip(std::iter::repeat("")))
         .await?;
     NoteKind::Offset.delete(client, slot, &lost).await?;
-    let marks: Vec<_> = new
+    let marks = new
         .marks
         .iter()
-        .map(|(topic, mark)| (topic.as_str(), format!("{}/{}", mark.partition, mark.end)))
-        .collect();
-    NoteKind::Offset.write(client, slot, marks).await
+        .map(|(topic, mark)| (topic, format!("{}/{}", mark.partition, mark.end)));
+    NoteKind::Offset
+        .write(client, slot, Vec::from_iter(marks))
+        .await
 }
 
 /// Deletes the recorded loss of a topic, and its stored offset unless `keep_mark` says that it
 /// belongs to the current topic.
 pub(crate) async fn accept(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     topic: &str,
     keep_mark: bool,
-) -> Result<(), tokio_postgres::Error> {
+) -> SqlResult<()> {
     if !keep_mark {
         NoteKind::Offset.delete(client, slot, &[topic]).await?;
     }
@@ -151,24 +128,21 @@ pub(crate) async fn accept(
 
 /// Deletes the stored offsets of all topics, because those of another Kafka cluster cannot be
 /// compared with them.
-pub(crate) async fn delete_offsets(client: &Client, slot: &str) -> Result<()> {
-    let failed = |e| sql_error("could not delete the stored offsets of the topics", e);
-    let marks = NoteKind::Offset.read(client, slot).await.map_err(failed)?;
-    let topics: Vec<&str> = marks.keys().map(String::as_str).collect();
+pub(crate) async fn delete_offsets(client: &impl Query, slot: &str) -> Result<()> {
+    let what = "delete the stored offsets of the topics";
+    let marks = NoteKind::Offset.read(client, slot).await.could_not(what)?;
+    let topics = Vec::from_iter(marks.keys().map(String::as_str));
     NoteKind::Offset
         .delete(client, slot, &topics)
         .await
-        .map_err(failed)
+        .could_not(what)
 }
 
 /// Returns whether a worker might have read the stored offsets.
 ///
 /// If not, none can until the caller's transaction ends: a starting worker acquires the slot and
 /// updates the position row before it reads them.
-pub(crate) async fn has_worker(
-    transaction: &impl GenericClient,
-    slot: &str,
-) -> Result<bool, tokio_postgres::Error> {
+pub(crate) async fn has_worker(transaction: &impl Query, slot: &str) -> SqlResult<bool> {
     transaction
         .execute(
             "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR SHARE",

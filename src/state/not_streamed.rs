@@ -8,11 +8,13 @@ use std::fmt;
 
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::types::Json;
-use tokio_postgres::{Error, GenericClient};
 
-use crate::error::{self, Refusal};
+use crate::core::plural::counted_as;
+use crate::error::{Error, Refusal, Result};
 use crate::postgres::catalog::event::{EventSql, output};
-use crate::postgres::sql_error;
+use crate::postgres::{Query, SqlResult};
+
+const READ: &str = "read outbox_tailer.not_streamed";
 
 /// The hint that accompanies any message about events that were not streamed.
 pub(crate) const HINT: &str = "run `outbox-tailer backfill --not-streamed` to publish those that are still in the outbox table";
@@ -32,11 +34,7 @@ pub(crate) struct NotStreamedCount {
 
 impl fmt::Display for NotStreamedCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let events = if self.events == 1 {
-            "event was"
-        } else {
-            "events were"
-        };
+        let events = counted_as(self.events, "event was", "events were");
         let source = if self.is_exact {
             ""
         } else {
@@ -44,8 +42,7 @@ impl fmt::Display for NotStreamedCount {
         };
         write!(
             f,
-            "{} {events} not streamed by this replication slot (ids in outbox_tailer.not_streamed{source})",
-            self.events
+            "{events} not streamed by this replication slot (ids in outbox_tailer.not_streamed{source})"
         )
     }
 }
@@ -55,47 +52,36 @@ impl fmt::Display for NotStreamedCount {
 /// The worker's documented grants do not include this table. Without SELECT on it, the result is
 /// the number that the audit table reports as recorded, minus the number that `backfill
 /// --not-streamed` has published.
-pub(crate) async fn count(
-    client: &impl GenericClient,
-    slot: &str,
-) -> Result<NotStreamedCount, Error> {
+pub(crate) async fn count(client: &impl Query, slot: &str) -> SqlResult<NotStreamedCount> {
     let readable = "SELECT has_table_privilege('outbox_tailer.not_streamed', 'SELECT')";
     let is_readable: bool = client.query_one(readable, &[]).await?.get(0);
-    let mut counted: i64 = 0;
+    let mut events: i64 = 0;
     if is_readable {
         let sql = "SELECT count(*) FROM (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 LIMIT $2) events";
-        counted = client.query_one(sql, &[&slot, &COUNT_MAX]).await?.get(0);
-        if counted < COUNT_MAX {
-            return Ok(NotStreamedCount {
-                events: counted.unsigned_abs(),
-                is_readable,
-                is_exact: true,
-            });
-        }
+        events = client.query_one(sql, &[&slot, &COUNT_MAX]).await?.get(0);
     }
-    // Both `drop` and `handback` delete the slot's rows.
-    let sql = "SELECT coalesce(sum(CASE WHEN action <> 'backfill' THEN (detail->>'rows_not_streamed')::bigint
+    let is_exact = is_readable && events < COUNT_MAX;
+    if !is_exact {
+        // Both `drop` and `handback` delete the slot's rows.
+        let sql = "SELECT coalesce(sum(CASE WHEN action <> 'backfill' THEN (detail->>'rows_not_streamed')::bigint
                                         WHEN detail->'selection'->>'not_streamed' = 'true' THEN -(detail->>'published')::bigint
                                    END), 0)::bigint
                FROM outbox_tailer.audit
                WHERE slot = $1 AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit
                                          WHERE slot = $1 AND action IN ('drop', 'handback'))";
-    let estimate: i64 = client.query_one(sql, &[&slot]).await?.get(0);
+        events = events.max(client.query_one(sql, &[&slot]).await?.get(0));
+    }
     Ok(NotStreamedCount {
-        events: estimate.max(counted).unsigned_abs(),
+        events: events.unsigned_abs(),
         is_readable,
-        is_exact: false,
+        is_exact,
     })
 }
 
 /// Returns the message that `init` prints when it has recorded `rows` existing rows as not
 /// streamed.
 pub(crate) fn announcement(rows: u64) -> String {
-    let rows = if rows == 1 {
-        "1 row that is".to_owned()
-    } else {
-        format!("{rows} rows that are")
-    };
+    let rows = counted_as(rows, "row that is", "rows that are");
     format!(
         "{rows} already in the outbox table will not be published (recorded in outbox_tailer.not_streamed); {HINT}"
     )
@@ -105,15 +91,11 @@ pub(crate) fn announcement(rows: u64) -> String {
 const HAS_KEYS: &str = "EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('outbox_tailer.not_streamed') AND attname = 'content')";
 
 /// Returns whether the table lacks the columns that identify an event, and this role can add them.
-pub(crate) async fn needs_keys(client: &impl GenericClient) -> error::Result<bool> {
+pub(crate) async fn needs_keys(client: &impl Query) -> Result<bool> {
     let sql = format!(
         "SELECT NOT {HAS_KEYS} AND pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'outbox_tailer.not_streamed'::regclass"
     );
-    Ok(client.query_one(&sql, &[]).await.map_err(failed)?.get(0))
-}
-
-fn failed(e: Error) -> error::Error {
-    sql_error("could not read outbox_tailer.not_streamed", e)
+    client.one(READ, &sql, &[]).await
 }
 
 /// Returns the start of column `event_key`. It names the column, because the setting `key` can change.
@@ -141,11 +123,7 @@ pub(crate) fn entry(event: &EventSql) -> String {
 
 /// Records events as not streamed, and returns how many entries were new. `events` is a query whose
 /// columns include those of [`entry`].
-pub(crate) async fn record(
-    client: &impl GenericClient,
-    slot: &str,
-    events: &str,
-) -> Result<u64, Error> {
+pub(crate) async fn record(client: &impl Query, slot: &str, events: &str) -> SqlResult<u64> {
     let has_keys = client.query_one(&format!("SELECT {HAS_KEYS}"), &[]).await?;
     let columns = match has_keys.get(0) {
         true => "table_oid, event_id, event_key, content",
@@ -177,25 +155,24 @@ pub(crate) struct Entries {
 impl Entries {
     /// Returns `None` if none of the slots has an entry for the table.
     pub(crate) async fn read(
-        client: &impl GenericClient,
+        client: &impl Query,
         slots: &[&str],
         event: &EventSql,
-    ) -> error::Result<Option<Self>> {
+    ) -> Result<Option<Self>> {
         let slots = Vec::from_iter(slots.iter().map(|slot| escape_literal(slot))).join(", ");
         let of_table = format!("n.slot IN ({slots}) AND n.table_oid = {}::oid", event.table);
         let all = format!("FROM outbox_tailer.not_streamed n WHERE {of_table}");
         let sql = format!("SELECT EXISTS (SELECT {all}), {HAS_KEYS}");
-        let found = client.query_one(&sql, &[]).await.map_err(failed)?;
-        if !found.get::<_, bool>(0) {
+        let (has_entries, has_keys): (bool, _) = client.one(READ, &sql, &[]).await?;
+        if !has_entries {
             return Ok(None);
         }
-        let has_keys = found.get(1);
         let [id, key, _] = values(event);
         let mut of_row = format!("{all} AND n.event_id = {id}");
         if has_keys && !event.is_id_unique {
             let is_other = format!("NOT starts_with(n.event_key, {})", key_prefix(event));
             let sql = format!("SELECT EXISTS (SELECT {all} AND n.event_key <> '' AND {is_other})");
-            of_row += &match client.query_one(&sql, &[]).await.map_err(failed)?.get(0) {
+            of_row += &match client.one(READ, &sql, &[]).await? {
                 true => format!(" AND (n.event_key = {key} OR {is_other})"),
                 false => format!(" AND n.event_key = ANY (ARRAY['', {key}])"), // can use the index
             };
@@ -224,11 +201,7 @@ impl Entries {
         )
     }
 
-    pub(crate) async fn delete(
-        &self,
-        client: &impl GenericClient,
-        entries: &[Entry],
-    ) -> Result<u64, Error> {
+    pub(crate) async fn delete(&self, client: &impl Query, entries: &[Entry]) -> SqlResult<u64> {
         let sql = format!(
             "DELETE FROM outbox_tailer.not_streamed n USING jsonb_array_elements($1) e
              WHERE {} AND n.event_id = e->>0 AND {} = e->>1 AND {} = (e->>2)::bigint",
@@ -241,11 +214,7 @@ impl Entries {
     ///
     /// After a change to uuid, for example, an id recorded in upper case would no longer match its
     /// row.
-    pub(crate) async fn check_ids(
-        &self,
-        client: &impl GenericClient,
-        table: &str,
-    ) -> error::Result<()> {
+    pub(crate) async fn check_ids(&self, client: &impl Query, table: &str) -> Result<()> {
         let EventSql {
             id_name, id_type, ..
         } = &self.event;
@@ -254,14 +223,14 @@ impl Entries {
              WHERE {} AND n.event_id::{id_type}::text IS DISTINCT FROM n.event_id LIMIT 1",
             self.of_table
         );
-        let example = match client.query_opt(&sql, &[]).await {
+        let example = match client.optional::<String>(READ, &sql, &[]).await {
             Ok(None) => return Ok(()),
-            Ok(Some(row)) => format!(", such as {}", row.get::<_, String>(0)),
+            Ok(Some(id)) => format!(", such as {id}"),
             // SQLSTATE class 22 (data exception): a recorded id is not a valid value of the type.
-            Err(e) if e.code().is_some_and(|code| code.code().starts_with("22")) => String::new(),
-            Err(e) => return Err(failed(e)),
+            Err(e) if e.sqlstate().is_some_and(|code| code.starts_with("22")) => String::new(),
+            Err(e) => return Err(e),
         };
-        Err(error::Error::refusal(
+        Err(Error::refusal(
             Refusal::Columns,
             format!(
                 "column {id_name} of {table} now has type {id_type}, which does not preserve the text of the ids in outbox_tailer.not_streamed{example}: rows that were never streamed cannot be identified"
@@ -272,10 +241,10 @@ impl Entries {
 
 /// Deletes all events of these outbox tables from `outbox_tailer.not_streamed`.
 pub(crate) async fn delete_tables(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     tables: &[u32],
-) -> Result<u64, Error> {
+) -> SqlResult<u64> {
     let sql = "DELETE FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = ANY ($2)";
     client.execute(sql, &[&slot, &tables]).await
 }

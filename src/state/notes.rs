@@ -4,20 +4,28 @@
 //! migration nor a grant. The `slot` column of a note is `<slot>/<kind>/<name>/<value>`. A slot name cannot contain a slash
 //! (`ReplicationSlotValidateName`), so no release mistakes a note for a watermark.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt::Display};
 
 use postgres_protocol::escape::escape_literal;
-use tokio_postgres::{Error, GenericClient};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio_postgres::Client;
 
-#[derive(Debug, Clone, Copy)]
+use super::{audit, refusal::LastRefusal, schema};
+use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent, quote};
+use crate::error::Result;
+use crate::postgres::{CouldNot, Query, SqlResult, encoding::storable_json};
+
+#[derive(Clone, Copy, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum NoteKind {
     /// An acknowledged offset of a topic: see [`crate::state::lost_topics`].
     Offset,
     /// A topic that has lost records.
     Lost,
-    /// The event that blocks the stream: see [`crate::state::blocked`].
+    /// The event that blocks the stream: see [`BlockedEvent`].
     Blocked,
-    /// The Avro schema of a subject's keys: see [`crate::state::key_schemas`].
+    /// The Avro schema of a subject's keys: see [`KeySchema`].
     KeySchema,
     /// The number of streamed events with an expired timestamp: see [`crate::state::expired`].
     Expired,
@@ -25,22 +33,15 @@ pub(crate) enum NoteKind {
 
 impl NoteKind {
     fn prefix(self, slot: &str) -> String {
-        let kind = match self {
-            NoteKind::Offset => "offset",
-            NoteKind::Lost => "lost",
-            NoteKind::Blocked => "blocked",
-            NoteKind::KeySchema => "key_schema",
-            NoteKind::Expired => "expired",
-        };
-        format!("{slot}/{kind}/")
+        format!("{slot}/{self}/")
     }
 
     /// Returns the value of each note, by name.
     pub(crate) async fn read(
         self,
-        client: &impl GenericClient,
+        client: &impl Query,
         slot: &str,
-    ) -> Result<BTreeMap<String, String>, Error> {
+    ) -> SqlResult<BTreeMap<String, String>> {
         let sql = "SELECT substr(slot, length($1) + 1) FROM outbox_tailer.watermark WHERE starts_with(slot, $1)";
         let rows = client.query(sql, &[&self.prefix(slot)]).await?;
         let notes = rows
@@ -54,14 +55,14 @@ impl NoteKind {
     /// Replaces the notes with these names, in one statement. A name must not contain a slash.
     pub(crate) async fn write(
         self,
-        client: &impl GenericClient,
+        client: &impl Query,
         slot: &str,
-        notes: impl IntoIterator<Item = (&str, String)>,
-    ) -> Result<(), Error> {
+        notes: impl IntoIterator<Item = (impl Display, impl Display)>,
+    ) -> SqlResult<()> {
         let prefix = self.prefix(slot);
-        let (names, rows): (Vec<&str>, Vec<String>) = notes
+        let (names, rows): (Vec<_>, Vec<_>) = notes
             .into_iter()
-            .map(|(name, value)| (name, format!("{prefix}{name}/{value}")))
+            .map(|(name, value)| (name.to_string(), format!("{prefix}{name}/{value}")))
             .unzip();
         if names.is_empty() {
             return Ok(());
@@ -80,10 +81,10 @@ impl NoteKind {
     /// Deletes the notes with these names.
     pub(crate) async fn delete(
         self,
-        client: &impl GenericClient,
+        client: &impl Query,
         slot: &str,
         names: &[&str],
-    ) -> Result<(), Error> {
+    ) -> SqlResult<()> {
         if names.is_empty() {
             return Ok(());
         }
@@ -99,4 +100,198 @@ impl NoteKind {
 pub(crate) fn delete_sql(slot: &str) -> String {
     let prefix = escape_literal(&format!("{slot}/"));
     format!("DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, {prefix})")
+}
+
+/// The name of the note of a blocked event; each slot has at most one.
+const OLDEST: &str = "oldest";
+/// The key is truncated to this length, because a note must fit into an index entry and the key is
+/// only displayed.
+const KEY_CHARACTERS: usize = 100;
+/// From this size on, the description mentions the broker's request limit.
+const LARGE_BYTES: u32 = 65_536;
+
+/// The oldest event that Kafka does not accept, when nothing proves that the event is at fault. It
+/// serializes to the detail of a `skip` audit record.
+///
+/// The worker keeps retrying and never applies `on_poison` to such an event. It stores it so that an operator can `skip` it,
+/// but never suggests that: in an outage, the oldest event is a healthy one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BlockedEvent {
+    pub event_id: String,
+    pub table: String,
+    pub key: Option<String>,
+    commit_lsn: String,
+    ordinal: u64,
+    /// The size of key, value and headers; `None` if the record was not built yet.
+    bytes: Option<u32>,
+}
+
+impl BlockedEvent {
+    pub(crate) fn new(event: &UnpublishableEvent, bytes: Option<u32>) -> Self {
+        // A binary key may contain NUL, which jsonb cannot store.
+        let shown = |key: &String| {
+            key.chars()
+                .filter(|c| *c != '\0')
+                .take(KEY_CHARACTERS)
+                .collect()
+        };
+        BlockedEvent {
+            event_id: event.event_id.clone(),
+            table: event.table.clone(),
+            key: event.key.as_ref().map(shown),
+            commit_lsn: event.place.commit_lsn.to_string(),
+            ordinal: event.place.ordinal,
+            bytes,
+        }
+    }
+
+    fn place(&self) -> Option<EventPosition> {
+        Some(EventPosition {
+            commit_lsn: self.commit_lsn.parse().ok()?,
+            ordinal: self.ordinal,
+        })
+    }
+
+    /// Appends the event's description to the reason why publishing is blocked.
+    pub(crate) fn append_to(&self, reason: impl Into<Diagnostic>) -> Diagnostic {
+        reason.into().with_detail_after("; ", self.describe())
+    }
+
+    /// Names the event and its size.
+    pub(crate) fn describe(&self) -> String {
+        let size = match self.bytes {
+            None => String::new(),
+            Some(bytes @ ..LARGE_BYTES) => format!(" ({bytes} bytes)"),
+            Some(bytes) => format!(
+                " ({bytes} bytes; a broker closes the connection if a request exceeds socket.request.max.bytes)"
+            ),
+        };
+        format!(
+            "the oldest blocked event is {} of {}{size}",
+            quote::value(&self.event_id),
+            quote::text(&self.table)
+        )
+    }
+
+    /// Returns the event in the format that `skip` takes from a halted worker.
+    pub(crate) fn as_refusal(&self) -> LastRefusal {
+        LastRefusal::read(json!({ "kind": "poison", "detail": self }))
+    }
+
+    /// Replaces the slot's stored event.
+    pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
+        let what = "record the blocked event";
+        let event = storable_json(client, json!(self)).await.could_not(what)?;
+        NoteKind::Blocked
+            .write(client, slot, [(OLDEST, event)])
+            .await
+            .could_not(what)
+    }
+
+    /// Deletes the slot's stored event.
+    pub(crate) async fn clear(client: &Client, slot: &str) -> Result<()> {
+        NoteKind::Blocked
+            .delete(client, slot, &[OLDEST])
+            .await
+            .could_not("delete the record of the blocked event")
+    }
+
+    /// Returns the stored event, unless `position` has passed it.
+    pub(crate) async fn read(client: &Client, slot: &str, position: Lsn) -> Result<Option<Self>> {
+        let notes = NoteKind::Blocked
+            .read(client, slot)
+            .await
+            .could_not("read the blocked event")?;
+        Ok(notes.get(OLDEST).and_then(|note| {
+            let event: Self = serde_json::from_str(note).ok()?;
+            (event.place()?.commit_lsn >= position).then_some(event)
+        }))
+    }
+
+    /// Returns whether an operator has skipped the event.
+    pub(crate) async fn is_skipped(&self, client: &Client, slot: &str) -> Result<bool> {
+        let skips = audit::skips(client, slot).await?;
+        Ok(skips.iter().any(|(place, id)| {
+            self.place() == Some(*place) && quote::is_stored_as(&self.event_id, id)
+        }))
+    }
+}
+
+/// The end of a key schema's note if the keys omit their length.
+const WITHOUT_LENGTH: &str = " without_length";
+
+/// The schema with which a slot encodes the keys of a subject.
+///
+/// The id of the schema is part of an Avro key's bytes, so another schema would move keys to other
+/// partitions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct KeySchema {
+    pub version: u32,
+    pub id: u32,
+    /// Whether the schema is `bytes`, and the keys have no length prefix. Earlier releases always wrote one.
+    pub omits_length: bool,
+}
+
+/// Returns the recorded schema, or `None` if the slot has not published a key of this subject.
+pub(crate) async fn key_schema(
+    client: &Client,
+    slot: &str,
+    subject: &str,
+) -> Result<Option<KeySchema>> {
+    if !schema::exists(client).await? {
+        return Ok(None);
+    }
+    let notes = NoteKind::KeySchema
+        .read(client, slot)
+        .await
+        .could_not("read the recorded schemas of the keys")?;
+    Ok(find_key_schema(&notes, subject))
+}
+
+/// Records `new`, unless another process has changed the record since [`key_schema`] returned
+/// `expected`. Returns whether it did.
+pub(crate) async fn replace_key_schema(
+    client: &mut Client,
+    slot: &str,
+    subject: &str,
+    expected: Option<KeySchema>,
+    new: KeySchema,
+) -> Result<bool> {
+    let replace = async {
+        let transaction = client.transaction().await?;
+        let lock =
+            "SELECT pg_advisory_xact_lock(hashtextextended('outbox-tailer keys ' || $1::text, 0))";
+        transaction.execute(lock, &[&slot]).await?;
+        if find_key_schema(
+            &NoteKind::KeySchema.read(&transaction, slot).await?,
+            subject,
+        ) != expected
+        {
+            return Ok(false);
+        }
+        let end = if new.omits_length { WITHOUT_LENGTH } else { "" };
+        let note = (
+            note_name(subject),
+            format!("{} {}{end}", new.version, new.id),
+        );
+        NoteKind::KeySchema
+            .write(&transaction, slot, [note])
+            .await?;
+        transaction.commit().await.and(Ok(true))
+    };
+    replace.await.could_not("record the schema of the keys")
+}
+
+fn find_key_schema(notes: &BTreeMap<String, String>, subject: &str) -> Option<KeySchema> {
+    let note = notes.get(&note_name(subject))?;
+    let (version, id) = note.trim_end_matches(WITHOUT_LENGTH).split_once(' ')?;
+    Some(KeySchema {
+        version: version.parse().ok()?,
+        id: id.parse().ok()?,
+        omits_length: note.ends_with(WITHOUT_LENGTH),
+    })
+}
+
+fn note_name(subject: &str) -> String {
+    subject.replace('%', "%25").replace('/', "%2F")
 }

@@ -24,48 +24,31 @@
 use std::collections::BTreeMap;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
-use tokio_postgres::{Client, GenericClient};
 
 use crate::config::TableConfig;
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED, SharedOwnership};
-use crate::core::plural::counted;
-use crate::core::{Lsn, Source};
+use crate::core::{Lsn, Source, plural::counted};
 use crate::error::{Error, ErrorKind, Result};
-use crate::postgres::catalog::descriptor::table_parameters;
-use crate::postgres::sql_error;
+use crate::postgres::{Query, SqlResult, apply, catalog::descriptor::table_parameters, from_row};
+
+const READ: &str = "read the cutover state from outbox_tailer.ownership";
 
 /// The default ownership column, in which pollers record when they delivered a row.
 pub(crate) const POLLERS_COLUMN: &str = "published_at";
 
 /// The stage that an outbox has reached in a cutover or handback.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum OwnershipPhase {
     /// The pollers are delivering their remaining rows, and streaming has not started.
     Draining,
     /// The worker delivers all new rows.
+    #[strum(serialize = "ours")]
     Streaming,
     /// The worker is publishing the remaining stream-owned rows, and new rows are held back.
     Returning,
     /// The pollers deliver again, and nothing is streamed.
     Returned,
-}
-
-impl OwnershipPhase {
-    const ALL: [OwnershipPhase; 4] = [
-        OwnershipPhase::Draining,
-        OwnershipPhase::Streaming,
-        OwnershipPhase::Returning,
-        OwnershipPhase::Returned,
-    ];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            OwnershipPhase::Draining => "draining",
-            OwnershipPhase::Streaming => "ours",
-            OwnershipPhase::Returning => "returning",
-            OwnershipPhase::Returned => "returned",
-        }
-    }
 }
 
 /// The warning that the worker, `status` and `check` show during a handback, since an interrupted
@@ -89,23 +72,21 @@ pub(crate) struct Ownership {
 impl Ownership {
     /// Reads the cutover state of a slot. Returns `None` if its tables were never taken over from
     /// pollers.
-    pub(crate) async fn read(client: &impl GenericClient, slot: &str) -> Result<Option<Self>> {
+    pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<Self>> {
         let sql = "SELECT phase, fence_lsn, table_oid::oid, column_name FROM outbox_tailer.ownership WHERE slot = $1";
-        let rows = client.query(sql, &[&slot]).await.map_err(read_error)?;
-        let Some(first) = rows.first() else {
+        let rows: Vec<(String, _, _, _)> = client.rows(READ, sql, &[&slot]).await?;
+        let Some((phase, cutover_lsn, ..)) = rows.first() else {
             return Ok(None);
         };
-        let phase = OwnershipPhase::ALL
-            .into_iter()
-            .find(|phase| phase.name() == first.get::<_, &str>(0));
-        Ok(Some(Ownership {
+        Ok(Some(Self {
             slot: slot.to_owned(),
             phase: phase
-                .ok_or_else(|| Error::bug("outbox_tailer.ownership contains an unknown phase"))?,
-            cutover_lsn: first.get(1),
+                .parse()
+                .map_err(|_| Error::bug("outbox_tailer.ownership contains an unknown phase"))?,
+            cutover_lsn: *cutover_lsn,
             columns: rows
-                .iter()
-                .map(|row| (row.get(2), OwnerColumn(row.get(3))))
+                .into_iter()
+                .map(|(.., table, column)| (table, OwnerColumn(column)))
                 .collect(),
         }))
     }
@@ -124,76 +105,67 @@ impl Ownership {
 
     /// Returns a standby error, which says when streaming will start, while the pollers still
     /// deliver the outbox.
-    pub(crate) async fn allows_stream(&self, client: &Client) -> Result<()> {
-        let standby = |text: String| Err(Error::new(ErrorKind::Standby, text));
-        match (self.phase, self.cutover_lsn) {
-            (OwnershipPhase::Streaming | OwnershipPhase::Returning, _) => Ok(()),
-            (OwnershipPhase::Returned, _) => {
-                standby("the outbox was returned to the pollers by `outbox-tailer handback`".to_owned())
+    pub(crate) async fn allows_stream(&self, client: &impl Query) -> Result<()> {
+        let reason = match self.phase {
+            OwnershipPhase::Streaming | OwnershipPhase::Returning => return Ok(()),
+            OwnershipPhase::Returned => {
+                "the outbox was returned to the pollers by `outbox-tailer handback`"
             }
-            (OwnershipPhase::Draining, None) => {
-                standby("pollers deliver the outbox until `outbox-tailer cutover` has finished".to_owned())
+            _ if self.cutover_lsn.is_none() => {
+                "pollers deliver the outbox until `outbox-tailer cutover` has finished"
             }
-            (OwnershipPhase::Draining, Some(_)) if !self.may_count(client).await? => standby(
+            _ if !self.may_count(client).await? => {
                 "streaming starts once `outbox-tailer cutover` has seen the pollers deliver their remaining rows (this role lacks the privilege to read the ownership column)"
-                    .to_owned(),
-            ),
-            (OwnershipPhase::Draining, Some(_)) => match self.pending(client).await? {
-                0 => Ok(()),
-                n => standby(format!(
+            }
+            _ => match self.pending(client).await? {
+                0 => return Ok(()),
+                pending => &format!(
                     "streaming starts once the pollers have delivered {}; if they find none, check the output of `outbox-tailer cutover`",
-                    counted(n, "pending event")
-                )),
+                    counted(pending, "pending event")
+                ),
             },
-        }
+        };
+        Err(Error::new(ErrorKind::Standby, reason))
     }
 
     /// Returns whether this role may read the ownership columns.
-    pub(crate) async fn may_count(&self, client: &Client) -> Result<bool> {
+    pub(crate) async fn may_count(&self, client: &impl Query) -> Result<bool> {
         let sql = "SELECT coalesce(bool_and(has_schema_privilege(c.relnamespace, 'USAGE')
                                             AND coalesce(has_column_privilege(c.oid, a.attnum, 'SELECT'), false)), false)
                    FROM outbox_tailer.ownership o JOIN pg_class c ON c.oid = o.table_oid
                    LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname::text = o.column_name::text
                    WHERE o.slot = $1";
-        Ok(client
-            .query_one(sql, &[&self.slot])
-            .await
-            .map_err(read_error)?
-            .get(0))
+        client.one(READ, sql, &[&self.slot]).await
     }
 
     /// Counts the rows that the pollers have not delivered yet.
-    pub(crate) async fn pending(&self, client: &impl GenericClient) -> Result<u64> {
+    pub(crate) async fn pending(&self, client: &impl Query) -> Result<u64> {
         self.count(client, OwnerColumn::is_pending).await
     }
 
     /// Counts the rows that the stream ignores and that no poller has delivered yet.
-    pub(crate) async fn held(&self, client: &impl GenericClient) -> Result<u64> {
+    pub(crate) async fn held(&self, client: &impl Query) -> Result<u64> {
         self.count(client, OwnerColumn::is_held).await
     }
 
     /// Counts the stream-owned rows, whether published or not.
-    pub(crate) async fn stream_owned(&self, client: &impl GenericClient) -> Result<u64> {
+    pub(crate) async fn stream_owned(&self, client: &impl Query) -> Result<u64> {
         self.count(client, OwnerColumn::is_stream_owned).await
     }
 
-    async fn count(
-        &self,
-        client: &impl GenericClient,
-        which: fn(&OwnerColumn) -> String,
-    ) -> Result<u64> {
+    async fn count(&self, client: &impl Query, which: fn(&OwnerColumn) -> String) -> Result<u64> {
         let mut all = 0;
         for (table, column) in &self.columns {
-            let Some(name) = name(client, *table).await? else {
-                continue;
-            };
-            let sql = format!("SELECT count(*) FROM {name} r WHERE {}", which(column));
-            let row = client.query_one(&sql, &[]).await;
-            all += row
-                .map_err(|e| sql_error("could not count the events in the outbox", e))?
-                .get::<_, i64>(0);
+            // The table might have been dropped.
+            let sql = "SELECT oid::regclass::text FROM pg_class WHERE oid = $1";
+            if let Some(name) = client.optional::<String>(READ, sql, &[table]).await? {
+                let sql = format!("SELECT count(*) FROM {name} r WHERE {}", which(column));
+                all += client
+                    .one::<u64>("count the events in the outbox", &sql, &[])
+                    .await?;
+            }
         }
-        Ok(all.unsigned_abs())
+        Ok(all)
     }
 
     /// Enters the streaming phase. Call it once no row is pending; the cutover trigger prevents new
@@ -201,24 +173,24 @@ impl Ownership {
     ///
     /// Both the worker and `cutover` may call it. Returns a transient error if another command has
     /// changed the phase.
-    pub(crate) async fn take_over(&mut self, client: &impl GenericClient) -> Result<()> {
+    pub(crate) async fn take_over(&mut self, client: &impl Query) -> Result<()> {
         let sql = "UPDATE outbox_tailer.ownership SET phase = 'ours'
                    WHERE slot = $1 AND phase = 'draining' AND fence_lsn IS NOT NULL";
-        let taken = client.execute(sql, &[&self.slot]).await;
-        taken.map_err(|e| {
-            sql_error(
-                "could not record that the worker has taken over the outbox",
-                e,
+        client
+            .run(
+                "record that the worker has taken over the outbox",
+                sql,
+                &[&self.slot],
+            )
+            .await?;
+        let now = Self::read(client, &self.slot)
+            .await?
+            .filter(|now| now.phase == OwnershipPhase::Streaming);
+        *self = now.ok_or_else(|| {
+            Error::transient(
+                "a concurrent cutover or handback has changed the ownership of the outbox",
             )
         })?;
-        match Self::read(client, &self.slot).await? {
-            Some(now) if now.phase == OwnershipPhase::Streaming => *self = now,
-            _ => {
-                return Err(Error::transient(
-                    "a concurrent cutover or handback has changed the ownership of the outbox",
-                ));
-            }
-        }
         Ok(())
     }
 }
@@ -226,33 +198,23 @@ impl Ownership {
 /// Records the start of a cutover. Call it in the transaction that creates the position row, so
 /// that no worker streams rows that the pollers deliver.
 pub(crate) async fn begin(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     tables: &[u32],
     column: &str,
 ) -> Result<()> {
-    let failed = |e| sql_error("could not record the cutover in outbox_tailer.ownership", e);
-    let forget = "DELETE FROM outbox_tailer.ownership WHERE slot = $1 OR table_oid = ANY ($2)";
-    client
-        .execute(forget, &[&slot, &tables])
-        .await
-        .map_err(failed)?;
-    let insert = "INSERT INTO outbox_tailer.ownership (slot, table_oid, column_name, phase)
-                  SELECT $1, table_oid, $3, 'draining' FROM unnest($2::oid[]) table_oid";
-    client
-        .execute(insert, &[&slot, &tables, &column])
-        .await
-        .map_err(failed)?;
-    Ok(())
+    let what = "record the cutover in outbox_tailer.ownership";
+    let sql = "DELETE FROM outbox_tailer.ownership WHERE slot = $1 OR table_oid = ANY ($2)";
+    client.run(what, sql, &[&slot, &tables]).await?;
+    let sql = "INSERT INTO outbox_tailer.ownership (slot, table_oid, column_name, phase)
+               SELECT $1, table_oid, $3, 'draining' FROM unnest($2::oid[]) table_oid";
+    client.write(what, sql, &[&slot, &tables, &column]).await
 }
 
 /// Stores the current WAL position as the cutover LSN and returns it. The caller holds the table
 /// lock, so transactions that wrote without the trigger commit before that LSN and all others after
 /// it.
-pub(crate) async fn set_cutover_lsn(
-    client: &impl GenericClient,
-    slot: &str,
-) -> Result<Option<Lsn>, tokio_postgres::Error> {
+pub(crate) async fn set_cutover_lsn(client: &impl Query, slot: &str) -> SqlResult<Option<Lsn>> {
     let fence =
         "UPDATE outbox_tailer.ownership SET phase = 'draining', fence_lsn = pg_current_wal_insert_lsn()
                  WHERE slot = $1 RETURNING fence_lsn";
@@ -260,63 +222,47 @@ pub(crate) async fn set_cutover_lsn(
     Ok(fences.first().map(|row| row.get(0)))
 }
 
-/// Moves the cutover LSN to `to`, if the slot has one.
-pub(crate) async fn move_cutover_lsn(
-    client: &impl GenericClient,
-    slot: &str,
-    to: Lsn,
-) -> Result<()> {
-    let fence = "UPDATE outbox_tailer.ownership SET fence_lsn = $2 WHERE slot = $1 AND fence_lsn IS NOT NULL";
-    let moved = client.execute(fence, &[&slot, &to]).await;
-    moved
-        .map(drop)
-        .map_err(|e| sql_error("could not update the cutover LSN", e))
-}
-
 /// Returns the UPDATE that moves a slot from phase `from` to phase `to`.
 pub(crate) fn change_phase_sql(slot: &str, from: OwnershipPhase, to: OwnershipPhase) -> String {
     format!(
-        "UPDATE outbox_tailer.ownership SET phase = {} WHERE slot = {} AND phase = {}",
-        escape_literal(to.name()),
-        escape_literal(slot),
-        escape_literal(from.name())
+        "UPDATE outbox_tailer.ownership SET phase = '{to}' WHERE slot = {} AND phase = '{from}'",
+        escape_literal(slot)
     )
 }
 
 /// Cancels a cutover after which streaming has not started, and returns whether there was one.
 /// Clearing the cutover LSN records that the stream-owned rows were never delivered.
-pub(crate) async fn cancel_cutover(client: &Client, slot: &str) -> Result<bool> {
+pub(crate) async fn cancel_cutover(client: &impl Query, slot: &str) -> Result<bool> {
     let give_up = "UPDATE outbox_tailer.ownership SET phase = 'returned', fence_lsn = NULL
                    WHERE slot = $1 AND phase = 'draining'";
-    let given_up = client.execute(give_up, &[&slot]).await;
-    Ok(given_up
-        .map_err(|e| sql_error("could not cancel the cutover in outbox_tailer.ownership", e))?
+    Ok(client
+        .run(
+            "cancel the cutover in outbox_tailer.ownership",
+            give_up,
+            &[&slot],
+        )
+        .await?
         > 0)
 }
 
 /// Returns the name of another slot that has taken over one of the tables from its pollers.
 pub(crate) async fn other_owner(
-    client: &Client,
+    client: &impl Query,
     slot: &str,
     tables: &[u32],
 ) -> Result<Option<String>> {
     let others = "SELECT slot FROM outbox_tailer.ownership
                   WHERE slot <> $1 AND table_oid = ANY ($2) AND phase <> 'returned' LIMIT 1";
-    let other = client
-        .query_opt(others, &[&slot, &tables])
-        .await
-        .map_err(read_error)?;
-    Ok(other.map(|row| row.get(0)))
+    client.optional(READ, others, &[&slot, &tables]).await
 }
 
 /// Returns whether `outbox_tailer.ownership` exists. Older schema versions lack it.
-pub(crate) async fn table_exists(client: &Client) -> Result<bool> {
-    let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-               WHERE n.nspname = 'outbox_tailer' AND c.relname = 'ownership')";
-    Ok(client.query_one(sql, &[]).await.map_err(read_error)?.get(0))
+pub(crate) async fn table_exists(client: &impl Query) -> Result<bool> {
+    super::schema::is_in_catalogs(client, "ownership").await
 }
 
 /// The objects of a slot that still exist after its outbox was handed back to the pollers.
+#[apply(from_row)]
 pub(crate) struct HandbackRemains {
     pub has_row: bool,
     pub has_slot: bool,
@@ -325,26 +271,19 @@ pub(crate) struct HandbackRemains {
 /// Returns the slot's remaining objects if its tables were handed back to pollers. Returns `None`
 /// otherwise, or if the ownership column was dropped, which means that the pollers are gone.
 pub(crate) async fn returned(
-    client: &Client,
+    client: &impl Query,
     slot: &str,
     tables: &[TableConfig],
 ) -> Result<Option<HandbackRemains>> {
-    let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.position p WHERE p.slot = o.slot),
-                      EXISTS (SELECT FROM pg_replication_slots s WHERE s.slot_name::text = o.slot)
+    let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.position p WHERE p.slot = o.slot) AS has_row,
+                      EXISTS (SELECT FROM pg_replication_slots s WHERE s.slot_name::text = o.slot) AS has_slot
                FROM outbox_tailer.ownership o
                JOIN pg_attribute a ON a.attrelid = o.table_oid AND a.attname::text = o.column_name AND NOT a.attisdropped
                JOIN pg_class c ON c.oid = o.table_oid JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE o.slot = $1 AND o.phase = 'returned'
                  AND (n.nspname::text, c.relname::text) IN (SELECT * FROM unnest($2::text[], $3::text[])) LIMIT 1";
     let (schemas, names) = table_parameters(tables);
-    let found = client
-        .query_opt(sql, &[&slot, &schemas, &names])
-        .await
-        .map_err(read_error)?;
-    Ok(found.map(|row| HandbackRemains {
-        has_row: row.get(0),
-        has_slot: row.get(1),
-    }))
+    client.optional(READ, sql, &[&slot, &schemas, &names]).await
 }
 
 /// Returns the DELETE that removes a slot's cutover state.
@@ -357,32 +296,15 @@ pub(crate) fn delete_sql(slot: &str) -> String {
 
 /// Deletes the state of a cutover that `handback` undid. It does not apply to a slot that is set
 /// up without pollers.
-pub(crate) async fn delete_returned(client: &impl GenericClient, slot: &str) -> Result<()> {
+pub(crate) async fn delete_returned(client: &impl Query, slot: &str) -> Result<()> {
     let forget = "DELETE FROM outbox_tailer.ownership WHERE slot = $1 AND (phase = 'returned' OR fence_lsn IS NULL)";
-    let forgotten = client.execute(forget, &[&slot]).await;
-    forgotten.map(drop).map_err(|e| {
-        sql_error(
-            "could not delete the earlier cutover from outbox_tailer.ownership",
-            e,
+    client
+        .write(
+            "delete the earlier cutover from outbox_tailer.ownership",
+            forget,
+            &[&slot],
         )
-    })
-}
-
-/// Returns a table's name, quoted for SQL, or `None` if the table was dropped.
-async fn name(client: &impl GenericClient, table: u32) -> Result<Option<String>> {
-    let sql = "SELECT oid::regclass::text FROM pg_class WHERE oid = $1";
-    Ok(client
-        .query_opt(sql, &[&table])
         .await
-        .map_err(read_error)?
-        .map(|row| row.get(0)))
-}
-
-fn read_error(e: tokio_postgres::Error) -> Error {
-    sql_error(
-        "could not read the cutover state from outbox_tailer.ownership",
-        e,
-    )
 }
 
 /// The ownership column of an outbox table, which records whether the pollers or the worker deliver
@@ -398,14 +320,10 @@ impl OwnerColumn {
     /// Returns the ownership column of the table with this OID, or `None` if every row is
     /// stream-owned. A completed handback is ignored, because it says nothing about the rows of
     /// another slot.
-    pub(crate) async fn of(client: &impl GenericClient, table: u32) -> Result<Option<Self>> {
+    pub(crate) async fn of(client: &impl Query, table: u32) -> Result<Option<Self>> {
         let sql = "SELECT column_name FROM outbox_tailer.ownership o WHERE table_oid = $1
                      AND (phase <> 'returned' OR EXISTS (SELECT FROM outbox_tailer.position p WHERE p.slot = o.slot))";
-        Ok(client
-            .query_opt(sql, &[&table])
-            .await
-            .map_err(read_error)?
-            .map(|row| OwnerColumn(row.get(0))))
+        Ok(client.optional(READ, sql, &[&table]).await?.map(Self))
     }
 
     pub(crate) fn name(&self) -> &str {

@@ -3,19 +3,16 @@
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use tokio_postgres::types::{Json, ToSql};
-use tokio_postgres::{Client, GenericClient, Row};
+use tokio_postgres::{Client, Row, types::Json};
 
-use crate::core::event::Outbox;
-use crate::core::outbox::ColumnName;
-use crate::core::pgoutput::texts;
-use crate::core::{Diagnostic, Lsn, quote};
+use super::quarantine;
+use crate::core::pgoutput::{Column, Message, Value, decode, encode, texts};
+use crate::core::{event::Outbox, outbox::ColumnName, quote};
 use crate::error::{Error, Result};
-use crate::postgres::encoding::storable;
-use crate::postgres::sql_error;
+use crate::postgres::{CouldNot, Query, apply, encoding::storable, from_row, query::Params};
 
-mod added_columns;
+const READ: &str = "read the parked events";
+const REQUEST: &str = "record the request to retry or skip parked events";
 
 /// The stored copy of a parked event.
 pub(crate) struct ParkedCopy {
@@ -29,12 +26,95 @@ pub(crate) struct ParkedCopy {
     pub missing: Option<ColumnName>,
 }
 
+/// A current column of an outbox table.
+#[apply(from_row)]
+struct TableColumn {
+    name: String,
+    type_oid: u32,
+    /// The value in rows that are older than the column, if `is_known`.
+    value: Option<String>,
+    is_known: bool,
+}
+
+/// Reads the columns of table `$1` from the catalog, because the worker's role need not be able to read the rows.
+///
+/// ADD COLUMN keeps a constant default in `attmissingval` until the table is rewritten (PostgreSQL manual, "pg_attribute").
+/// Without that, the value is known only if the column has no default of any kind.
+const TABLE_COLUMNS_SQL: &str = "
+SELECT attname::text AS name, atttypid AS type_oid, array_to_string(attmissingval, '') AS value,
+       atthasmissing OR NOT (atthasdef OR attnotnull OR typdefault IS NOT NULL) AS is_known
+FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
+
+impl ParkedCopy {
+    /// Appends the required columns that were added to the table after the event was parked. Returns the first one whose
+    /// value is not certain, and then changes nothing.
+    fn add_columns(&mut self, table: &[TableColumn], outbox: &Outbox) -> Option<ColumnName> {
+        let (Ok(Message::Relation(mut copy)), Ok(Message::Insert { new, .. })) =
+            (decode(&self.relation), decode(&self.message))
+        else {
+            return None;
+        };
+        // If a column of the copy is missing, a new column might be that one renamed.
+        let is_extended = table
+            .iter()
+            .zip(&copy.columns)
+            .all(|(now, then)| now.name == then.name);
+        let added = table
+            .get(copy.columns.len()..)
+            .filter(|_| is_extended)
+            .unwrap_or_default();
+        // A default cannot stand in for the id, key or payload that the event was written with.
+        let is_usable = |added: &&TableColumn| {
+            added.is_known
+                && ![&outbox.id, &outbox.key, &outbox.payload]
+                    .into_iter()
+                    .filter_map(|own| outbox.member(own).map_or(Some(own), |m| m.column.as_ref()))
+                    .any(|own| own.0.contains(&added.name))
+        };
+        let mut values = Vec::new();
+        for (names, may_miss) in outbox.columns() {
+            if may_miss
+                || copy
+                    .columns
+                    .iter()
+                    .any(|column| names.0.contains(&column.name))
+            {
+                continue;
+            }
+            let found = names
+                .0
+                .iter()
+                .find_map(|name| added.iter().find(|added| added.name == *name));
+            let Some(found) = found.filter(is_usable) else {
+                return Some(names);
+            };
+            copy.columns.push(Column {
+                name: found.name.clone(),
+                type_oid: found.type_oid,
+            });
+            values.push(found.value.as_deref().map(str::as_bytes));
+        }
+        if !values.is_empty() {
+            let stored = new.values().map(|value| match value {
+                Value::Text(text) => Some(text),
+                _ => None,
+            });
+            let mut filled = Vec::new();
+            encode::insert(copy.oid, stored.chain(values), &mut filled);
+            (self.relation, self.message) = (copy.encode(), filled);
+        }
+        None
+    }
+}
+
 /// Identifies a parked event by id, commit time in microseconds, and ordinal. The id alone can be reused after a failover, or
 /// after the table was recreated.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct RetryMark(pub i64, pub i64, pub Option<i64>);
 
 /// The parked events of one key, or one event without a key.
+#[apply(from_row)]
 pub(crate) struct ParkedKey {
     pub table: u32,
     pub key: Option<Vec<u8>>,
@@ -43,18 +123,10 @@ pub(crate) struct ParkedKey {
     pub sizes: Vec<i64>,
 }
 
-fn failed(e: tokio_postgres::Error) -> Error {
-    sql_error("could not read the parked events", e)
-}
-
 /// Returns whether an operator's request to retry or skip a parked event is pending.
 pub(crate) async fn has_request(client: &Client, slot: &str) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE slot = $1 AND wanted IS NOT NULL)";
-    Ok(client
-        .query_one(sql, &[&slot])
-        .await
-        .map_err(failed)?
-        .get(0))
+    client.one(READ, sql, &[&slot]).await
 }
 
 /// The worker's access to parked events. Every change fails once another worker has taken over the
@@ -84,23 +156,11 @@ impl ParkedStore<'_> {
 
     /// Returns the keys to retry, the oldest first.
     pub(crate) async fn requested(&self) -> Result<Vec<ParkedKey>> {
-        let sql =
-            "SELECT table_oid::oid, key, array_agg(id ORDER BY id), array_agg(bytes ORDER BY id)
+        let sql = "SELECT table_oid::oid AS \"table\", key, array_agg(id ORDER BY id) AS ids, array_agg(bytes ORDER BY id) AS sizes
                    FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'
                    GROUP BY table_oid::oid, key, CASE WHEN key IS NULL THEN id END
                    HAVING bool_or(wanted = 'retry') ORDER BY min(id)";
-        let found = self
-            .client
-            .query(sql, &[&self.slot])
-            .await
-            .map_err(failed)?;
-        let key = |row: &Row| ParkedKey {
-            table: row.get(0),
-            key: row.get(1),
-            ids: row.get(2),
-            sizes: row.get(3),
-        };
-        Ok(found.iter().map(key).collect())
+        self.client.rows(READ, sql, &[&self.slot]).await
     }
 
     /// Reads the events in `ids` that still exist and were not skipped, adapted to the table's
@@ -111,12 +171,12 @@ impl ParkedStore<'_> {
         ids: &[i64],
         outbox: &Outbox,
     ) -> Result<Vec<ParkedCopy>> {
-        let sql =
-            "SELECT id, ordinal, committed_at, relation, message, commit_lsn FROM outbox_tailer.set_aside
+        let columns = self
+            .client
+            .rows(READ, TABLE_COLUMNS_SQL, &[&key.table])
+            .await?;
+        let sql = "SELECT id, ordinal, committed_at, relation, message, commit_lsn <> '0/0' AS was_streamed FROM outbox_tailer.set_aside
                    WHERE id = ANY ($1) AND wanted IS DISTINCT FROM 'give_up' ORDER BY id";
-        let columns = added_columns::read(self.client, key.table)
-            .await
-            .map_err(failed)?;
         // A restored dump gives the table another OID, which follows the type byte in both
         // messages.
         let with_oid = |mut message: Vec<u8>| {
@@ -125,37 +185,31 @@ impl ParkedStore<'_> {
             }
             message
         };
-        let parked = |row: Row| {
-            let mut relation = with_oid(row.get(3));
-            let mut message = with_oid(row.get(4));
-            // A copy that `recover` parked has no LSN, and only the columns that were configured
-            // then.
-            let columns = if row.get::<_, Lsn>(5) == Lsn::from(0) {
-                &[]
-            } else {
-                &columns[..]
+        let mut copies = Vec::new();
+        for row in self.client.rows::<Row>(READ, sql, &[&ids]).await? {
+            let mut copy = ParkedCopy {
+                id: row.get("id"),
+                ordinal: row.get("ordinal"),
+                committed_at: row.get("committed_at"),
+                relation: with_oid(row.get("relation")),
+                message: with_oid(row.get("message")),
+                missing: None,
             };
-            let missing = match outbox.prefix {
-                Some(_) => None, // the copy has the whole content
-                None => added_columns::fill(&mut relation, &mut message, columns, outbox),
-            };
-            ParkedCopy {
-                id: row.get(0),
-                ordinal: row.get(1),
-                committed_at: row.get(2),
-                relation,
-                message,
-                missing,
+            // The copy of a logical decoding message has the whole content. One that `recover`
+            // parked has no LSN, and only the columns that were configured then.
+            if outbox.prefix.is_none() {
+                copy.missing = copy.add_columns(
+                    if row.get("was_streamed") {
+                        &columns
+                    } else {
+                        &[]
+                    },
+                    outbox,
+                );
             }
-        };
-        Ok(self
-            .client
-            .query(sql, &[&ids])
-            .await
-            .map_err(failed)?
-            .into_iter()
-            .map(parked)
-            .collect())
+            copies.push(copy);
+        }
+        Ok(copies)
     }
 
     pub(crate) async fn delete(&self, events: &[ParkedCopy]) -> Result<()> {
@@ -183,50 +237,71 @@ impl ParkedStore<'_> {
     pub(crate) async fn keep_parked(&self, ids: &[i64], why: &str) -> Result<()> {
         let sql = "UPDATE outbox_tailer.set_aside SET wanted = NULL, why = CASE WHEN id = ($3::bigint[])[1] THEN $4 ELSE why END
                    WHERE id = ANY ($3) AND NOT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE id = ANY ($3) AND wanted = 'give_up')";
-        let why = storable(self.client, why).await.map_err(failed)?;
+        let why = storable(self.client, why).await.could_not(READ)?;
         self.change(sql, &[&ids, &why]).await.map(drop)
     }
 
     /// Runs a statement that ends in a WHERE clause on the rows of slot `$1`, if the epoch is still
     /// `$2`. Returns the row count.
-    async fn change(&self, statement: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<i64> {
+    async fn change(&self, statement: &str, parameters: Params<'_>) -> Result<i64> {
         let sql = format!(
             "WITH ours AS MATERIALIZED (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2 FOR UPDATE),
              changed AS ({statement} AND slot = $1 AND EXISTS (SELECT FROM ours) RETURNING 1)
              SELECT (SELECT count(*) FROM changed) FROM ours"
         );
         let parameters = [&[&self.slot as _, &self.epoch as _], parameters].concat();
-        let row = self.client.query_opt(&sql, &parameters).await;
-        let taken = || {
+        let changed = self
+            .client
+            .optional("update the parked events", &sql, &parameters)
+            .await?;
+        changed.ok_or_else(|| {
             Error::transient(format!(
                 "another worker or a command has taken over the position of replication slot {}",
                 self.slot
             ))
-        };
-        Ok(row
-            .map_err(|e| sql_error("could not update the parked events", e))?
-            .ok_or_else(taken)?
-            .get(0))
+        })
     }
 }
 
-/// A parked event or dead letter, as `outbox-tailer parked` lists it.
+/// A parked event or dead letter, as `outbox-tailer parked --json` lists it.
+#[apply(from_row)]
+#[derive(Serialize)]
 pub(crate) struct QuarantineEntry {
-    pub table: String,
     pub event_id: String,
-    pub key: Option<String>,
-    pub is_parked: bool,
-    /// Whether the database stores the event's content, rather than only its dead letter.
-    pub is_stored: bool,
+    pub table: String,
+    #[serde(serialize_with = "serialize_key")]
+    key: Option<Vec<u8>>,
+    way: String,
     /// Why the event is unpublishable, or `None` if it is parked behind an earlier event with the
     /// same key.
-    pub reason: Option<String>,
+    pub why: Option<String>,
+    /// Whether the database stores the event's content, rather than only its dead letter.
+    pub kept: bool,
     /// The commit time in UTC.
-    pub committed_at: String,
-    pub age_seconds: f64,
-    pub bytes: i64,
+    committed_at: String,
+    bytes: i64,
     /// Whether an operator's request to retry or skip the event is still pending.
-    pub has_request: bool,
+    asked_for: bool,
+    #[serde(skip)]
+    pub age_seconds: f64,
+}
+
+impl QuarantineEntry {
+    pub(crate) fn is_parked(&self) -> bool {
+        self.way == "parked"
+    }
+
+    pub(crate) fn key(&self) -> Option<String> {
+        key_text(&self.key)
+    }
+}
+
+fn key_text(key: &Option<Vec<u8>>) -> Option<String> {
+    Some(texts::display(key.as_ref()?).into_owned())
+}
+
+fn serialize_key<S: serde::Serializer>(key: &Option<Vec<u8>>, to: S) -> Result<S::Ok, S::Error> {
+    key_text(key).serialize(to)
 }
 
 /// An SQL expression for the name of the table of entry `a`. A dropped table has its name only
@@ -239,61 +314,31 @@ const TABLE_NAME_SQL: &str = "coalesce(
    WHERE p.slot = a.slot AND t.value->>'oid' = a.table_oid::oid::text LIMIT 1),
   a.table_oid::oid::text)";
 
-fn key_text(key: Option<&[u8]>) -> Option<String> {
-    key.map(|key| texts::display(key).into_owned())
-}
-
 /// Returns the parked events and the dead letters that are still recorded, oldest first.
 pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<QuarantineEntry>> {
-    let sql = format!("SELECT {TABLE_NAME_SQL}, a.event_id, a.key,
-                      a.way = 'parked', a.why, to_char(a.committed_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'),
-                      extract(epoch FROM now() - a.committed_at)::float8, a.bytes, a.wanted IS NOT NULL, a.message IS NOT NULL
-               FROM outbox_tailer.set_aside a WHERE a.slot = $1 AND a.way <> 'refused' ORDER BY a.id");
-    let found = client.query(&sql, &[&slot]).await.map_err(failed)?;
-    let listed = |row: &Row| QuarantineEntry {
-        table: row.get(0),
-        event_id: row.get(1),
-        key: key_text(row.get(2)),
-        is_parked: row.get(3),
-        reason: row.get(4),
-        committed_at: row.get(5),
-        age_seconds: row.get(6),
-        bytes: row.get(7),
-        has_request: row.get(8),
-        is_stored: row.get(9),
-    };
-    Ok(found.iter().map(listed).collect())
+    let sql = format!(
+        "SELECT event_id, {TABLE_NAME_SQL} AS \"table\", key, way, why, message IS NOT NULL AS kept,
+                to_char(committed_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS') AS committed_at, bytes,
+                wanted IS NOT NULL AS asked_for, extract(epoch FROM now() - committed_at)::float8 AS age_seconds
+         FROM outbox_tailer.set_aside a WHERE slot = $1 AND way <> 'refused' ORDER BY id"
+    );
+    quarantine::select(client, &sql, &[&slot]).await
 }
 
 /// Asks the worker to retry the parked events of a key, or of all keys. Returns the number of
 /// events.
-pub(crate) async fn retry(
-    client: &impl GenericClient,
-    slot: &str,
-    key: Option<&str>,
-) -> Result<u64> {
+pub(crate) async fn retry(client: &impl Query, slot: &str, key: Option<&str>) -> Result<u64> {
     // A key that is not UTF-8 cannot be compared with its displayed text in SQL.
     let parked = "SELECT DISTINCT key FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked' AND key IS NOT NULL";
-    let parked = client
-        .query(parked, &[&slot])
-        .await
-        .map_err(request_failed)?;
-    let is_meant = |stored: &&[u8]| key.is_some_and(|key| texts::display(stored) == key);
-    let keys: Vec<&[u8]> = parked
-        .iter()
-        .map(|row| row.get(0))
-        .filter(is_meant)
-        .collect();
+    let mut keys: Vec<Vec<u8>> = client.rows(REQUEST, parked, &[&slot]).await?;
+    keys.retain(|stored| key == Some(&texts::display(stored)));
     let key = match key {
-        Some(key) => Some(storable(client, key).await.map_err(request_failed)?),
+        Some(key) => Some(storable(client, key).await.could_not(REQUEST)?),
         None => None,
     };
     let sql = "UPDATE outbox_tailer.set_aside SET wanted = coalesce(wanted, 'retry')
                WHERE slot = $1 AND way = 'parked' AND ($2::text IS NULL OR key = ANY ($3) OR event_id = $2)";
-    client
-        .execute(sql, &[&slot, &key, &keys])
-        .await
-        .map_err(request_failed)
+    client.run(REQUEST, sql, &[&slot, &key, &keys]).await
 }
 
 /// Asks the worker to skip a quarantined event and to retry the others with its key. Returns the
@@ -302,32 +347,26 @@ pub(crate) async fn retry(
 /// `event_id` can be written `table/id` or `table/id/key`. Fails with a usage error if it matches
 /// events of several tables or keys; of one key, it names the oldest.
 pub(crate) async fn request_skip(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     event_id: &str,
-) -> Result<Option<Value>> {
+) -> Result<Option<serde_json::Value>> {
     let meant = format!(
         "SELECT min(a.id), with_key FROM outbox_tailer.set_aside a,
            LATERAL (SELECT {TABLE_NAME_SQL} || '/' || a.event_id) t (name), concat(name, '/', encode(a.key, 'escape')) with_key
          WHERE a.slot = $1 AND a.message IS NOT NULL AND $2 IN (a.event_id, name, with_key) GROUP BY 2 ORDER BY 1"
     );
-    let meant = client
-        .query(&meant, &[&slot, &event_id])
-        .await
-        .map_err(request_failed)?;
-    let id: i64 = match &meant[..] {
+    let meant: Vec<(i64, String)> = client.rows(REQUEST, &meant, &[&slot, &event_id]).await?;
+    let id = match meant[..] {
         [] => return Ok(None),
-        [one] => one.get(0),
-        several => {
-            let name = |row: &Row| quote::value(row.get::<_, Option<&str>>(1).unwrap_or_default());
-            let names = several.iter().map(name).collect::<Vec<_>>().join(" or ");
-            let message = format!(
+        [(id, _)] => id,
+        _ => {
+            let names = Vec::from_iter(meant.iter().map(|(_, name)| quote::value(name)));
+            let several = format!(
                 "several quarantined events have the id {}",
                 quote::value(event_id)
             );
-            return Err(Error::usage(
-                Diagnostic::new(message).with_hint(format!("specify {names}")),
-            ));
+            return Err(Error::usage(several).with_hint(format!("specify {}", names.join(" or "))));
         }
     };
     let sql = format!("WITH given_up AS (
@@ -338,20 +377,9 @@ pub(crate) async fn request_skip(
                SELECT jsonb_build_object('event_id', a.event_id, 'table', {TABLE_NAME_SQL},
                                          'commit_lsn', a.commit_lsn::text, 'ordinal', a.ordinal, 'why', a.why), a.key
                FROM given_up a");
-    let found = client
-        .query_opt(&sql, &[&slot, &id])
-        .await
-        .map_err(request_failed)?;
-    Ok(found.map(|row| {
-        let mut detail: Value = row.get(0);
-        detail["key"] = key_text(row.get(1)).into();
+    let found = client.optional(REQUEST, &sql, &[&slot, &id]).await?;
+    Ok(found.map(|(mut detail, key): (serde_json::Value, _)| {
+        detail["key"] = key_text(&key).into();
         detail
     }))
-}
-
-fn request_failed(e: tokio_postgres::Error) -> Error {
-    sql_error(
-        "could not record the request to retry or skip parked events",
-        e,
-    )
 }

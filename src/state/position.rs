@@ -7,26 +7,21 @@
 use std::collections::BTreeMap;
 
 use postgres_protocol::escape::escape_literal;
-use tokio_postgres::types::Json;
-use tokio_postgres::{Client, GenericClient};
+use tokio_postgres::{Client, types::Json};
 
+use super::{audit, refusal::LastRefusal, watermark};
 use crate::config::Config;
-use crate::core::Lsn;
-use crate::core::start_check::System;
-use crate::error::{Error, Refusal, Result};
+use crate::core::{Lsn, start_check::System};
+use crate::error::{Error, Result};
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition};
-use crate::postgres::encoding::storable_json;
-use crate::postgres::sql_error;
-use crate::state::ownership;
-use crate::state::refusal::LastRefusal;
-use crate::state::{audit, prefixes, watermark};
+use crate::postgres::{CouldNot, Query, SqlResult, encoding::storable_json};
 
 mod row;
-mod view;
 
 pub(crate) use crate::postgres::catalog::descriptor::describe;
-pub(crate) use row::{PositionRow, Seal, read, read_to_migrate};
-pub(crate) use view::{PositionView, publications, read_view};
+pub(crate) use row::{PositionRow, PositionView, Seal, read, read_to_migrate, read_view};
+
+const READ: &str = "read the position row";
 
 /// The key of the advisory lock that commands share while they wait for the position of slot `$1`.
 pub(crate) const WAITERS_LOCK: &str = "hashtextextended('outbox-tailer waiters ' || $1::text, 0)";
@@ -39,41 +34,65 @@ pub(crate) const WAITERS_LOCK: &str = "hashtextextended('outbox-tailer waiters '
 /// This also deletes old watermarks and moves the cutover LSN to `confirmed`, because both might
 /// come from another server, whose LSNs and transaction ids are meaningless here.
 pub(crate) async fn insert(
-    client: &impl GenericClient,
+    client: &impl Query,
     config: &Config,
     system: &System,
     descriptor: &Descriptor,
     confirmed: Lsn,
     epoch: i64,
 ) -> Result<()> {
+    let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
+    check_unshared(client, slot, &descriptor.prefixes).await?;
+    client
+        .run("delete old watermarks", &watermark::delete_sql(slot), &[])
+        .await?;
+    let sql = "UPDATE outbox_tailer.ownership SET fence_lsn = $2 WHERE slot = $1 AND fence_lsn IS NOT NULL";
+    client
+        .run("update the cutover LSN", sql, &[slot, &confirmed])
+        .await?;
+    audit::record_partitioner(client, slot, &[], config.kafka.partitioner).await?;
     let sql = "INSERT INTO outbox_tailer.position
                  (slot, system_identifier, timeline, database, publication, descriptor, confirmed_lsn, epoch)
                VALUES ($1, $2, $3, current_database(), $4, $5, $6, $7)";
-    let settings = &config.postgres;
     let timeline = i64::from(system.timeline);
-    let identifier = &system.identifier;
-    prefixes::check_unshared(client, &settings.slot, &descriptor.prefixes).await?;
-    let forgotten = client
-        .execute(&watermark::delete_sql(&settings.slot), &[])
-        .await;
-    forgotten.map_err(|e| sql_error("could not delete old watermarks", e))?;
-    ownership::move_cutover_lsn(client, &settings.slot, confirmed).await?;
-    audit::record_partitioner(client, &settings.slot, &[], config.kafka.partitioner).await?;
+    let descriptor = Json(descriptor.clone().with_partitions_traced());
     client
-        .execute(
+        .write(
+            "write the position row",
             sql,
             &[
-                &settings.slot,
-                identifier,
+                slot,
+                &system.identifier,
                 &timeline,
-                &settings.publication,
-                &Json(descriptor.clone().with_partitions_traced()),
+                publication,
+                &descriptor,
                 &confirmed,
                 &epoch,
             ],
         )
         .await
-        .map_err(|e| sql_error("could not write the position row", e))?;
+}
+
+/// Fails with a configuration error if the position row of another slot records one of `prefixes`.
+pub(crate) async fn check_unshared(
+    client: &impl Query,
+    slot: &str,
+    prefixes: &BTreeMap<String, u32>,
+) -> Result<()> {
+    let sql = "SELECT slot, prefix FROM outbox_tailer.position, unnest($2::text[]) prefix
+               WHERE slot <> $1 AND descriptor->'prefixes' ? prefix LIMIT 1";
+    let prefixes = Vec::from_iter(prefixes.keys());
+    if !prefixes.is_empty()
+        && let Some((other, prefix)) = client
+            .optional::<(String, String)>(READ, sql, &[&slot, &prefixes])
+            .await?
+    {
+        return Err(Error::usage(format!(
+            "prefix {prefix:?} is already published through replication slot {other}"
+        ))
+        .because("publications do not filter messages, so both slots would publish all of them")
+        .with_hint("give each slot a prefix of its own"));
+    }
     Ok(())
 }
 
@@ -116,27 +135,10 @@ pub(crate) async fn acquire(
                    refusal = NULL, updated_at = CASE WHEN confirmed_lsn = $6 THEN updated_at ELSE now() END
                WHERE slot = $1 AND epoch = $2 AND confirmed_lsn = $7 RETURNING epoch";
     let timeline = i64::from(timeline);
-    let taken = client
-        .query_opt(
-            sql,
-            &[
-                &slot,
-                &row.epoch,
-                &instance,
-                &timeline,
-                &known,
-                &confirmed,
-                &row.confirmed,
-            ],
-        )
-        .await
-        .map_err(|e| sql_error("could not take over the position row", e))?;
-    let faster = || {
-        Error::transient(
-            "another worker or a command changed the position row while this worker was starting",
-        )
-    };
-    Ok(taken.ok_or_else(faster)?.get(0))
+    client
+        .optional("take over the position row", sql, &[&slot, &row.epoch, &instance, &timeline, &known, &confirmed, &row.confirmed])
+        .await?
+        .ok_or_else(|| Error::transient("another worker or a command changed the position row while this worker was starting"))
 }
 
 /// Increments the epoch, as every command that changes the row must. A running worker can then no
@@ -149,10 +151,7 @@ pub(crate) fn increment_epoch_sql(slot: &str) -> String {
 }
 
 /// Increments the epoch, which ends the running worker's session.
-pub(crate) async fn increment_epoch(
-    client: &impl GenericClient,
-    slot: &str,
-) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn increment_epoch(client: &impl Query, slot: &str) -> SqlResult<()> {
     client
         .execute(&increment_epoch_sql(slot), &[])
         .await
@@ -161,27 +160,18 @@ pub(crate) async fn increment_epoch(
 
 /// Increments the epoch and clears a `fence` refusal after a new cutover: the offending row now
 /// precedes the cutover LSN.
-pub(crate) async fn clear_fence_refusal(
-    client: &impl GenericClient,
-    slot: &str,
-) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn clear_fence_refusal(client: &impl Query, slot: &str) -> SqlResult<()> {
     let sql = format!(
-        "{INCREMENT_EPOCH}, refusal = CASE WHEN refusal->>'kind' <> $2 THEN refusal END WHERE slot = $1"
+        "{INCREMENT_EPOCH}, refusal = CASE WHEN refusal->>'kind' <> 'fence' THEN refusal END WHERE slot = $1"
     );
-    client
-        .execute(&sql, &[&slot, &Refusal::Fence.name()])
-        .await
-        .map(drop)
+    client.execute(&sql, &[&slot]).await.map(drop)
 }
 
 /// Increments the epoch when a seal is removed, and moves the position up to the slot's
 /// `confirmed_flush_lsn`.
 ///
 /// Sealing can have advanced the slot beyond the position, over WAL that contained no events.
-pub(crate) async fn unseal(
-    client: &impl GenericClient,
-    slot: &str,
-) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn unseal(client: &impl Query, slot: &str) -> SqlResult<()> {
     let sql = format!(
         "{INCREMENT_EPOCH}, confirmed_lsn = greatest(confirmed_lsn, confirmed_flush_lsn)
          FROM pg_replication_slots WHERE slot = $1 AND slot_name = $1"
@@ -192,19 +182,18 @@ pub(crate) async fn unseal(
 /// Increments the epoch and moves the position past an accepted gap, to `resume` on `timeline`.
 /// Returns false if the row no longer matches `read`.
 pub(crate) async fn skip_gap(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     read: &PositionRow,
     resume: Lsn,
     timeline: u32,
     accepted: &Descriptor,
-) -> Result<bool, tokio_postgres::Error> {
+) -> SqlResult<bool> {
     let sql = format!(
         "{INCREMENT_EPOCH}, confirmed_lsn = $2, descriptor = $3, timeline = $6, refusal = NULL, updated_at = now()
          WHERE slot = $1 AND epoch = $4 AND confirmed_lsn = $5"
     );
-    let timeline = i64::from(timeline);
-    let taken = client
+    Ok(client
         .execute(
             &sql,
             &[
@@ -213,11 +202,11 @@ pub(crate) async fn skip_gap(
                 &Json(accepted),
                 &read.epoch,
                 &read.confirmed,
-                &timeline,
+                &i64::from(timeline),
             ],
         )
-        .await?;
-    Ok(taken > 0)
+        .await?
+        > 0)
 }
 
 /// Returns the statement that deletes the position row.
@@ -229,19 +218,16 @@ pub(crate) fn delete_sql(slot: &str) -> String {
 }
 
 /// Deletes the position row. The caller inserts a new one in the same transaction.
-pub(crate) async fn delete(
-    client: &impl GenericClient,
-    slot: &str,
-) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn delete(client: &impl Query, slot: &str) -> SqlResult<()> {
     client.execute(&delete_sql(slot), &[]).await.map(drop)
 }
 
 /// Records the publication definition with which later ones are compared.
 pub(crate) async fn accept(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     descriptor: &Descriptor,
-) -> Result<(), tokio_postgres::Error> {
+) -> SqlResult<()> {
     let sql = "UPDATE outbox_tailer.position SET descriptor = $2 WHERE slot = $1";
     client
         .execute(sql, &[&slot, &Json(descriptor)])
@@ -255,7 +241,7 @@ pub(crate) async fn accept_same_tables(
     client: &Client,
     slot: &str,
     descriptor: &Descriptor,
-) -> Result<bool, tokio_postgres::Error> {
+) -> SqlResult<bool> {
     let sql = "UPDATE outbox_tailer.position SET descriptor = $2
                WHERE slot = $1 AND descriptor->'tables' ?& $3::text[] AND (descriptor->'tables') - $3::text[] = '{}'";
     let tables = Vec::from_iter(descriptor.tables.keys());
@@ -268,10 +254,10 @@ pub(crate) async fn accept_same_tables(
 /// Adds the partitions of `before` that still exist, and that the recorded definition lacks, under the
 /// key `/OID`. A pattern must never select a detached partition, whose rows are published already.
 pub(crate) async fn keep_former_partitions(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     before: &Descriptor,
-) -> Result<(), tokio_postgres::Error> {
+) -> SqlResult<()> {
     let sql = "UPDATE outbox_tailer.position SET descriptor = jsonb_set(descriptor, '{leaves}', (descriptor->'leaves') || (
                  SELECT coalesce(jsonb_object_agg('/' || c.oid, value), '{}')
                  FROM jsonb_each($2) JOIN pg_class c ON c.oid = substring(key FROM '[0-9]+$')::oid
@@ -284,23 +270,18 @@ pub(crate) async fn keep_former_partitions(
 }
 
 /// Reads the recorded publication definition, and locks the position row until the transaction ends.
-pub(crate) async fn lock_descriptor(
-    transaction: &impl GenericClient,
-    slot: &str,
-) -> Result<Descriptor> {
+pub(crate) async fn lock_descriptor(transaction: &impl Query, slot: &str) -> Result<Descriptor> {
     let sql = "SELECT descriptor FROM outbox_tailer.position WHERE slot = $1 FOR NO KEY UPDATE";
-    let row = transaction.query_one(sql, &[&slot]).await;
-    let found = row.and_then(|row| row.try_get(0));
-    let Json(descriptor) = found.map_err(|e| sql_error("could not read the position row", e))?;
+    let Json(descriptor) = transaction.one(READ, sql, &[&slot]).await?;
     Ok(descriptor)
 }
 
 /// Records the publication definition after tables were added or removed, and sets `updated_at`.
 pub(crate) async fn accept_tables(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     descriptor: &Descriptor,
-) -> Result<(), tokio_postgres::Error> {
+) -> SqlResult<()> {
     let sql =
         "UPDATE outbox_tailer.position SET descriptor = $2, updated_at = now() WHERE slot = $1";
     client
@@ -316,7 +297,7 @@ pub(crate) async fn forget_tables(
     slot: &str,
     epoch: i64,
     tables: &[String],
-) -> Result<bool, tokio_postgres::Error> {
+) -> SqlResult<bool> {
     let sql = "UPDATE outbox_tailer.position
                SET descriptor = descriptor || jsonb_build_object(
                  'tables', (descriptor->'tables') - $3::text[],
@@ -335,14 +316,12 @@ pub(crate) async fn other_tables(
     known: &[String],
 ) -> Result<Vec<String>> {
     let sql = "SELECT jsonb_object_keys((descriptor->'tables') - $2::text[]) FROM outbox_tailer.position WHERE slot = $1";
-    let rows = client.query(sql, &[&slot, &known]).await;
-    let rows = rows.map_err(|e| sql_error("could not read the position row", e))?;
-    Ok(rows.iter().map(|row| row.get(0)).collect())
+    client.rows(READ, sql, &[&slot, &known]).await
 }
 
 /// Flushes the WAL like [`crate::state::schema::flush_wal`], but by locking the position row, the
 /// only row that the worker's role may lock.
-pub(crate) async fn flush_wal(client: &Client, slot: &str) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn flush_wal(client: &Client, slot: &str) -> SqlResult<()> {
     let lock = "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR KEY SHARE";
     client.execute(lock, &[&slot]).await.map(drop)
 }
@@ -375,17 +354,17 @@ pub(crate) async fn record_refusal(
          WHERE slot = $1 AND (refusal IS NULL OR NOT $3)
            AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active)"
     );
-    let failed = |e| sql_error("could not record the refusal in the position row", e);
-    let refusal = storable_json(client, serde_json::json!(refusal)).await;
-    let refusal = refusal.map_err(failed)?;
-    let written = client.execute(&sql, &[&slot, &refusal, &again]).await;
-    Ok(written.map_err(failed)? > 0)
+    let what = "record the refusal in the position row";
+    let refusal = storable_json(client, serde_json::json!(refusal))
+        .await
+        .could_not(what)?;
+    Ok(client.run(what, &sql, &[&slot, &refusal, &again]).await? > 0)
 }
 
 /// Records the Kafka cluster id and adds the partition counts that the partitioner uses for these
 /// topics.
 pub(crate) async fn record_kafka(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     cluster: &str,
     partitions: &BTreeMap<String, i32>,
@@ -394,7 +373,7 @@ pub(crate) async fn record_kafka(
 }
 
 async fn write_kafka(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     cluster: &str,
     becomes: &str,
@@ -403,21 +382,19 @@ async fn write_kafka(
     let sql = format!(
         "UPDATE outbox_tailer.position SET kafka_cluster = coalesce(nullif($2, ''), kafka_cluster), partitions = {becomes} WHERE slot = $1"
     );
-    let written = client
-        .execute(&sql, &[&slot, &cluster, &Json(partitions)])
-        .await;
-    written.map(drop).map_err(|e| {
-        sql_error(
-            "could not record the Kafka cluster id in the position row",
-            e,
+    client
+        .write(
+            "record the Kafka cluster id in the position row",
+            &sql,
+            &[&slot, &cluster, &Json(partitions)],
         )
-    })
+        .await
 }
 
 /// Records a different Kafka cluster or recreated topics, and discards the previous partition
 /// counts.
 pub(crate) async fn accept_kafka(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     cluster: &str,
     partitions: &BTreeMap<String, i32>,
@@ -437,29 +414,23 @@ pub(crate) async fn pin_partition_count(
     topic: &str,
     partitions: i32,
 ) -> Result<i32> {
-    let failed = |e| {
-        sql_error(
-            "could not record the topic's partition count in the position row",
-            e,
-        )
-    };
-    let transaction = client.transaction().await.map_err(failed)?;
+    let what = "record the topic's partition count in the position row";
+    let transaction = client.transaction().await.could_not(what)?;
     // Workers of other slots might discover the topic at the same moment.
     let lock =
         "SELECT pg_advisory_xact_lock(hashtextextended('outbox-tailer topic ' || $1::text, 0))";
-    transaction.execute(lock, &[&topic]).await.map_err(failed)?;
+    transaction.run(what, lock, &[&topic]).await?;
     let sql = "UPDATE outbox_tailer.position p
                SET partitions = jsonb_build_object($3::text, coalesce(
                      (SELECT o.partitions->$3::text FROM outbox_tailer.position o
                       WHERE o.partitions ? $3::text AND o.kafka_cluster IS NOT DISTINCT FROM p.kafka_cluster LIMIT 1),
                      to_jsonb($4::int))) || p.partitions
                WHERE p.slot = $1 AND p.epoch = $2 RETURNING (p.partitions->>$3::text)::int";
-    let placed = transaction
-        .query_opt(sql, &[&slot, &epoch, &topic, &partitions])
-        .await
-        .map_err(failed)?;
-    transaction.commit().await.map_err(failed)?;
-    placed.map(|row| row.get(0)).ok_or_else(|| {
+    let pinned = transaction
+        .optional(what, sql, &[&slot, &epoch, &topic, &partitions])
+        .await?;
+    transaction.commit().await.could_not(what)?;
+    pinned.ok_or_else(|| {
         Error::transient("another worker or a command has taken over the position row")
     })
 }
@@ -472,7 +443,7 @@ pub(crate) async fn accept_leaves(
     client: &Client,
     slot: &str,
     leaves: &BTreeMap<String, PartitionDefinition>,
-) -> Result<(), tokio_postgres::Error> {
+) -> SqlResult<()> {
     let sql = "UPDATE outbox_tailer.position
                SET descriptor = jsonb_set(descriptor, '{leaves}', (
                  SELECT jsonb_object_agg(name, leaf || jsonb_build_object('traced',
@@ -487,29 +458,25 @@ pub(crate) async fn accept_leaves(
 /// position row.
 pub(crate) async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>> {
     let sql = "SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1";
-    let row = client
-        .query_opt(sql, &[&slot])
-        .await
-        .map_err(|e| sql_error("could not read the position row", e))?;
-    Ok(row.map(|row| row.get(0)))
+    client.optional(READ, sql, &[&slot]).await
 }
 
 /// Returns the names of the other slots that have a position row in this database.
 pub(crate) async fn other_slots(client: &Client, slot: &str) -> Result<Vec<String>> {
     let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
-    let others = client
-        .query(sql, &[&slot])
-        .await
-        .map_err(|e| sql_error("could not read the position rows", e))?;
-    Ok(others.iter().map(|row| row.get(0)).collect())
+    client.rows(READ, sql, &[&slot]).await
 }
 
 /// Returns whether another slot uses this publication.
 pub(crate) async fn is_shared(client: &Client, slot: &str, publication: &str) -> Result<bool> {
     let sql =
         "SELECT EXISTS (SELECT FROM outbox_tailer.position WHERE publication = $1 AND slot <> $2)";
-    let row = client.query_one(sql, &[&publication, &slot]).await;
-    Ok(row
-        .map_err(|e| sql_error("could not read the position rows", e))?
-        .get(0))
+    client.one(READ, sql, &[&publication, &slot]).await
+}
+
+/// Returns the publications of all slots that have a position row in this database.
+pub(crate) async fn publications(client: &Client) -> Result<Vec<String>> {
+    client
+        .rows(READ, "SELECT publication FROM outbox_tailer.position", &[])
+        .await
 }

@@ -1,81 +1,73 @@
 //! Stores quarantined events (parked events and dead letters) in table `outbox_tailer.set_aside`.
 
-use std::sync::Arc;
-use std::time::SystemTime;
+use std::{sync::Arc, time::SystemTime};
 
 use postgres_protocol::escape::escape_literal;
-use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, GenericClient};
+use tokio_postgres::Row;
 
+use super::schema;
 use crate::config::Config;
 use crate::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
-use crate::core::quote::Command;
-use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent};
-use crate::error::{Error, Result};
+use crate::core::{EventPosition, Lsn, UnpublishableEvent};
+use crate::error::Result;
 use crate::postgres::encoding::{lacks_character, storable};
-use crate::postgres::sql_error;
 use crate::postgres::time::{postgres_micros, system_time};
+use crate::postgres::{CouldNot, FromRow, Query, SqlResult, query::Params};
 
-/// The value of column `way` for an event that the broker rejected, until the next session reaches
-/// the event and quarantines it.
-const REFUSED: &str = "refused";
+const WRITE: &str = "write to outbox_tailer.set_aside";
 const BATCH_BYTES: u64 = 4 << 20;
 
-fn name(disposition: Disposition) -> &'static str {
-    match disposition {
-        Disposition::Parked => "parked",
-        Disposition::DeadLetter => "dead_letter",
-    }
-}
-
-fn unwritable(e: tokio_postgres::Error) -> Error {
-    sql_error("could not write to outbox_tailer.set_aside", e)
-}
-
-fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("could not read outbox_tailer.set_aside", e)
-}
-
 /// Returns whether table `outbox_tailer.set_aside` exists.
-pub(crate) async fn table_exists(client: &impl GenericClient) -> Result<bool> {
-    let sql = "SELECT to_regclass('outbox_tailer.set_aside') IS NOT NULL";
-    Ok(client.query_one(sql, &[]).await.map_err(unreadable)?.get(0))
+pub(crate) async fn table_exists(client: &impl Query) -> Result<bool> {
+    schema::has_table(client, "set_aside").await
 }
 
 /// Fails with a configuration error if `on_poison` needs table `outbox_tailer.set_aside` and that
 /// is missing.
-pub(crate) async fn check(client: &Client, config: &Config) -> Result<()> {
-    if config.uses_quarantine() && !table_exists(client).await? {
-        let missing = Diagnostic::new(
-            "on_poison requires table outbox_tailer.set_aside, which does not exist",
-        );
-        return Err(Error::usage(missing.run(Command::tailer("init"))));
+pub(crate) async fn check(client: &impl Query, config: &Config) -> Result<()> {
+    if config.uses_quarantine() {
+        schema::require_table(client, "set_aside", "on_poison").await?;
     }
     Ok(())
 }
 
+/// Runs a query on the table, or returns no rows if that does not exist.
+pub(super) async fn select<T: FromRow>(
+    client: &impl Query,
+    sql: &str,
+    params: Params<'_>,
+) -> Result<Vec<T>> {
+    if !table_exists(client).await? {
+        return Ok(Vec::new());
+    }
+    client
+        .rows("read outbox_tailer.set_aside", sql, params)
+        .await
+}
+
 /// Loads the slot's quarantine before a session streams. No other process may move the position
 /// meanwhile.
-pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Quarantine> {
+pub(crate) async fn read(client: &impl Query, slot: &str, limit: Limit) -> Result<Quarantine> {
     let mut quarantine = Quarantine::new(limit);
-    if !table_exists(client).await? {
-        return Ok(quarantine);
-    }
-    let sql = "SELECT table_oid::oid, way, key, bytes, commit_lsn, ordinal, event_id, coalesce(why, ''), committed_at
+    let sql = "SELECT table_oid::oid, way, key, bytes, commit_lsn, ordinal, event_id, coalesce(why, '') AS why, committed_at
                FROM outbox_tailer.set_aside
                WHERE slot = $1 AND (way <> 'dead_letter' OR committed_at > now() - interval '1 day') ORDER BY id";
-    for row in client.query(sql, &[&slot]).await.map_err(unreadable)? {
-        let bytes = row.get::<_, i64>(3).unsigned_abs();
-        match row.get::<_, &str>(1) {
-            "parked" => quarantine.record_parked(row.get(0), row.get(2), bytes),
-            REFUSED => {
-                let place = EventPosition {
-                    commit_lsn: row.get(4),
-                    ordinal: row.get::<_, i64>(5).unsigned_abs(),
-                };
-                quarantine.record_rejection(place, row.get(6), row.get(7));
+    for row in select::<Row>(client, sql, &[&slot]).await? {
+        let number = |column| i64::unsigned_abs(row.get(column));
+        match row.get("way") {
+            "parked" => {
+                quarantine.record_parked(row.get("table_oid"), row.get("key"), number("bytes"))
             }
-            _ => quarantine.record_dead_letter(postgres_micros(row.get(8)), bytes),
+            // The broker has rejected the event, and no session has reached it since.
+            "refused" => {
+                let place = EventPosition {
+                    commit_lsn: row.get("commit_lsn"),
+                    ordinal: number("ordinal"),
+                };
+                quarantine.record_rejection(place, row.get("event_id"), row.get("why"));
+            }
+            _ => quarantine
+                .record_dead_letter(postgres_micros(row.get("committed_at")), number("bytes")),
         }
     }
     Ok(quarantine)
@@ -86,51 +78,40 @@ pub(crate) async fn read(client: &Client, slot: &str, limit: Limit) -> Result<Qu
 ///
 /// Rows after `position` are from a history that the database has lost.
 pub(crate) async fn last_stored_lsn(
-    client: &Client,
+    client: &impl Query,
     slot: &str,
     position: Lsn,
 ) -> Result<Option<Lsn>> {
-    if !table_exists(client).await? {
-        return Ok(None);
-    }
     let sql = "SELECT max(commit_lsn) FROM outbox_tailer.set_aside WHERE slot = $1 AND message IS NOT NULL AND commit_lsn < $2";
-    Ok(client
-        .query_one(sql, &[&slot, &position])
-        .await
-        .map_err(unreadable)?
-        .get(0))
+    Ok(select(client, sql, &[&slot, &position])
+        .await?
+        .pop()
+        .flatten())
 }
 
 /// Returns the number of parked events.
-pub(crate) async fn count_parked(client: &Client, slot: &str) -> Result<i64> {
-    if !table_exists(client).await? {
-        return Ok(0);
-    }
+pub(crate) async fn count_parked(client: &impl Query, slot: &str) -> Result<i64> {
     let sql = "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'";
-    Ok(client
-        .query_one(sql, &[&slot])
-        .await
-        .map_err(unreadable)?
-        .get(0))
+    Ok(select(client, sql, &[&slot]).await?.pop().unwrap_or(0))
 }
 
 /// Returns the number of parked events that no operator has given up, of one table or prefix or of
 /// all.
-pub(crate) async fn count_waiting(client: &Client, slot: &str, source: Option<u32>) -> Result<i64> {
-    if !table_exists(client).await? {
-        return Ok(0);
-    }
+pub(crate) async fn count_waiting(
+    client: &impl Query,
+    slot: &str,
+    source: Option<u32>,
+) -> Result<i64> {
     let sql = "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'
                AND wanted IS DISTINCT FROM 'give_up' AND coalesce(table_oid::oid = $2, true)";
-    let count = client.query_one(sql, &[&slot, &source]).await;
-    Ok(count.map_err(unreadable)?.get(0))
+    Ok(select(client, sql, &[&slot, &source])
+        .await?
+        .pop()
+        .unwrap_or(0))
 }
 
 /// Returns the OIDs of the tables that have parked events.
-pub(crate) async fn parked_tables(
-    client: &Client,
-    slot: &str,
-) -> Result<Vec<u32>, tokio_postgres::Error> {
+pub(crate) async fn parked_tables(client: &impl Query, slot: &str) -> SqlResult<Vec<u32>> {
     let sql = "SELECT DISTINCT table_oid::oid FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'";
     let rows = client.query(sql, &[&slot]).await?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
@@ -157,23 +138,23 @@ pub(crate) fn batch_len(sizes: impl Iterator<Item = u64>) -> usize {
 
 /// Inserts events in their order, with several statements if they are large.
 pub(crate) async fn insert(
-    client: &Client,
+    client: &impl Query,
     slot: &str,
     mut quarantine: &[Arc<QuarantinedEvent>],
 ) -> Result<()> {
     while !quarantine.is_empty() {
         let inserted = insert_batch(client, slot, quarantine).await;
-        quarantine = &quarantine[inserted.map_err(unwritable)?..];
+        quarantine = &quarantine[inserted.could_not(WRITE)?..];
     }
     Ok(())
 }
 
 /// Inserts as many of the events as fit into one statement, and returns their number.
 pub(crate) async fn insert_batch(
-    client: &Client,
+    client: &impl Query,
     slot: &str,
     quarantine: &[Arc<QuarantinedEvent>],
-) -> Result<usize, tokio_postgres::Error> {
+) -> SqlResult<usize> {
     let batch = &quarantine[..batch_len(quarantine.iter().map(|quarantined| quarantined.bytes))];
     match insert_all(client, slot, batch).await {
         Err(e) if lacks_character(&e) => {}
@@ -196,47 +177,45 @@ fn text(text: &str) -> String {
 }
 
 async fn insert_all(
-    client: &Client,
+    client: &impl Query,
     slot: &str,
     batch: &[Arc<QuarantinedEvent>],
-) -> Result<usize, tokio_postgres::Error> {
+) -> SqlResult<usize> {
     fn column<'a, T>(
-        quarantine: &'a [Arc<QuarantinedEvent>],
-        value: impl Fn(&'a QuarantinedEvent) -> T,
+        batch: &'a [Arc<QuarantinedEvent>],
+        value: fn(&'a Arc<QuarantinedEvent>) -> T,
     ) -> Vec<T> {
-        quarantine
-            .iter()
-            .map(|quarantined| value(quarantined))
-            .collect()
+        batch.iter().map(value).collect()
     }
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, key, commit_lsn, ordinal, committed_at, way, why, bytes, relation, message)
-               SELECT $1, a.oid::regclass, a.id, a.key, a.lsn, a.ordinal, a.at, a.way, a.why, a.bytes, a.relation, a.message
+               SELECT $1, oid::regclass, id, key, lsn, ordinal, at, way, why, bytes, relation, message
                FROM unnest($2::oid[], $3::text[], $4::bytea[], $5::pg_lsn[], $6::bigint[], $7::timestamptz[], $8::text[],
                            $9::text[], $10::bigint[], $11::bytea[], $12::bytea[])
                  WITH ORDINALITY AS a (oid, id, key, lsn, ordinal, at, way, why, bytes, relation, message, n)
                ORDER BY a.n";
-    let parameters: [&(dyn ToSql + Sync); 12] = [
+    let parameters: Params<'_> = &[
         &slot,
-        &column(batch, |quarantined| quarantined.table),
-        &column(batch, |quarantined| text(&quarantined.event_id)),
-        &column(batch, |quarantined| &quarantined.key),
-        &column(batch, |quarantined| quarantined.place.commit_lsn),
-        &column(batch, |quarantined| quarantined.place.ordinal as i64),
-        &column(batch, |quarantined| {
-            system_time(quarantined.commit_time_micros)
+        &column(batch, |event| event.table),
+        &column(batch, |event| text(&event.event_id)),
+        &column(batch, |event| &event.key),
+        &column(batch, |event| event.place.commit_lsn),
+        &column(batch, |event| event.place.ordinal as i64),
+        &column(batch, |event| system_time(event.commit_time_micros)),
+        &column(batch, |event| match event.way {
+            Disposition::Parked => "parked",
+            Disposition::DeadLetter => "dead_letter",
         }),
-        &column(batch, |quarantined| name(quarantined.way)),
-        &column(batch, |quarantined| quarantined.why.as_deref().map(text)),
-        &column(batch, |quarantined| quarantined.bytes as i64),
-        &column(batch, |quarantined| {
-            quarantined.messages.as_ref().map(|(relation, _)| relation)
+        &column(batch, |event| event.why.as_deref().map(text)),
+        &column(batch, |event| event.bytes as i64),
+        &column(batch, |event| {
+            event.messages.as_ref().map(|(relation, _)| relation)
         }),
-        &column(batch, |quarantined| {
-            quarantined.messages.as_ref().map(|(_, message)| message)
+        &column(batch, |event| {
+            event.messages.as_ref().map(|(_, message)| message)
         }),
     ];
-    client.execute(sql, &parameters).await.map(|_| batch.len())
+    client.execute(sql, parameters).await.and(Ok(batch.len()))
 }
 
 /// Returns the value of column `slot` in the rows that a session has staged.
@@ -265,19 +244,15 @@ pub(crate) fn recovery_staging_name(slot: &str) -> String {
 
 /// Deletes what earlier recoveries have staged. The caller must hold the lock that serializes setup
 /// commands.
-pub(crate) async fn discard_earlier_recoveries(client: &Client, slot: &str) -> Result<()> {
+pub(crate) async fn discard_earlier_recoveries(client: &impl Query, slot: &str) -> Result<()> {
     let sql = "DELETE FROM outbox_tailer.set_aside WHERE starts_with(slot, $1 || '/recovery/')";
-    client.execute(sql, &[&slot]).await.map_err(unwritable)?;
-    Ok(())
+    client.write(WRITE, sql, &[&slot]).await
 }
 
 /// Assigns the rows that are staged as `name` to the slot, and returns their number.
-pub(crate) async fn adopt(client: &impl GenericClient, name: &str, slot: &str) -> Result<u64> {
+pub(crate) async fn adopt(client: &impl Query, name: &str, slot: &str) -> Result<u64> {
     let sql = "UPDATE outbox_tailer.set_aside SET slot = $2 WHERE slot = $1";
-    client
-        .execute(sql, &[&name, &slot])
-        .await
-        .map_err(unwritable)
+    client.run(WRITE, sql, &[&name, &slot]).await
 }
 
 /// Part of the statement that moves the position: if `moved` has a row, adopts the rows that are staged as `$10` and precede the
@@ -291,9 +266,9 @@ forgotten AS (
 
 /// Records that the broker rejected an event, so that the next session quarantines it.
 pub(crate) async fn record_rejection(
-    client: &Client,
+    client: &impl Query,
     slot: &str,
-    unpublishable: &UnpublishableEvent,
+    event: &UnpublishableEvent,
 ) -> Result<()> {
     let sql = "INSERT INTO outbox_tailer.set_aside
                  (slot, table_oid, event_id, commit_lsn, ordinal, committed_at, way, why, bytes)
@@ -302,21 +277,24 @@ pub(crate) async fn record_rejection(
                  SELECT coalesce(p.descriptor->'tables'->$2::text->>'oid',
                    (SELECT value FROM jsonb_each_text(p.descriptor->'prefixes') WHERE 'prefix:' || key = $2::text))) known(id)
                WHERE p.slot = $1 AND known.id IS NOT NULL";
-    let EventPosition {
-        commit_lsn,
-        ordinal,
-    } = unpublishable.place;
-    let failed = |e| sql_error("could not record that the broker rejected an event", e);
-    let event_id = storable(client, &unpublishable.event_id).await;
-    let why = storable(client, &unpublishable.why.to_string()).await;
-    let parameters: [&(dyn ToSql + Sync); 6] = [
-        &slot,
-        &unpublishable.table,
-        &event_id.map_err(failed)?,
-        &commit_lsn,
-        &(ordinal as i64),
-        &why.map_err(failed)?,
-    ];
-    let noted = client.execute(sql, &parameters).await;
-    noted.map(drop).map_err(failed)
+    let what = "record that the broker rejected an event";
+    let id = storable(client, &event.event_id).await.could_not(what)?;
+    let why = storable(client, &event.why.to_string())
+        .await
+        .could_not(what)?;
+    let ordinal = event.place.ordinal as i64;
+    client
+        .write(
+            what,
+            sql,
+            &[
+                &slot,
+                &event.table,
+                &id,
+                &event.place.commit_lsn,
+                &ordinal,
+                &why,
+            ],
+        )
+        .await
 }

@@ -2,31 +2,28 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
 use tokio::time::sleep;
-use tokio_postgres::{Client, GenericClient};
 
+use super::{audit, position::WRITTEN_BY_SQL};
 use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
-use crate::postgres::sql_error;
-use crate::state::position::WRITTEN_BY_SQL;
+use crate::postgres::{Query, apply, from_row};
 
 /// The key of the advisory lock of slot `$1`.
 const LOCK_KEY: &str = "hashtextextended('outbox-tailer recover ' || $1::text, 0)";
 
 /// Takes the slot's recovery lock until the session ends. Returns false if another session has it.
-pub(crate) async fn try_lock(client: &Client, slot: &str) -> Result<bool> {
+pub(crate) async fn try_lock(client: &impl Query, slot: &str) -> Result<bool> {
     let sql = format!("SELECT pg_try_advisory_lock({LOCK_KEY})");
-    let row = client.query_one(&sql, &[&slot]).await;
-    Ok(row
-        .map_err(|e| sql_error("could not acquire the advisory lock for a recovery", e))?
-        .get(0))
+    client
+        .one("acquire the advisory lock for a recovery", &sql, &[&slot])
+        .await
 }
 
 /// Keeps workers from recovering automatically while a command runs. Fails with a transient error
 /// if one is recovering.
-pub(crate) async fn lock(client: &Client, config: &Config) -> Result<()> {
+pub(crate) async fn lock(client: &impl Query, config: &Config) -> Result<()> {
     if !config.recover.automatic {
         return Ok(());
     }
@@ -50,16 +47,13 @@ pub(crate) fn in_progress(slot: &str) -> Diagnostic {
 
 /// Returns whether any session holds the slot's recovery lock. The manual's page on `pg_locks`
 /// describes how a 64-bit key is displayed.
-pub(crate) async fn is_locked(client: &Client, slot: &str) -> Result<bool> {
+pub(crate) async fn is_locked(client: &impl Query, slot: &str) -> Result<bool> {
     let sql = format!(
         "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1
            AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
            AND (classid::bigint << 32) | objid::bigint = {LOCK_KEY})"
     );
-    let row = client.query_one(&sql, &[&slot]).await;
-    Ok(row
-        .map_err(|e| sql_error("could not read pg_locks", e))?
-        .get(0))
+    client.one("read pg_locks", &sql, &[&slot]).await
 }
 
 /// The stored facts that determine whether a slot can be recovered automatically.
@@ -75,7 +69,7 @@ pub(crate) struct RecoveryFacts {
 }
 
 impl RecoveryFacts {
-    pub(crate) async fn read(client: &Client, config: &Config) -> Result<Self> {
+    pub(crate) async fn read(client: &impl Query, config: &Config) -> Result<Self> {
         let slot = &config.postgres.slot;
         let retention = config.prune.retention.map(|time| time.as_secs_f64());
         let sql = "SELECT (SELECT count(*) FROM outbox_tailer.audit
@@ -85,14 +79,12 @@ impl RecoveryFacts {
                           (SELECT database FROM outbox_tailer.position WHERE slot = $1),
                           EXISTS (SELECT FROM outbox_tailer.audit WHERE action = 'prune' OR at < now() - make_interval(secs => $2))
                             OR EXISTS (SELECT FROM outbox_tailer.position WHERE slot <> $1)";
-        let row = client
-            .query_one(sql, &[&slot, &retention])
-            .await
-            .map_err(unreadable)?;
-        Ok(RecoveryFacts {
-            started: u32::try_from(row.get::<_, i64>(0)).unwrap_or(u32::MAX),
-            database: row.get(1),
-            may_be_pruned: row.get(2),
+        let (started, database, may_be_pruned): (i64, _, _) =
+            client.one(audit::READ, sql, &[slot, &retention]).await?;
+        Ok(Self {
+            started: started.try_into().unwrap_or(u32::MAX),
+            database,
+            may_be_pruned,
         })
     }
 }
@@ -100,7 +92,7 @@ impl RecoveryFacts {
 /// Returns the root, OID and `pg_class.xmin` of each of these tables and their partitions that has
 /// a new data file, and whose catalog row was written after the position last moved.
 pub(crate) async fn rewritten_since_position(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     tables: &[u32],
 ) -> Result<Vec<(u32, u32, i64)>> {
@@ -112,16 +104,14 @@ pub(crate) async fn rewritten_since_position(
          JOIN outbox_tailer.position ON position.slot = $1
          WHERE age(c.xmin) BETWEEN 0 AND age(({WRITTEN_BY_SQL})::xid)"
     );
-    let rows = client.query(&sql, &[&slot, &tables]).await;
-    let rows = rows.map_err(|e| sql_error("could not read the system catalogs", e))?;
-    Ok(rows
-        .iter()
-        .map(|row| (row.get(0), row.get(1), row.get(2)))
-        .collect())
+    client
+        .rows("read the system catalogs", &sql, &[&slot, &tables])
+        .await
 }
 
 /// A completed automatic recovery, from its audit record.
-#[derive(Debug, Clone, Serialize)]
+#[apply(from_row)]
+#[derive(Debug, Clone, serde::Serialize)]
 pub(crate) struct PastRecovery {
     /// When it ended, in seconds since 1970.
     pub at: f64,
@@ -130,18 +120,13 @@ pub(crate) struct PastRecovery {
 }
 
 /// Returns the slot's most recent automatic recovery.
-pub(crate) async fn last_automatic(client: &Client, slot: &str) -> Result<Option<PastRecovery>> {
-    let sql = "SELECT extract(epoch FROM at)::float8, coalesce((detail->>'published')::bigint, 0), coalesce(detail->>'why', '')
-               FROM outbox_tailer.audit WHERE slot = $1 AND action = 'recover' AND detail @> '{\"automatic\": true}'
-               ORDER BY id DESC LIMIT 1";
-    let row = client.query_opt(sql, &[&slot]).await.map_err(unreadable)?;
-    Ok(row.map(|row| PastRecovery {
-        at: row.get(0),
-        published: row.get(1),
-        cause: row.get(2),
-    }))
-}
-
-fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("could not read outbox_tailer.audit", e)
+pub(crate) async fn last_automatic(
+    client: &impl Query,
+    slot: &str,
+) -> Result<Option<PastRecovery>> {
+    let sql = audit::last_sql(
+        "extract(epoch FROM at)::float8 AS at, coalesce((detail->>'published')::bigint, 0) AS published, coalesce(detail->>'why', '') AS cause",
+        r#"action = 'recover' AND detail @> '{"automatic": true}'"#,
+    );
+    client.optional(audit::READ, &sql, &[&slot]).await
 }

@@ -92,43 +92,38 @@ impl LastRefusal {
 
     fn legacy_diagnostic(&self, kind: Refusal) -> Diagnostic {
         let event = self.event();
-        match (
+        // The stored line has the id unquoted and the key unescaped, so it is rebuilt.
+        if let (Some(place), Some(event_id), Some(table), Some(reason)) = (
             event.place(),
             event.id,
             event.table,
             self.detail["why"].as_str(),
         ) {
-            // The stored line has the id unquoted and the key unescaped, so it is rebuilt.
-            (Some(place), Some(event_id), Some(table), Some(why)) => {
-                let unknown = Unpublishable::Refused(String::new());
-                halted_at(
-                    &UnpublishableEvent {
-                        table,
-                        event_id,
-                        key: event.key,
-                        place,
-                        why: unknown,
-                    },
+            let why = Unpublishable::Refused(String::new());
+            return halted_at(
+                &UnpublishableEvent {
+                    table,
+                    event_id,
+                    key: event.key,
+                    place,
                     why,
-                    None,
-                )
-            }
-            _ if matches!(kind, Refusal::Gap | Refusal::Publication) => {
-                self.split_message().suggesting(Command::tailer("recover"))
-            }
-            _ => self.split_message(),
+                },
+                reason,
+                None,
+            );
         }
-    }
-
-    /// Moves a final clause that advises running `recover` from the stored line into the hint, which `recover` does not print.
-    fn split_message(&self) -> Diagnostic {
+        // A final clause that advises running `recover` becomes the hint, which `recover` does not print.
         let line = &self.message;
         let advice = line.rfind("run `outbox-tailer recover");
-        match advice.and_then(|at| line[..at].rfind(": ").max(line[..at].rfind("; "))) {
+        let split = match advice.and_then(|at| line[..at].rfind(": ").max(line[..at].rfind("; "))) {
             Some(at) => {
                 Diagnostic::new(&line[..at]).with_hint_after(&line[at..at + 2], &line[at + 2..])
             }
-            None => Diagnostic::new(line),
+            None => line.into(),
+        };
+        match kind {
+            Refusal::Gap | Refusal::Publication => split.suggesting(Command::tailer("recover")),
+            _ => split,
         }
     }
 
@@ -208,10 +203,7 @@ pub(crate) async fn unresolved_refusal(
     slot: &str,
     record: &LastRefusal,
 ) -> Result<Option<Error>> {
-    if !record.is_persistent() {
-        return Ok(None);
-    }
-    let Some(decision) = record.decision else {
+    let Some(decision) = record.decision.filter(|_| record.is_persistent()) else {
         return Ok(None);
     };
     // The refusal might have been stored while a command was resetting the position.

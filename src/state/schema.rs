@@ -1,13 +1,9 @@
 //! Checks the existence and the version of schema `outbox_tailer`.
 
-use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, GenericClient};
-
 use crate::config::Config;
-use crate::core::Diagnostic;
-use crate::core::quote::Command;
+use crate::core::{Diagnostic, quote::Command};
 use crate::error::{Error, Refusal, Result};
-use crate::postgres::sql_error;
+use crate::postgres::{Query, SqlResult};
 
 /// The schema version that every database needs.
 pub(crate) const VERSION: i32 = 2;
@@ -28,60 +24,71 @@ pub(crate) fn required_version(config: &Config) -> i32 {
     }
 }
 
-pub(crate) async fn exists(client: &Client) -> Result<bool> {
-    // `to_regclass` would need USAGE on the schema.
-    let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-               WHERE n.nspname = 'outbox_tailer' AND c.relname = 'schema_version')";
-    Ok(client
-        .query_one(sql, &[])
+pub(crate) async fn exists(client: &impl Query) -> Result<bool> {
+    is_in_catalogs(client, "schema_version").await
+}
+
+/// Returns whether the schema has a table. Any role may ask.
+pub(super) async fn is_in_catalogs(client: &impl Query, table: &str) -> Result<bool> {
+    let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+               WHERE nspname = 'outbox_tailer' AND relname = $1)";
+    client.one("read the system catalogs", sql, &[&table]).await
+}
+
+/// Works like [`is_in_catalogs`], but fails if the role lacks USAGE on the schema.
+pub(super) async fn has_table(client: &impl Query, table: &str) -> Result<bool> {
+    let sql = format!("SELECT to_regclass('outbox_tailer.{table}') IS NOT NULL");
+    client
+        .one(&format!("read outbox_tailer.{table}"), &sql, &[])
         .await
-        .map_err(|e| sql_error("could not read the system catalogs", e))?
-        .get(0))
+}
+
+/// Fails with a configuration error if a table that `setting` needs is missing.
+pub(super) async fn require_table(client: &impl Query, table: &str, setting: &str) -> Result<()> {
+    if has_table(client, table).await? {
+        return Ok(());
+    }
+    Err(needs_init(format!(
+        "{setting} requires table outbox_tailer.{table}, which does not exist"
+    )))
+}
+
+fn needs_init(problem: impl Into<Diagnostic>) -> Error {
+    Error::usage(problem.into().run(Command::tailer("init")))
+}
+
+async fn version(client: &impl Query) -> Result<i32> {
+    let sql = "SELECT coalesce(max(version), 0) FROM outbox_tailer.schema_version";
+    client
+        .one("read outbox_tailer.schema_version", sql, &[])
+        .await
 }
 
 /// Returns whether the schema has at least version `needed`, even if a DBA applied the migrations
 /// manually.
-pub(crate) async fn is_current(client: &Client, needed: i32) -> Result<bool> {
-    if !exists(client).await? {
-        return Ok(false);
-    }
-    let sql = "SELECT coalesce(max(version), 0) FROM outbox_tailer.schema_version";
-    let row = client
-        .query_one(sql, &[])
-        .await
-        .map_err(|e| sql_error("could not read the schema version", e))?;
-    Ok(row.get::<_, i32>(0) >= needed)
+pub(crate) async fn is_current(client: &impl Query, needed: i32) -> Result<bool> {
+    Ok(exists(client).await? && version(client).await? >= needed)
 }
 
 /// Fails with a usage error if the schema is missing or too old, and with a refusal if it is too
 /// new.
-pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
-    let sql = "SELECT max(version) FROM outbox_tailer.schema_version";
-    let row = client
-        .query_one(sql, &[])
-        .await
-        .map_err(|e| match e.code().map(SqlState::code) {
-            Some(code @ ("42P01" | "3F000")) => {
-                let missing = Diagnostic::new("schema outbox_tailer is not set up")
-                    .run(Command::tailer("init"));
-                let hint = "to migrate from a poller, run `outbox-tailer cutover` instead";
-                Error::usage(missing.with_hint(hint)).with_sqlstate(code)
-            }
-            _ => sql_error("could not read outbox_tailer.schema_version", e),
-        })?;
-    match row.get::<_, Option<i32>>(0) {
-        Some(VERSION..=NEWEST_VERSION) => Ok(()),
-        Some(newer) if newer > NEWEST_VERSION => Err(Error::refusal(
-            Refusal::Schema,
-            Diagnostic::new(format!(
-                "schema outbox_tailer has version {newer}, but this program supports only up to version {NEWEST_VERSION}"
-            ))
-            .with_hint("upgrade outbox-tailer"),
-        )),
-        older => {
-            let message =
-                format!("schema outbox_tailer has version {}, but version {VERSION} is required", older.unwrap_or(0));
-            Err(Error::usage(Diagnostic::new(message).run(Command::tailer("init"))))
+pub(crate) async fn check(client: &impl Query) -> Result<()> {
+    let found = version(client).await.map_err(|e| match e.sqlstate() {
+        Some(code @ ("42P01" | "3F000")) => needs_init("schema outbox_tailer is not set up")
+            .with_hint("to migrate from a poller, run `outbox-tailer cutover` instead")
+            .with_sqlstate(code),
+        _ => e,
+    })?;
+    let has = format!("schema outbox_tailer has version {found}");
+    match found {
+        ..VERSION => Err(needs_init(format!(
+            "{has}, but version {VERSION} is required"
+        ))),
+        VERSION..=NEWEST_VERSION => Ok(()),
+        _ => {
+            let what =
+                format!("{has}, but this program supports only up to version {NEWEST_VERSION}");
+            Err(Error::refusal(Refusal::Schema, what).with_hint("upgrade outbox-tailer"))
         }
     }
 }
@@ -90,7 +97,7 @@ pub(crate) async fn check(client: &impl GenericClient) -> Result<()> {
 ///
 /// A logical decoding message would also work, but if the slot returns to a Debezium connector,
 /// that would publish the message to a topic of its own.
-pub(crate) async fn flush_wal(client: &Client) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn flush_wal(client: &impl Query) -> SqlResult<()> {
     client
         .batch_execute("SELECT FROM outbox_tailer.schema_version FOR KEY SHARE")
         .await

@@ -1,18 +1,20 @@
-//! Reads the facts of the start check. [`crate::state::diagnosis`] interprets them.
+//! Reads the facts of the start check, and lists the problems that a starting worker would find.
 
 use tokio_postgres::Client;
 
-use crate::config::Config;
-use crate::core::start_check::{Server, Slot};
-use crate::error::{Error, Result};
+use super::diagnosis::{self, StartProblem};
+use super::ownership::{Ownership, OwnershipPhase};
+use super::position::{self, PositionRow};
+use super::{audit, refusal, schema};
+use crate::config::{Config, PostgresConfig, WitnessConfig};
+use crate::core::start_check::{
+    Checkpoint, Facts, Server, Slot, Start, StartError, System, check_history, check_start,
+};
+use crate::error::{Error, Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::postgres::catalog::descriptor::{Descriptor, describe};
 use crate::postgres::catalog::slot::{database, read_slot};
-use crate::postgres::replication::ReplicationSession;
-use crate::state::facts::{identify, identify_by_sql};
-use crate::state::ownership::{Ownership, OwnershipPhase};
-use crate::state::position::{self, PositionRow};
-use crate::state::{audit, refusal, schema};
+use crate::postgres::{Query, SqlSession, replication::ReplicationSession};
 
 /// Selects the state to read in addition to the slot and its position row.
 #[derive(Default)]
@@ -79,11 +81,13 @@ impl<'a> StateSnapshot<'a> {
         scope: SnapshotScope<'a, '_>,
     ) -> Result<Self> {
         let slot = read_slot(client, slot_name).await?;
-        let mut witness = None;
-        let mut identified = None;
+        let (mut witness, mut witness_error, mut identified) = (None, None, None);
         if let (Some(config), Some(session)) = (scope.config, scope.witness) {
             let server = identify(session, database(client).await?).await?;
-            witness = Some(witness::read(config, &server.system.identifier).await);
+            match witness::read(config, &server.system.identifier).await {
+                Ok(record) => witness = Some(record),
+                Err(error) => witness_error = Some(error),
+            }
             identified = Some((session, server));
         }
         let has_tables = !scope.before_init || schema::exists(client).await?;
@@ -99,38 +103,38 @@ impl<'a> StateSnapshot<'a> {
             },
             None => identify_by_sql(client).await?,
         };
-        let (witness, witness_error) = match witness.transpose() {
-            Ok(witness) => (witness, None),
-            Err(error) => (None, Some(error)),
-        };
-        // Not every command's role may read this table.
-        let needs_owner = has_tables && (scope.config.is_some() || row.is_none());
-        let ownership = if needs_owner {
-            Ownership::read(client, slot_name).await.ok().flatten()
-        } else {
-            None
-        };
-        let pollers = match &ownership {
-            Some(ownership) if slot.is_none() && row.is_none() => {
-                ownership.allows_stream(client).await.err()
+        let (mut phase, mut pollers) = (None, None);
+        if has_tables
+            && (scope.config.is_some() || row.is_none())
+            // Not every command's role may read this table.
+            && let Ok(Some(ownership)) = Ownership::read(client, slot_name).await
+        {
+            phase = Some(ownership.phase);
+            if slot.is_none() && row.is_none() {
+                pollers = ownership
+                    .allows_stream(client)
+                    .await
+                    .err()
+                    .map(|error| error.line());
             }
-            _ => None,
+        }
+        let (has_persistent_refusal, has_open_refusal) = match &row {
+            Some(PositionRow {
+                refusal: Some(record),
+                ..
+            }) => (
+                refusal::unresolved_refusal(client, slot_name, record)
+                    .await?
+                    .is_some(),
+                !record.is_decided(audit::last_decision(client, slot_name, i64::MAX).await?.0),
+            ),
+            _ => (false, false),
         };
-        let (has_lasting_refusal, has_open_refusal) =
-            match row.as_ref().and_then(|row| row.refusal.as_ref()) {
-                Some(record) => (
-                    refusal::unresolved_refusal(client, slot_name, record)
-                        .await?
-                        .is_some(),
-                    !record.is_decided(audit::last_decision(client, slot_name, i64::MAX).await?.0),
-                ),
-                None => (false, false),
-            };
         let catalog = match scope.config {
             Some(config) => Some((config, describe(client, config).await?)),
             None => None,
         };
-        Ok(StateSnapshot {
+        Ok(Self {
             slot_name,
             slot,
             row,
@@ -138,9 +142,9 @@ impl<'a> StateSnapshot<'a> {
             witness,
             witness_error,
             catalog,
-            phase: ownership.map(|ownership| ownership.phase),
-            pollers: pollers.map(|error| error.line()),
-            has_persistent_refusal: has_lasting_refusal,
+            phase,
+            pollers,
+            has_persistent_refusal,
             has_open_refusal,
         })
     }
@@ -149,4 +153,157 @@ impl<'a> StateSnapshot<'a> {
     pub(crate) fn require_witness(mut self) -> Result<Self> {
         self.witness_error.take().map_or(Ok(self), Err)
     }
+
+    /// Returns the problems that would stop a worker once it has the slot, in the order in which it
+    /// would detect them.
+    pub(crate) fn problems(&self) -> Vec<StartProblem> {
+        let sealed = self
+            .row
+            .as_ref()
+            .and_then(|row| diagnosis::seal(self.slot_name, row));
+        let history = self
+            .start()
+            .err()
+            .filter(|problem| !self.witness_might_explain(problem));
+        let mut problems = Vec::from_iter(sealed.or(history));
+        let Some(row) = &self.row else {
+            return problems;
+        };
+        // If the slot is active, its worker has already cleared the recorded refusal or is about
+        // to.
+        let is_free = self.slot.iter().all(|slot| slot.active_pid.is_none());
+        let is_unresolved = self.has_persistent_refusal || self.has_open_refusal;
+        let record = row
+            .refusal
+            .clone()
+            .filter(|_| is_free && is_unresolved && problems.is_empty());
+        let has_checked_wal = record.iter().any(|record| record.is(Refusal::Publication));
+        if let Some((config, now)) = &self.catalog {
+            for problem in diagnosis::publication(config, row, now) {
+                problems.push(match problem {
+                    StartProblem::PublicationAltered(what) if has_checked_wal => {
+                        StartProblem::PublicationChanged(what)
+                    }
+                    problem => problem,
+                });
+            }
+        }
+        // The publication's current problem is more accurate than the recorded one.
+        if let Some(record) = record
+            && (problems.is_empty() || !has_checked_wal)
+        {
+            problems.insert(0, StartProblem::Recorded(record.into()));
+        }
+        problems
+    }
+
+    /// Compares the slot, the position row, the witness record and the server, even if the slot is
+    /// in use.
+    pub(crate) fn start(&self) -> Result<Start, StartProblem> {
+        self.with_facts(check_history)
+            .map_err(|why| match (why, &self.pollers) {
+                (StartError::NotSetUp(_), Some(pollers)) => StartProblem::Pollers(pollers.clone()),
+                (why, _) => diagnosis::classify(
+                    why,
+                    self.slot_name,
+                    &self.server,
+                    self.slot.as_ref(),
+                    self.row.as_ref(),
+                ),
+            })
+    }
+
+    /// Returns the problem that the slot is in use or not ready, if that is what would stop a
+    /// starting worker.
+    pub(crate) fn holder(&self) -> Option<StartProblem> {
+        let why = self.with_facts(check_start).err()?;
+        matches!(why, StartError::InUse(_) | StartError::NotYet(_)).then(|| why.into())
+    }
+
+    fn with_facts<T>(&self, decide: fn(&Facts<'_>) -> T) -> T {
+        decide(&Facts {
+            slot_name: self.slot_name,
+            database: &self.server.database,
+            system: &self.server.system,
+            history: &self.server.history,
+            slot: self.slot.as_ref(),
+            row: self.row.as_ref().map(PositionRow::persisted),
+            checkpoint: self
+                .witness
+                .clone()
+                .flatten()
+                .map(Checkpoint::from)
+                .as_slice(),
+        })
+    }
+
+    /// Returns whether the unread witness record could justify a slot that is ahead of the position
+    /// row, as after a failover or a Kafka transaction.
+    fn witness_might_explain(&self, problem: &StartProblem) -> bool {
+        let (StartProblem::SlotAhead(_), None, Some((config, _)), Some(row)) =
+            (problem, &self.witness, &self.catalog, &self.row)
+        else {
+            return false;
+        };
+        config.witness != WitnessConfig::None
+            && (row.timeline < self.server.system.timeline || config.kafka.exactly_once)
+    }
+}
+
+/// Opens a replication session to the same server as `sql`, and identifies that server.
+pub(crate) async fn connect(
+    settings: &PostgresConfig,
+    sql: &SqlSession,
+    database: String,
+) -> Result<(ReplicationSession, Server)> {
+    let mut replication = ReplicationSession::connect(settings, &sql.endpoint).await?;
+    let server = identify(&mut replication, database).await?;
+    Ok((replication, server))
+}
+
+pub(crate) async fn identify(
+    replication: &mut ReplicationSession,
+    database: String,
+) -> Result<Server> {
+    let system = replication.identify_system().await?;
+    let history = replication.timeline_history(system.timeline).await?;
+    Ok(Server {
+        database,
+        system,
+        history,
+    })
+}
+
+/// Identifies the server without a replication session, and therefore without its timeline history.
+pub(crate) async fn identify_by_sql(client: &Client) -> Result<Server> {
+    // Some services lack `pg_walfile_name`. After a promotion, the control file has the new timeline in its minimum recovery
+    // point until the first checkpoint has it (`CreateEndOfRecoveryRecord` in xlog.c), so that is read first.
+    let sql = "SELECT system_identifier::text,
+                      greatest((pg_control_recovery()).min_recovery_end_timeline, (pg_control_checkpoint()).timeline_id)::bigint,
+                      pg_current_wal_insert_lsn(), current_database()::text FROM pg_control_system()";
+    let what = "read the server's system identifier and timeline";
+    let (identifier, timeline, wal_end, database): (_, i64, _, _) =
+        client.one(what, sql, &[]).await?;
+    let timeline = timeline
+        .try_into()
+        .map_err(|_| Error::bug("the timeline in the control file is out of range"))?;
+    Ok(Server {
+        database,
+        system: System {
+            identifier,
+            timeline,
+            wal_end,
+        },
+        history: Vec::new(),
+    })
+}
+
+/// Returns a message if the server has no history file for its timeline.
+pub(crate) fn missing_history(server: &Server) -> Option<String> {
+    let timeline = server.system.timeline;
+    (timeline > 1 && server.history.is_empty()).then(|| {
+        format!(
+            "the server has no history file for its timeline {timeline}, so it is unknown where it branched off earlier timelines; if the file is missing after a failover too, the worker halts"
+        )
+    })
 }

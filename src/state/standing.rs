@@ -6,25 +6,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytemuck::CheckedBitPattern;
 use postgres_protocol::escape::escape_literal;
-use serde::Serialize;
-use tokio_postgres::{GenericClient, Row};
+use strum::VariantArray;
+use tokio_postgres::Row;
 
+use super::ownership::{OwnerColumn, Ownership, OwnershipPhase};
+use super::{not_streamed::Entries, quarantine};
 use crate::config::{TableConfig, qualified};
-use crate::core::convert::Format;
-use crate::core::fork::is_random_id;
+use crate::core::{convert::Format, fork::is_random_id};
 use crate::error::Result;
 use crate::postgres::catalog::event::{EventSql, output};
-use crate::postgres::catalog::members::MemberSql;
-use crate::postgres::sql_error;
-use crate::state::not_streamed::Entries;
-use crate::state::ownership::{OwnerColumn, Ownership, OwnershipPhase};
-use crate::state::quarantine;
+use crate::postgres::{Query, apply, catalog::members::MemberSql, from_row};
 
 /// What is known about the delivery of a stored row. If several apply, the first one counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, CheckedBitPattern)]
-#[repr(u8)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub(crate) enum Standing {
     Parked,
     /// An operator has skipped it or given it up.
@@ -50,11 +45,11 @@ pub(crate) enum Standing {
 impl Standing {
     /// Reads the value of [`Standings::sql`].
     pub(crate) fn of(row: &Row, at: usize) -> Self {
-        bytemuck::checked::cast(row.get::<_, i32>(at) as u8)
+        Self::VARIANTS[row.get::<_, i32>(at) as usize]
     }
 
-    fn sql(self) -> u8 {
-        self as u8
+    fn sql(self) -> i32 {
+        self as i32
     }
 }
 
@@ -71,13 +66,24 @@ pub(crate) struct Standings {
     withheld: BTreeMap<String, Vec<Withheld>>,
 }
 
-#[derive(Serialize)]
+#[derive(serde::Serialize)]
 struct Withheld {
     /// `None` if any key matches.
     key: Option<String>,
-    standing: u8,
+    standing: i32,
     /// The transaction that wrote the entry.
     xid: String,
+}
+
+/// A skipped or quarantined event, as the worker's tables record it.
+#[apply(from_row)]
+struct WithheldRow {
+    id: Option<String>,
+    key: Option<Vec<u8>>,
+    standing: i32,
+    xid: String,
+    /// Whether the key can be that of the Kafka record: converted, and cut.
+    is_record_key: bool,
 }
 
 /// The key in a broker's rejection is cut after this many bytes.
@@ -86,7 +92,7 @@ const RELIABLE_KEY_BYTES: usize = 64;
 impl Standings {
     /// Returns the standings of a table that has no state, which needs only the system catalogs.
     pub(crate) async fn without_state(
-        client: &impl GenericClient,
+        client: &impl Query,
         table: &TableConfig,
         oid: u32,
     ) -> Result<Self> {
@@ -98,7 +104,7 @@ impl Standings {
     }
 
     pub(crate) async fn read(
-        client: &impl GenericClient,
+        client: &impl Query,
         slots: &[&str],
         table: &TableConfig,
         oid: u32,
@@ -112,7 +118,7 @@ impl Standings {
     /// later concerns rows after it.
     pub(crate) async fn read_state(
         &mut self,
-        client: &impl GenericClient,
+        client: &impl Query,
         slots: &[&str],
         table: &TableConfig,
     ) -> Result<()> {
@@ -130,15 +136,15 @@ impl Standings {
     /// the rows would not see those that the worker parks while a command waits for it.
     pub(crate) async fn read_withheld(
         &mut self,
-        client: &impl GenericClient,
+        client: &impl Query,
         slots: &[&str],
         table: &TableConfig,
     ) -> Result<()> {
-        let failed = |e| sql_error("could not read the skipped and quarantined events", e);
+        let what = "read the skipped and quarantined events";
         // A skip names its table, which might have been renamed since.
         let mut sql = format!(
-            "SELECT detail->>'event_id', convert_to(detail->>'key', 'UTF8'), CASE WHEN detail->>'table' = $2 THEN {} ELSE {} END,
-                    a.xmin::text, detail->>'commit_lsn' IS DISTINCT FROM '0/0'
+            "SELECT detail->>'event_id' AS id, convert_to(detail->>'key', 'UTF8') AS key, CASE WHEN detail->>'table' = $2 THEN {} ELSE {} END AS standing,
+                    a.xmin::text AS xid, detail->>'commit_lsn' IS DISTINCT FROM '0/0' AS is_record_key
              FROM outbox_tailer.audit a WHERE slot = ANY ($1) AND action = 'skip' AND NOT detail ? 'undone'
                AND (detail->>'table' = $2 OR NOT EXISTS (
                  SELECT FROM outbox_tailer.position p WHERE p.slot = a.slot
@@ -156,33 +162,41 @@ impl Standings {
                 self.event.table
             );
         }
-        let rows = client.query(&sql, &[&slots, &table.name()]).await;
         let has_text_keys = table.key_form == Format::Text && table.key_schema.is_none();
-        // The key of a skip can be that of the Kafka record: converted, and cut.
+        // Such a key has no escapes, and no replacements for other bytes.
+        let is_plain = |key: &str| {
+            has_text_keys
+                && key.len() < RELIABLE_KEY_BYTES
+                && !key.contains(['\\', char::REPLACEMENT_CHARACTER])
+        };
         let mut unsure = BTreeSet::new();
-        for row in rows.map_err(failed)? {
-            let Some(id): Option<String> = row.get(0) else {
-                continue;
-            };
-            let key = row.get::<_, Option<Vec<u8>>>(1);
-            let key = key.and_then(|key| String::from_utf8(key).ok());
+        for WithheldRow {
+            id,
+            key,
+            standing,
+            xid,
+            is_record_key,
+        } in client.rows(what, &sql, &[&slots, &table.name()]).await?
+        {
+            let Some(id) = id else { continue };
             // Each retry renews the xmin of a parked event, so only its key tells it from a row
             // that has taken over its id.
-            let is_parked = Standing::of(&row, 2) == Standing::Parked;
+            let is_parked = standing == Standing::Parked.sql();
             let can_repeat =
                 (is_parked || !self.event.is_id_unique) && !is_random_id(id.as_bytes());
-            let key = key.filter(|key| can_repeat && !key.contains('\0'));
-            let is_plain = |key: &String| {
-                has_text_keys && key.len() < RELIABLE_KEY_BYTES && key.chars().all(is_plain)
-            };
-            if let Some(key) = key.as_ref().filter(|key| row.get(4) && !is_plain(key)) {
+            let key = key
+                .and_then(|key| String::from_utf8(key).ok())
+                .filter(|key| can_repeat && !key.contains('\0'));
+            if let Some(key) = &key
+                && is_record_key
+                && !is_plain(key)
+            {
                 unsure.insert((id.clone(), key.clone()));
             }
-            self.withheld.entry(id).or_default().push(Withheld {
-                key,
-                standing: Standing::of(&row, 2).sql(),
-                xid: row.get(3),
-            });
+            self.withheld
+                .entry(id)
+                .or_default()
+                .push(Withheld { key, standing, xid });
         }
         if unsure.is_empty() {
             return Ok(());
@@ -194,11 +208,12 @@ impl Standings {
             qualified(table),
             id = output(&self.event.id),
         );
-        let unknown = client.query(&unknown, &[&ids, &keys]).await;
-        for row in unknown.map_err(failed)? {
-            let entries = self.withheld.get_mut(row.get::<_, &str>(0));
-            for entry in entries.into_iter().flatten() {
-                entry.key.take_if(|key| key == row.get::<_, &str>(1));
+        for (id, unknown) in client
+            .rows::<(String, String)>(what, &unknown, &[&ids, &keys])
+            .await?
+        {
+            for entry in self.withheld.get_mut(&id).into_iter().flatten() {
+                entry.key.take_if(|key| *key == unknown);
             }
         }
         Ok(())
@@ -255,9 +270,10 @@ impl Standings {
 
     /// Returns the SQL condition, never NULL, that `is_wanted` accepts the standing of row `r`.
     pub(crate) fn any(&self, is_covered: &str, is_wanted: impl Fn(Standing) -> bool) -> String {
-        let all = 0..=Standing::Acknowledged.sql();
-        let wanted = all.filter(|number| is_wanted(bytemuck::checked::cast(*number)));
-        let wanted = Vec::from_iter(wanted.map(|number| number.to_string()));
+        let wanted = Standing::VARIANTS
+            .iter()
+            .filter(|standing| is_wanted(**standing));
+        let wanted = Vec::from_iter(wanted.map(|standing| standing.sql().to_string()));
         format!("{} IN ({})", self.sql(is_covered), wanted.join(", "))
     }
 
@@ -267,12 +283,7 @@ impl Standings {
         let entries = self.withheld.get(id)?.iter();
         let entries =
             entries.filter(|entry| key.zip(entry.key.as_deref()).is_none_or(|(a, b)| a == b));
-        let standings = entries.map(|entry| bytemuck::checked::cast(entry.standing));
+        let standings = entries.map(|entry| Standing::VARIANTS[entry.standing as usize]);
         standings.filter(|found| *found != Standing::Disputed).min()
     }
-}
-
-/// Returns whether a character is not part of an escape or of a replacement for other bytes.
-fn is_plain(character: char) -> bool {
-    !matches!(character, '\\' | char::REPLACEMENT_CHARACTER)
 }

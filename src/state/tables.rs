@@ -6,17 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tokio_postgres::{Client, Row};
+use tokio_postgres::Client;
 
+use super::{position, schema};
 use crate::config::{Config, DroppedTable, TableConfig, TableMatches};
-use crate::core::Diagnostic;
-use crate::core::plural::counted_as;
 use crate::core::quote::{self, Command};
+use crate::core::{Diagnostic, plural::counted_as};
 use crate::error::Result;
 use crate::output::note;
-use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::{self, sql_error};
-use crate::state::{position, schema};
+use crate::postgres::{self, Query, apply, catalog::descriptor::Descriptor, from_row};
 
 /// The maximum number of table names in one message.
 const NAMES_SHOWN: usize = 5;
@@ -40,9 +38,13 @@ pub(crate) async fn expand(client: &Client, config: &Config, scope: Scope) -> Re
     if schema::exists(client).await? {
         row = position::read_to_migrate(client, &config.postgres.slot).await?;
     }
-    let recorded = row.as_ref().map(|row| &row.descriptor);
-    let catalog = read_catalog(client, config, recorded).await?;
-    Ok(resolve(config, recorded, &catalog, scope))
+    resolve(
+        client,
+        config,
+        row.as_ref().map(|row| &row.descriptor),
+        scope,
+    )
+    .await
 }
 
 /// Works like [`expand`], and connects only if the configuration has a pattern.
@@ -57,11 +59,10 @@ pub(crate) async fn expand_connecting(config: &Config, scope: Scope) -> Result<C
 /// Works like [`expand`] for a check, which reports an unreadable position row itself. In that case
 /// the result has all matching tables.
 pub(crate) async fn expand_for_check(client: &Client, config: &Config) -> Result<Config> {
-    if let Ok(expanded) = expand(client, config, Scope::Streamed).await {
-        return Ok(expanded);
+    match expand(client, config, Scope::Streamed).await {
+        Err(_) => resolve(client, config, None, Scope::Matching).await,
+        expanded => expanded,
     }
-    let catalog = read_catalog(client, config, None).await?;
-    Ok(resolve(config, None, &catalog, Scope::Matching))
 }
 
 /// Runs `work` with the expanded configuration, and again if it fails and one of its tables has been
@@ -156,70 +157,60 @@ fn named_tables(config: &Config) -> BTreeSet<String> {
 }
 
 /// A relation whose name matches a pattern, or whose OID is recorded.
+#[apply(from_row)]
 struct Relation {
     oid: u32,
-    schema: String,
-    table: String,
+    nspname: String,
+    relname: String,
+    /// The qualified name.
+    name: String,
     /// Whether a pattern may select it: it is a user's table, and not a partition.
     is_candidate: bool,
 }
 
-impl Relation {
-    fn name(&self) -> String {
-        format!("{}.{}", self.schema, self.table)
-    }
-}
+/// Finds each [`Relation`] whose schema and name are LIKE `$1` and `$2`, or whose OID is among `$3`.
+const RELATIONS_SQL: &str = "
+WITH found AS (
+  SELECT c.oid FROM unnest($1::text[], $2::text[]) AS p(schema, name)
+  JOIN pg_namespace n ON nspname LIKE schema
+  JOIN pg_class c ON relnamespace = n.oid AND relname LIKE name AND relkind IN ('r', 'p', 'v', 'm', 'f')
+  UNION SELECT oid FROM pg_class WHERE oid = ANY ($3::oid[]) AND relkind IN ('r', 'p'))
+SELECT c.oid, nspname, relname, nspname || '.' || relname AS name,
+       relkind IN ('r', 'p') AND NOT relispartition AND NOT starts_with(nspname, 'pg_')
+         AND nspname NOT IN ('information_schema', 'outbox_tailer') AS is_candidate
+FROM found JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = relnamespace";
 
-async fn read_catalog(
+async fn resolve(
     client: &Client,
     config: &Config,
     recorded: Option<&Descriptor>,
-) -> Result<Vec<Relation>> {
-    let sql = "WITH found AS (
-                 SELECT c.oid FROM unnest($1::text[], $2::text[]) AS p(schema, name)
-                 JOIN pg_namespace n ON n.nspname LIKE p.schema
-                 JOIN pg_class c ON c.relnamespace = n.oid AND c.relname LIKE p.name AND c.relkind IN ('r', 'p', 'v', 'm', 'f')
-                 UNION SELECT oid FROM pg_class WHERE oid = ANY ($3::oid[]) AND relkind IN ('r', 'p'))
-               SELECT c.oid, n.nspname::text, c.relname::text,
-                      c.relkind IN ('r', 'p') AND NOT c.relispartition AND NOT starts_with(n.nspname, 'pg_')
-                        AND n.nspname NOT IN ('information_schema', 'outbox_tailer')
-               FROM found JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = c.relnamespace";
-    let (schemas, tables): (Vec<String>, Vec<String>) =
-        config.patterns.iter().map(|pattern| pattern.like()).unzip();
-    let recorded = recorded.iter().flat_map(|all| all.tables.values());
-    let oids = Vec::from_iter(recorded.flatten().map(|table| table.oid));
-    let rows = client.query(sql, &[&schemas, &tables, &oids]).await;
-    let rows = rows.map_err(|e| sql_error("could not list the tables that match [[outbox]]", e))?;
-    let relation = |row: &Row| Relation {
-        oid: row.get(0),
-        schema: row.get(1),
-        table: row.get(2),
-        is_candidate: row.get(3),
-    };
-    Ok(rows.iter().map(relation).collect())
-}
-
-fn resolve(
-    config: &Config,
-    recorded: Option<&Descriptor>,
-    catalog: &[Relation],
     scope: Scope,
-) -> Config {
-    let by_name = BTreeMap::from_iter(catalog.iter().map(|found| (found.name(), found)));
-    let by_oid = BTreeMap::from_iter(catalog.iter().map(|found| (found.oid, found)));
+) -> Result<Config> {
     let oids: BTreeMap<&str, u32> = recorded
         .iter()
         .flat_map(|all| &all.tables)
         .filter_map(|(name, table)| Some((name.as_str(), table.as_ref()?.oid)))
         .collect();
+    let (schemas, names): (Vec<_>, Vec<_>) =
+        config.patterns.iter().map(|pattern| pattern.like()).unzip();
+    let what = "list the tables that match [[outbox]]";
+    let catalog: Vec<Relation> = client
+        .rows(
+            what,
+            RELATIONS_SQL,
+            &[&schemas, &names, &Vec::from_iter(oids.values())],
+        )
+        .await?;
+    let by_name = BTreeMap::from_iter(catalog.iter().map(|found| (&*found.name, found)));
+    let by_oid = BTreeMap::from_iter(catalog.iter().map(|found| (found.oid, found)));
     let mut config = with_literal_names(config, &oids, &by_name);
     let named = named_tables(&config);
     let configure = |found: &Relation| {
         let pattern = config
             .wildcard_patterns()
-            .find(|pattern| pattern.matches(&found.schema, &found.table));
-        let pattern = pattern.filter(|_| !named.contains(&found.name()))?;
-        Some(pattern.apply(&found.schema, &found.table))
+            .find(|pattern| pattern.matches(&found.nspname, &found.relname));
+        let pattern = pattern.filter(|_| !named.contains(&found.name))?;
+        Some(pattern.apply(&found.nspname, &found.relname))
     };
 
     let mut tables: Vec<TableConfig> = Vec::new();
@@ -230,23 +221,24 @@ fn resolve(
         match (by_name.get(name), by_oid.get(&oid)) {
             (Some(found), _) => tables.extend(configure(found)),
             (None, Some(found)) => {
-                matches.renamed.extend([name.to_owned(), found.name()]);
-                renamed.push(*found);
+                matches
+                    .renamed
+                    .extend([name.to_owned(), found.name.clone()]);
+                if !oids.contains_key(&*found.name) {
+                    renamed.push(*found);
+                }
             }
             (None, None) => {
-                let table = config.pattern_for(name).and_then(|pattern| {
-                    let (schema, table) = pattern.split(name)?;
-                    Some(pattern.apply(schema, table))
-                });
-                let dropped = table.map(|table| DroppedTable { table, oid });
-                matches.dropped.extend(dropped);
+                if let Some(pattern) = config.pattern_for(name)
+                    && let Some((schema, table)) = pattern.split(name)
+                {
+                    let table = pattern.apply(schema, table);
+                    matches.dropped.push(DroppedTable { table, oid });
+                }
             }
         }
     }
-    let renamed = renamed
-        .into_iter()
-        .filter(|found| !oids.contains_key(found.name().as_str()));
-    tables.extend(renamed.filter_map(configure));
+    tables.extend(renamed.into_iter().filter_map(configure));
 
     // The rows of a renamed table or a detached partition are published already.
     let leaves = recorded.iter().flat_map(|all| all.leaves.keys());
@@ -254,10 +246,10 @@ fn resolve(
         .filter_map(|leaf| leaf.rsplit('/').next()?.parse().ok())
         .chain(oids.values().copied())
         .collect();
-    let new = by_name.iter().filter(|(name, found)| {
-        found.is_candidate && !known.contains(&found.oid) && !oids.contains_key(name.as_str())
+    let new = by_name.into_values().filter(|found| {
+        found.is_candidate && !known.contains(&found.oid) && !oids.contains_key(&*found.name)
     });
-    let new = Vec::from_iter(new.filter_map(|(_, found)| configure(found)));
+    let new = Vec::from_iter(new.filter_map(configure));
     if recorded.is_none() || scope == Scope::Matching {
         tables.extend(new);
     } else {
@@ -265,7 +257,7 @@ fn resolve(
     }
     config.tables.extend(tables);
     config.matches = matches;
-    config
+    Ok(config)
 }
 
 /// Returns the configuration with only the tables that it names exactly.
@@ -275,7 +267,7 @@ fn resolve(
 fn with_literal_names(
     config: &Config,
     recorded: &BTreeMap<&str, u32>,
-    existing: &BTreeMap<String, &Relation>,
+    existing: &BTreeMap<&str, &Relation>,
 ) -> Config {
     let mut config = config.clone();
     let texts = BTreeSet::from_iter(config.patterns.iter().map(|entry| entry.mapping.name()));
@@ -288,10 +280,10 @@ fn with_literal_names(
         let is_matched = |name: &&str| {
             !named.contains(*name) && !texts.contains(*name) && pattern.split(name).is_some()
         };
-        let is_literal = (recorded.contains_key(text.as_str()) || existing.contains_key(&text))
+        pattern.is_literal = (recorded.contains_key(text.as_str())
+            || existing.contains_key(&*text))
             && !recorded.keys().any(is_matched);
-        pattern.is_literal = is_literal;
-        if is_literal {
+        if pattern.is_literal {
             config.tables.push(pattern.mapping.clone());
         }
     }

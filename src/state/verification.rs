@@ -1,20 +1,18 @@
 //! Table `outbox_tailer.verification`: how far continuous verification has come, and its result.
 
-use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::{collections::BTreeMap, time::SystemTime};
 
 use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
-use tokio_postgres::GenericClient;
 use tokio_postgres::types::Json;
 
+use super::schema;
 use crate::config::{Config, TableConfig};
-use crate::core::Diagnostic;
-use crate::core::plural::counted_as;
-use crate::core::quote::Command;
-use crate::error::{Error, Result};
-use crate::postgres::catalog::columns::read_columns;
-use crate::postgres::sql_error;
+use crate::core::{Diagnostic, plural::counted_as};
+use crate::error::Result;
+use crate::postgres::{Query, catalog::columns::read_columns};
+
+const WRITE: &str = "write to outbox_tailer.verification";
 
 /// A table that passes have covered. With another id column it counts as another table, because
 /// the ids in `outbox_tailer.unverified` no longer identify its rows.
@@ -25,11 +23,7 @@ pub(crate) struct VerifiedTable {
 }
 
 impl VerifiedTable {
-    pub(crate) async fn of(
-        client: &impl GenericClient,
-        table: &TableConfig,
-        oid: u32,
-    ) -> Result<Self> {
+    pub(crate) async fn of(client: &impl Query, table: &TableConfig, oid: u32) -> Result<Self> {
         let columns = read_columns(client, table).await?;
         let exists = |name: &&String| columns.iter().any(|column| column.name == **name);
         let id_column = match table.member(&table.id) {
@@ -45,7 +39,7 @@ impl VerifiedTable {
 }
 
 /// The point up to which rows have been compared with their topics.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct VerificationCursor {
     pub system_identifier: String,
     pub timeline: u32,
@@ -111,62 +105,35 @@ pub(crate) struct FinishedPass {
     pub had_events: bool,
 }
 
-fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("could not read outbox_tailer.verification", e)
-}
-
-fn unwritable(e: tokio_postgres::Error) -> Error {
-    sql_error("could not write to outbox_tailer.verification", e)
-}
-
-async fn table_exists(client: &impl GenericClient) -> Result<bool> {
-    let sql = "SELECT to_regclass('outbox_tailer.verification') IS NOT NULL";
-    Ok(client.query_one(sql, &[]).await.map_err(unreadable)?.get(0))
-}
-
 /// Fails with a configuration error if `[verify]` needs the table and that is missing.
-pub(crate) async fn check(client: &impl GenericClient, config: &Config) -> Result<()> {
-    if config.verify.is_some() && !table_exists(client).await? {
-        let missing = Diagnostic::new(
-            "verify.interval requires table outbox_tailer.verification, which does not exist",
-        );
-        return Err(Error::usage(missing.run(Command::tailer("init"))));
+pub(crate) async fn check(client: &impl Query, config: &Config) -> Result<()> {
+    if config.verify.is_some() {
+        schema::require_table(client, "verification", "verify.interval").await?;
     }
     Ok(())
 }
 
 /// Returns `None` if continuous verification is off for the slot.
-pub(crate) async fn read(
-    client: &impl GenericClient,
-    slot: &str,
-) -> Result<Option<VerificationRow>> {
-    if !table_exists(client).await? {
+pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<VerificationRow>> {
+    if !schema::has_table(client, "verification").await? {
         return Ok(None);
     }
-    let sql = "SELECT system_identifier, timeline, tables, verified_before, offsets, extract(epoch FROM started_at)::float8,
-                      compared_events, last_pass_events, nothing_to_compare, unverified_events, failure, finished_at
-               FROM outbox_tailer.verification WHERE slot = $1";
-    let Some(row) = client.query_opt(sql, &[&slot]).await.map_err(unreadable)? else {
-        return Ok(None);
-    };
-    Ok(Some(VerificationRow {
-        cursor: VerificationCursor {
-            system_identifier: row.get(0),
-            timeline: row.get::<_, i64>(1).try_into().unwrap_or_default(),
-            tables: row.try_get::<_, Json<_>>(2).map_err(unreadable)?.0,
-            verified_before: row.get(3),
-            offsets: row.try_get::<_, Json<_>>(4).map_err(unreadable)?.0,
+    // The fields of the cursor and of the status are named like their columns.
+    let sql = "SELECT to_jsonb(v), to_jsonb(v), extract(epoch FROM started_at)::float8, finished_at
+               FROM outbox_tailer.verification v WHERE slot = $1";
+    let found = client
+        .optional("read outbox_tailer.verification", sql, &[&slot])
+        .await?;
+    Ok(found.map(
+        |(Json(cursor), Json(status), verified_until, finished_at)| VerificationRow {
+            cursor,
+            status: VerificationStatus {
+                verified_until,
+                ..status
+            },
+            finished_at,
         },
-        status: VerificationStatus {
-            verified_until: row.get(5),
-            compared_events: row.get::<_, i64>(6).unsigned_abs(),
-            last_pass_events: row.get::<_, i64>(7).unsigned_abs(),
-            nothing_to_compare: row.get(8),
-            unverified_events: row.try_get::<_, Json<_>>(9).map_err(unreadable)?.0,
-            failure: row.get(10),
-        },
-        finished_at: row.get(11),
-    }))
+    ))
 }
 
 /// Returns the statement that turns continuous verification on for a slot.
@@ -188,7 +155,7 @@ pub(crate) fn delete_sql(slot: &str) -> String {
 /// Advances the cursor. The pass's unverified rows must be stored first, because `prune` may then
 /// delete all others.
 pub(crate) async fn finish_pass(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     pass: &FinishedPass,
 ) -> Result<()> {
@@ -201,7 +168,8 @@ pub(crate) async fn finish_pass(
     let timeline = i64::from(cursor.timeline);
     let compared = pass.compared_events.cast_signed();
     client
-        .execute(
+        .write(
+            WRITE,
             sql,
             &[
                 &slot,
@@ -216,20 +184,10 @@ pub(crate) async fn finish_pass(
             ],
         )
         .await
-        .map(drop)
-        .map_err(unwritable)
 }
 
 /// Records why the current pass has failed or is waiting.
-pub(crate) async fn record_failure(
-    client: &impl GenericClient,
-    slot: &str,
-    failure: &str,
-) -> Result<()> {
+pub(crate) async fn record_failure(client: &impl Query, slot: &str, failure: &str) -> Result<()> {
     let sql = "UPDATE outbox_tailer.verification SET failure = $2 WHERE slot = $1 AND failure IS DISTINCT FROM $2";
-    client
-        .execute(sql, &[&slot, &failure])
-        .await
-        .map(drop)
-        .map_err(unwritable)
+    client.write(WRITE, sql, &[&slot, &failure]).await
 }

@@ -7,11 +7,12 @@
 use std::time::{Duration, SystemTime};
 
 use postgres_protocol::escape::escape_literal;
-use tokio_postgres::{Client, GenericClient};
 
 use crate::core::Lsn;
 use crate::error::Result;
-use crate::postgres::sql_error;
+use crate::postgres::{Query, SqlResult, apply, from_row};
+
+const READ: &str = "read the watermarks";
 
 /// Records a watermark for slot `$1` and returns its LSN. The statement's snapshot is taken before
 /// the function reads the end of the WAL.
@@ -29,17 +30,15 @@ INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
 VALUES ($1, pg_current_wal_insert_lsn(), pg_current_snapshot()) RETURNING lsn";
 
 /// Records a watermark and returns its LSN.
-pub(crate) async fn take(client: &Client, slot: &str) -> Result<Lsn, tokio_postgres::Error> {
+pub(crate) async fn take(client: &impl Query, slot: &str) -> SqlResult<Lsn> {
     Ok(client.query_one(TAKE_SQL, &[&slot]).await?.get(0))
 }
 
 /// Returns the `xmin` and the LSN of a watermark without recording it.
-pub(crate) async fn observe(client: &Client) -> Result<(i64, Lsn)> {
+pub(crate) async fn observe(client: &impl Query) -> Result<(i64, Lsn)> {
     let sql =
         "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint, pg_current_wal_insert_lsn()";
-    let row = client.query_one(sql, &[]).await;
-    let row = row.map_err(|e| sql_error("could not take a snapshot", e))?;
-    Ok((row.get(0), row.get(1)))
+    client.one("take a snapshot", sql, &[]).await
 }
 
 /// Returns the statement that deletes all watermarks of a slot.
@@ -51,6 +50,7 @@ pub(crate) fn delete_sql(slot: &str) -> String {
 }
 
 /// Proves that every committed transaction older than `xid` has its commit record before `lsn`.
+#[apply(from_row)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Watermark {
     pub lsn: Lsn,
@@ -62,7 +62,7 @@ pub(crate) struct Watermark {
 impl Watermark {
     /// Returns the newest watermark that is older than `retention` and at or before `confirmed`.
     pub(crate) async fn find(
-        client: &impl GenericClient,
+        client: &impl Query,
         slot: &str,
         confirmed: Lsn,
         retention: Duration,
@@ -72,18 +72,12 @@ impl Watermark {
         let sql = "WITH mine AS (
                      SELECT lsn, snapshot, taken_at, taken_at > now() - make_interval(secs => $3) AS young
                      FROM outbox_tailer.watermark WHERE slot = $1 AND taken_at <= now())
-                   SELECT lsn, pg_snapshot_xmin(snapshot)::text::bigint, date_trunc('second', taken_at)::text
+                   SELECT lsn, pg_snapshot_xmin(snapshot)::text::bigint AS xid, date_trunc('second', taken_at)::text AS taken_at
                    FROM mine WHERE lsn <= $2 AND lsn < ALL (SELECT lsn FROM mine WHERE young)
                    ORDER BY lsn DESC LIMIT 1";
-        let found = client
-            .query_opt(sql, &[&slot, &confirmed, &retention.as_secs_f64()])
-            .await;
-        let found = found.map_err(|e| sql_error("could not read the watermarks", e))?;
-        Ok(found.map(|row| Watermark {
-            lsn: row.get(0),
-            xid: row.get(1),
-            taken_at: row.get(2),
-        }))
+        client
+            .optional(READ, sql, &[&slot, &confirmed, &retention.as_secs_f64()])
+            .await
     }
 
     /// Returns an SQL condition that the transaction which wrote a row had ended before the
@@ -108,25 +102,18 @@ impl Watermark {
     /// started.
     pub(crate) async fn proves_all_until(
         &self,
-        client: &Client,
+        client: &impl Query,
         slot: &str,
     ) -> Result<Option<SystemTime>> {
         let sql = "SELECT max(taken_at) FROM outbox_tailer.watermark
                    WHERE slot = $1 AND pg_snapshot_xmax(snapshot)::text::bigint <= $2";
-        let row = client.query_one(sql, &[&slot, &self.xid]).await;
-        Ok(row
-            .map_err(|e| sql_error("could not read the watermarks", e))?
-            .get(0))
+        client.one(READ, sql, &[&slot, &self.xid]).await
     }
 }
 
 /// Returns the `xmax` of each watermark with its time in milliseconds since 1970, in ascending order.
-pub(crate) async fn times(client: &Client, slot: &str) -> Result<Vec<(i64, i64)>> {
+pub(crate) async fn times(client: &impl Query, slot: &str) -> Result<Vec<(i64, i64)>> {
     let sql = "SELECT pg_snapshot_xmax(snapshot)::text::bigint, floor(extract(epoch FROM taken_at) * 1000)::bigint
                FROM outbox_tailer.watermark WHERE slot = $1 ORDER BY 1, 2";
-    let rows = client
-        .query(sql, &[&slot])
-        .await
-        .map_err(|e| sql_error("could not read the watermarks", e))?;
-    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+    client.rows(READ, sql, &[&slot]).await
 }

@@ -4,18 +4,15 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use serde_json::json;
 use tokio_postgres::Client;
 
 use crate::cli::args::ParkedArgs;
 use crate::config::Config;
-use crate::core::Diagnostic;
-use crate::core::plural::counted_as;
-use crate::core::quote;
+use crate::core::{plural::counted_as, quote};
 use crate::error::{Error, Refusal, Result};
-use crate::output::{Waiter, print, seconds, visible};
+use crate::output::{Waiter, outln, print, seconds, visible};
 use crate::postgres::encoding::{storable, storable_json};
-use crate::postgres::{self, sql_error};
+use crate::postgres::{self, CouldNot};
 use crate::setup::errors::no_position_row;
 use crate::state::audit::AuditAction;
 use crate::state::parked::{self, QuarantineEntry};
@@ -27,110 +24,86 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// parked, a refusal if it stays parked, and a transient error if no worker processes the request
 /// in time.
 pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
-    let mut sql = postgres::connect(&config.postgres).await?;
+    let client = &mut postgres::connect(&config.postgres).await?.client;
     let slot = &config.postgres.slot;
-    if position::read(&sql.client, slot).await?.is_none() {
-        return Err(no_position_row(slot));
-    }
-    let has_table = quarantine::table_exists(&sql.client).await?;
-    let mut retry = args.retry.clone();
-    let mut to_give_up = args.give_up.clone();
-    for argument in retry
-        .iter_mut()
-        .flatten()
-        .chain(&mut to_give_up)
-        .filter(|_| has_table)
-    {
-        unescape(&sql.client, slot, argument).await?;
-    }
-    match (&retry, &to_give_up) {
-        (None, None) if has_table => list(&parked::list(&sql.client, slot).await?, args.json),
-        (None, None) => print_line("no events are parked or dead-lettered", args.json),
-        (_, Some(event_id)) if has_table => {
-            give_up(&mut sql.client, slot, event_id, &args.reason).await?;
-            let is_meant = |event: &QuarantineEntry| event.event_id == *event_id;
-            report_outcome(&sql.client, slot, args.wait, is_meant).await?;
-            print_line(
-                &format!("discarded event {}", quote::value(event_id)),
-                false,
-            )
-        }
-        (Some(key), _)
-            if has_table && parked::retry(&sql.client, slot, key.as_deref()).await? > 0 =>
-        {
-            let is_meant = |event: &QuarantineEntry| {
-                key.as_ref().is_none_or(|key| {
-                    event.key.as_ref() == Some(key) || quote::is_stored_as(key, &event.event_id)
-                })
-            };
-            report_outcome(&sql.client, slot, args.wait, is_meant).await
-        }
-        (Some(Some(key)), _) => Err(Error::usage(format!(
-            "no event with key {} is parked",
-            quote::value(key)
-        ))),
-        (Some(None), _) => print_line("no events are parked", false),
-        (None, Some(event_id)) => Err(not_parked(event_id)),
-    }
-}
-
-/// Replaces an escaped id or key, as copied from the printed list, with the stored value.
-async fn unescape(client: &Client, slot: &str, argument: &mut String) -> Result<()> {
-    if !argument.contains('\\') {
+    position::read(client, slot)
+        .await?
+        .ok_or_else(|| no_position_row(slot))?;
+    if let Some(event_id) = &args.give_up {
+        let event_id = unescape(client, slot, event_id).await?;
+        give_up(client, slot, &event_id, &args.reason).await?;
+        report_outcome(client, slot, args.wait, |event| event.event_id == event_id).await?;
+        outln!("discarded event {}", quote::value(&event_id));
         return Ok(());
     }
-    let names = |event: QuarantineEntry| {
-        [
-            Some(format!("{}/{}", event.table, event.event_id)),
-            Some(event.event_id),
-            event.key,
-        ]
+    let key = match &args.retry {
+        None => return list(&parked::list(client, slot).await?, args.json),
+        Some(None) => None,
+        Some(Some(key)) => Some(unescape(client, slot, key).await?),
     };
-    let names = parked::list(client, slot)
-        .await?
-        .into_iter()
-        .flat_map(names)
-        .flatten();
-    let names: Vec<String> = names
-        .filter(|name| quote::denotes(argument, name))
-        .collect();
-    if let Some(name) = names.first().filter(|_| !names.contains(argument)) {
-        argument.clone_from(name);
+    if quarantine::table_exists(client).await?
+        && parked::retry(client, slot, key.as_deref()).await? > 0
+    {
+        let is_meant = |event: &QuarantineEntry| {
+            key.as_ref().is_none_or(|wanted| {
+                event.key() == key || quote::is_stored_as(wanted, &event.event_id)
+            })
+        };
+        return report_outcome(client, slot, args.wait, is_meant).await;
     }
+    if let Some(key) = key {
+        return Err(Error::usage(format!(
+            "no event with key {} is parked",
+            quote::value(&key)
+        )));
+    }
+    outln!("no events are parked");
     Ok(())
 }
 
-fn not_parked(event_id: &str) -> Error {
-    let event_id = quote::value(event_id);
-    Error::usage(
-        Diagnostic::new(format!("event {event_id} is not parked"))
-            .with_hint("run `outbox-tailer parked` without options to list the parked events"),
-    )
-}
-
-fn print_line(text: &str, json: bool) -> Result<()> {
-    if !json {
-        print(&format!("{text}\n"))?;
+/// Returns the stored value of an id or key, which is escaped if it was copied from the printed list.
+async fn unescape(client: &Client, slot: &str, argument: &String) -> Result<String> {
+    let mut names = Vec::new();
+    if argument.contains('\\') {
+        for event in parked::list(client, slot).await? {
+            let key = event.key();
+            names.extend([
+                format!("{}/{}", event.table, event.event_id),
+                event.event_id,
+            ]);
+            names.extend(key);
+        }
     }
-    Ok(())
+    let stored = names.iter().find(|name| quote::denotes(argument, name));
+    Ok(stored
+        .filter(|_| !names.contains(argument))
+        .unwrap_or(argument)
+        .clone())
 }
 
 async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) -> Result<()> {
-    let failed = |e| sql_error("could not give up the parked event", e);
-    let stored_id = storable(client, event_id).await.map_err(failed)?;
-    let mut transaction = client.transaction().await.map_err(failed)?;
-    let Some(mut detail) = parked::request_skip(&transaction, slot, &stored_id).await? else {
-        return Err(not_parked(event_id));
+    let what = "give up the parked event";
+    let not_parked = || {
+        Error::usage(format!("event {} is not parked", quote::value(event_id)))
+            .with_hint("run `outbox-tailer parked` without options to list the parked events")
     };
-    let savepoint = transaction.transaction().await.map_err(failed)?;
+    if !quarantine::table_exists(client).await? {
+        return Err(not_parked());
+    }
+    let stored_id = storable(client, event_id).await.could_not(what)?;
+    let mut transaction = client.transaction().await.could_not(what)?;
+    let mut detail = parked::request_skip(&transaction, slot, &stored_id)
+        .await?
+        .ok_or_else(not_parked)?;
+    let savepoint = transaction.transaction().await.could_not(what)?;
     let key = storable_json(&savepoint, detail["key"].take()).await;
-    savepoint.rollback().await.map_err(failed)?;
-    detail["key"] = key.map_err(failed)?;
+    savepoint.rollback().await.could_not(what)?;
+    detail["key"] = key.could_not(what)?;
     detail["reason"] = reason.into();
     AuditAction::Skip
         .record(&transaction, slot, &detail)
         .await?;
-    transaction.commit().await.map_err(failed)
+    transaction.commit().await.could_not(what)
 }
 
 /// Waits until the worker has processed the request, then lists the remaining events. Fails if an
@@ -150,13 +123,10 @@ async fn report_outcome(
     }
     let events = parked::list(client, slot).await?;
     list(&events, false)?;
-    match events.iter().filter(|event| event.is_parked && is_meant(event)).count() {
+    match events.iter().filter(|event| event.is_parked() && is_meant(event)).count() {
         0 => Ok(()),
-        left => Err(Error::refusal(
-            Refusal::Poison,
-            Diagnostic::new(format!("{} still parked", counted_as(left, "event is", "events are")))
-                .with_hint("fix the error listed for the first event of each key, or abandon that event with --give-up EVENT_ID"),
-        )),
+        left => Err(Error::refusal(Refusal::Poison, counted_as(left, "event is still parked", "events are still parked"))
+            .with_hint("fix the error listed for the first event of each key, or abandon that event with --give-up EVENT_ID")),
     }
 }
 
@@ -164,80 +134,53 @@ fn list(events: &[QuarantineEntry], json: bool) -> Result<()> {
     if json {
         return events
             .iter()
-            .try_for_each(|event| print(&format!("{}\n", as_json(event))).map(drop));
+            .try_for_each(|event| print(&format!("{}\n", serde_json::json!(event))).map(drop));
     }
-    let waiting = events.iter().filter(|event| event.is_parked).count();
-    let letters = events.len() - waiting;
-    let mut text = match (waiting, letters) {
-        (0, 0) => "no events are parked or dead-lettered\n".to_owned(),
-        (waiting, 0) => format!("{waiting} parked\n"),
-        (waiting, letters) => format!("{waiting} parked, {letters} dead-lettered\n"),
+    let parked = events.iter().filter(|event| event.is_parked()).count();
+    let mut text = match events.len() - parked {
+        0 if parked == 0 => "no events are parked or dead-lettered\n".to_owned(),
+        0 => format!("{parked} parked\n"),
+        letters => format!("{parked} parked, {letters} dead-lettered\n"),
     };
-    let names: HashSet<&String> = events
-        .iter()
-        .flat_map(|event| event.key.iter().chain([&event.event_id]))
-        .collect();
+    let mut names = HashSet::new();
+    let mut followers = HashMap::new();
+    for event in events {
+        names.insert(event.event_id.clone());
+        names.extend(event.key());
+        if event.is_parked() && event.why.is_none() {
+            *followers.entry((&event.table, event.key())).or_insert(0) += 1;
+        }
+    }
     // If the escaped form of one name is another name, the shell's own escapes distinguish them.
-    let show = |name: &str| match quote::text(name).into_owned() {
-        escaped if escaped != name && names.contains(&escaped) => quote::shell(name).into_owned(),
+    let show = |name: &str| match quote::text(name) {
+        escaped if escaped != name && names.contains(&*escaped) => quote::shell(name).into_owned(),
         _ => quote::value(name),
     };
-    let mut followers: HashMap<_, usize> = HashMap::new();
-    for event in events
-        .iter()
-        .filter(|event| event.is_parked && event.reason.is_none())
-    {
-        *followers.entry((&event.table, &event.key)).or_default() += 1;
-    }
     for event in events {
-        // The first parked event of a key is always listed.
-        let followers = event
-            .is_parked
-            .then(|| followers.remove(&(&event.table, &event.key)))
-            .flatten();
-        let (why, behind) = match (&event.reason, followers) {
-            (Some(why), followers) => (why.as_str(), followers.unwrap_or(0)),
+        let (disposition, followers) = match event.kept {
+            // The first parked event of a key is always listed.
+            _ if event.is_parked() => ("parked", followers.remove(&(&event.table, event.key()))),
+            false => ("dead letter", None),
+            true => ("dead letter (value kept in the database)", None),
+        };
+        let (why, behind) = match (event.why.as_deref(), followers) {
+            (Some(why), followers) => (why, followers.unwrap_or(0)),
             (None, Some(followers)) => ("waiting for a retry", followers - 1),
             (None, None) => continue,
         };
         let behind = match behind {
-            0 => String::new(),
-            behind => format!(
-                "; {} parked behind it",
-                counted_as(
-                    behind,
-                    "later event of its key is",
-                    "later events of its key are"
-                )
-            ),
-        };
-        let disposition = match (event.is_parked, event.is_stored) {
-            (true, _) => "parked",
-            (false, false) => "dead letter",
-            (false, true) => "dead letter (value kept in the database)",
+            0 => "",
+            1 => "; 1 later event of its key is parked behind it",
+            _ => &format!("; {behind} later events of its key are parked behind it"),
         };
         text += &format!(
             "{disposition:<11}  {} of {}, key {}, {} ago: {}{behind}\n",
             show(&event.event_id),
             visible(&event.table),
-            event.key.as_deref().map_or("NULL".into(), show),
+            event.key().as_deref().map_or("NULL".into(), show),
             seconds(event.age_seconds),
             visible(why)
         );
     }
     print(&text).map(drop)
-}
-
-fn as_json(event: &QuarantineEntry) -> serde_json::Value {
-    json!({
-        "event_id": event.event_id,
-        "table": event.table,
-        "key": event.key,
-        "way": if event.is_parked { "parked" } else { "dead_letter" },
-        "why": event.reason,
-        "kept": event.is_stored,
-        "committed_at": event.committed_at,
-        "bytes": event.bytes,
-        "asked_for": event.has_request,
-    })
 }

@@ -2,36 +2,49 @@
 //! for pruning.
 
 use serde_json::json;
-use tokio_postgres::Client;
 
 use crate::cli::args::UnverifiedArgs;
 use crate::config::Config;
 use crate::core::plural::{counted, counted_as};
-use crate::core::{Diagnostic, quote};
+use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::outbox::reading::disable_timeouts;
 use crate::outbox::selection::Selection;
 use crate::output::{outln, print};
-use crate::postgres::{self, SqlSession, sql_error};
+use crate::postgres::{self, CouldNot};
 use crate::setup::errors::no_position_row;
 use crate::state::audit::AuditAction;
-use crate::state::unverified::{UnverifiedEvent, UnverifiedFilter};
+use crate::state::unverified::{UnverifiedEvent, UnverifiedFilter, recount};
 use crate::state::{position, verification};
 
 /// The number of released events that the audit record names.
 const AUDITED_EVENTS: u32 = 1000;
 
 pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result<()> {
-    let mut sql = postgres::connect(&config.postgres).await?;
+    let client = &mut postgres::connect(&config.postgres).await?.client;
     let slot = &config.postgres.slot;
-    let tables = selected_tables(&sql.client, config, args).await?;
-    if verification::read(&sql.client, slot).await?.is_none() {
-        return Err(Error::usage(
-            Diagnostic::new(format!(
-                "continuous verification is off for replication slot {slot}"
-            ))
-            .with_hint("run `outbox-tailer verify` to compare the outbox with the topics once"),
-        ));
+    let mut tables = Vec::new();
+    if args.table.is_some() {
+        let row = position::read(client, slot)
+            .await?
+            .ok_or_else(|| no_position_row(slot))?;
+        let selection = Selection {
+            table: args.table.clone(),
+            ..Selection::default()
+        };
+        let name = selection.restrict(config)?.tables[0].name();
+        let table = row.descriptor.table(&name);
+        tables.push(
+            table
+                .ok_or_else(|| Error::usage(format!("table {name} is not set up")))?
+                .oid,
+        );
+    }
+    if verification::read(client, slot).await?.is_none() {
+        return Err(Error::usage(format!(
+            "continuous verification is off for replication slot {slot}"
+        ))
+        .with_hint("run `outbox-tailer verify` to compare the outbox with the topics once"));
     }
     let filter = UnverifiedFilter {
         tables: &tables,
@@ -39,9 +52,33 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         verdicts: &args.verdict,
     };
     if args.release {
-        return release(&mut sql, slot, &filter, args).await;
+        let what = "release the events";
+        let transaction = client.transaction().await.could_not(what)?;
+        disable_timeouts(&transaction).await?;
+        let (count, mut events) = filter
+            .select(&transaction, slot, AUDITED_EVENTS, true)
+            .await?;
+        if count == 0 {
+            return Err(Error::usage("there are no such unverified events"));
+        }
+        recount(&transaction, slot).await?;
+        let detail = json!({
+            "reason": args.reason, "count": count, "events": events,
+            "selection": { "table": args.table, "id": args.id, "verdict": args.verdict },
+        });
+        AuditAction::ReleaseUnverified
+            .record(&transaction, slot, &detail)
+            .await?;
+        transaction.commit().await.could_not(what)?;
+        events.truncate(args.limit as usize);
+        print_events(count, &events);
+        outln!(
+            "released {} for pruning; recorded in outbox_tailer.audit",
+            counted(count, "event")
+        );
+        return Ok(());
     }
-    let (count, events) = filter.list(&sql.client, slot, args.limit).await?;
+    let (count, events) = filter.select(client, slot, args.limit, false).await?;
     if args.json {
         return print(&format!(
             "{}\n",
@@ -68,59 +105,6 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         );
     }
     outln!("to let `prune` delete the rows anyway, add --release and --reason");
-    Ok(())
-}
-
-/// Returns the OID of the table that `--table` names.
-async fn selected_tables(
-    client: &Client,
-    config: &Config,
-    args: &UnverifiedArgs,
-) -> Result<Vec<u32>> {
-    if args.table.is_none() {
-        return Ok(Vec::new());
-    }
-    let slot = &config.postgres.slot;
-    let row = position::read(client, slot)
-        .await?
-        .ok_or_else(|| no_position_row(slot))?;
-    let selection = Selection {
-        table: args.table.clone(),
-        ..Selection::default()
-    };
-    let name = selection.restrict(config)?.tables[0].name();
-    let table = row.descriptor.table(&name);
-    let table = table.ok_or_else(|| Error::usage(format!("table {name} is not set up")))?;
-    Ok(vec![table.oid])
-}
-
-async fn release(
-    sql: &mut SqlSession,
-    slot: &str,
-    filter: &UnverifiedFilter<'_>,
-    args: &UnverifiedArgs,
-) -> Result<()> {
-    let failed = |e| sql_error("could not release the events", e);
-    let transaction = sql.client.transaction().await.map_err(failed)?;
-    disable_timeouts(&transaction).await?;
-    let (count, mut events) = filter.release(&transaction, slot, AUDITED_EVENTS).await?;
-    if count == 0 {
-        return Err(Error::usage("there are no such unverified events"));
-    }
-    let detail = json!({
-        "reason": args.reason, "count": count, "events": events,
-        "selection": { "table": args.table, "id": args.id, "verdict": args.verdict },
-    });
-    AuditAction::ReleaseUnverified
-        .record(&transaction, slot, &detail)
-        .await?;
-    transaction.commit().await.map_err(failed)?;
-    events.truncate(args.limit as usize);
-    print_events(count, &events);
-    outln!(
-        "released {} for pruning; recorded in outbox_tailer.audit",
-        counted(count, "event")
-    );
     Ok(())
 }
 

@@ -5,21 +5,20 @@ use std::sync::LazyLock;
 use postgres_protocol::escape::escape_literal;
 use postgres_types::Type;
 use regex::Regex;
-use tokio_postgres::GenericClient;
 
+use super::columns::{read_all_columns, read_columns};
+use super::members::MemberSql;
 use crate::config::{Config, TableConfig};
-use crate::core::Diagnostic;
-use crate::core::convert::Column;
-use crate::core::member::Delayed;
+use crate::core::{Diagnostic, convert::Column, member::Delayed};
 use crate::error::{Error, Result};
-use crate::postgres::catalog::columns::{read_all_columns, read_columns};
-use crate::postgres::catalog::members::MemberSql;
+use crate::postgres::Query;
 
 /// The usual names of a column that holds the time at which a row is due. MassTransit's is
 /// `EnqueueTime`.
 static DUE_TIME: LazyLock<Regex> = LazyLock::new(|| {
-    let names = "(?i-u)^(enqueue_?time|not_?before|delay(ed)?_?until|(scheduled?|deliver|send|publish|due|available|visible)_?(at|after|for))$";
-    Regex::new(names).expect("the expression is valid")
+    ignoring_case(
+        "^(enqueue_?time|not_?before|delay(ed)?_?until|(scheduled?|deliver|send|publish|due|available|visible)_?(at|after|for))$",
+    )
 });
 
 /// A regular expression, for PostgreSQL too, that matches a status which suggests a delay. It must
@@ -29,17 +28,20 @@ pub(crate) const DELAYED_STATUS: &str = "delay|defer|postpone";
 /// The usual names of a column that holds the status of a row's delivery. A label of any other enum
 /// column, such as the event type `FlightDelayed`, describes the event instead.
 static STATUS_COLUMN: LazyLock<Regex> = LazyLock::new(|| {
-    let names = "(?i-u)^((outbox|message|msg|event|publish|publication|send|dispatch|processing)_?)?(status|state)(_?name)?$";
-    Regex::new(names).expect("the expression is valid")
+    ignoring_case(
+        "^((outbox|message|msg|event|publish|publication|send|dispatch|processing)_?)?(status|state)(_?name)?$",
+    )
 });
 
-static STATUS: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(&format!("(?i-u){DELAYED_STATUS}")).expect("the expression is valid")
-});
+static STATUS: LazyLock<Regex> = LazyLock::new(|| ignoring_case(DELAYED_STATUS));
+
+fn ignoring_case(pattern: &str) -> Regex {
+    Regex::new(&format!("(?i-u){pattern}")).expect("the expression is valid")
+}
 
 /// Returns the SQL condition, never NULL, for a row `r` of the table itself that `delayed` marks.
 pub(crate) async fn condition(
-    client: &impl GenericClient,
+    client: &impl Query,
     table: &TableConfig,
     members: &MemberSql,
 ) -> Result<Option<String>> {
@@ -47,9 +49,11 @@ pub(crate) async fn condition(
         return Ok(None);
     };
     let columns = read_columns(client, table).await?;
-    let names = columns.iter().map(|column| &column.name);
-    let names = Vec::from_iter(names.chain(table.members.iter().map(|member| &member.name)));
-    let name = column.0.iter().find(|name| names.contains(name));
+    let exists = |name: &&String| {
+        columns.iter().any(|column| column.name == **name)
+            || table.members.iter().any(|member| member.name == **name)
+    };
+    let name = column.0.iter().find(exists);
     let name =
         name.ok_or_else(|| Error::usage(format!("table {} has no column {column}", table.name())))?;
     Ok(Some(delayed_sql(&members.value(name), values)))
@@ -72,36 +76,30 @@ pub(crate) fn delayed_sql(column: &str, values: &[String]) -> String {
 
 /// Returns a warning for each table whose columns suggest delayed rows, unless the configuration
 /// provides for them.
-pub(crate) async fn warnings(
-    client: &impl GenericClient,
-    config: &Config,
-) -> Result<Vec<Diagnostic>> {
+pub(crate) async fn warnings(client: &impl Query, config: &Config) -> Result<Vec<Diagnostic>> {
     let columns = read_all_columns(client, &config.tables).await?;
-    let tables = std::iter::zip(&config.tables, &columns);
+    let tables = config.tables.iter().zip(&columns);
     Ok(tables
-        .filter(|(table, _)| !table.has_other_rows)
         .filter_map(|(table, columns)| warning(table, columns))
         .collect())
 }
 
-/// Returns the name of a status column and a label of its enum type that suggests a delay.
-fn status(column: &Column) -> Option<(&String, &String)> {
-    let label = column.labels.iter().find(|label| STATUS.is_match(label))?;
-    STATUS_COLUMN
-        .is_match(&column.name)
-        .then_some((&column.name, label))
-}
-
 fn warning(table: &TableConfig, columns: &[Column]) -> Option<Diagnostic> {
     let has = |name: &str| columns.iter().any(|column| column.name == name);
-    let is_time = |column: &&Column| {
-        [Type::TIMESTAMP, Type::TIMESTAMPTZ, Type::INT8]
-            .iter()
-            .any(|kind| kind.oid() == column.type_oid)
-    };
+    let status = columns
+        .iter()
+        .filter(|column| STATUS_COLUMN.is_match(&column.name))
+        .find_map(|column| {
+            Some((
+                &column.name,
+                column.labels.iter().find(|label| STATUS.is_match(label))?,
+            ))
+        });
     let mut hint = "set delayed in [[outbox]], or leave those rows out with a row filter (see docs/frameworks.md)";
     let delayed = table.delayed.as_ref().map(|delayed| &delayed.column);
-    let sign = if has("StatusName") && has("ExpiresAt") && has("Content") {
+    let sign = if table.has_other_rows {
+        return None;
+    } else if has("StatusName") && has("ExpiresAt") && has("Content") {
         if delayed.is_some_and(|column| table.member(column).is_some()) {
             return None;
         }
@@ -109,11 +107,17 @@ fn warning(table: &TableConfig, columns: &[Column]) -> Option<Diagnostic> {
         "it has the columns of CAP's outbox, in which a message gets the status Delayed only after it was inserted".to_owned()
     } else if delayed.is_some() {
         return None;
-    } else if let Some((column, label)) = columns.iter().find_map(status) {
+    } else if let Some((column, label)) = status {
         format!("column {column:?} can have the value {label:?}")
     } else {
-        let mut times = columns.iter().filter(is_time);
-        let due = times.find(|column| DUE_TIME.is_match(&column.name))?;
+        let times = [
+            Type::TIMESTAMP.oid(),
+            Type::TIMESTAMPTZ.oid(),
+            Type::INT8.oid(),
+        ];
+        let due = columns
+            .iter()
+            .find(|column| times.contains(&column.type_oid) && DUE_TIME.is_match(&column.name))?;
         format!("column {:?} suggests a due time", due.name)
     };
     let fact = format!(

@@ -6,17 +6,14 @@
 //! a warning. OIDs do not reveal a change that was reverted before the next read, but the `xmin` of
 //! the catalog rows does.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
-use tokio_postgres::GenericClient;
-use tokio_postgres::types::Json;
 
 use crate::config::{Config, TableConfig};
 use crate::error::{Error, Result};
-use crate::postgres::sql_error;
+use crate::postgres::Query;
 
 mod difference;
 mod validation;
@@ -195,16 +192,22 @@ impl Descriptor {
     /// Returns whether this descriptor includes `table` with the same row filter, so that its slot
     /// has streamed all rows that `table` now publishes.
     pub fn covers(&self, table: &TableDefinition) -> bool {
-        let filter = |table: &TableDefinition| {
-            table
-                .member
-                .as_ref()
-                .and_then(|member| member.filter.clone())
-        };
+        self.by_oid(table.oid)
+            .is_some_and(|was| was.filter() == table.filter())
+    }
+
+    pub(crate) fn by_oid(&self, oid: u32) -> Option<&TableDefinition> {
         self.tables
             .values()
             .flatten()
-            .any(|was| was.oid == table.oid && filter(was) == filter(table))
+            .find(|table| table.oid == oid)
+    }
+
+    /// Returns the names of the tables for which `other` has no entry.
+    pub(crate) fn tables_not_in(&self, other: &Self) -> impl Iterator<Item = &String> {
+        self.tables
+            .keys()
+            .filter(|name| !other.tables.contains_key(*name))
     }
 
     pub fn table(&self, name: &str) -> Option<&TableDefinition> {
@@ -246,15 +249,16 @@ impl Descriptor {
 
     /// Returns whether the two descriptors have a table in common.
     pub fn shares_table(&self, other: &Descriptor) -> bool {
-        let oids = |descriptor: &Descriptor| {
-            descriptor
-                .tables
-                .values()
-                .flatten()
-                .map(|table| table.oid)
-                .collect::<BTreeSet<_>>()
-        };
-        !oids(self).is_disjoint(&oids(other))
+        self.tables
+            .values()
+            .flatten()
+            .any(|table| other.by_oid(table.oid).is_some())
+    }
+}
+
+impl TableDefinition {
+    fn filter(&self) -> Option<&String> {
+        self.member.as_ref()?.filter.as_ref()
     }
 }
 
@@ -266,11 +270,10 @@ impl PublicationDefinition {
             ("delete", self.delete),
             ("truncate", self.truncate),
         ];
-        let names: Vec<&str> = all
-            .into_iter()
-            .filter(|(_, on)| *on)
-            .map(|(name, _)| name)
-            .collect();
+        let names = Vec::from_iter(
+            all.into_iter()
+                .filter_map(|(name, is_on)| is_on.then_some(name)),
+        );
         if names.is_empty() {
             "nothing".to_owned()
         } else {
@@ -285,8 +288,10 @@ impl PartitionDefinition {
         (&self.kind, &self.persistence, &self.xmin) == (&now.kind, &now.persistence, &now.xmin)
     }
 
-    fn is_logged(&self) -> bool {
-        matches!(self.kind.as_str(), "r" | "p") && self.persistence == "p"
+    fn problem_message(&self, name: &str) -> Option<String> {
+        let is_logged = matches!(&*self.kind, "r" | "p") && self.persistence == "p";
+        (!is_logged)
+            .then(|| format!("partition {name} is not WAL-logged, so its rows are not replicated"))
     }
 }
 
@@ -308,27 +313,29 @@ pub(crate) fn descriptor_with_prefixes_sql(config: &Config) -> String {
     if config.prefixes.is_empty() {
         return DESCRIPTOR_SQL.to_owned();
     }
-    let prefixes = json!({ "prefixes": config.prefix_ids() }).to_string();
+    let prefixes = serde_json::json!({ "prefixes": config.prefix_ids() }).to_string();
     format!("{DESCRIPTOR_SQL} || {}::jsonb", escape_literal(&prefixes))
 }
 
 /// Reads the current definition of the publication and the configured tables.
-pub(crate) async fn describe(client: &impl GenericClient, config: &Config) -> Result<Descriptor> {
+pub(crate) async fn describe(client: &impl Query, config: &Config) -> Result<Descriptor> {
     let (schemas, tables) = table_parameters(&config.tables);
     let sql = format!(
         "SELECT {DESCRIPTOR_SQL}, current_setting('server_version_num')::integer >= 190000"
     );
-    let row = client
-        .query_one(&sql, &[&config.postgres.publication, &schemas, &tables])
-        .await
-        .map_err(|e| sql_error("could not read the publication definition", e))?;
-    let Json(now): Json<Descriptor> = row
-        .try_get(0)
+    let (now, supports_except) = client
+        .one(
+            "read the publication definition",
+            &sql,
+            &[&config.postgres.publication, &schemas, &tables],
+        )
+        .await?;
+    let now: Descriptor = serde_json::from_value(now)
         .map_err(|e| Error::bug("could not parse the publication definition").with_source(e))?;
     Ok(Descriptor {
         filtered: config.postgres.row_filter,
         prefixes: config.prefix_ids(),
-        supports_except: row.get(1),
+        supports_except,
         ..now.with_schemas(&schemas, &tables)
     })
 }

@@ -3,14 +3,12 @@
 //! An id alone does not: ids repeat across keys and topics, and after a sequence was restarted.
 
 use postgres_protocol::escape::escape_literal;
-use tokio_postgres::GenericClient;
 
+use super::members::MemberSql;
 use crate::config::TableConfig;
-use crate::core::member::MemberType;
-use crate::core::outbox::ColumnName;
+use crate::core::{member::MemberType, outbox::ColumnName};
 use crate::error::{Error, Result};
-use crate::postgres::catalog::members::MemberSql;
-use crate::postgres::sql_error;
+use crate::postgres::Query;
 
 /// Expressions on the alias `r`, which can be the outbox table or one of its partitions.
 #[derive(Debug, Clone, Default)]
@@ -46,7 +44,7 @@ pub(crate) fn has_updates(oid: &str) -> String {
 impl EventSql {
     /// Fails if the table has no id column. Any other missing column counts as NULL.
     pub(crate) async fn read(
-        client: &impl GenericClient,
+        client: &impl Query,
         table: &TableConfig,
         oid: u32,
         members: &MemberSql,
@@ -55,24 +53,29 @@ impl EventSql {
                           EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indisunique AND indisvalid
                                     AND indpred IS NULL AND indnkeyatts = 1 AND indkey[0] = attnum)
                    FROM pg_attribute WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped";
-        let rows = client.query(sql, &[&oid]).await;
-        let rows =
-            rows.map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
+        let columns: Vec<(String, String, bool)> = client
+            .rows("read the columns of the outbox table", sql, &[&oid])
+            .await?;
         let column = |names: &ColumnName| {
-            let named = |name: &String| rows.iter().find(|row| row.get::<_, &str>(0) == name);
-            let row = names.0.iter().find_map(named)?;
-            Some((row.get(0), row.get(1), row.get(2)))
+            names
+                .0
+                .iter()
+                .find_map(|name| columns.iter().find(|column| column.0 == *name))
+                .cloned()
         };
-        let find = |names: &ColumnName| match table.member(names) {
-            None => column(names),
-            Some(member) => match member.kind {
-                MemberType::Base64 => column(member.column.as_ref()?),
-                MemberType::Bigint => Some((&*member.name, "bigint", false)),
-                MemberType::Text | MemberType::Json => Some((&*member.name, "text", false)),
-            },
+        let find = |names: &ColumnName| {
+            let Some(member) = table.member(names) else {
+                return column(names);
+            };
+            let kind = match member.kind {
+                MemberType::Base64 => return column(member.column.as_ref()?),
+                MemberType::Bigint => "bigint",
+                MemberType::Text | MemberType::Json => "text",
+            };
+            Some((member.name.clone(), kind.to_owned(), false))
         };
         let value = |names: &ColumnName| {
-            find(names).map_or("NULL::text".to_owned(), |(name, ..)| members.value(name))
+            find(names).map_or("NULL::text".to_owned(), |(name, ..)| members.value(&name))
         };
         let (id_name, id_type, is_id_unique) = find(&table.id).ok_or_else(|| {
             let (name, id) = (table.name(), &table.id);
@@ -85,11 +88,11 @@ impl EventSql {
         Ok(EventSql {
             table: oid,
             id: value(&table.id),
-            id_name: id_name.to_owned(),
-            id_type: id_type.to_owned(),
+            id_name,
+            id_type,
             is_id_unique,
             key: value(&table.key),
-            key_name: find(&table.key).map_or("", |(name, ..)| name).to_owned(),
+            key_name: find(&table.key).unwrap_or_default().0,
             route: Vec::from_iter(route).join(" || "),
             payload: value(&table.payload),
             is_payload_member: table.member(&table.payload).is_some(),

@@ -6,13 +6,12 @@
 use std::collections::BTreeMap;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
-use tokio_postgres::GenericClient;
 
+use super::attributes;
 use crate::config::{TableConfig, qualified};
-use crate::core::Diagnostic;
 use crate::core::member::{Member, MemberType};
 use crate::error::{Error, Result};
-use crate::postgres::sql_error;
+use crate::postgres::Query;
 
 /// The SQL expressions for a table's members, on the alias `r`.
 #[derive(Debug, Clone, Default)]
@@ -25,45 +24,38 @@ pub(crate) struct MemberSql {
 impl MemberSql {
     /// Reads the types of the members' columns. Returns a configuration error if a column is missing
     /// or cannot hold JSON, or if a member has the name of a column.
-    pub(crate) async fn read(client: &impl GenericClient, table: &TableConfig) -> Result<Self> {
+    pub(crate) async fn read(client: &impl Query, table: &TableConfig) -> Result<Self> {
         if table.members.is_empty() {
-            return Ok(MemberSql::default());
+            return Ok(Self::default());
         }
-        let sql = "WITH RECURSIVE base AS (
-                     SELECT a.attname::text AS name, a.atttypid AS type
-                     FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
-                     WHERE n.nspname = $1 AND c.relname = $2 AND NOT a.attisdropped
-                     UNION ALL
-                     SELECT base.name, t.typbasetype FROM base JOIN pg_type t ON t.oid = base.type AND t.typtype = 'd')
-                   SELECT base.name, format_type(t.oid, NULL), getdatabaseencoding()::text,
-                          current_setting('server_version_num')::integer >= 160000
-                   FROM base JOIN pg_type t ON t.oid = base.type AND t.typtype <> 'd'";
-        let rows = client.query(sql, &[&table.schema, &table.table]).await;
-        let rows =
-            rows.map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
-        if rows.is_empty() && table.pattern.is_some() {
-            return Ok(MemberSql::default()); // it was dropped a moment ago, which the next expansion shows
+        let columns = attributes::read(client, std::slice::from_ref(table), false)
+            .await?
+            .remove(0);
+        if columns.is_empty() {
+            return match table.pattern {
+                Some(_) => Ok(Self::default()), // it was dropped a moment ago, which the next expansion shows
+                None => Err(Error::usage(table.not_found())),
+            };
         }
-        let first = rows
-            .first()
-            .ok_or_else(|| Error::usage(table.not_found()))?;
-        let (encoding, has_is_json): (&str, bool) = (first.get(2), first.get(3));
-        let types: BTreeMap<&str, &str> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+        let find = |name: &String| columns.iter().find(|column| column.name == *name);
+        let sql = "SELECT getdatabaseencoding(), current_setting('server_version_num')::integer >= 160000";
+        let (encoding, has_is_json): (String, _) =
+            client.one("read the database encoding", sql, &[]).await?;
         let mut members = BTreeMap::new();
         for member in &table.members {
-            let unusable = |detail: String, hint: &str| {
+            let unusable = |detail: &str, hint| {
                 let fact = format!(
                     "member {:?} of table {} cannot be used",
                     member.name,
                     table.name()
                 );
-                Error::usage(Diagnostic::new(fact).with_detail(detail).with_hint(hint))
+                Err(Error::usage(fact).because(detail).with_hint(hint))
             };
-            if types.contains_key(&*member.name) {
-                return Err(unusable(
-                    "the table has a column with the same name".to_owned(),
+            if find(&member.name).is_some() {
+                return unusable(
+                    "the table has a column with the same name",
                     "rename the member in [[outbox]]",
-                ));
+                );
             }
             let Some(column) = &member.column else {
                 members.insert(member.name.clone(), "NULL::text".to_owned());
@@ -71,31 +63,30 @@ impl MemberSql {
             };
             // PostgreSQL raises an error for an escape that the encoding cannot represent (manual, "JSON Types").
             if encoding != "UTF8" {
-                return Err(unusable(
-                    format!("members require the database encoding UTF8, and it is {encoding}"),
+                return unusable(
+                    &format!("members require the database encoding UTF8, and it is {encoding}"),
                     "let the application or a trigger write the value into a column of its own",
-                ));
+                );
             }
-            let mut names = column.0.iter();
-            let Some((name, kind)) = names.find_map(|name| types.get_key_value(&**name)) else {
-                return Err(unusable(
-                    format!("the table has no column {column}"),
+            let Some(found) = column.0.iter().find_map(find) else {
+                return unusable(
+                    &format!("the table has no column {column}"),
                     "correct the column name in [[outbox]]",
-                ));
+                );
             };
-            let name = escape_identifier(name);
+            let name = escape_identifier(&found.name);
             let text = format!("(r.{name}::text COLLATE \"C\")");
-            let value = match *kind {
+            let value = match &*found.type_name {
                 "jsonb" => first_value(member, &format!("r.{name}")),
                 "json" => value_in_text(member, &text, "true"),
                 "text" | "character varying" | "character" => {
                     value_in_text(member, &text, &is_json(&text, has_is_json))
                 }
                 other => {
-                    return Err(unusable(
-                        format!("column {column} has type {other}"),
+                    return unusable(
+                        &format!("column {column} has type {other}"),
                         "use a column of type json, jsonb, text or varchar",
-                    ));
+                    );
                 }
             };
             let value = match member.kind {

@@ -4,17 +4,17 @@
 //! responsible only for the rows that match its filter: other rows count neither as missing from it
 //! nor as published by it.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
-use tokio_postgres::{Client, GenericClient};
 
+use super::event::has_updates;
 use crate::config::{Config, TableConfig};
-use crate::core::{Diagnostic, quote};
+use crate::core::quote;
 use crate::error::{Error, Result};
-use crate::postgres::catalog::event::has_updates;
-use crate::postgres::sql_error;
+use crate::postgres::Query;
+
+const READ: &str = "read the publication's row filters";
 
 /// An idle session adds its updates to the statistics after 10 s (`PGSTAT_IDLE_INTERVAL` in `pgstat.c`).
 pub(crate) const STATISTICS_DELAY: Duration = Duration::from_secs(12);
@@ -25,7 +25,7 @@ pub(crate) struct RowFilters(BTreeMap<u32, String>);
 
 impl RowFilters {
     /// Reads the filters of `publications`, combined with OR for each table.
-    pub(crate) async fn read(client: &impl GenericClient, publications: &[&str]) -> Result<Self> {
+    pub(crate) async fn read(client: &impl Query, publications: &[&str]) -> Result<Self> {
         // The `rowfilter` column exists from PostgreSQL 15 on. A row for which the filter is NULL
         // is not published. The EXISTS condition avoids the costly view if there is no filter at all.
         let sql = "SELECT c.oid, string_agg('(' || f.filter || ') IS TRUE', ' OR ')
@@ -36,12 +36,9 @@ impl RowFilters {
                    WHERE t.pubname::text = ANY ($1::text[])
                      AND EXISTS (SELECT FROM pg_publication_rel r WHERE to_jsonb(r)->>'prqual' IS NOT NULL)
                    GROUP BY c.oid HAVING bool_and(f.filter IS NOT NULL)";
-        let rows = client.query(sql, &[&publications]).await;
-        let rows =
-            rows.map_err(|e| sql_error("could not read the publication's row filters", e))?;
-        Ok(RowFilters(
-            rows.iter().map(|row| (row.get(0), row.get(1))).collect(),
-        ))
+        Ok(Self(BTreeMap::from_iter(
+            client.rows(READ, sql, &[&publications]).await?,
+        )))
     }
 
     /// Returns the SQL condition for the published rows of `table`. Its column names are
@@ -58,7 +55,7 @@ impl RowFilters {
     /// The updates of interest are counted by `counted_at`, so a negative answer waits until then.
     pub(crate) async fn might_match_by_update(
         &self,
-        client: &Client,
+        client: &impl Query,
         table: &TableConfig,
         oid: u32,
         counted_at: Instant,
@@ -76,10 +73,8 @@ impl RowFilters {
         let key = &key.unwrap_or(&table.key).0;
         loop {
             let is_final = Instant::now() >= counted_at;
-            let found = client.query_one(&sql, &[&oid, key]).await;
-            let found =
-                found.map_err(|e| sql_error("could not read the publication's row filters", e))?;
-            let (has_updates, has_other_column): (bool, bool) = (found.get(0), found.get(1));
+            let (has_updates, has_other_column): (bool, bool) =
+                client.one(READ, &sql, &[&oid, key]).await?;
             if has_updates || !has_other_column || is_final {
                 return Ok(has_updates && has_other_column);
             }
@@ -90,42 +85,34 @@ impl RowFilters {
 
 /// Returns a configuration error if row filters are in use and a key column allows NULL. A NULL key
 /// matches no filter, so no slot would publish the event.
-pub(crate) async fn check_keys(client: &Client, config: &Config) -> Result<()> {
-    if !config.postgres.row_filter {
-        let Some(table) = config.tables.iter().find(|table| table.has_other_rows) else {
-            return Ok(());
-        };
-        let fact = format!("other_rows is set for table {}", table.name());
-        return Err(Error::usage(
-            Diagnostic::new(fact)
-                .with_detail("without a row filter, every row is published")
-                .with_hint("set postgres.row_filter, and create a publication with a row filter"),
-        ));
-    }
-    let sql = "SELECT a.attname::text, format('ALTER TABLE %s ALTER COLUMN %I SET NOT NULL;', c.oid::regclass, a.attname),
-                      a.attnotnull
-               FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
-               WHERE n.nspname = $1 AND c.relname = $2 AND a.attname::text = ANY ($3::text[]) AND NOT a.attisdropped
-               ORDER BY array_position($3::text[], a.attname::text) LIMIT 1";
-    for table in config.tables.iter().filter(|table| !table.has_other_rows) {
-        let found = client
-            .query_opt(sql, &[&table.schema, &table.table, &table.key.0])
-            .await;
-        let found =
-            found.map_err(|e| sql_error("could not read the columns of an outbox table", e))?;
-        if let Some(row) = found.filter(|row| !row.get::<_, bool>(2)) {
-            let (column, fix): (String, String) =
-                (quote::text(row.get(0)).into_owned(), quote::sql(row.get(1)));
-            return Err(Error::usage(
-                Diagnostic::new(format!(
-                    "key column {column} of table {} allows NULL",
-                    table.name()
-                ))
-                .with_detail(
-                    "an event with a NULL key matches no row filter and would be lost silently",
+pub(crate) async fn check_keys(client: &impl Query, config: &Config) -> Result<()> {
+    let sql = "SELECT attname, format('ALTER TABLE %s ALTER COLUMN %I SET NOT NULL;', attrelid::regclass, attname), attnotnull
+               FROM pg_attribute JOIN pg_class c ON c.oid = attrelid JOIN pg_namespace n ON n.oid = relnamespace
+               WHERE nspname = $1 AND relname = $2 AND attname::text = ANY ($3::text[]) AND NOT attisdropped
+               ORDER BY array_position($3::text[], attname::text) LIMIT 1";
+    for table in &config.tables {
+        let name = table.name();
+        if table.has_other_rows && !config.postgres.row_filter {
+            return Err(Error::usage(format!("other_rows is set for table {name}"))
+                .because("without a row filter, every row is published")
+                .with_hint("set postgres.row_filter, and create a publication with a row filter"));
+        }
+        if config.postgres.row_filter
+            && !table.has_other_rows
+            && let Some((column, fix, false)) = client
+                .optional::<(String, String, _)>(
+                    "read the columns of an outbox table",
+                    sql,
+                    &[&table.schema, &table.table, &table.key.0],
                 )
-                .with_hint(format!("run `{fix}`")),
-            ));
+                .await?
+        {
+            return Err(Error::usage(format!(
+                "key column {} of table {name} allows NULL",
+                quote::text(&column)
+            ))
+            .because("an event with a NULL key matches no row filter and would be lost silently")
+            .with_hint(format!("run `{}`", quote::sql(&fix))));
         }
     }
     Ok(())

@@ -2,22 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use tokio_postgres::GenericClient;
-
+use super::{columns::read_all_columns, descriptor::Descriptor};
 use crate::config::Config;
-use crate::core::convert::Column;
-use crate::core::logical::prefix_id;
 use crate::core::router::{Limits, TopicMetadata};
-use crate::core::{Source, Sources};
+use crate::core::{Source, Sources, convert::Column, logical::prefix_id};
 use crate::error::{Error, Result};
-use crate::kafka::{ClusterMetadata, TopicDescription};
-use crate::postgres::catalog::columns::read_all_columns;
-use crate::postgres::catalog::descriptor::Descriptor;
+use crate::kafka::ClusterMetadata;
+use crate::postgres::Query;
 
 /// Combines each configured table with its accepted OID and current columns, and adds the metadata
 /// of the known topics. `accepted` must include every configured table.
 pub(crate) async fn tables(
-    client: &impl GenericClient,
+    client: &impl Query,
     config: &Config,
     accepted: &Descriptor,
     kafka: &ClusterMetadata,
@@ -27,33 +23,30 @@ pub(crate) async fn tables(
     let mut tables = Vec::new();
     let columns = read_all_columns(client, &config.tables).await?;
     for (table, columns) in config.tables.iter().zip(columns) {
-        let oid = accepted.table(&table.name()).map(|table| table.oid);
-        let oid = oid.ok_or_else(|| {
+        let name = table.name();
+        let recorded = accepted.table(&name).ok_or_else(|| {
             Error::bug(format!(
-                "table {} is missing from the recorded publication definition",
-                table.name()
+                "table {name} is missing from the recorded publication definition"
             ))
         })?;
         tables.push(Source {
-            outbox: table.outbox.clone(),
-            oid,
-            shared: None,
             columns,
+            ..Source::new(table.outbox.clone(), recorded.oid)
         });
     }
-    let topic = |(name, facts): (&String, &TopicDescription)| {
-        let partitions = placement.get(name).copied().unwrap_or(facts.partitions);
+    let topics = kafka.topics.iter().map(|(name, facts)| {
+        let partitions = placement.get(name).unwrap_or(&facts.partitions);
         topic(
             config,
             name,
-            partitions,
+            *partitions,
             facts.max_message_bytes,
             client_limit_bytes,
         )
-    };
+    });
     Ok(Sources {
         tables,
-        topics: kafka.topics.iter().map(topic).collect(),
+        topics: topics.collect(),
         retention_ms: kafka.retention_ms(),
     })
 }
@@ -81,9 +74,10 @@ pub(crate) fn add_unstored(sources: &mut Sources, config: &Config) {
                 others.all(|other| BTreeMap::from_iter(other.iter().map(shape)) == expected);
             if agree { first } else { Vec::new() }
         });
-        let mut source = Source::new(dropped.table.outbox.clone(), dropped.oid);
-        source.columns.clone_from(columns);
-        sources.tables.push(source);
+        sources.tables.push(Source {
+            columns: columns.clone(),
+            ..Source::new(dropped.table.outbox.clone(), dropped.oid)
+        });
     }
     for entry in &config.prefixes {
         let source = |prefix| Source::new(entry.outbox.clone(), prefix_id(prefix));
@@ -99,15 +93,14 @@ pub(crate) fn topic(
     max_message_bytes: Option<usize>,
     client_limit_bytes: usize,
 ) -> TopicMetadata {
-    let client = client_limit_bytes;
-    let compressed = config.kafka.compresses();
+    let limits = Limits {
+        topic: max_message_bytes,
+        client: client_limit_bytes,
+        compressed: config.kafka.compresses(),
+    };
     TopicMetadata {
         name: name.to_owned(),
         partitions,
-        limits: Limits {
-            topic: max_message_bytes,
-            client,
-            compressed,
-        },
+        limits,
     }
 }

@@ -1,21 +1,18 @@
 //! Reads the replication stream of a slot, and sends status updates to the server.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use pgwire_replication::protocol::messages::ErrorFields;
-use pgwire_replication::protocol::replication::{
-    ReplicationCopyData, parse_copy_data, unix_to_pg_timestamp,
-};
+use pgwire_replication::protocol::replication::{ReplicationCopyData, parse_copy_data};
 use postgres_protocol::message::frontend;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::messages::{server_error, take_message};
-use super::notices;
-use crate::core::Lsn;
-use crate::core::start_check::consistent_point::Signal;
+use super::messages::{self, server_error, take_message};
+use crate::core::{Lsn, start_check::consistent_point::Signal};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::socket::{ReadCounts, Socket};
+use crate::postgres::time::postgres_micros;
 
 /// An empty buffer with more capacity than this, left over from a large row, is freed.
 const KEEP_BUFFER_BYTES: usize = 1 << 20;
@@ -130,7 +127,7 @@ impl ReplicationStream {
                 return Ok(None);
             };
             if tag == b'N'
-                && let Some(signal) = notices::signal(&body, restart)
+                && let Some(signal) = messages::signal(&body, restart)
             {
                 return found(signal);
             }
@@ -164,8 +161,10 @@ impl ReplicationStream {
         }
         let filled = if behind {
             self.read_coalesced().await
+        } else if self.coalesce_until.is_none() {
+            self.socket.fill(&mut self.buffer).await
         } else {
-            self.read().await
+            Ok(()) // a cancelled call has already read bytes
         };
         self.coalesce_until = None;
         filled.map_err(connection_lost)
@@ -185,13 +184,6 @@ impl ReplicationStream {
             }
         }
         Ok(())
-    }
-
-    async fn read(&mut self) -> std::io::Result<()> {
-        match self.coalesce_until {
-            Some(_) => Ok(()), // a cancelled call has already read bytes
-            None => self.socket.fill(&mut self.buffer).await,
-        }
     }
 
     async fn read_coalesced(&mut self) -> std::io::Result<()> {
@@ -287,7 +279,7 @@ impl ReplicationStream {
         out.put_u64(received.max(flushed).into());
         out.put_u64(flushed.into());
         out.put_u64(flushed.into()); // applied: the broker has acknowledged it
-        out.put_i64(unix_to_pg_timestamp(unix_micros()));
+        out.put_i64(postgres_micros(SystemTime::now()));
         out.put_u8(ask_reply.into());
         self.send(&out).await
     }
@@ -323,27 +315,24 @@ impl ReplicationStream {
     }
 
     async fn send(&mut self, bytes: &[u8]) -> Result<()> {
-        match timeout(WRITE_TIMEOUT, self.socket.write_all(bytes)).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(e)) => Err(connection_lost(e)),
-            Err(_) => Err(Error::transient(
-                "timed out sending a status update on the replication connection",
-            )),
-        }
+        timeout(WRITE_TIMEOUT, self.socket.write_all(bytes))
+            .await
+            .map_err(|_| {
+                Error::transient("timed out sending a status update on the replication connection")
+            })?
+            .map_err(connection_lost)
     }
 }
 
 /// Takes the next complete stream message from a buffer of received bytes. Fails if the server ends
 /// the stream or violates the protocol.
 pub fn take(buffer: &mut BytesMut) -> Result<Option<StreamMessage>> {
-    loop {
-        let Some((tag, body)) = take_message(buffer)? else {
-            return Ok(None);
-        };
+    while let Some((tag, body)) = take_message(buffer)? {
         if let Some(received) = parse(tag, body)? {
             return Ok(Some(received));
         }
     }
+    Ok(None)
 }
 
 /// Parses one message of a stream. Returns `None` for one that is to be ignored.
@@ -367,7 +356,7 @@ fn parse(tag: u8, body: Bytes) -> Result<Option<StreamMessage>> {
             })),
             Err(e) => Err(Error::transient("the replication stream is malformed").with_source(e)),
         },
-        b'N' if notices::is_informational(&body) => Ok(None),
+        b'N' if messages::is_informational(&body) => Ok(None),
         b'N' => {
             let fields = ErrorFields::parse(&body);
             // Match on the SQLSTATE (object_not_in_prerequisite_state) and the routine, because the
@@ -398,13 +387,6 @@ fn parse(tag: u8, body: Bytes) -> Result<Option<StreamMessage>> {
     }
 }
 
-fn unix_micros() -> i64 {
-    let since = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .unwrap_or_default();
-    i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
-}
-
 fn connection_lost(e: std::io::Error) -> Error {
     Error::transient("lost the replication connection").with_source(e)
 }
@@ -417,7 +399,7 @@ mod tests {
 
     use super::*;
     use crate::config::{Overrides, TlsMode, parse};
-    use crate::postgres::Endpoint;
+    use crate::postgres::{Endpoint, login::Login};
 
     /// The server's error arrives together with the end of the connection, and a lagging reader
     /// keeps reading past it.
@@ -443,9 +425,13 @@ mod tests {
             host: Host::Unix(directory.clone()),
             port: 5432,
         };
-        let socket = Socket::open(&config.postgres, &endpoint, TlsMode::Disable)
-            .await
-            .unwrap();
+        let login = Login {
+            settings: config.postgres,
+            endpoint,
+            password: None,
+            tls_mode: TlsMode::Disable,
+        };
+        let socket = Socket::open(&login).await.unwrap();
         let fields = b"SFATAL\0C57P01\0Mthe server is shutting down\0\0";
         let length = u32::try_from(fields.len() + 4).unwrap().to_be_bytes();
         let (mut connection, _) = server.accept().unwrap();

@@ -11,62 +11,50 @@
 //! The slot's newest `publish-existing` audit record has the [`Destination`] of these rows.
 
 use postgres_protocol::escape::escape_literal;
-use tokio_postgres::GenericClient;
 use tokio_postgres::types::Json;
 
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::kafka::offsets::checks::Destination;
-use crate::postgres::sql_error;
+use crate::postgres::Query;
+use crate::state::{audit, schema};
 
-fn failed(e: tokio_postgres::Error) -> Error {
-    sql_error(
-        "could not track the published rows in outbox_tailer.not_streamed",
-        e,
-    )
-}
+const TRACK: &str = "track the published rows in outbox_tailer.not_streamed";
 
 /// Returns an SQL condition that a row is not recorded as published, or `None` if no row of the
 /// table is. `digest` is an SQL expression.
 pub(crate) async fn is_unpublished(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     table: u32,
     digest: &str,
 ) -> Result<Option<String>> {
-    let exists = "SELECT to_regclass('outbox_tailer.not_streamed') IS NOT NULL";
-    let exists: bool = client.query_one(exists, &[]).await.map_err(failed)?.get(0);
-    if !exists {
+    if !schema::has_table(client, "not_streamed").await? {
         return Ok(None);
     }
     let rows = format!(
         "SELECT FROM outbox_tailer.not_streamed n WHERE n.slot = {} AND n.table_oid = {table}::oid",
         escape_literal(&format!("{slot}/published"))
     );
-    let any = client
-        .query_one(&format!("SELECT EXISTS ({rows})"), &[])
-        .await;
-    let any: bool = any.map_err(failed)?.get(0);
+    let any: bool = client
+        .one(TRACK, &format!("SELECT EXISTS ({rows})"), &[])
+        .await?;
     // OFFSET keeps this an index lookup for each row, although the statistics predate these rows.
     Ok(any.then(|| format!("NOT EXISTS ({rows} AND n.event_id = {digest} OFFSET 0)")))
 }
 
 /// Returns where the slot's recorded rows were published. It is empty if there are none.
-pub(crate) async fn destination(client: &impl GenericClient, slot: &str) -> Result<Destination> {
-    let sql =
-        "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'publish-existing'
-                 AND EXISTS (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 || '/published')
-               ORDER BY id DESC LIMIT 1";
-    let found = client.query_opt(sql, &[&slot]).await.map_err(failed)?;
-    let found = found.map(|row| row.try_get(0)).transpose();
-    Ok(found
-        .map_err(failed)?
-        .map(|Json(to)| to)
-        .unwrap_or_default())
+pub(crate) async fn destination(client: &impl Query, slot: &str) -> Result<Destination> {
+    let sql = audit::last_sql(
+        "detail",
+        "action = 'publish-existing' AND EXISTS (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 || '/published')",
+    );
+    let found = client.optional(TRACK, &sql, &[&slot]).await?;
+    Ok(found.map(|Json(to)| to).unwrap_or_default())
 }
 
 /// Records rows as published to `destination`, and ends the batch that was being sent.
 pub(crate) async fn record(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     tables: &[u32],
     digests: &[&str],
@@ -77,15 +65,14 @@ pub(crate) async fn record(
                          SELECT $1::text, 'publish-existing', $4::jsonb WHERE cardinality($2::oid[]) > 0)
                INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id)
                SELECT $1::text || '/published', r.* FROM unnest($2::oid[], $3::text[]) r ON CONFLICT DO NOTHING";
-    let recorded = client
-        .execute(sql, &[&slot, &tables, &digests, &Json(destination)])
-        .await;
-    recorded.map(drop).map_err(failed)
+    client
+        .write(TRACK, sql, &[&slot, &tables, &digests, &Json(destination)])
+        .await
 }
 
 /// Records the rows of a batch, numbered from 1, before they are sent in Kafka transactions.
 pub(crate) async fn begin_batch(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     batch: &str,
     tables: &[u32],
@@ -94,10 +81,9 @@ pub(crate) async fn begin_batch(
     let sql = "INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id)
                SELECT $1::text || '/sending', r.oid, concat_ws(':', $2::text, r.number, r.digest)
                FROM unnest($3::oid[], $4::text[]) WITH ORDINALITY r (oid, digest, number)";
-    let begun = client
-        .execute(sql, &[&slot, &batch, &tables, &digests])
-        .await;
-    begun.map(drop).map_err(failed)
+    client
+        .write(TRACK, sql, &[&slot, &batch, &tables, &digests])
+        .await
 }
 
 /// A row of a batch that an interrupted `init` was sending.
@@ -109,28 +95,24 @@ pub(crate) struct SentRow {
 }
 
 /// Returns the rows of the batch that has not ended, if there is one.
-pub(crate) async fn unfinished_batch(
-    client: &impl GenericClient,
-    slot: &str,
-) -> Result<Vec<SentRow>> {
+pub(crate) async fn unfinished_batch(client: &impl Query, slot: &str) -> Result<Vec<SentRow>> {
     let sql = "SELECT split_part(event_id, ':', 1), split_part(event_id, ':', 2)::bigint, table_oid::oid, split_part(event_id, ':', 3)
                FROM outbox_tailer.not_streamed WHERE slot = $1::text || '/sending'";
-    let rows = client.query(sql, &[&slot]).await.map_err(failed)?;
-    let sent = |row: &tokio_postgres::Row| SentRow {
-        batch: row.get(0),
-        number: row.get::<_, i64>(1).unsigned_abs(),
-        table: row.get(2),
-        digest: row.get(3),
+    let rows = client.rows(TRACK, sql, &[&slot]).await?;
+    let sent = |(batch, number, table, digest)| SentRow {
+        batch,
+        number: i64::unsigned_abs(number),
+        table,
+        digest,
     };
-    Ok(rows.iter().map(sent).collect())
+    Ok(rows.into_iter().map(sent).collect())
 }
 
 /// Forgets the rows of the tables that the slot now streams, and of dropped tables.
-pub(crate) async fn forget_finished(client: &impl GenericClient, slot: &str) -> Result<()> {
+pub(crate) async fn forget_finished(client: &impl Query, slot: &str) -> Result<()> {
     // An `init` that has nothing to do also works with the worker's role.
     let may = "SELECT has_table_privilege('outbox_tailer.not_streamed', 'DELETE')";
-    let may: bool = client.query_one(may, &[]).await.map_err(failed)?.get(0);
-    if !may {
+    if !client.one::<bool>(TRACK, may, &[]).await? {
         return Ok(());
     }
     let sql = "DELETE FROM outbox_tailer.not_streamed n
@@ -138,19 +120,12 @@ pub(crate) async fn forget_finished(client: &impl GenericClient, slot: &str) -> 
                  AND (n.table_oid IN (SELECT (t.value->>'oid')::oid FROM outbox_tailer.position p, jsonb_each(p.descriptor->'tables') t
                                       WHERE p.slot = $1::text)
                       OR NOT EXISTS (SELECT FROM pg_class c WHERE c.oid = n.table_oid))";
-    client
-        .execute(sql, &[&slot])
-        .await
-        .map(drop)
-        .map_err(failed)
+    client.write(TRACK, sql, &[&slot]).await
 }
 
 /// Forgets all rows of a slot, so that they are published again.
-pub(crate) async fn forget_all(client: &impl GenericClient, slot: &str) -> Result<()> {
-    client
-        .batch_execute(&delete_sql(slot))
-        .await
-        .map_err(failed)
+pub(crate) async fn forget_all(client: &impl Query, slot: &str) -> Result<()> {
+    client.script(TRACK, &delete_sql(slot)).await
 }
 
 /// Returns the statement that forgets all rows of a slot.

@@ -1,22 +1,18 @@
 //! Reads the position row.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::SystemTime};
 
-use serde::Deserialize;
-use serde_json::Value;
-use tokio_postgres::types::Json;
-use tokio_postgres::{Client, GenericClient};
+use serde::de::DeserializeOwned;
+use tokio_postgres::Row;
 
 use crate::config::Config;
-use crate::core::router::Partitioner;
-use crate::core::start_check::Persisted;
-use crate::core::{Diagnostic, Lsn};
+use crate::core::{Diagnostic, Lsn, router::Partitioner, start_check::Persisted};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::topics::{ClusterMetadata, check_partition_counts, kafka_changed};
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
-use crate::postgres::sql_error;
-use crate::state::refusal::LastRefusal;
-use crate::state::{audit, schema};
+use crate::postgres::{Query, apply, from_row};
+use crate::state::audit::{PARTITIONERS_SQL, SEAL_SQL};
+use crate::state::{refusal::LastRefusal, schema};
 
 /// A slot's row in `outbox_tailer.position`.
 #[derive(Debug, Clone)]
@@ -40,7 +36,7 @@ pub(crate) struct PositionRow {
 
 /// The audit detail that `handover --seal` writes, to be read on the server to which the database
 /// moves.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, serde::Deserialize)]
 pub(crate) struct Seal {
     /// Whether the data files are those of the old server, as after `pg_upgrade`, so that
     /// transaction ids keep their meaning. False after a dump and restore, or in a logical copy.
@@ -57,15 +53,12 @@ impl PositionRow {
     /// publishes. After an upgrade only the OID is compared, because row filters are then stored
     /// differently.
     pub(crate) fn carries(&self, now: &TableDefinition) -> bool {
-        let is_upgraded = self.seal.as_ref().is_some_and(|seal| seal.same_files);
-        let is_known = || {
-            self.descriptor
-                .tables
-                .values()
-                .flatten()
-                .any(|was| was.oid == now.oid)
-        };
-        self.descriptor.covers(now) || (is_upgraded && is_known())
+        self.descriptor.covers(now)
+            || self.is_upgraded() && self.descriptor.by_oid(now.oid).is_some()
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.seal.as_ref().is_some_and(|seal| seal.same_files)
     }
 
     /// Returns whether every row of a partition was streamed or is recorded as not streamed.
@@ -80,27 +73,26 @@ impl PositionRow {
     /// Returns whether a partition was detached and reattached. An upgrade rewrites the catalogs,
     /// which does not count.
     pub(crate) fn was_detached(&self, leaf: &str, now: &PartitionDefinition) -> bool {
-        let is_upgraded = self.seal.as_ref().is_some_and(|seal| seal.same_files);
-        self.descriptor
-            .leaves
-            .get(leaf)
-            .is_some_and(|was| !is_upgraded && !was.is_same(now))
+        !self.is_upgraded()
+            && self
+                .descriptor
+                .leaves
+                .get(leaf)
+                .is_some_and(|was| !was.is_same(now))
     }
 
     /// Returns the recorded topics that a configured topic pattern can still produce, without those
     /// that the configuration names.
     pub(crate) fn discovered_topics(&self, config: &Config) -> Vec<String> {
         let named = config.topics();
-        let patterns = || {
-            config
-                .entries()
-                .map(|table| &table.topic)
-                .filter(|topic| topic.fixed().is_none())
-        };
-        let may_be = |topic: &&String| {
-            !named.contains(topic) && patterns().any(|pattern| pattern.may_route_to(topic))
-        };
-        self.partitions.keys().filter(may_be).cloned().collect()
+        let mut topics = Vec::from_iter(self.partitions.keys().cloned());
+        topics.retain(|topic| {
+            !named.contains(topic)
+                && config
+                    .entries()
+                    .any(|table| table.topic.fixed().is_none() && table.topic.may_route_to(topic))
+        });
+        topics
     }
 
     /// Returns a refusal if the configured partitioner is not the recorded one.
@@ -110,12 +102,11 @@ impl PositionRow {
         if configured == recorded {
             return Ok(());
         }
-        let changed = format!("kafka.partitioner is {configured}, but the stream uses {recorded}");
-        let risk =
-            "keys would move to other partitions, where new events can overtake unconsumed ones";
-        let restore = format!("set it to {recorded} again, at least until a lost slot is replaced");
-        let changed = Diagnostic::new(changed).with_detail(risk);
-        Err(kafka_changed(changed.with_hint(restore)))
+        Err(kafka_changed(
+            Diagnostic::new(format!("kafka.partitioner is {configured}, but the stream uses {recorded}"))
+                .with_detail("keys would move to other partitions, where new events can overtake unconsumed ones")
+                .with_hint(format!("set it to {recorded} again, at least until a lost slot is replaced")),
+        ))
     }
 
     /// Returns the partition count to use for each topic, or a refusal if keys would move.
@@ -142,54 +133,86 @@ impl PositionRow {
 
 /// Reads the position row of a slot. Fails if schema `outbox_tailer` is missing, too old or too
 /// new.
-pub(crate) async fn read(client: &impl GenericClient, slot: &str) -> Result<Option<PositionRow>> {
+pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<PositionRow>> {
     schema::check(client).await?;
     read_unchecked(client, slot).await
 }
 
 /// Reads the position row even if schema `outbox_tailer` is too old, because no migration has
 /// changed this table yet.
-pub(crate) async fn read_to_migrate(client: &Client, slot: &str) -> Result<Option<PositionRow>> {
+pub(crate) async fn read_to_migrate(
+    client: &impl Query,
+    slot: &str,
+) -> Result<Option<PositionRow>> {
     match schema::check(client).await {
         Err(e) if e.kind != ErrorKind::Usage => Err(e),
         _ => read_unchecked(client, slot).await,
     }
 }
 
-async fn read_unchecked(client: &impl GenericClient, slot: &str) -> Result<Option<PositionRow>> {
+async fn read_unchecked(client: &impl Query, slot: &str) -> Result<Option<PositionRow>> {
     let sql = format!(
-        "SELECT system_identifier, timeline, publication, descriptor, confirmed_lsn, epoch, kafka_cluster,
-                partitions, refusal, instance, {}, {}
-         FROM outbox_tailer.position WHERE slot = $1",
-        audit::seal_sql(),
-        audit::PARTITIONERS_SQL
+        "SELECT *, {SEAL_SQL} AS seal, {PARTITIONERS_SQL} AS partitioners FROM outbox_tailer.position WHERE slot = $1"
     );
-    let row = client.query_opt(&sql, &[&slot]).await;
-    let row = row.map_err(|e| sql_error("could not read the position row", e))?;
-    row.map(|row| {
-        let Json(descriptor) = row.try_get(3).map_err(unreadable)?;
-        let Json(partitions) = row.try_get(7).map_err(unreadable)?;
-        let seal: Option<Json<Seal>> = row.try_get(10).map_err(unreadable)?;
-        let Json(partitioners) = row.try_get(11).map_err(unreadable)?;
-        Ok(PositionRow {
-            system_identifier: row.get(0),
-            timeline: u32::try_from(row.get::<_, i64>(1))
-                .map_err(|_| Error::bug("the timeline in the position row is out of range"))?,
-            publication: row.get(2),
-            descriptor,
-            confirmed: row.get(4),
-            epoch: row.get(5),
-            kafka_cluster: row.get(6),
-            partitions,
-            partitioners,
-            refusal: row.get::<_, Option<Value>>(8).map(LastRefusal::read),
-            instance: row.get(9),
-            seal: seal.map(|Json(seal)| seal),
-        })
-    })
-    .transpose()
+    let Some(row): Option<Row> = client
+        .optional("read the position row", &sql, &[&slot])
+        .await?
+    else {
+        return Ok(None);
+    };
+    let timeline: i64 = row.get("timeline");
+    Ok(Some(PositionRow {
+        system_identifier: row.get("system_identifier"),
+        timeline: timeline
+            .try_into()
+            .map_err(|_| Error::bug("the timeline in the position row is out of range"))?,
+        publication: row.get("publication"),
+        descriptor: parse(&row, "descriptor")?,
+        confirmed: row.get("confirmed_lsn"),
+        epoch: row.get("epoch"),
+        instance: row.get("instance"),
+        kafka_cluster: row.get("kafka_cluster"),
+        partitions: parse(&row, "partitions")?,
+        partitioners: parse(&row, "partitioners")?,
+        refusal: row.get::<_, Option<_>>("refusal").map(LastRefusal::read),
+        seal: parse(&row, "seal")?,
+    }))
 }
 
-fn unreadable(e: tokio_postgres::Error) -> Error {
-    Error::refusal(Refusal::Schema, "could not parse the position row, which another version of outbox-tailer might have written").with_source(e)
+fn parse<T: DeserializeOwned>(row: &Row, column: &str) -> Result<T> {
+    serde_json::from_value(row.get::<_, Option<_>>(column).unwrap_or_default()).map_err(|e| {
+        Error::refusal(Refusal::Schema, "could not parse the position row, which another version of outbox-tailer might have written").with_source(e)
+    })
+}
+
+/// The part of the position row that is displayed.
+#[apply(from_row)]
+#[derive(Debug, Clone)]
+pub(crate) struct PositionView {
+    pub confirmed: Lsn,
+    pub updated_at: SystemTime,
+    /// The commit time of the last event at or before `confirmed`.
+    pub committed_at: Option<SystemTime>,
+    pub instance: Option<String>,
+    pub epoch: i64,
+}
+
+/// Reads the position row, or returns `None` if it is missing, unreadable, or locked for longer
+/// than `lock_timeout`.
+///
+/// `to_local_clock` converts the server's times to the caller's clock.
+pub(crate) async fn read_view(
+    client: &impl Query,
+    slot: &str,
+    to_local_clock: impl Fn(SystemTime) -> SystemTime,
+) -> Option<PositionView> {
+    let sql = "SELECT confirmed_lsn AS confirmed, updated_at, committed_at, instance, epoch
+               FROM outbox_tailer.position WHERE slot = $1";
+    let mut view: PositionView = client
+        .optional("read the position row", sql, &[&slot])
+        .await
+        .ok()??;
+    view.updated_at = to_local_clock(view.updated_at);
+    view.committed_at = view.committed_at.map(to_local_clock);
+    Some(view)
 }

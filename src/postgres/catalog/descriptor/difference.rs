@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::Diagnostic;
-use crate::core::quote::Command;
-use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
+use super::{Descriptor, PartitionDefinition};
+use crate::core::{Diagnostic, quote::Command};
 
 /// The result of comparing the current publication definition with the accepted one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +25,11 @@ impl Descriptor {
             // The command that clears the refusal recreates a dropped publication. The operator
             // must undo any other change.
             let expected = Descriptor {
-                filtered: self.has_filters(),
+                filtered: self
+                    .tables
+                    .values()
+                    .flatten()
+                    .any(|table| table.filter().is_some()),
                 ..now.clone()
             };
             let fix = now
@@ -38,31 +41,17 @@ impl Descriptor {
                 None => change.into(),
             });
         }
-        if let Some(change) = self.prefix_change(now) {
+        if let Some(change) = self
+            .prefix_change(now)
+            .or_else(|| self.partition_change(now))
+        {
             return DescriptorDiff::Changed(change.into());
         }
-        let mut new = BTreeMap::new();
-        for (leaf, found) in &now.leaves {
-            match self.leaves.get(leaf) {
-                _ if !found.is_logged() => {
-                    return DescriptorDiff::Changed(
-                        format!(
-                            "partition {leaf} is not WAL-logged, so its rows are not replicated"
-                        )
-                        .into(),
-                    );
-                }
-                Some(accepted) if accepted.is_same(found) => {}
-                Some(_) => {
-                    return DescriptorDiff::Changed(format!(
-                        "partition {leaf} was detached and attached again, so rows inserted while it was detached were not replicated"
-                    ).into());
-                }
-                None => {
-                    new.insert(leaf.clone(), found.clone());
-                }
-            }
-        }
+        let new = now
+            .leaves
+            .iter()
+            .filter(|(leaf, _)| !self.leaves.contains_key(*leaf));
+        let new = BTreeMap::from_iter(new.map(|(leaf, found)| (leaf.clone(), found.clone())));
         if new.is_empty() {
             DescriptorDiff::None
         } else {
@@ -73,127 +62,117 @@ impl Descriptor {
     /// Returns a message if an accepted table has been renamed and is now configured under its new
     /// name.
     pub fn renamed(&self, now: &Descriptor) -> Option<String> {
-        let others = |descriptor: &Descriptor, other: &Descriptor| {
-            let is_other =
-                |(name, _): &(&String, &Option<TableDefinition>)| !other.tables.contains_key(*name);
-            let oid = |(name, table): (&String, &Option<TableDefinition>)| {
-                Some((table.as_ref()?.oid, name.clone()))
-            };
-            descriptor
-                .tables
-                .iter()
-                .filter(is_other)
-                .filter_map(oid)
-                .collect::<BTreeMap<_, _>>()
-        };
-        let new = others(now, self);
-        let (old, new) = others(self, now)
-            .into_iter()
-            .find_map(|(oid, old)| Some((old, new.get(&oid)?)))?;
-        Some(format!("table {old} was renamed to {new}"))
+        let renames = self.tables_not_in(now).filter_map(|old| {
+            let oid = self.table(old)?.oid;
+            let new = now
+                .tables_not_in(self)
+                .find(|new| now.table(new).is_some_and(|table| table.oid == oid))?;
+            Some((oid, format!("table {old} was renamed to {new}")))
+        });
+        Some(renames.min()?.1)
     }
 
     /// Describes the first prefix that only this accepted definition has, or only `now`.
     pub(crate) fn prefix_change(&self, now: &Descriptor) -> Option<String> {
-        let only_in = |one: &Descriptor, other: &Descriptor| {
-            let mut prefixes = one.prefixes.keys();
-            prefixes
-                .find(|prefix| !other.prefixes.contains_key(*prefix))
-                .cloned()
-        };
-        let removed = only_in(self, now).map(|prefix| {
-            format!("prefix {prefix:?} is set up for this replication slot but is not configured in [[outbox]]")
-        });
-        removed.or(only_in(now, self).map(|prefix| {
-            format!("prefix {prefix:?} is configured in [[outbox]] but has not been set up for this replication slot")
-        }))
+        mismatch(&self.prefixes, &now.prefixes)
+            .map(|(prefix, state)| format!("prefix {prefix:?} {state}"))
+    }
+
+    /// Works like [`Self::prefix_change`] for tables.
+    pub(crate) fn table_mismatch(&self, now: &Descriptor) -> Option<String> {
+        mismatch(&self.tables, &now.tables).map(|(table, state)| format!("table {table} {state}"))
+    }
+
+    fn partition_change(&self, now: &Descriptor) -> Option<String> {
+        now.leaves.iter().find_map(|(leaf, found)| {
+            found.problem_message(leaf).or_else(|| {
+                (!self.leaves.get(leaf)?.is_same(found)).then(|| {
+                    format!("partition {leaf} was detached and attached again, so rows inserted while it was detached were not replicated")
+                })
+            })
+        })
     }
 
     fn publication_change(&self, now: &Descriptor, name: &str) -> Option<String> {
-        match (&self.publication, &now.publication) {
-            (_, None) => Some(format!("publication {name} no longer exists")),
-            (Some(was), Some(is)) if was.oid != is.oid => {
-                Some(format!("publication {name} was dropped and recreated"))
+        let change = match (&self.publication, &now.publication) {
+            (_, None) => "no longer exists",
+            (Some(was), Some(is)) if was.oid != is.oid => "was dropped and recreated",
+            (Some(was), Some(is)) if was.xmin != is.xmin => {
+                &format!("was altered (it now publishes {})", is.operations())
             }
-            (Some(was), Some(is)) if was.xmin != is.xmin => Some(format!(
-                "publication {name} was altered (it now publishes {})",
-                is.operations()
-            )),
-            (was, is) if was != is => Some(format!(
-                "publication {name} differs from the definition recorded at setup"
-            )),
-            _ => None,
-        }
+            (was, is) if was != is => "differs from the definition recorded at setup",
+            _ => return None,
+        };
+        Some(format!("publication {name} {change}"))
     }
 
     fn table_change(&self, now: &Descriptor, publication: &str) -> Option<String> {
         for (name, was) in &self.tables {
-            let Some(is) = now.tables.get(name) else {
-                return Some(format!(
+            return Some(match (was, now.tables.get(name)) {
+                (_, None) => format!(
                     "table {name} is set up for this slot but missing from this worker's configuration (it might have been added with another configuration file)"
-                ));
-            };
-            let (Some(was), Some(is)) = (was, is) else {
-                return Some(format!(
+                ),
+                (Some(was), Some(Some(is))) if was.oid != is.oid => {
+                    format!(
+                        "table {name} was replaced by another table of the same name (OID {}, previously {})",
+                        is.oid, was.oid
+                    )
+                }
+                (Some(was), Some(Some(is))) => {
+                    match (is.problem_message(name), &was.member, &is.member) {
+                        (Some(problem), ..) => problem,
+                        (.., Some(is)) if is.excluded => format!(
+                            "table {name} is now in the EXCEPT list of publication {publication}"
+                        ),
+                        (_, Some(_), None) => {
+                            format!("table {name} was removed from publication {publication}")
+                        }
+                        (_, Some(was), Some(is)) if was.oid != is.oid => format!(
+                            "table {name} was removed from publication {publication} and added again"
+                        ),
+                        (_, was, is) if was != is => format!(
+                            "the row filter or column list of table {name} in publication {publication} was changed"
+                        ),
+                        _ => continue,
+                    }
+                }
+                _ => format!(
                     "table {name} no longer exists (if it was renamed, put its new name into [[outbox]] and restart the worker)"
-                ));
-            };
-            if was.oid != is.oid {
-                return Some(format!(
-                    "table {name} was replaced by another table of the same name (OID {}, previously {})",
-                    is.oid, was.oid
-                ));
-            }
-            if let Some(problem) = is.problem_message(name) {
-                return Some(problem);
-            }
-            match (&was.member, &is.member) {
-                (_, Some(is)) if is.excluded => {
-                    return Some(format!(
-                        "table {name} is now in the EXCEPT list of publication {publication}"
-                    ));
-                }
-                (Some(_), None) => {
-                    return Some(format!(
-                        "table {name} was removed from publication {publication}"
-                    ));
-                }
-                (Some(was), Some(is)) if was.oid != is.oid => {
-                    return Some(format!(
-                        "table {name} was removed from publication {publication} and added again"
-                    ));
-                }
-                (was, is) if was != is => {
-                    return Some(format!(
-                        "the row filter or column list of table {name} in publication {publication} was changed"
-                    ));
-                }
-                _ => {}
-            }
+                ),
+            });
         }
-        let added = now
-            .tables
-            .keys()
-            .find(|name| !self.tables.contains_key(*name));
-        added.map(|name| {
-            format!("table {name} is in the configuration but has not been set up for this slot (`outbox-tailer init` adds it)")
-        })
+        let name = now.tables_not_in(self).next()?;
+        Some(format!(
+            "table {name} is in the configuration but has not been set up for this slot (`outbox-tailer init` adds it)"
+        ))
     }
+}
+
+/// Returns the first name that only one of the maps has, and a description of its state.
+fn mismatch<'a, T>(
+    accepted: &'a BTreeMap<String, T>,
+    now: &'a BTreeMap<String, T>,
+) -> Option<(&'a String, &'static str)> {
+    if let Some(name) = accepted.keys().find(|name| !now.contains_key(*name)) {
+        return Some((
+            name,
+            "is set up for this replication slot but is not configured in [[outbox]]",
+        ));
+    }
+    let name = now.keys().find(|name| !accepted.contains_key(*name))?;
+    Some((
+        name,
+        "is configured in [[outbox]] but has not been set up for this replication slot",
+    ))
 }
 
 /// Returns whether the publication or a table was dropped and recreated, judging by their OIDs.
 pub(crate) fn is_recreated(accepted: &Descriptor, now: &Descriptor) -> bool {
-    let oids = |descriptor: &Descriptor| {
-        let tables = descriptor
-            .tables
-            .values()
-            .map(|table| table.as_ref().map(|table| table.oid));
+    let oids = |of: &Descriptor| {
+        let tables = of.tables.values().map(|table| Some(table.as_ref()?.oid));
         (
-            descriptor
-                .publication
-                .as_ref()
-                .map(|publication| publication.oid),
-            tables.collect::<Vec<_>>(),
+            of.publication.as_ref().map(|publication| publication.oid),
+            Vec::from_iter(tables),
         )
     };
     oids(accepted) != oids(now)

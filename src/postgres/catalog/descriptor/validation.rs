@@ -1,9 +1,9 @@
 //! Checks that the publication and its tables will stream every outbox row.
 
+use super::{Descriptor, TableDefinition};
 use crate::core::Diagnostic;
-use crate::core::quote::{self, Command};
+use crate::core::quote::{Command, quoted_identifier};
 use crate::error::{Error, Result};
-use crate::postgres::catalog::descriptor::{Descriptor, TableDefinition};
 
 /// A defect of a publication or its tables, with the SQL statement that fixes it if there is one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,29 +28,27 @@ impl Descriptor {
     /// Returns the first problem that could keep outbox rows from being streamed.
     pub fn problem(&self, publication: &str) -> Option<PublicationProblem> {
         let without_fix = |what| Some(PublicationProblem { what, fix: None });
+        let alter = format!("ALTER PUBLICATION {}", quoted_identifier(publication));
+        let with_fix = |what, change: &str| {
+            Some(PublicationProblem {
+                what,
+                fix: Some(format!("{alter} {change};")),
+            })
+        };
         let Some(p) = &self.publication else {
-            let by_hand =
-                "with postgres.row_filter you must create it yourself (see docs/scaling.md)";
             let by_hand = if self.filtered {
-                format!(", and {by_hand}")
+                ", and with postgres.row_filter you must create it yourself (see docs/scaling.md)"
             } else {
-                String::new()
+                ""
             };
             return without_fix(format!("publication {publication} does not exist{by_hand}"));
         };
-        let alter = format!(
-            "ALTER PUBLICATION {}",
-            quote::quoted_identifier(publication)
-        );
         if !p.insert {
             let what = format!(
                 "publication {publication} does not publish inserts (it publishes {})",
                 p.operations()
             );
-            return Some(PublicationProblem {
-                what,
-                fix: Some(format!("{alter} SET (publish = 'insert');")),
-            });
+            return with_fix(what, "SET (publish = 'insert')");
         }
         for (name, table) in &self.tables {
             let Some(table) = table else {
@@ -59,56 +57,57 @@ impl Descriptor {
             if let Some(problem) = table.problem_message(name) {
                 return without_fix(problem);
             }
-            let filter = if self.filtered { " WHERE (...)" } else { "" };
-            let add = format!("{alter} ADD TABLE {}{filter};", self.quoted(name));
-            let drop_and_add = format!("{alter} DROP TABLE {}; {add}", self.quoted(name));
-            let member = table.member.as_ref();
-            if member.is_some_and(|member| member.excluded) {
-                return without_fix(format!(
-                    "table {name} is in the EXCEPT list of publication {publication}, so its rows are not published; remove it from that list"
-                ));
-            }
-            let has_filter = member.is_some_and(|member| member.filter.is_some());
-            let (what, fix) = if member.is_none() && !p.all_tables {
-                (
-                    format!("table {name} is not in publication {publication}"),
-                    add,
-                )
-            } else if has_filter && !self.filtered {
-                let what = format!(
-                    "publication {publication} has a row filter on table {name}, so other rows would never be published (set postgres.row_filter if other slots publish them)"
-                );
-                (what, drop_and_add)
-            } else if self.filtered && !has_filter {
-                let what = format!(
-                    "publication {publication} has no row filter on table {name}, although postgres.row_filter declares that other slots publish some of its rows"
-                );
-                (what, drop_and_add)
-            } else if member.is_some_and(|member| member.columns.is_some()) {
-                let what = format!(
-                    "publication {publication} has a column list on table {name}, so a required column might not be replicated"
-                );
-                (what, drop_and_add)
-            } else if table.kind == "p" && !p.via_root {
-                let what = format!(
-                    "publication {publication} publishes the rows of partitioned table {name} under the names of its partitions"
-                );
-                (
-                    what,
-                    format!("{alter} SET (publish_via_partition_root = true);"),
-                )
-            } else {
-                continue;
+            let quoted = self.quoted(name);
+            let add = format!(
+                "ADD TABLE {quoted}{}",
+                if self.filtered { " WHERE (...)" } else { "" }
+            );
+            let drop_and_add: &str = &format!("DROP TABLE {quoted}; {alter} {add}");
+            let (defect, change) = match &table.member {
+                Some(member) if member.excluded => {
+                    return without_fix(format!(
+                        "table {name} is in the EXCEPT list of publication {publication}, so its rows are not published; remove it from that list"
+                    ));
+                }
+                None if !p.all_tables => {
+                    return with_fix(
+                        format!("table {name} is not in publication {publication}"),
+                        &add,
+                    );
+                }
+                _ if table.filter().is_some() && !self.filtered => (
+                    format!(
+                        "has a row filter on table {name}, so other rows would never be published (set postgres.row_filter if other slots publish them)"
+                    ),
+                    drop_and_add,
+                ),
+                _ if table.filter().is_none() && self.filtered => (
+                    format!(
+                        "has no row filter on table {name}, although postgres.row_filter declares that other slots publish some of its rows"
+                    ),
+                    drop_and_add,
+                ),
+                Some(member) if member.columns.is_some() => (
+                    format!(
+                        "has a column list on table {name}, so a required column might not be replicated"
+                    ),
+                    drop_and_add,
+                ),
+                _ if table.kind == "p" && !p.via_root => (
+                    format!(
+                        "publishes the rows of partitioned table {name} under the names of its partitions"
+                    ),
+                    "SET (publish_via_partition_root = true)",
+                ),
+                _ => continue,
             };
-            return Some(PublicationProblem {
-                what,
-                fix: Some(fix),
-            });
+            return with_fix(format!("publication {publication} {defect}"), change);
         }
-        let (name, _) = self.leaves.iter().find(|(_, leaf)| !leaf.is_logged())?;
-        without_fix(format!(
-            "partition {name} is not WAL-logged, so its rows are not replicated"
-        ))
+        without_fix(
+            self.leaves
+                .iter()
+                .find_map(|(name, leaf)| leaf.problem_message(name))?,
+        )
     }
 
     /// Quotes a key of `tables` for a suggested SQL statement.
@@ -119,20 +118,7 @@ impl Descriptor {
             .and_then(|schema| Some((schema.as_str(), name.get(schema.len() + 1..)?)))
             .or_else(|| name.split_once('.'))
             .unwrap_or(("public", name));
-        format!(
-            "{}.{}",
-            quote::quoted_identifier(schema),
-            quote::quoted_identifier(table)
-        )
-    }
-
-    pub(super) fn has_filters(&self) -> bool {
-        let mut members = self
-            .tables
-            .values()
-            .flatten()
-            .filter_map(|table| table.member.as_ref());
-        members.any(|member| member.filter.is_some())
+        format!("{}.{}", quoted_identifier(schema), quoted_identifier(table))
     }
 
     /// Returns a warning if an outbox table can be excluded from the publication unnoticed.
@@ -148,36 +134,35 @@ impl Descriptor {
     /// any.
     pub fn excess(&self) -> Option<String> {
         let p = self.publication.as_ref()?;
-        let operations = p.update || p.delete || p.truncate;
-        match (p.all_tables, operations) {
-            (true, _) => Some("the publication includes every table of the database".to_owned()),
-            (false, true) => Some(format!(
+        if p.all_tables {
+            return Some("the publication includes every table of the database".to_owned());
+        }
+        (p.update || p.delete || p.truncate).then(|| {
+            format!(
                 "only inserts are needed, but the publish option includes {}",
                 p.operations().trim_start_matches("insert, ")
-            )),
-            _ => None,
-        }
+            )
+        })
     }
 }
 
 impl TableDefinition {
     pub fn problem_message(&self, name: &str) -> Option<String> {
-        match (self.kind.as_str(), self.persistence.as_str()) {
-            ("r", "p") if self.children => Some(format!(
+        Some(match (&*self.kind, &*self.persistence) {
+            ("r", "p") if self.children => format!(
                 "table {name} has child tables (INHERITS), whose rows are replicated under their own names and would be missed; configure them as separate outbox tables, or convert {name} to a partitioned table"
-            )),
-            ("r" | "p", "p") if self.child => Some(format!(
+            ),
+            ("r" | "p", "p") if self.child => format!(
                 "table {name} is a partition or child of another table, so its rows might be replicated under the parent's name; configure the parent table instead"
-            )),
-            ("r" | "p", "p") => None,
-            ("r" | "p", _) => Some(format!(
+            ),
+            ("r" | "p", "p") => return None,
+            ("r" | "p", _) => format!(
                 "table {name} is not WAL-logged (it is UNLOGGED or temporary), so its rows cannot be replicated"
-            )),
-            _ => Some(format!(
-                "{name} is not a table (relkind {}); name the table that stores the events in [[outbox]]",
-                self.kind
-            )),
-        }
+            ),
+            (kind, _) => format!(
+                "{name} is not a table (relkind {kind}); name the table that stores the events in [[outbox]]"
+            ),
+        })
     }
 }
 
