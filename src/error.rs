@@ -2,19 +2,22 @@
 
 use std::fmt;
 
+use serde_json::{Value, json};
+
 use crate::core::outbox::BindError;
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
 use crate::core::{Diagnostic, RelayError, UnpublishableEvent};
 
 /// An error that ends a command or a session of the worker.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{diagnostic}")]
 pub struct Error {
     pub kind: ErrorKind,
     diagnostic: Box<Diagnostic>,
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
     /// Data that is stored with a refusal in the position row, for the command that clears it.
-    pub detail: serde_json::Value,
+    pub detail: Value,
     sqlstate: Option<Box<str>>,
 }
 
@@ -35,7 +38,8 @@ pub enum ErrorKind {
 }
 
 /// The reasons for a refusal, as logs and the position row name them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Refusal {
     /// The slot is ahead of the position or invalidated, or the slot or the position row is
     /// missing.
@@ -72,23 +76,11 @@ impl Refusal {
     ];
 
     pub fn from_name(name: &str) -> Option<Self> {
-        Refusal::ALL
-            .into_iter()
-            .find(|refusal| refusal.name() == name)
+        name.parse().ok()
     }
 
     pub fn name(self) -> &'static str {
-        match self {
-            Refusal::Gap => "gap",
-            Refusal::Identity => "identity",
-            Refusal::Publication => "publication",
-            Refusal::Columns => "columns",
-            Refusal::Poison => "poison",
-            Refusal::Kafka => "kafka",
-            Refusal::Fence => "fence",
-            Refusal::Schema => "schema",
-            Refusal::Sealed => "sealed",
-        }
+        self.into()
     }
 }
 
@@ -158,12 +150,11 @@ impl Destructive<'_> {
 
 impl Error {
     pub fn new(kind: ErrorKind, why: impl Into<Diagnostic>) -> Self {
-        let diagnostic = Box::new(why.into());
         Error {
             kind,
-            diagnostic,
+            diagnostic: Box::new(why.into()),
             source: None,
-            detail: serde_json::Value::Null,
+            detail: Value::Null,
             sqlstate: None,
         }
     }
@@ -187,7 +178,7 @@ impl Error {
     }
 
     pub fn into_persistent(self) -> Self {
-        self.with_detail(serde_json::json!({ "lasting": true }))
+        self.with_detail(json!({ "lasting": true }))
     }
 
     pub fn bug(why: impl Into<Diagnostic>) -> Self {
@@ -199,7 +190,7 @@ impl Error {
         self
     }
 
-    pub fn with_detail(mut self, detail: serde_json::Value) -> Self {
+    pub fn with_detail(mut self, detail: Value) -> Self {
         self.detail = detail;
         self
     }
@@ -271,18 +262,6 @@ impl Error {
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.diagnostic.fmt(f)
-    }
-}
-
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.source.as_deref().map(|source| source as _)
-    }
-}
-
 /// A key in a refusal's detail: the commit LSN of a transaction that wrote to a renamed table.
 pub(crate) const RENAMED_AT: &str = "renamed_at";
 
@@ -300,53 +279,40 @@ pub(crate) fn from_relay_error(error: RelayError) -> Error {
     let recover = Command::tailer("recover");
     match error {
         RelayError::Decode { .. } | RelayError::Protocol(_) => Error::transient(problem),
-        RelayError::Columns {
-            source: BindError::NoOwner(_),
-            ..
-        } => {
+        RelayError::Columns { source: BindError::NoOwner(_), .. } => {
             let cutover = Command::tailer("cutover --for-good");
-            let hint = format!("stop the pollers permanently and run `{cutover}`");
-            Error::refusal(
-                Refusal::Columns,
-                problem.with_hint(hint).suggesting(cutover),
-            )
+            Error::refusal(Refusal::Columns, problem)
+                .with_hint(format!("stop the pollers permanently and run `{cutover}`"))
+                .suggesting(cutover)
         }
-        RelayError::Columns { .. } => {
-            let hint = "if the column was renamed, list both its old and its new name in [[outbox]] and restart the worker; or revert the change to the table and run `outbox-tailer recover`";
-            Error::refusal(
-                Refusal::Columns,
-                problem.with_hint(hint).suggesting(recover),
-            )
-        }
-        RelayError::Renamed { at, .. } => {
-            let hint = "if the table was renamed, set its new name in [[outbox]] and restart the worker; if another table now has its name, add that table to the publication; then run `outbox-tailer recover`";
-            let problem = problem.with_detail("these rows were not published");
-            Error::refusal(
-                Refusal::Publication,
-                problem.with_hint(hint).suggesting(recover),
-            )
-            .with_detail(serde_json::json!({ RENAMED_AT: at.to_string() }))
-        }
+        RelayError::Columns { .. } => Error::refusal(Refusal::Columns, problem)
+            .with_hint("if the column was renamed, list both its old and its new name in [[outbox]] and restart the worker; or revert the change to the table and run `outbox-tailer recover`")
+            .suggesting(recover),
+        RelayError::Renamed { at, .. } => Error::refusal(Refusal::Publication, problem)
+            .because("these rows were not published")
+            .with_hint("if the table was renamed, set its new name in [[outbox]] and restart the worker; if another table now has its name, add that table to the publication; then run `outbox-tailer recover`")
+            .suggesting(recover)
+            .with_detail(json!({ RENAMED_AT: at.to_string() })),
         RelayError::Swapped { .. } => Error::refusal(Refusal::Publication, problem.run(recover)),
         RelayError::Unmet(_) => Error::refusal(Refusal::Identity, with_wrong_server_hint(problem))
-            .with_detail(serde_json::json!({ LAST_EVENT_NOT_REPLAYED: true })),
-        RelayError::Unfenced { .. } => {
-            let hint = "run `outbox-tailer cutover` again to publish the rows that the pollers own and resume streaming";
-            Error::refusal(
-                Refusal::Fence,
-                problem
-                    .with_hint(hint)
-                    .suggesting(Command::tailer("cutover")),
-            )
-        }
+            .with_detail(json!({ LAST_EVENT_NOT_REPLAYED: true })),
+        RelayError::Unfenced { .. } => Error::refusal(Refusal::Fence, problem)
+            .with_hint("run `outbox-tailer cutover` again to publish the rows that the pollers own and resume streaming")
+            .suggesting(Command::tailer("cutover")),
         RelayError::Poison(poison) => poison_error(&poison, None),
     }
 }
 
 /// Returns the refusal for an unpublishable event. `remedy` precedes the advice to skip it.
 pub(crate) fn poison_error(event: &UnpublishableEvent, remedy: Option<&str>) -> Error {
-    Error::refusal(Refusal::Poison, halted_at(event, &event.why, remedy))
-        .with_detail(poison_detail(event))
+    Error::refusal(Refusal::Poison, halted_at(event, &event.why, remedy)).with_detail(json!({
+        "event_id": event.event_id,
+        "table": event.table,
+        "key": event.key,
+        "commit_lsn": event.place.commit_lsn.to_string(),
+        "ordinal": event.place.ordinal,
+        "why": event.why.to_string(),
+    }))
 }
 
 /// Describes the event at which the stream halts.
@@ -371,17 +337,6 @@ pub(crate) fn halted_at(
         _ => "to keep the event and continue, set on_poison in [[outbox]], run init and restart the worker",
     }));
     Destructive::Skip(event).suggest(diagnostic, "as a last resort")
-}
-
-fn poison_detail(unpublishable: &UnpublishableEvent) -> serde_json::Value {
-    serde_json::json!({
-        "event_id": unpublishable.event_id,
-        "table": unpublishable.table,
-        "key": unpublishable.key,
-        "commit_lsn": unpublishable.place.commit_lsn.to_string(),
-        "ordinal": unpublishable.place.ordinal,
-        "why": unpublishable.why.to_string(),
-    })
 }
 
 #[cfg(test)]

@@ -42,7 +42,6 @@ use crate::state::{
 };
 
 mod automatic;
-mod avro_keys;
 mod candidates;
 mod deliveries;
 mod evidence;

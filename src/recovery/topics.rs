@@ -16,7 +16,10 @@ use crate::outbox::{
     fingerprints::Fingerprinter, gaps::NumberGaps, reused_ids::has_column_timestamps,
 };
 use crate::output::note;
-use crate::recovery::{avro_keys::AvroKeySearch, rows::OutboxRows, sightings::Sightings};
+use crate::recovery::{
+    rows::OutboxRows,
+    sightings::{AvroKeySearch, Sightings},
+};
 
 /// What is searched for in the topics, and what was found.
 #[derive(Default)]

@@ -11,50 +11,27 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tokio_postgres::IsolationLevel;
-use tokio_postgres::error::SqlState;
+use tokio_postgres::{IsolationLevel, error::SqlState};
 
 use crate::cli::args::AcceptGapArgs;
 use crate::config::Config;
-use crate::core::Diagnostic;
-use crate::core::Lsn;
-use crate::core::plural::counted;
-use crate::core::quote::Command;
-use crate::core::start_check::Server;
 use crate::core::start_check::consistent_point::{
-    self as point, ConsistencyCheck, Signal, Verdict,
+    ConsistencyCheck, ConsistencyGap, Signal, Verdict,
 };
+use crate::core::{Lsn, plural::counted, quote::Command};
 use crate::error::{Error, Result};
 use crate::outbox::slot_changes;
 use crate::output::print;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, is_recreated};
-use crate::postgres::replication::ReplicationSession;
-use crate::postgres::{self, sql_error};
+use crate::postgres::{CouldNot, Query};
 use crate::setup::locks::lock_out_writers;
-use crate::state::acknowledged::DeliveryProof;
-use crate::state::audit::AuditAction;
-use crate::state::consistent_point;
+use crate::state::context::{Context, Lock};
 use crate::state::ownership::{Ownership, OwnershipPhase};
 use crate::state::position::{self, PositionRow};
-use crate::state::problem::StartProblem;
-use crate::state::recovery;
-use crate::state::refusal::LastRefusal;
-use crate::state::slot_state::SlotState;
-use crate::state::snapshot::StateSnapshot;
-
-/// A range of WAL whose events might not have been published, and the point where streaming
-/// resumes.
-#[derive(Debug)]
-struct AcceptedGap {
-    cause: String,
-    /// Every event committed at or before this LSN was published.
-    delivered: Lsn,
-    /// The LSN at which streaming resumes. `None` means the current end of the WAL.
-    resume: Option<Lsn>,
-    /// The timeline to store in the position row. Storing the server's current timeline records
-    /// that the gap of a copied slot was accepted.
-    timeline: u32,
-}
+use crate::state::{
+    acknowledged::DeliveryProof, audit::AuditAction, consistent_point, problem::StartProblem,
+    slot_state::SlotState, snapshot::StateSnapshot,
+};
 
 /// Moves the position past the gap at which the worker has halted, and prints how many events were
 /// left out.
@@ -69,56 +46,46 @@ pub(crate) async fn accept_gap(config: &Config, args: &AcceptGapArgs) -> Result<
 }
 
 async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
-    let name = &config.postgres.slot;
-    let mut sql = postgres::connect(&config.postgres).await?;
-    let mut reader = postgres::connect(&config.postgres).await?;
-    recovery::lock(&sql.client, config).await?;
-    let known = GapEvidence::read(config, &sql, Duration::from_secs(args.wait)).await?;
-    let failed = |e| sql_error("could not accept the gap", e);
+    // A dry run takes the same steps and locks, and then rolls back.
+    let mut ctx = Context::open(config, &[Lock::Recovery], false, args.wait).await?;
+    let mut reader = ctx.connect().await?;
+    let (name, what) = (ctx.slot_name(), "accept the gap");
+    let known = GapEvidence::read(&ctx).await?;
+    let (row, delivered) = (&known.row, known.delivered);
 
     // All later steps share one snapshot. It is taken under the table lock, so every transaction
     // that wrote before the publication was repaired has ended.
-    lock_out_writers(
-        &reader.client,
-        &config.tables,
-        Duration::from_secs(args.wait),
-    )
-    .await?;
-    let build = sql
+    lock_out_writers(&reader.client, &config.tables, ctx.wait).await?;
+    let transaction = ctx
+        .sql
         .client
         .build_transaction()
-        .isolation_level(IsolationLevel::RepeatableRead);
-    let transaction = build.start().await.map_err(failed)?;
-    let here = transaction
-        .query_one("SELECT pg_current_wal_insert_lsn()", &[])
-        .await;
-    let here: Lsn = here.map_err(failed)?.get(0);
-    let now = position::describe(&transaction, config).await?;
-    reader
-        .client
-        .batch_execute("ROLLBACK")
+        .isolation_level(IsolationLevel::RepeatableRead)
+        .start()
         .await
-        .map_err(failed)?;
+        .could_not(what)?;
+    let here = transaction
+        .one(what, "SELECT pg_current_wal_insert_lsn()", &[])
+        .await?;
+    let now = position::describe(&transaction, config).await?;
+    reader.client.script(what, "ROLLBACK").await?;
     if let Some(ownership) = Ownership::read(&transaction, name).await?
         && ownership.phase == OwnershipPhase::Streaming
         && let pending @ 1.. = ownership.pending(&transaction).await?
     {
-        return Err(Error::usage(
-            Diagnostic::new(format!("{} bypassed the cutover trigger and would never be published if the gap were accepted", counted(pending, "event")))
-                .with_hint("run `outbox-tailer recover` instead, which publishes such events together with those in the gap")
-                .suggesting(Command::tailer("recover")),
-        ));
+        return Err(Error::usage(format!("{} bypassed the cutover trigger and would never be published if the gap were accepted", counted(pending, "event")))
+            .with_hint("run `outbox-tailer recover` instead, which publishes such events together with those in the gap")
+            .suggesting(Command::tailer("recover")));
     }
     let gap = known.gap(config, &now)?;
     let resume = gap.resume.unwrap_or(here);
 
-    let row = &known.row;
-    let delivered = SlotState {
-        slot: name.clone(),
+    let state = SlotState {
+        slot: name.to_owned(),
         row: row.clone(),
-        confirmed: gap.delivered,
+        confirmed: delivered,
     };
-    let proof = DeliveryProof::new(&reader.client, &[delivered], Duration::ZERO).await?;
+    let proof = DeliveryProof::new(&reader.client, &[state], Duration::ZERO).await?;
     let left_out = slot_changes::record_not_streamed(
         &transaction,
         &mut reader.client,
@@ -130,66 +97,45 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     .await?;
     let mut descriptor = now.with_partitions_traced();
     descriptor.keep_from(&row.descriptor, |name| config.is_dropped(name));
-    for (key, leaf) in &row.descriptor.leaves {
-        descriptor
-            .leaves
-            .entry(key.clone())
-            .or_insert_with(|| leaf.clone()); // remember detached partitions
+    for (key, leaf) in row.descriptor.leaves.clone() {
+        descriptor.leaves.entry(key).or_insert(leaf); // remember detached partitions
     }
     // The epoch is incremented, so that workers do not compare the new position with the one that
     // they remember.
-    let moved =
-        position::skip_gap(&transaction, name, row, resume, gap.timeline, &descriptor).await;
+    let moved = position::skip_gap(&transaction, name, row, resume, gap.timeline, &descriptor)
+        .await
+        .could_not(what);
     if moved
         .as_ref()
-        .is_err_and(|e| e.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE))
+        .is_err_and(|e| e.sqlstate() == Some(SqlState::T_R_SERIALIZATION_FAILURE.code()))
     {
         return Ok(false);
     }
-    if !moved.map_err(failed)? {
+    if !moved? {
         return Err(Error::transient(format!(
             "could not accept the gap: a worker has acquired replication slot {name} in the meantime"
         )));
     }
-    let skips_wal = resume > gap.delivered || known.skips(resume).is_some();
+    let skips_wal = resume > delivered || known.skips(resume).is_some();
     let prefixes = Vec::from_iter(row.descriptor.prefixes.keys().filter(|_| skips_wal));
     let mut detail = json!({
         "gap": gap.cause,
-        "from": gap.delivered.to_string(),
+        "from": delivered.to_string(),
         "to": resume.to_string(),
         "rows_not_streamed": left_out,
         "reason": args.reason,
     });
     if !prefixes.is_empty() {
-        detail["lost_messages"] =
-            json!({ "prefixes": prefixes, "after": gap.delivered.to_string() });
+        detail["lost_messages"] = json!({ "prefixes": prefixes, "after": detail["from"] });
     }
     AuditAction::AcceptGap
         .record(&transaction, name, &detail)
         .await?;
-    if args.dry_run {
-        transaction.rollback().await.map_err(failed)?;
-    } else {
-        transaction.commit().await.map_err(failed)?;
-    }
-    let text = if args.json {
-        format!("{detail}\n")
-    } else {
-        let lost = prefixes.iter().map(|prefix| {
-            format!(
-                "not recoverable: the messages with prefix {prefix:?} that committed in the gap after {}\n",
-                gap.delivered
-            )
-        });
-        summary(&gap, resume, left_out, args.dry_run) + &String::from_iter(lost)
-    };
-    print(&text).map(|_| true)
-}
-
-fn summary(gap: &AcceptedGap, resume: Lsn, left_out: u64, dry_run: bool) -> String {
-    let (accepted, resumes, are) = if dry_run {
+    let (accepted, resumes, are) = if args.dry_run {
+        transaction.rollback().await.could_not(what)?;
         ("would accept", "would resume", "would be")
     } else {
+        transaction.commit().await.could_not(what)?;
         ("accepted", "resumes", "are")
     };
     let rows = match left_out {
@@ -199,180 +145,166 @@ fn summary(gap: &AcceptedGap, resume: Lsn, left_out: u64, dry_run: bool) -> Stri
             counted(n, "event")
         ),
     };
-    format!(
+    let mut text = format!(
         "{accepted} the gap: {}\nstreaming {resumes} at {resume}: {rows}\n",
         gap.cause
-    )
+    );
+    for prefix in prefixes {
+        text += &format!(
+            "not recoverable: the messages with prefix {prefix:?} that committed in the gap after {delivered}\n"
+        );
+    }
+    print(&if args.json {
+        format!("{detail}\n")
+    } else {
+        text
+    })?;
+    Ok(true)
+}
+
+/// Why events might not have been published, and where streaming resumes.
+struct Gap {
+    cause: String,
+    /// The LSN at which streaming resumes. `None` means the current end of the WAL.
+    resume: Option<Lsn>,
+    /// The timeline to store in the position row. Storing the server's current timeline records
+    /// that the gap of a copied slot was accepted.
+    timeline: u32,
 }
 
 /// The state of the slot, the position row and the witness record, from which the gap is
 /// determined.
 struct GapEvidence {
-    server: Server,
+    /// The server's current timeline.
+    timeline: u32,
+    /// The slot's confirmed_flush_lsn.
     confirmed: Lsn,
     row: PositionRow,
-    /// Why the slot and the position disagree, and the LSN up to which events are still known to be
-    /// published.
-    mismatch: Option<(String, Lsn)>,
+    /// Why the slot and the position disagree.
+    mismatch: Option<String>,
+    /// Every event committed at or before this LSN was published.
+    delivered: Lsn,
     /// The result of the search for the slot's consistent point.
     search: Signal,
 }
 
 impl GapEvidence {
-    async fn read(config: &Config, sql: &postgres::SqlSession, wait: Duration) -> Result<Self> {
-        let name = &config.postgres.slot;
-        let mut replication = ReplicationSession::connect(&config.postgres, &sql.endpoint).await?;
-        let snapshot = StateSnapshot::of(&sql.client, config, Some(&mut replication)).await?;
-        drop(replication);
+    async fn read(ctx: &Context<'_>) -> Result<Self> {
+        let snapshot = StateSnapshot::of(
+            ctx.client(),
+            ctx.config,
+            Some(&mut ctx.replication().await?),
+        )
+        .await?;
         if let Some(pid) = snapshot.slot.as_ref().and_then(|slot| slot.active_pid) {
             return Err(Error::usage(format!(
-                "there is no gap to accept: replication slot {name} is in use (PID {pid})"
+                "there is no gap to accept: replication slot {} is in use (PID {pid})",
+                ctx.slot_name()
             )));
         }
         let snapshot = snapshot.require_witness()?;
-        let problem = match snapshot.start() {
-            Err(problem)
-                if !matches!(
-                    problem,
-                    StartProblem::SlotAhead(_) | StartProblem::ModifiedExternally(_)
-                ) =>
-            {
-                return Err(problem.error());
-            }
-            start => start.err(),
+        let (slot_ahead, modified) = match snapshot.start() {
+            Ok(_) => (None, None),
+            Err(StartProblem::SlotAhead(what)) => (Some(what), None),
+            Err(StartProblem::ModifiedExternally(what)) => (None, Some(what)),
+            Err(problem) => return Err(problem.error()),
         };
-        let StateSnapshot {
-            server,
-            slot,
-            row,
-            witness,
-            has_persistent_refusal: has_lasting_refusal,
-            ..
-        } = snapshot;
-        let (Some(row), Some(confirmed)) = (row, slot.and_then(|slot| slot.confirmed)) else {
+        let (Some(row), Some(confirmed)) =
+            (snapshot.row, snapshot.slot.and_then(|slot| slot.confirmed))
+        else {
             return Err(Error::bug(
                 "the start check passed although the replication slot or its position row is missing",
             ));
         };
-        let witness = witness
+        let timeline = snapshot.server.system.timeline;
+        let witness = snapshot
+            .witness
             .flatten()
-            .filter(|witness| witness.timeline == server.system.timeline);
-        let witnessed = witness.map_or(Lsn::from(0), |witness| witness.position);
-        let by_hand = row
+            .filter(|witness| witness.timeline == timeline);
+        let witnessed = witness.map_or(0.into(), |witness| witness.position);
+        let persistent = row
             .refusal
             .as_ref()
-            .filter(|_| has_lasting_refusal)
-            .map(|record| record.error().cause());
-        let torn = match (problem, by_hand) {
-            (Some(StartProblem::SlotAhead(what)), None) => Some((what, row.confirmed)),
+            .filter(|_| snapshot.has_persistent_refusal);
+        let modified = modified.or(persistent.map(|refusal| refusal.error().cause()));
+        let delivered = match (&slot_ahead, &modified) {
+            (_, None) => row.confirmed,
+            (None, Some(_)) => witnessed.max(confirmed),
             // Neither the slot nor the position row can be trusted, so only the witness record
             // counts.
-            (Some(StartProblem::SlotAhead(what)), Some(_)) => Some((what, witnessed)),
-            (Some(StartProblem::ModifiedExternally(what)), _) | (_, Some(what)) => {
-                Some((what, witnessed.max(confirmed)))
-            }
-            _ => None,
+            (Some(_), Some(_)) => witnessed,
         };
-        let search = consistent_point::locate(config, sql, wait).await?;
         Ok(GapEvidence {
-            server,
+            search: consistent_point::locate(ctx.config, &ctx.sql, ctx.wait).await?,
+            mismatch: slot_ahead.or(modified),
+            timeline,
             confirmed,
             row,
-            mismatch: torn,
-            search,
+            delivered,
         })
     }
 
     /// Determines the gap, given the current publication definition `now`.
-    fn gap(&self, config: &Config, now: &Descriptor) -> Result<AcceptedGap> {
-        let name = &config.postgres.slot;
-        let publication = &config.postgres.publication;
-        let position = self.row.confirmed;
-        let torn = self.mismatch.clone();
+    fn gap(&self, config: &Config, now: &Descriptor) -> Result<Gap> {
+        let (name, publication) = (&config.postgres.slot, &config.postgres.publication);
         let accepted = &self.row.descriptor.without(|name| config.is_dropped(name));
         if !accepted.tables.keys().eq(now.tables.keys()) {
-            return Err(Error::usage(
-                Diagnostic::new(format!("the configured outbox tables differ from those recorded for replication slot {name}"))
-                    .with_hint("run `outbox-tailer init` to apply the change")
-                    .suggesting(Command::tailer("init")),
-            ));
+            return Err(Error::usage(format!("the configured outbox tables differ from those recorded for replication slot {name}"))
+                .with_hint("run `outbox-tailer init` to apply the change")
+                .suggesting(Command::tailer("init")));
         }
         if let Some(what) = accepted.prefix_change(now) {
             return Err(Error::usage(
                 StartProblem::PrefixMismatch(what).error().diagnostic(),
             ));
         }
-        let changed = match accepted.difference(now, publication) {
-            DescriptorDiff::Changed(what) => Some(what.to_string()),
-            DescriptorDiff::None | DescriptorDiff::NewPartitions(_) => None,
-        };
         if let Some(problem) = now.problem_message(publication) {
-            return Err(Error::usage(
-                problem.with_hint("then run this command again"),
-            ));
+            return Err(Error::usage(problem).with_hint("then run this command again"));
         }
-        let delivered = torn.as_ref().map_or(position, |(_, delivered)| *delivered);
-        let from = delivered.max(self.confirmed);
-        let timeline = self.row.timeline;
+        let mut causes = Vec::from_iter(self.mismatch.clone());
+        if let DescriptorDiff::Changed(what) = accepted.difference(now, publication) {
+            causes.push(what.to_string());
+        }
+        let (position, mut timeline) = (self.row.confirmed, self.row.timeline);
+        let from = self.delivered.max(self.confirmed);
         // Logical decoding uses historical catalogs, in which a recreated publication or table does
         // not exist yet.
-        let resume = (!is_recreated(accepted, now)).then_some(from);
-        if let Some(skips) = self.skips(from) {
-            let resume = match skips {
-                point::ConsistencyGap::Skipped(Some(at)) => resume.map(|_| at),
+        let mut resume = (!is_recreated(accepted, now)).then_some(from);
+        let cause = if let Some(skips) = self.skips(from) {
+            timeline = self.timeline;
+            resume = match skips {
+                ConsistencyGap::Skipped(at) => resume.and(at),
                 // Rows that the slot does not decode are recorded wherever their transaction commits.
-                point::ConsistencyGap::Partial(_) => resume,
+                ConsistencyGap::Partial(_) => resume,
                 _ => None,
             };
-            let causes = [
-                torn.map(|(what, _)| what),
-                changed,
-                Some(skips.explain(name, from).cause().to_owned()),
-            ];
-            let what = causes.into_iter().flatten().collect::<Vec<_>>().join("; ");
-            return Ok(AcceptedGap {
-                cause: what,
-                delivered,
-                resume,
-                timeline: self.server.system.timeline,
-            });
-        }
-        if torn.is_none() && changed.is_none() {
+            causes.push(skips.explain(name, from).cause().to_owned());
+            causes.join("; ")
+        } else if let Some(cause) = causes.into_iter().next() {
+            cause
+        } else if let Some(refusal) = &self.row.refusal
+            && let Some(at) = refusal.renamed_at()
+            && at >= position
+        {
             // A table rename is visible only in the WAL. Skip just the transaction that wrote under
             // the other name.
-            let record = self.row.refusal.as_ref();
-            let renamed = record.and_then(LastRefusal::renamed_at);
-            if let Some(at) = renamed.filter(|at| *at >= position) {
-                let what = record
-                    .map(LastRefusal::message)
-                    .unwrap_or_default()
-                    .to_owned();
-                return Ok(AcceptedGap {
-                    cause: what,
-                    delivered: position,
-                    resume: Some(Lsn::from(u64::from(at) + 1)),
-                    timeline,
-                });
-            }
-        }
-        let Some(what) = torn.as_ref().map(|(what, _)| what).or(changed.as_ref()) else {
+            resume = Some(Lsn::from(u64::from(at) + 1));
+            refusal.message().to_owned()
+        } else {
             return Err(Error::usage(format!(
                 "replication slot {name} has no gap: a worker can resume streaming at {position}"
             )));
         };
-        Ok(AcceptedGap {
-            cause: what.clone(),
-            delivered,
+        Ok(Gap {
+            cause,
             resume,
             timeline,
         })
     }
 
     /// Returns why the slot does not decode everything that commits at or after `from`.
-    fn skips(&self, from: Lsn) -> Option<point::ConsistencyGap> {
-        match ConsistencyCheck::new(from, self.row.timeline, self.server.system.timeline)
-            .evaluate(self.search)?
-        {
+    fn skips(&self, from: Lsn) -> Option<ConsistencyGap> {
+        match ConsistencyCheck::new(from, self.row.timeline, self.timeline).evaluate(self.search)? {
             Verdict::Gap(gap) => Some(gap),
             Verdict::Complete => None,
         }

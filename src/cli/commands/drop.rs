@@ -4,59 +4,65 @@
 //! The slot is dropped first and the position row last. After an interruption between the two, the
 //! worker halts and this command can be rerun.
 
-use std::time::Duration;
-
 use postgres_protocol::escape::escape_literal;
 use serde_json::json;
-use tokio_postgres::Client;
 
-use crate::check::Purpose;
-use crate::check::postgres::require_privileges;
+use crate::check::{Purpose, postgres::require_privileges};
 use crate::cli::args::DropArgs;
 use crate::config::Config;
-use crate::core::Diagnostic;
-use crate::core::Lsn;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::Command;
-use crate::core::start_check::Slot;
 use crate::error::{Error, Refusal, Result};
 use crate::output::{out_sql, outln};
-use crate::postgres;
-use crate::postgres::catalog::slot::{database, read_slot};
+use crate::postgres::catalog::slot::database;
 use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::guard::{self, Cleared, Step, Undelivered};
 use crate::setup::publication::check_slot_return;
 use crate::setup::teardown::{teardown_sql, unneeded_publication};
 use crate::state::audit::{self, AuditAction};
+use crate::state::context::{Context, Lock};
 use crate::state::ownership::{Ownership, OwnershipPhase};
 use crate::state::position;
-use crate::state::recovery;
 
 /// Removes everything that `init` created for the slot, except the schema with the audit records.
 ///
 /// Without `--give-up-undelivered`, returns a refusal if events are, or might be, undelivered.
 /// Returns a usage error if the slot is in use, missing, or of the wrong kind.
 pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
-    let name = &config.postgres.slot;
-    let sql = postgres::connect(&config.postgres).await?;
-    let client = &sql.client;
-    if !args.dry_run {
-        recovery::lock(client, config).await?;
-    }
-    let slot = read_slot(client, name).await?;
+    let ctx = Context::open(config, &[Lock::Recovery], args.dry_run, args.wait).await?;
+    let (client, name) = (ctx.client(), ctx.slot_name());
+    let slot = ctx.slot().await?;
     let row = position::read(client, name).await?;
     if let Some(slot) = &slot {
-        refuse_foreign_slot(client, name, slot).await?;
+        if let Some(what) = slot.kind_mismatch(name, &database(client).await?) {
+            return Err(Error::usage(format!("{what}; the slot was not dropped")));
+        }
+        if let Some(pid) = slot.active_pid {
+            return Err(slot_in_use(name, pid));
+        }
     }
-    let now = position::describe(client, config).await?;
-    if slot.is_none() && row.is_none() {
+    let now = ctx.describe().await?;
+    let has_slot = slot.is_some();
+    if !has_slot && row.is_none() {
         return Err(Error::usage(format!(
             "nothing to drop: neither replication slot {name} nor its position row exists"
         )));
     }
-    refuse_during_cutover(client, name, row.is_some()).await?;
+    if let Some(ownership) = Ownership::read(client, name).await? {
+        if ownership.phase != OwnershipPhase::Returned {
+            return Err(Error::usage("cannot drop the replication slot while the cutover trigger is installed")
+                .because("the trigger hides new rows from the pollers, so they would never be published")
+                .with_hint("run `outbox-tailer handback` to return the outbox to the pollers, or `outbox-tailer cutover --for-good` to remove the trigger")
+                .suggesting(Command::tailer("handback"))
+                .suggesting(Command::tailer("cutover --for-good")));
+        }
+        // While the position row exists, the handback might still be holding back new events.
+        if row.is_some() {
+            return Err(handback_unfinished());
+        }
+    }
     // An earlier run may have dropped the slot and then been interrupted.
-    let begun = slot.is_none()
+    let begun = !has_slot
         && audit::newest(client, name, AuditAction::Drop)
             .await?
             .is_some();
@@ -65,15 +71,21 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     } else {
         Step::Drop
     };
-    let given_up = is_given_up(args, name)?;
+    if let Some(named) = &args.give_up_undelivered
+        && named != name
+    {
+        return Err(Error::usage(format!(
+            "--give-up-undelivered {named} does not match the configured replication slot {name}"
+        )));
+    }
     let left = guard::undelivered(client, config, step).await?;
     let mut detail = json!({
-        "position": row.as_ref().map(|row| row.confirmed.to_string()),
+        "position": row.map(|row| row.confirmed.to_string()),
         "undelivered": left.in_slot.as_ref().ok(),
         "doubt": left.in_slot.as_ref().err().map(Error::line),
         "reason": args.reason,
     });
-    if given_up {
+    if args.give_up_undelivered.is_some() {
         step = Step::GiveUp;
     } else if !matches!(
         left,
@@ -86,14 +98,11 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     }
     let publication = unneeded_publication(client, config, &now).await?;
     let publication = publication.as_deref();
-    let confirmed = slot
-        .as_ref()
-        .and_then(|slot| slot.confirmed)
-        .unwrap_or(Lsn::from(0));
+    let confirmed = slot.and_then(|slot| slot.confirmed).unwrap_or(0.into());
     let mut to_debezium = false;
     if args.keep_slot {
         // The slot's previous consumer resumes at its confirmed_flush_lsn, so no event is lost.
-        if slot.is_none() {
+        if !has_slot {
             return Err(Error::usage(format!(
                 "cannot apply --keep-slot: replication slot {name} does not exist"
             )));
@@ -103,7 +112,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     }
     if args.dry_run {
         let forget = teardown_sql(client, name, publication).await?;
-        if slot.is_some() && !args.keep_slot {
+        if has_slot && !args.keep_slot {
             out_sql!("SELECT pg_drop_replication_slot({});", escape_literal(name));
         }
         out_sql!("BEGIN;\n{forget};\nCOMMIT;");
@@ -111,10 +120,10 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     }
     require_privileges(config, Purpose::Init).await?;
     // The audit record must be committed before the slot is dropped, so it has its own session.
-    let auditor = postgres::connect(&config.postgres).await?;
-    let cleared = Cleared::check(client, config, step, Duration::from_secs(args.wait)).await?;
+    let auditor = ctx.connect().await?;
+    let cleared = Cleared::check(client, config, step, ctx.wait).await?;
     let cleared = cleared.map_err(|left| refusal(name, left))?;
-    if slot.is_some() {
+    if has_slot {
         AuditAction::Drop
             .record(&auditor.client, name, &detail)
             .await?;
@@ -136,79 +145,39 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
         None => outln!("deleted the position row"),
     }
     if to_debezium {
-        print_debezium_steps(confirmed);
+        // By default the connector resumes from its stored offset, whose WAL the server might have
+        // removed.
+        outln!(
+            "before you start the Debezium connector, set offset.mismatch.strategy = trust_slot in its configuration, or set lsn, lsn_proc and lsn_commit in its offset to {} (PATCH /connectors/NAME/offsets)",
+            u64::from(confirmed)
+        );
     }
     Ok(())
-}
-
-fn is_given_up(args: &DropArgs, name: &str) -> Result<bool> {
-    match &args.give_up_undelivered {
-        Some(named) if named != name => Err(Error::usage(format!(
-            "--give-up-undelivered {named} does not match the configured replication slot {name}"
-        ))),
-        named => Ok(named.is_some()),
-    }
-}
-
-async fn refuse_foreign_slot(client: &Client, name: &str, slot: &Slot) -> Result<()> {
-    if let Some(what) = slot.kind_mismatch(name, &database(client).await?) {
-        return Err(Error::usage(format!("{what}; the slot was not dropped")));
-    }
-    match slot.active_pid {
-        Some(pid) => Err(slot_in_use(name, pid)),
-        None => Ok(()),
-    }
-}
-
-async fn refuse_during_cutover(client: &Client, name: &str, has_row: bool) -> Result<()> {
-    let ownership = Ownership::read(client, name).await?;
-    // While the position row exists, the handback might still be holding back new events.
-    if ownership
-        .as_ref()
-        .is_some_and(|ownership| ownership.phase == OwnershipPhase::Returned && has_row)
-    {
-        return Err(handback_unfinished());
-    }
-    if ownership.is_some_and(|ownership| ownership.phase != OwnershipPhase::Returned) {
-        return Err(Error::usage(
-            Diagnostic::new("cannot drop the replication slot while the cutover trigger is installed")
-                .with_detail("the trigger hides new rows from the pollers, so they would never be published")
-                .with_hint("run `outbox-tailer handback` to return the outbox to the pollers, or `outbox-tailer cutover --for-good` to remove the trigger")
-                .suggesting(Command::tailer("handback"))
-                .suggesting(Command::tailer("cutover --for-good")),
-        ));
-    }
-    Ok(())
-}
-
-/// Prints how to make the Debezium connector resume from the slot. By default it resumes from its
-/// stored offset, whose WAL the server might have removed.
-fn print_debezium_steps(confirmed: Lsn) {
-    outln!(
-        "before you start the Debezium connector, set offset.mismatch.strategy = trust_slot in its configuration, or set lsn, lsn_proc and lsn_commit in its offset to {} (PATCH /connectors/NAME/offsets)",
-        u64::from(confirmed)
-    );
 }
 
 fn refusal(slot: &str, left: Undelivered) -> Error {
     if left.parked > 0 {
-        return Error::refusal(
-            Refusal::Poison,
-            Diagnostic::new(format!("{} parked and would never be published", counted_as(left.parked, "event is", "events are")))
-                .with_hint(format!("publish parked events with `outbox-tailer parked --retry`, or abandon them with --give-up-undelivered {slot}"))
-                .suggesting(Command::tailer("parked --retry")),
-        );
+        let events = counted_as(left.parked, "event is", "events are");
+        return Error::refusal(Refusal::Poison, format!("{events} parked and would never be published"))
+            .with_hint(format!("publish parked events with `outbox-tailer parked --retry`, or abandon them with --give-up-undelivered {slot}"))
+            .suggesting(Command::tailer("parked --retry"));
     }
-    let what = match left.in_slot {
-        Ok(n) => Diagnostic::new(format!(
-            "replication slot {slot} still holds {}",
-            counted(n, "undelivered event")
-        ))
+    let error = match left.in_slot {
+        Ok(count) => Error::refusal(
+            Refusal::Gap,
+            format!(
+                "replication slot {slot} still holds {}",
+                counted(count, "undelivered event")
+            ),
+        )
         .with_hint("start a worker and let it catch up"),
-        Err(e) => {
-            Diagnostic::new("could not verify that every event was delivered").with_detail(e.line())
-        }
+        Err(e) => Error::refusal(
+            Refusal::Gap,
+            "could not verify that every event was delivered",
+        )
+        .because(e.line()),
     };
-    let hint = format!("to abandon undelivered events instead, add --give-up-undelivered {slot}");
-    Error::refusal(Refusal::Gap, what.with_hint(hint))
+    error.with_hint(format!(
+        "to abandon undelivered events instead, add --give-up-undelivered {slot}"
+    ))
 }
