@@ -1,41 +1,31 @@
 //! Read-only checks of the worker's preconditions. Each problem becomes a [`Finding`] that says
 //! what was found, what is needed, and which statement or setting fixes it.
+//!
+//! [`kinds`] lists the findings, and `grants` the privileges of each command. [`all`] and [`postgres`]
+//! run the checks, which the other files hold by subject.
 
+pub(crate) mod all;
 mod brokers;
-mod cluster_managers;
-pub(crate) mod default_partition;
-mod delayed;
 mod finding;
 mod grants;
 pub(crate) mod hazards;
-pub(crate) mod kafka;
-mod login;
-pub(crate) mod lost_topics;
-pub(crate) mod missing_topics;
-mod not_streamed;
+pub(crate) mod kinds;
 pub(crate) mod partitioner;
-mod patterns;
 mod platform;
+mod pollers;
 pub(crate) mod postgres;
-mod prefixes;
-mod publication;
-mod purpose;
-mod quarantine;
-mod recovery;
-mod replication;
-mod rows;
+pub(crate) mod publication;
+mod routed_topics;
 pub(crate) mod schemas;
 mod server;
 mod settings;
-mod setup;
-mod slot;
-pub(crate) mod standbys;
-pub(crate) mod subscription;
-pub(crate) mod topics;
-pub(crate) mod transactions;
-pub(crate) mod verification;
+pub(crate) mod slot;
+pub(crate) mod tables;
+mod topics;
+mod undelivered;
 pub(crate) mod worker;
 pub(crate) mod worker_role;
 
 pub(crate) use finding::{Finding, Severity, without_advice_to_run};
-pub(crate) use purpose::Purpose;
+pub(crate) use grants::Purpose;
+pub(crate) use {publication as subscription, tables as default_partition};

@@ -383,25 +383,3 @@ fn new_public_core_types_are_non_exhaustive() {
         }
     }
 }
-
-/// Finds the warnings whose name follows their severity in the code, which is how most are written.
-#[test]
-fn check_can_accept_every_warning() {
-    let list = fs::read_to_string("src/cli/commands/check/accepted.rs").unwrap();
-    let mut warnings = 0;
-    for (path, text) in files_outside("src/cli/commands") {
-        let code = text.split("#[cfg(test)]").next().unwrap().replace(' ', "");
-        for before in ["Finding::warning(\"", "Severity::Warning,\""] {
-            for rest in code.split(before).skip(1) {
-                let name = rest.split('"').next().unwrap();
-                assert!(
-                    list.contains(&format!("    \"{name}\",")),
-                    "{}: add {name} to WARNINGS in src/cli/commands/check/accepted.rs",
-                    path.display()
-                );
-                warnings += 1;
-            }
-        }
-    }
-    assert!(warnings > 30, "only {warnings} warnings were found");
-}

@@ -1,176 +1,326 @@
-//! Queries the brokers through a producer that is configured like the worker's.
+//! Checks whether the brokers are reachable, and the Kafka user's ACLs, through a producer that is
+//! configured like the worker's.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use rdkafka::client::OAuthToken;
-use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::producer::{DeliveryResult, Producer, ProducerContext, ThreadedProducer};
-use rdkafka::{ClientContext, Statistics};
+use rdkafka::producer::{Producer, ThreadedProducer};
+use tokio::{task::spawn_blocking, time::timeout};
 
-use crate::config::KafkaConfig;
-use crate::error::Result;
-use crate::kafka;
+use super::finding::{Finding, Findings};
+use super::{grants::Purpose, kinds::Fault};
+use crate::config::{Config, TableConfig, WitnessConfig};
+use crate::error::{Result, blocking};
 use crate::kafka::broker_errors::ConnectionFailure;
-use crate::kafka::client::{ErrorContext, with_properties};
-use crate::kafka::topics::has_unreachable_leader;
+use crate::kafka::broker_errors::ConnectionFailureKind::{Login, Protocol, Tls};
+use crate::kafka::client::{ErrorContext, REQUEST_TIMEOUT, property_error, with_properties};
+use crate::kafka::metadata::{find_topic, has_unreachable_leader};
+use crate::kafka::{ClusterMetadata, TopicDescription, tools, witness};
+use crate::kafka::{previous_prefix::PreviousPrefix, transactions::transactional_id};
+use crate::postgres::{self, replication::ReplicationSession};
+use crate::state::facts::identify_by_sql;
 
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a producer id. librdkafka normally obtains one in half a second.
 const PRODUCER_ID_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A client context that collects librdkafka's errors and notes whether a producer id was assigned.
-pub(crate) struct ProbeContext {
-    errors: ErrorContext,
-    producer_id: AtomicBool,
+/// A transaction timeout that no broker accepts. The broker rejects it after checking the ACLs and
+/// before assigning a producer id (Kafka, `KafkaApis.handleInitProducerIdRequest` and
+/// `TransactionCoordinator.handleInitProducerId`).
+const TOO_LONG_MS: &str = "2147483647";
+
+/// The timeout for initializing a transaction. A cluster's first one has to wait until `__transaction_state`
+/// exists and has leaders.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The metadata that later checks need from the brokers.
+pub(super) struct Brokers {
+    /// The cluster id and the existing topics, including the witness topic.
+    pub current: ClusterMetadata,
+    /// For each existing topic, the fewest replicas and in-sync replicas of any partition.
+    pub replicas: BTreeMap<String, (usize, usize)>,
+    pub missing: Vec<String>,
+    pub count: usize,
 }
 
-impl ClientContext for ProbeContext {
-    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+/// What the Kafka checks share.
+#[derive(Clone)]
+pub(super) struct KafkaCheck {
+    pub config: Config,
+    pub findings: Findings,
+    /// Whether the command consumes the event topics, and so needs the Read ACL.
+    pub reads: bool,
+}
 
-    fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        self.errors.broker_errors.log(level, facility, message);
+impl KafkaCheck {
+    pub(super) fn new(config: &Config, purpose: Option<Purpose>) -> Self {
+        KafkaCheck {
+            config: config.clone(),
+            findings: Findings::default(),
+            reads: matches!(purpose, Some(Purpose::Cutover | Purpose::Recover)),
+        }
     }
 
-    fn stats(&self, statistics: Statistics) {
-        if statistics
-            .eos
-            .is_some_and(|eos| eos.idemp_state == "Assigned")
+    pub(super) fn witness_topic(&self) -> Option<&str> {
+        match &self.config.witness {
+            WitnessConfig::Kafka { topic } => Some(topic),
+            _ => None,
+        }
+    }
+
+    /// Checks the connection, and the ACLs on the configured and the `routed` topics. Returns `None` if
+    /// no metadata could be fetched.
+    pub(super) async fn brokers(&self, routed: &BTreeSet<String>) -> Option<Brokers> {
+        let mut names = routed.clone();
+        names.extend(self.config.topics());
+        names.extend(self.witness_topic().map(str::to_owned));
+        let check = self.clone();
+        let probe = move |producer: &Probe| check.probe(producer, names);
+        match self
+            .with_producer(&[("statistics.interval.ms", "100")], probe)
+            .await
         {
-            self.producer_id.store(true, Ordering::Relaxed);
+            Ok(Ok(brokers)) => return Some(brokers),
+            Ok(Err(cause)) => self.connection_failure(cause),
+            Err(e) => self.findings.add(
+                Fault::KafkaSettings,
+                e.line(),
+                "client settings that librdkafka accepts",
+                "correct the [kafka] section of the configuration",
+            ),
         }
+        None
     }
 
-    fn error(&self, error: KafkaError, reason: &str) {
-        self.errors.broker_errors.error(&error, reason);
-    }
-
-    fn generate_oauth_token(
+    /// Fetches the metadata of the topics and waits for a producer id. Blocks the calling thread.
+    fn probe(
         &self,
-        _: Option<&str>,
-    ) -> Result<OAuthToken, Box<dyn std::error::Error>> {
-        self.errors.token()
-    }
-}
-
-impl ProducerContext for ProbeContext {
-    type DeliveryOpaque = ();
-    fn delivery(&self, _: &DeliveryResult<'_>, (): ()) {}
-}
-
-/// The cluster and topic metadata that the brokers returned.
-pub(crate) struct ProbeResult {
-    pub cluster: String,
-    /// The number of brokers in the cluster.
-    pub brokers: usize,
-    pub topics: BTreeMap<String, Result<TopicReplicas, RDKafkaErrorCode>>,
-    /// Why no producer id was assigned, if none was.
-    pub producer_id_failure: Option<ProducerIdFailure>,
-}
-
-pub(crate) enum ProducerIdFailure {
-    Denied(String),
-    TimedOut(ConnectionFailure),
-}
-
-pub(crate) struct TopicReplicas {
-    pub partitions: i32,
-    /// The smallest number of replicas of any partition.
-    pub replicas: usize,
-    pub in_sync: usize,
-}
-
-/// Creates an idempotent producer. It obtains a producer id only if the user may write, which tests
-/// the ACLs.
-pub(crate) fn producer(kafka: &KafkaConfig) -> Result<ThreadedProducer<ProbeContext>> {
-    producer_with(kafka, &[("statistics.interval.ms", "100")])
-}
-
-pub(crate) fn producer_with(
-    kafka: &KafkaConfig,
-    settings: &[(&str, &str)],
-) -> Result<ThreadedProducer<ProbeContext>> {
-    let mut client = with_properties(kafka)?;
-    client.set("acks", "all").set("enable.idempotence", "true");
-    settings.iter().for_each(|(name, value)| {
-        client.set(*name, *value);
-    });
-    let watched = ProbeContext {
-        errors: ErrorContext::new(kafka),
-        producer_id: AtomicBool::new(false),
-    };
-    client
-        .create_with_context(watched)
-        .map_err(kafka::property_error)
-}
-
-/// Fetches the metadata of the topics and waits for a producer id. Blocks the calling thread.
-pub(crate) fn fetch_metadata(
-    producer: &ThreadedProducer<ProbeContext>,
-    names: &[String],
-) -> Result<ProbeResult, ConnectionFailure> {
-    let client = producer.client();
-    let broker_errors = &producer.context().errors.broker_errors;
-    let mut leaders = BTreeSet::new();
-    let mut topics = BTreeMap::new();
-    let mut brokers = 0;
-    for name in names {
-        let metadata = client
-            .fetch_metadata(Some(name), REQUEST_TIMEOUT)
-            .map_err(|_| broker_errors.cause(false))?;
-        brokers = metadata.brokers().len();
-        let found = metadata.topics().iter().find(|topic| topic.name() == name);
-        let error = found
-            .and_then(|topic| topic.error())
-            .map(RDKafkaErrorCode::from);
-        let partitions = found.map_or(&[][..], |topic| topic.partitions());
-        if found.is_some_and(|topic| {
-            has_unreachable_leader(client, topic, &mut leaders, REQUEST_TIMEOUT)
-        }) {
-            return Err(broker_errors.cause(true));
-        }
-        let least = |count: fn(&rdkafka::metadata::MetadataPartition) -> usize| {
-            partitions.iter().map(count).min().unwrap_or(0)
-        };
-        let topic = match error {
-            Some(error) => Err(error),
-            None if partitions.is_empty() => Err(RDKafkaErrorCode::UnknownTopicOrPartition),
-            None => Ok(TopicReplicas {
-                partitions: i32::try_from(partitions.len()).unwrap_or(i32::MAX),
-                replicas: least(|partition| partition.replicas().len()),
-                in_sync: least(|partition| {
-                    if partition.leader() < 0 {
-                        0
-                    } else {
-                        partition.isr().len()
+        producer: &Probe,
+        names: BTreeSet<String>,
+    ) -> Result<Brokers, ConnectionFailure> {
+        let client = producer.client();
+        let broker_errors = &producer.context().broker_errors;
+        let (mut topics, mut replicas) = (BTreeMap::new(), BTreeMap::new());
+        let (mut missing, mut failed) = (Vec::new(), Vec::new());
+        let mut leaders = BTreeSet::new();
+        let mut count = 0;
+        for name in names {
+            let metadata = client.fetch_metadata(Some(&name), REQUEST_TIMEOUT);
+            let metadata = metadata.map_err(|_| broker_errors.cause(false))?;
+            count = metadata.brokers().len();
+            match find_topic(&metadata, &name) {
+                Ok(topic)
+                    if has_unreachable_leader(client, topic, &mut leaders, REQUEST_TIMEOUT) =>
+                {
+                    return Err(broker_errors.cause(true));
+                }
+                Ok(topic) => {
+                    let (mut all, mut in_sync) = (usize::MAX, usize::MAX);
+                    for partition in topic.partitions() {
+                        all = all.min(partition.replicas().len());
+                        in_sync = in_sync.min(if partition.leader() < 0 {
+                            0
+                        } else {
+                            partition.isr().len()
+                        });
                     }
-                }),
-            }),
-        };
-        topics.insert(name.clone(), topic);
+                    let partitions = topic.partitions().len() as i32;
+                    topics.insert(
+                        name.clone(),
+                        TopicDescription {
+                            partitions,
+                            ..TopicDescription::default()
+                        },
+                    );
+                    replicas.insert(name, (all, in_sync));
+                }
+                // How serious this is depends on whether `init` has been run, which is not known yet.
+                Err(RDKafkaErrorCode::UnknownTopicOrPartition) => missing.push(name),
+                Err(code) => failed.push((name, code)),
+            }
+        }
+        for (name, code) in failed {
+            match code {
+                RDKafkaErrorCode::TopicAuthorizationFailed => self.findings.add(
+                    Fault::TopicDenied,
+                    format!("the Kafka user is not authorized to describe topic {name}"),
+                    "the Write, Describe and DescribeConfigs ACLs on the topic",
+                    self.allow(&name, self.reads),
+                ),
+                _ => self.findings.add(
+                    Fault::TopicBroken,
+                    format!("the brokers report an error for topic {name}: {code}"),
+                    "a topic whose metadata has no error",
+                    "see the brokers' logs",
+                ),
+            }
+        }
+        let cluster = client.fetch_cluster_id(REQUEST_TIMEOUT).unwrap_or_default();
+        let until = Instant::now() + PRODUCER_ID_TIMEOUT;
+        while !producer.context().has_producer_id.load(Ordering::Relaxed) {
+            // An authorization failure for the producer id is a fatal error (librdkafka,
+            // `rd_kafka_idemp_check_error`).
+            if let Some((_, why)) = client.fatal_error() {
+                let found =
+                    format!("the Kafka user is not authorized to write to any topic: {why}");
+                self.findings.add(
+                    Fault::KafkaWrite,
+                    found,
+                    "the Write ACL on the topics",
+                    self.allow_all(),
+                );
+                break;
+            }
+            if Instant::now() > until {
+                self.connection_failure(broker_errors.cause(true));
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(Brokers {
+            current: ClusterMetadata { cluster, topics },
+            replicas,
+            missing,
+            count,
+        })
     }
-    let cluster = client.fetch_cluster_id(REQUEST_TIMEOUT).unwrap_or_default();
-    let until = Instant::now() + PRODUCER_ID_TIMEOUT;
-    let barred = loop {
-        if producer.context().producer_id.load(Ordering::Relaxed) {
-            break None;
+
+    /// Reports a failed request, distinguishing a rejected connection from an unreachable broker.
+    fn connection_failure(&self, cause: ConnectionFailure) {
+        let (kind, needed) = match cause.kind {
+            Login | Tls | Protocol => (Fault::KafkaRefused, "a connection that the brokers accept"),
+            _ => (
+                Fault::KafkaUnreachable,
+                "brokers that are reachable at their bootstrap and advertised addresses",
+            ),
+        };
+        let found = format!(
+            "no answer from Kafka at {}: {}",
+            self.config.kafka.brokers, cause.description
+        );
+        self.findings.add(kind, found, needed, cause.hint);
+    }
+
+    /// Returns the shell command that adds the ACLs for a topic.
+    pub(super) fn allow(&self, topic: &str, reads: bool) -> String {
+        let mut operations = tools::TOPIC_OPERATIONS.to_vec();
+        if reads || self.witness_topic() == Some(topic) {
+            operations.push("Read");
         }
-        // An authorization failure for the producer id is a fatal error (librdkafka,
-        // `rd_kafka_idemp_check_error`).
-        if let Some((_, reason)) = client.fatal_error() {
-            break Some(ProducerIdFailure::Denied(reason));
+        tools::allow(&self.config.kafka, &operations)
+            .option("--topic", topic)
+            .to_string()
+    }
+
+    /// Returns a shell command that adds the ACLs for every table's topics and for the witness topic.
+    fn allow_all(&self) -> String {
+        let allow = |topic: &str| self.allow(topic, self.reads);
+        let of_table = |table: &TableConfig| match (table.topic.fixed(), table.topic.prefix()) {
+            (None, Some(prefix)) => allow(prefix) + " --resource-pattern-type prefixed",
+            (topic, _) => allow(topic.unwrap_or("<each topic>")),
+        };
+        let of_tables = BTreeSet::from_iter(self.config.outboxes().map(of_table));
+        Vec::from_iter(of_tables.into_iter().chain(self.witness_topic().map(allow))).join(" && ")
+    }
+
+    /// Tests the ACLs that `delivery = "exactly_once"` requires on the configured prefix of transactional ids, and on a
+    /// previous one that the next worker must fence. Kafka may be slow to respond, so call this outside the timeout of the
+    /// PostgreSQL checks.
+    pub(super) async fn transactions(&self) -> Option<Finding> {
+        let config = &self.config;
+        let system = timeout(TRANSACTION_TIMEOUT, system_identifier(config))
+            .await
+            .ok()??;
+        let prefix = &config.kafka.transactional_id_prefix;
+        let denied = format!(
+            "the Kafka user is not authorized to use the worker's transactional ids, which begin with {prefix}"
+        );
+        if let Some(finding) = self.try_prefix(prefix, &system, denied).await {
+            return Some(finding);
         }
-        if Instant::now() > until {
-            break Some(ProducerIdFailure::TimedOut(broker_errors.cause(true)));
+        // Another check reports an unreadable witness record.
+        let record = witness::read(config, &system).await.ok()?;
+        let previous = PreviousPrefix::of(&config.kafka, record.as_ref())
+            .filter(|prefix| prefix.is_certain)?;
+        self.try_prefix(&previous.prefix, &system, previous.denied().cause())
+            .await
+    }
+
+    /// Tests a prefix with a transactional id that no worker uses, so that no producer is fenced. `denied` describes a missing ACL.
+    async fn try_prefix(&self, prefix: &str, system: &str, denied: String) -> Option<Finding> {
+        let id = transactional_id(prefix, system, &self.config.postgres.slot) + "/check";
+        let settings = [
+            ("transactional.id", &*id),
+            ("transaction.timeout.ms", TOO_LONG_MS),
+        ];
+        let initialize = |producer: &Probe| {
+            // Another check reports unreachable brokers.
+            producer.client().fetch_cluster_id(REQUEST_TIMEOUT)?;
+            producer.init_transactions(TRANSACTION_TIMEOUT).err()
+        };
+        let error = self.with_producer(&settings, initialize).await.ok()??;
+        let code = match &error {
+            KafkaError::Transaction(e) => Some(e.code()),
+            other => other.rdkafka_error_code(),
+        };
+        Some(match code {
+            Some(RDKafkaErrorCode::InvalidTransactionTimeout) => return None,
+            Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => Finding::new(
+                Fault::TransactionsDenied,
+                denied,
+                "the Write and Describe ACLs on these transactional ids, for delivery = \"exactly_once\"",
+                tools::allow(&self.config.kafka, &["Write", "Describe"])
+                    .option("--transactional-id", prefix)
+                    .flag("--resource-pattern-type prefixed"),
+            ),
+            _ => Finding::new(
+                Fault::TransactionsSilent,
+                format!("could not initialize a Kafka transaction: {error}"),
+                "an available transaction coordinator, for delivery = \"exactly_once\"",
+                "verify that topic __transaction_state has enough replicas (transaction.state.log.replication.factor, transaction.state.log.min.isr)",
+            ),
+        })
+    }
+
+    /// Runs blocking `work` with an idempotent producer. That obtains a producer id only if the user may
+    /// write, which tests the ACLs.
+    async fn with_producer<T: Send + 'static>(
+        &self,
+        settings: &[(&str, &str)],
+        work: impl FnOnce(&Probe) -> T + Send + 'static,
+    ) -> Result<T> {
+        let mut client = with_properties(&self.config.kafka)?;
+        for &(name, value) in [("acks", "all"), ("enable.idempotence", "true")]
+            .iter()
+            .chain(settings)
+        {
+            client.set(name, value);
         }
-        std::thread::sleep(Duration::from_millis(20));
-    };
-    Ok(ProbeResult {
-        cluster,
-        brokers,
-        topics,
-        producer_id_failure: barred,
-    })
+        let context = ErrorContext::new(&self.config.kafka);
+        let producer: Probe = client
+            .create_with_context(context)
+            .map_err(property_error)?;
+        let work = move || {
+            let result = work(&producer);
+            spawn_blocking(move || drop(producer)); // destroying a client blocks
+            result
+        };
+        blocking("queries the brokers", work).await
+    }
 }
+
+/// Returns PostgreSQL's system identifier, which is part of the transactional id. Other checks
+/// report an unreachable server.
+async fn system_identifier(config: &Config) -> Option<String> {
+    let sql = postgres::connect(&config.postgres).await.ok()?;
+    if let Ok(server) = identify_by_sql(&sql.client).await {
+        return Some(server.system.identifier);
+    }
+    let mut replication = ReplicationSession::connect(&config.postgres, &sql.endpoint)
+        .await
+        .ok()?;
+    Some(replication.identify_system().await.ok()?.identifier)
+}
+
+type Probe = ThreadedProducer<ErrorContext>;

@@ -1,13 +1,16 @@
 //! The result of a failed check: what was found, what is needed, and how to fix it.
 
-use std::fmt;
+use std::fmt::{self, Display};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
-use crate::core::Diagnostic;
-use crate::core::quote::Command;
+use super::kinds::{Fault, Note, Warning};
+use crate::core::{Diagnostic, quote::Command};
 use crate::error::Error;
 use crate::output::visible;
+use crate::state::problem::StartProblem;
 
 /// Removes the hint if it advises running `subcommand`, so that a command does not recommend
 /// itself.
@@ -45,6 +48,61 @@ pub enum Severity {
     Fault,
 }
 
+/// The severity and the name of a finding: an entry of [`super::kinds`].
+pub(crate) trait Kind {
+    fn entry(self) -> (Severity, &'static str);
+}
+
+impl Kind for (Severity, &'static str) {
+    fn entry(self) -> Self {
+        self
+    }
+}
+
+impl Kind for Fault {
+    fn entry(self) -> (Severity, &'static str) {
+        (Severity::Fault, self.into())
+    }
+}
+
+impl Kind for Warning {
+    fn entry(self) -> (Severity, &'static str) {
+        (Severity::Warning, self.into())
+    }
+}
+
+impl Kind for Note {
+    fn entry(self) -> (Severity, &'static str) {
+        (Severity::Note, self.into())
+    }
+}
+
+impl Warning {
+    /// Returns the fault of the same name if `is_fault`, and otherwise this warning.
+    pub(super) fn fault_if(self, is_fault: bool) -> (Severity, &'static str) {
+        (
+            if is_fault {
+                Severity::Fault
+            } else {
+                Severity::Warning
+            },
+            self.into(),
+        )
+    }
+
+    /// Returns the note of the same name if `is_note`, and otherwise this warning.
+    pub(super) fn note_if(self, is_note: bool) -> (Severity, &'static str) {
+        (
+            if is_note {
+                Severity::Note
+            } else {
+                Severity::Warning
+            },
+            self.into(),
+        )
+    }
+}
+
 /// A precondition that is not met.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
@@ -57,83 +115,113 @@ pub struct Finding {
     /// The commands suggested by the diagnostic that this finding was created from.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub commands: Vec<Command>,
+    /// Whether this is a warning that `check --accept` names, which does not affect the exit code.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub accepted: bool,
 }
 
 impl Finding {
-    pub fn new(
-        severity: Severity,
-        name: &'static str,
-        found: impl Into<String>,
-        needed: impl Into<String>,
-        fix: impl Into<String>,
+    pub(crate) fn new(
+        kind: impl Kind,
+        found: impl Display,
+        needed: &str,
+        fix: impl Display,
     ) -> Self {
+        let (severity, name) = kind.entry();
         Finding {
             severity,
             name,
-            found: found.into(),
-            needed: needed.into(),
-            fix: fix.into(),
+            found: found.to_string(),
+            needed: needed.to_owned(),
+            fix: fix.to_string(),
             commands: Vec::new(),
+            accepted: false,
         }
     }
 
     /// Reports the diagnostic's cause as what was found, and its hint as the fix.
-    pub fn of(
-        severity: Severity,
-        name: &'static str,
-        diagnostic: &Diagnostic,
-        needed: &str,
-    ) -> Self {
+    pub(super) fn of(kind: impl Kind, diagnostic: &Diagnostic, needed: &str) -> Self {
         let diagnostic = without_advice_to_run("check", diagnostic.clone());
         let fix = diagnostic
             .hint()
             .unwrap_or("see the worker's log and `outbox-tailer status`");
         Finding {
             commands: diagnostic.commands().to_vec(),
-            ..Self::new(severity, name, diagnostic.cause(), needed, fix)
+            ..Self::new(kind, diagnostic.cause(), needed, fix)
         }
     }
 
-    pub fn fault(
-        name: &'static str,
-        found: impl Into<String>,
-        needed: impl Into<String>,
-        fix: impl Into<String>,
-    ) -> Self {
-        Self::new(Severity::Fault, name, found, needed, fix)
+    pub(crate) fn is(&self, kind: impl Kind) -> bool {
+        (self.severity, self.name) == kind.entry()
     }
 
-    pub fn warning(
-        name: &'static str,
-        found: impl Into<String>,
-        needed: impl Into<String>,
-        fix: impl Into<String>,
-    ) -> Self {
-        Self::new(Severity::Warning, name, found, needed, fix)
+    pub(crate) fn is_fault(&self) -> bool {
+        self.severity == Severity::Fault
     }
 }
 
-impl fmt::Display for Finding {
+impl From<StartProblem> for Finding {
+    fn from(problem: StartProblem) -> Self {
+        let found = problem.explain();
+        Finding::of(
+            (Severity::Fault, found.name),
+            &found.error.diagnostic(),
+            found.needed,
+        )
+    }
+}
+
+impl Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let severity = match self.severity {
-            Severity::Note => "note",
-            Severity::Warning => "warning",
-            Severity::Fault => "FAULT",
+        let (severity, advice) = match self.severity {
+            Severity::Note => ("note", "see"),
+            Severity::Warning => ("warning", "fix"),
+            Severity::Fault => ("FAULT", "fix"),
         };
-        writeln!(f, "{severity}  {}", self.name)?;
-        let third = if self.severity == Severity::Note {
-            "see"
-        } else {
-            "fix"
-        };
+        let accepted = if self.accepted { " (accepted)" } else { "" };
+        writeln!(f, "{severity}  {}{accepted}", self.name)?;
         for (what, text) in [
             ("found", &self.found),
             ("needed", &self.needed),
-            (third, &self.fix),
+            (advice, &self.fix),
         ] {
             writeln!(f, "  {what:<8}{}", visible(text))?;
         }
         Ok(())
+    }
+}
+
+/// The list to which checks add their findings. Clones share it, so it outlives a check that fails or
+/// times out.
+#[derive(Clone, Default)]
+pub(crate) struct Findings(Arc<Mutex<Vec<Finding>>>);
+
+impl Findings {
+    pub(super) fn add(
+        &self,
+        kind: impl Kind,
+        found: impl Display,
+        needed: &str,
+        fix: impl Display,
+    ) {
+        self.list().push(Finding::new(kind, found, needed, fix));
+    }
+
+    /// Adds the finding that [`Finding::of`] creates.
+    pub(super) fn explain(&self, kind: impl Kind, diagnostic: &Diagnostic, needed: &str) {
+        self.list().push(Finding::of(kind, diagnostic, needed));
+    }
+
+    pub(crate) fn list(&self) -> MutexGuard<'_, Vec<Finding>> {
+        self.0.lock()
+    }
+
+    pub(crate) fn faults(&self) -> usize {
+        self.list().iter().filter(|found| found.is_fault()).count()
+    }
+
+    pub(crate) fn take(&self) -> Vec<Finding> {
+        self.list().split_off(0)
     }
 }
 
@@ -144,14 +232,8 @@ mod tests {
     #[test]
     fn a_finding_never_advises_running_check() {
         let failed = || Diagnostic::new("could not write").with_detail("timed out");
-        let finding = |command| {
-            Finding::of(
-                Severity::Fault,
-                "a",
-                &failed().run(Command::tailer(command)),
-                "",
-            )
-        };
+        let finding =
+            |command| Finding::of(Fault::Gap, &failed().run(Command::tailer(command)), "");
         let circular = finding("check");
         assert_eq!(circular.found, "could not write: timed out");
         assert!(
@@ -164,7 +246,7 @@ mod tests {
             "it is stuck: see `outbox-tailer check`",
         ] {
             assert_eq!(
-                Finding::of(Severity::Fault, "a", &text.into(), "").found,
+                Finding::of(Fault::Gap, &text.into(), "").found,
                 "it is stuck"
             );
         }

@@ -1,234 +1,98 @@
-//! Finds the privileges that a command needs and the role lacks, with the statements that grant
-//! them.
+//! Finds the privileges that a command needs and a role lacks, with the statements that grant them.
 
 use postgres_protocol::escape::escape_literal;
-use tokio_postgres::types::ToSql;
 
-use crate::check::finding::Finding;
-use crate::check::purpose::Purpose;
-use crate::check::server::InspectedServer;
-use crate::core::quote;
+use super::kinds::{Fault, Warning};
+use super::server::Server;
+use crate::core::quote::{self, quoted_identifier};
 use crate::error::Result;
 use crate::outbox::reused_ids::{NumberedTable, numbered_tables};
-use crate::postgres::catalog::descriptor::table_parameters;
-use crate::postgres::sql_error;
+use crate::postgres::{Query, catalog::descriptor::table_parameters, query::Params};
 use crate::state::ownership::{self, Ownership, OwnershipPhase};
 use crate::state::schema;
+use Condition::{Always, Prunes, ReadsRows, Recovers, Verifies};
+use Purpose::{Backfill, Cutover, Init, Prune, Recover, Run, Skip, Verify};
 
-/// The privileges that a command needs in addition to reading the system catalogs.
-struct RequiredPrivileges {
-    command: &'static str,
-    /// The tables in schema `outbox_tailer`, each with its privileges in GRANT syntax.
-    worker_tables: &'static [(&'static str, &'static str)],
-    outbox: &'static [&'static str],
-    /// Whether the command accesses each partition directly, and so needs the `outbox` privileges
-    /// on each.
-    partitions: bool,
-    /// Whether the command creates the publication and the schema if they are missing.
-    creates_objects: bool,
-    /// Whether the command creates the cutover trigger.
-    creates_trigger: bool,
-    /// Whether the command stores decoded changes in a temporary table.
-    temporary: bool,
+/// A command with its own set of required privileges. `status` and `peek` need those of `run`.
+/// `handback`, `accept-gap`, `adopt` and `handover` need those of `cutover`. `drop` needs those
+/// of `init`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "lowercase")]
+pub enum Purpose {
+    Init,
+    Run,
+    Skip,
+    Prune,
+    Verify,
+    Backfill,
+    Recover,
+    Cutover,
 }
 
-/// `SELECT ... FOR KEY SHARE` on this table also requires UPDATE (PostgreSQL manual, "SELECT").
-const SCHEMA_VERSION_LOCK: (&str, &str) = ("schema_version", "SELECT, UPDATE");
-
-/// The table of quarantined events, which exists only if `on_poison` has required it.
-const SET_ASIDE: (&str, &str) = ("set_aside", "SELECT, INSERT, UPDATE, DELETE");
-
-const RUN: RequiredPrivileges = RequiredPrivileges {
-    command: "run",
-    worker_tables: &[
-        ("audit", "SELECT"),
-        ("position", "SELECT, UPDATE"),
-        ("schema_version", "SELECT"),
-        ("ownership", "SELECT, UPDATE"),
-        SET_ASIDE,
-        ("watermark", "SELECT, INSERT, DELETE"),
-    ],
-    outbox: &[],
-    partitions: false,
-    creates_objects: false,
-    creates_trigger: false,
-    temporary: false,
-};
-
-/// The privileges of `run` when `prune.retention` is set.
-const RUN_AND_PRUNE: RequiredPrivileges = RequiredPrivileges {
-    worker_tables: &[
-        ("audit", "SELECT"),
-        ("not_streamed", "SELECT"),
-        ("position", "SELECT, UPDATE"),
-        ("schema_version", "SELECT"),
-        ("ownership", "SELECT, UPDATE"),
-        SET_ASIDE,
-        ("watermark", "SELECT, INSERT, DELETE"),
-    ],
-    outbox: &["SELECT", "DELETE"],
-    partitions: true,
-    ..RUN
-};
-
-const SKIP: RequiredPrivileges = RequiredPrivileges {
-    command: "skip",
-    worker_tables: &[
-        ("audit", "SELECT, INSERT"),
-        ("position", "SELECT"),
-        ("schema_version", "SELECT"),
-        ("set_aside", "SELECT, UPDATE"),
-    ],
-    ..RUN
-};
-
-const PRUNE: RequiredPrivileges = RequiredPrivileges {
-    command: "prune",
-    worker_tables: &[
-        ("audit", "SELECT, INSERT"),
-        ("not_streamed", "SELECT"),
-        ("position", "SELECT"),
-        ("schema_version", "SELECT"),
-        ("ownership", "SELECT"),
-        ("set_aside", "SELECT"),
-        ("watermark", "SELECT"),
-    ],
-    ..RUN_AND_PRUNE
-};
-
-const VERIFY: RequiredPrivileges = RequiredPrivileges {
-    command: "verify",
-    worker_tables: &[
-        ("audit", "SELECT"),
-        ("not_streamed", "SELECT"),
-        ("position", "SELECT"),
-        ("schema_version", "SELECT"),
-        ("ownership", "SELECT"),
-        ("set_aside", "SELECT"),
-        ("watermark", "SELECT"),
-    ],
-    outbox: &["SELECT"],
-    ..RUN
-};
-
-/// The privileges of `run` when `verify.interval` is set, besides those of [`verification_tables`].
-const RUN_AND_VERIFY: RequiredPrivileges = RequiredPrivileges {
-    outbox: &["SELECT"],
-    partitions: false,
-    ..RUN_AND_PRUNE
-};
-
-/// The privileges that `run` also needs when `recover.automatic` is set, besides SELECT on the
-/// sequences that generate event ids.
-const AUTOMATIC_RECOVERY: RequiredPrivileges = RequiredPrivileges {
-    worker_tables: &[("audit", "INSERT"), ("not_streamed", "SELECT")],
-    outbox: &["SELECT"],
-    temporary: true,
-    ..RUN
-};
-
-/// Returns the privileges that a command needs on the tables of continuous verification.
-fn verification_tables(purpose: Purpose) -> &'static [(&'static str, &'static str)] {
-    match purpose {
-        Purpose::Run => &[
-            ("verification", "INSERT, UPDATE"),
-            ("unverified", "SELECT, INSERT, UPDATE, DELETE"),
-        ],
-        Purpose::Init | Purpose::Cutover => &[
-            ("verification", "INSERT, DELETE"),
-            ("unverified", "SELECT, DELETE"),
-        ],
-        Purpose::Skip => &[("verification", "UPDATE"), ("unverified", "SELECT, DELETE")],
-        Purpose::Prune => &[("unverified", "SELECT")],
-        Purpose::Verify | Purpose::Backfill | Purpose::Recover => &[],
+impl Purpose {
+    /// Returns whether the command creates the slot, and the publication and schema if they are missing.
+    pub(super) fn creates_slot(self) -> bool {
+        matches!(self, Init | Recover | Cutover)
     }
 }
 
-const BACKFILL: RequiredPrivileges = RequiredPrivileges {
-    command: "backfill",
-    worker_tables: &[
-        ("audit", "SELECT, INSERT, UPDATE"),
-        ("not_streamed", "SELECT, DELETE"),
-        ("position", "SELECT"),
-        ("schema_version", "SELECT"),
-        ("ownership", "SELECT"),
-        ("set_aside", "SELECT"),
-    ],
-    outbox: &["SELECT"],
-    ..RUN
-};
-
-const INIT: RequiredPrivileges = RequiredPrivileges {
-    command: "init",
-    worker_tables: &[
-        ("audit", "SELECT, INSERT"),
-        ("not_streamed", "SELECT, INSERT, DELETE"),
-        ("position", "SELECT, INSERT, UPDATE, DELETE"),
-        ("ownership", "SELECT, INSERT, UPDATE, DELETE"),
-        SET_ASIDE,
-        SCHEMA_VERSION_LOCK,
-        ("watermark", "SELECT, DELETE"),
-    ],
-    outbox: &["SELECT"],
-    creates_objects: true,
-    temporary: true,
-    ..RUN
-};
-
-const RECOVER: RequiredPrivileges = RequiredPrivileges {
-    command: "recover",
-    worker_tables: &[
-        ("audit", "SELECT, INSERT"),
-        ("not_streamed", "SELECT"),
-        ("position", "SELECT, INSERT, UPDATE, DELETE"),
-        ("ownership", "SELECT, UPDATE"),
-        SET_ASIDE,
-        SCHEMA_VERSION_LOCK,
-        ("watermark", "SELECT, DELETE"),
-    ],
-    ..INIT
-};
-
-/// Includes INSERT on `watermark`, because `handover --seal` records one.
-const CUTOVER: RequiredPrivileges = RequiredPrivileges {
-    command: "cutover",
-    worker_tables: &[
-        ("audit", "SELECT, INSERT"),
-        ("not_streamed", "SELECT, INSERT, DELETE"),
-        ("position", "SELECT, INSERT, UPDATE, DELETE"),
-        ("ownership", "SELECT, INSERT, UPDATE, DELETE"),
-        SET_ASIDE,
-        SCHEMA_VERSION_LOCK,
-        ("watermark", "SELECT, INSERT, DELETE"),
-    ],
-    creates_trigger: true,
-    ..INIT
-};
-
-impl RequiredPrivileges {
-    fn of(server: &InspectedServer<'_>, purpose: Purpose) -> &'static Self {
-        match purpose {
-            Purpose::Run if server.config.prune.retention.is_some() => &RUN_AND_PRUNE,
-            Purpose::Run if server.config.verify.is_some() => &RUN_AND_VERIFY,
-            Purpose::Run => &RUN,
-            Purpose::Verify => &VERIFY,
-            Purpose::Skip => &SKIP,
-            Purpose::Prune => &PRUNE,
-            Purpose::Backfill => &BACKFILL,
-            Purpose::Init => &INIT,
-            Purpose::Recover => &RECOVER,
-            Purpose::Cutover => &CUTOVER,
-        }
-    }
+/// The configurations in which a privilege is needed.
+enum Condition {
+    Always,
+    Prunes,
+    Verifies,
+    Recovers,
+    /// The worker prunes, verifies or recovers.
+    ReadsRows,
 }
 
-/// Returns whether the command opens a replication connection or reads a slot.
-pub(crate) fn replicates(purpose: Purpose) -> bool {
-    !matches!(
-        purpose,
-        Purpose::Skip | Purpose::Prune | Purpose::Verify | Purpose::Backfill
-    )
-}
+/// Stands for the configured outbox tables in [`PRIVILEGES`]. The others are in schema `outbox_tailer`.
+const OUTBOX_TABLES: &str = "";
+const READ_WRITE: &str = "SELECT, INSERT, UPDATE, DELETE";
+
+/// A table, its privileges in GRANT syntax, the commands that need them, and when they do.
+#[rustfmt::skip]
+const PRIVILEGES: &[(&str, &str, &[Purpose], Condition)] = &[
+    (OUTBOX_TABLES,    "SELECT",                 &[Prune, Verify, Backfill, Init, Recover, Cutover], Always),
+    (OUTBOX_TABLES,    "SELECT",                 &[Run], ReadsRows),
+    (OUTBOX_TABLES,    "DELETE",                 &[Prune], Always),
+    (OUTBOX_TABLES,    "DELETE",                 &[Run], Prunes),
+    ("audit",          "SELECT",                 &[Run, Verify], Always),
+    ("audit",          "INSERT",                 &[Run], Recovers),
+    ("audit",          "SELECT, INSERT",         &[Skip, Prune, Init, Recover, Cutover], Always),
+    ("audit",          "SELECT, INSERT, UPDATE", &[Backfill], Always),
+    ("not_streamed",   "SELECT",                 &[Prune, Verify, Recover], Always),
+    ("not_streamed",   "SELECT",                 &[Run], ReadsRows),
+    ("not_streamed",   "SELECT, DELETE",         &[Backfill], Always),
+    ("not_streamed",   "SELECT, INSERT, DELETE", &[Init, Cutover], Always),
+    ("ownership",      "SELECT",                 &[Prune, Verify, Backfill], Always),
+    ("ownership",      "SELECT, UPDATE",         &[Run, Recover], Always),
+    ("ownership",      READ_WRITE,               &[Init, Cutover], Always),
+    ("position",       "SELECT",                 &[Skip, Prune, Verify, Backfill], Always),
+    ("position",       "SELECT, UPDATE",         &[Run], Always),
+    ("position",       READ_WRITE,               &[Init, Recover, Cutover], Always),
+    ("schema_version", "SELECT",                 &[Run, Skip, Prune, Verify, Backfill], Always),
+    // `SELECT ... FOR KEY SHARE` also requires UPDATE (PostgreSQL manual, "SELECT").
+    ("schema_version", "SELECT, UPDATE",         &[Init, Recover, Cutover], Always),
+    ("set_aside",      "SELECT",                 &[Prune, Verify, Backfill], Always),
+    ("set_aside",      "SELECT, UPDATE",         &[Skip], Always),
+    ("set_aside",      READ_WRITE,               &[Run, Init, Recover, Cutover], Always),
+    ("unverified",     "SELECT",                 &[Prune], Verifies),
+    ("unverified",     "SELECT, DELETE",         &[Skip, Init, Cutover], Verifies),
+    ("unverified",     READ_WRITE,               &[Run], Verifies),
+    ("verification",   "UPDATE",                 &[Skip], Verifies),
+    ("verification",   "INSERT, UPDATE",         &[Run], Verifies),
+    ("verification",   "INSERT, DELETE",         &[Init, Cutover], Verifies),
+    ("watermark",      "SELECT",                 &[Prune, Verify], Always),
+    ("watermark",      "SELECT, DELETE",         &[Init, Recover], Always),
+    // `handover --seal`, which counts as `cutover`, records a watermark.
+    ("watermark",      "SELECT, INSERT, DELETE", &[Run, Cutover], Always),
+];
+
+/// Joins the outbox tables as `c`, given their schemas (`$1`) and names (`$2`). It replaces `$TABLES`.
+const TABLES: &str = "unnest($1::text[], $2::text[]) AS w(schema, name)
+  JOIN pg_namespace n ON n.nspname = w.schema
+  JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name";
 
 /// Lists the missing privileges on the worker's tables, given their names (`$1`) and privileges
 /// (`$2`). If the schema does not exist yet, all are missing.
@@ -254,9 +118,7 @@ GROUP BY w.name";
 const OUTBOX: &str = "
 WITH tree AS (
   SELECT t.oid, t.relnamespace, stamped.stamped
-  FROM unnest($1::text[], $2::text[]) AS w(schema, name)
-  JOIN pg_namespace n ON n.nspname = w.schema
-  JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
+  FROM $TABLES
   CROSS JOIN LATERAL (SELECT EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgname = '~outbox_tailer')) stamped(stamped)
   JOIN pg_class t ON t.oid = c.oid OR ($4 AND t.oid IN (SELECT relid::oid FROM pg_partition_tree(c.oid)))),
 wanted AS (
@@ -298,17 +160,15 @@ WHERE NOT has_sequence_privilege($ROLE, s, 'SELECT, USAGE')";
 
 /// Lists the objects that the role must own, to add a table to the publication or create a trigger,
 /// but does not. `$1` and `$2` are the outbox tables' schemas and names, `$3` the publication, and
-/// `$4` whether triggers are created. Each row has the object, a fragment for ALTER, the owner, and
+/// `$4` whether triggers are created. Each row has the object, the owner, and
 /// whether the owner is a superuser.
 const OWNED: &str = "
 WITH wanted AS (
   SELECT c.oid, c.relowner AS owner, EXISTS (SELECT FROM pg_publication p LEFT JOIN pg_publication_rel r ON r.prpubid = p.oid AND r.prrelid = c.oid
                         WHERE p.pubname = $3 AND (p.puballtables OR r.oid IS NOT NULL)
                           AND to_jsonb(r)->>'prexcept' IS DISTINCT FROM 'true') AS is_published
-  FROM unnest($1::text[], $2::text[]) AS w(schema, name)
-  JOIN pg_namespace n ON n.nspname = w.schema
-  JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name)
-SELECT owned.object, owned.object || ' OWNER TO', r.rolname::text, r.rolsuper FROM (
+  FROM $TABLES)
+SELECT owned.object, r.rolname::text, r.rolsuper FROM (
   SELECT 'TABLE ' || wanted.oid::regclass AS object, wanted.owner FROM wanted WHERE $4 OR NOT wanted.is_published
   UNION
   SELECT 'PUBLICATION ' || quote_ident(p.pubname), p.pubowner FROM pg_publication p
@@ -327,308 +187,246 @@ SELECT 'USAGE ON SCHEMA ' || relnamespace::regnamespace FROM wanted WHERE NOT ha
 UNION
 SELECT format('SELECT (%I) ON %s', name, oid::regclass) FROM wanted WHERE NOT has_column_privilege($ROLE, oid, name, 'SELECT')";
 
-/// The role whose privileges a query is about, as the SQL expression that replaces `$ROLE`.
-struct Grantee(String);
-
-impl Grantee {
-    fn current() -> Self {
-        Grantee("current_user".to_owned())
-    }
-
-    fn named(role: &str) -> Self {
-        Grantee(format!("{}::name", escape_literal(role)))
-    }
-}
-
-/// The privileges that a role lacks for a command, in GRANT syntax.
-struct Lacking {
-    needs: RequiredPrivileges,
-    on_database: Vec<String>,
-    /// On schema `outbox_tailer` and its tables.
-    own: Vec<String>,
-    /// On the outbox tables, and on their schemas and sequences.
-    outbox: Vec<String>,
-}
-
-async fn lacking(
-    server: &InspectedServer<'_>,
+/// Compares the privileges of a role with those that a command needs.
+pub(super) struct RolePrivileges<'a> {
+    server: &'a Server,
     purpose: Purpose,
-    role: &Grantee,
-) -> Result<Lacking> {
-    let needs = RequiredPrivileges::of(server, purpose);
-    let (schemas, tables) = table_parameters(&server.config.tables);
-    let publication = &server.config.postgres.publication;
-    // Check `set_aside` if the schema exists. Otherwise the table will be created only if
-    // the configuration requires it.
-    let is_created = server.has_schema().await?
-        || schema::required_version(server.config) >= schema::QUARANTINE_VERSION;
-    let for_verification = server
-        .config
-        .verify
-        .iter()
-        .flat_map(|_| verification_tables(purpose));
-    let recovers = purpose == Purpose::Run && server.config.recover.automatic;
-    let for_recovery = recovers.then_some(&AUTOMATIC_RECOVERY);
-    let needs = RequiredPrivileges {
-        outbox: for_recovery
-            .filter(|_| needs.outbox.is_empty())
-            .unwrap_or(needs)
-            .outbox,
-        temporary: for_recovery.unwrap_or(needs).temporary,
-        ..*needs
-    };
-    let own = needs
-        .worker_tables
-        .iter()
-        .chain(for_recovery.iter().flat_map(|more| more.worker_tables))
-        .chain(for_verification)
-        .copied()
-        .filter(|(name, _)| is_created || *name != SET_ASIDE.0);
-    let (names, wanted): (Vec<&str>, Vec<&str>) = own.unzip();
-    let updates_ownership = purpose == Purpose::Recover;
+    /// The role as a quoted identifier.
+    role: String,
+    /// The role as the SQL expression that replaces `$ROLE`.
+    role_sql: String,
+    /// The schemas and the names of the outbox tables.
+    schemas: Vec<String>,
+    tables: Vec<String>,
+}
 
-    let own = query_fragments(server, role, OWN, &[&names, &wanted]).await?;
-    let mut outbox = query_fragments(
-        server,
-        role,
-        OUTBOX,
-        &[
-            &schemas,
-            &tables,
-            &needs.outbox,
-            &needs.partitions,
+impl<'a> RolePrivileges<'a> {
+    /// `role` is `None` for the current role.
+    pub(super) fn new(server: &'a Server, purpose: Purpose, role: Option<&str>) -> Self {
+        let (schemas, tables) = table_parameters(&server.config.tables);
+        RolePrivileges {
+            server,
+            purpose,
+            role: role.map_or(server.role.clone(), quoted_identifier),
+            role_sql: role.map_or("current_user".to_owned(), |role| {
+                escape_literal(role) + "::name"
+            }),
+            schemas,
+            tables,
+        }
+    }
+
+    /// Returns the tables and privileges of [`PRIVILEGES`] that the command needs in this configuration.
+    fn needed(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        let config = &self.server.config;
+        let prunes = config.prune.retention.is_some();
+        let verifies = config.verify.is_some();
+        PRIVILEGES
+            .iter()
+            .filter_map(move |(table, privileges, commands, condition)| {
+                let applies = match condition {
+                    Always => true,
+                    Prunes => prunes,
+                    Verifies => verifies,
+                    Recovers => config.recover.automatic,
+                    ReadsRows => prunes || verifies || config.recover.automatic,
+                };
+                (applies && commands.contains(&self.purpose)).then_some((*table, *privileges))
+            })
+    }
+
+    /// Returns the missing privileges in GRANT syntax: on the database, on schema `outbox_tailer` with
+    /// its tables, and on the outbox tables with their schemas and sequences.
+    async fn lacking(&self) -> Result<[Vec<String>; 3]> {
+        let Server { config, sql, .. } = self.server;
+        // Check `set_aside` if the schema exists. Otherwise the table will be created only if
+        // the configuration requires it.
+        let has_set_aside = self.server.is_true(HAS_SCHEMA).await?
+            || schema::required_version(config) >= schema::QUARANTINE_VERSION;
+        let (mut names, mut on_own, mut on_outbox) = (Vec::new(), Vec::new(), Vec::new());
+        for (table, privileges) in self.needed() {
+            if table == OUTBOX_TABLES {
+                on_outbox.push(privileges);
+            } else if has_set_aside || table != "set_aside" {
+                names.push(table);
+                on_own.push(privileges);
+            }
+        }
+        let own = self.fragments(OWN, &[&names, &on_own]).await?;
+
+        // Pruning accesses each partition directly.
+        let on_partitions = on_outbox.contains(&"DELETE");
+        let updates_ownership = self.purpose == Recover;
+        let params: Params = &[
+            &self.schemas,
+            &self.tables,
+            &on_outbox,
+            &on_partitions,
             &updates_ownership,
-        ],
-    )
-    .await?;
-    let database = [
-        &needs.creates_objects as &(dyn ToSql + Sync),
-        &needs.creates_trigger,
-        &needs.temporary,
-        publication,
-    ];
-    let on_database = query_fragments(server, role, DATABASE, &database).await?;
-    if recovers {
-        let numbered = numbered_tables(&server.sql.client, server.config).await?;
-        let sequences = Vec::from_iter(numbered.iter().filter_map(NumberedTable::sequence_oid));
-        outbox.extend(query_fragments(server, role, SEQUENCES, &[&sequences]).await?);
+        ];
+        let mut outbox = self.fragments(OUTBOX, params).await?;
+
+        let creates = self.purpose.creates_slot();
+        let recovers = self.purpose == Run && config.recover.automatic;
+        // These commands store decoded changes in a temporary table.
+        let temporary = creates || recovers;
+        let params: Params = &[
+            &creates,
+            &(self.purpose == Cutover),
+            &temporary,
+            &config.postgres.publication,
+        ];
+        let database = self.fragments(DATABASE, params).await?;
+        if recovers {
+            let numbered = numbered_tables(&sql.client, config).await?;
+            let sequences = Vec::from_iter(numbered.iter().filter_map(NumberedTable::sequence_oid));
+            outbox.extend(self.fragments(SEQUENCES, &[&sequences]).await?);
+        }
+        Ok([database, own, outbox])
     }
-    Ok(Lacking {
-        needs,
-        on_database,
-        own,
-        outbox,
-    })
-}
 
-/// Returns the privileges that a worker with this configuration needs and `role` lacks, in GRANT
-/// syntax. During a cutover they include those with which it detects that the pollers have finished.
-pub(super) async fn lacked_by_worker(
-    server: &InspectedServer<'_>,
-    role: &str,
-) -> Result<Vec<String>> {
-    let role = Grantee::named(role);
-    let found = lacking(server, Purpose::Run, &role).await?;
-    let mut lacks = [found.on_database, found.own, found.outbox].concat();
-    let client = &server.sql.client;
-    if ownership::table_exists(client).await?
-        && let Some(cutover) = Ownership::read(client, &server.config.postgres.slot).await?
-        && cutover.phase == OwnershipPhase::Draining
-    {
-        let columns = cutover.columns.iter();
-        let (tables, names): (Vec<u32>, Vec<&str>) =
-            columns.map(|(oid, column)| (*oid, column.name())).unzip();
-        let mut more =
-            query_fragments(server, &role, OWNERSHIP_COLUMNS, &[&tables, &names]).await?;
-        more.retain(|privileges| !lacks.contains(privileges));
-        lacks.extend(more);
+    /// Returns the privileges that a worker lacks, in GRANT syntax. During a cutover they include those
+    /// with which it detects that the pollers have finished.
+    pub(super) async fn lacked_by_worker(&self) -> Result<Vec<String>> {
+        let Server { config, sql, .. } = self.server;
+        let mut lacks = self.lacking().await?.concat();
+        if ownership::table_exists(&sql.client).await?
+            && let Some(cutover) = Ownership::read(&sql.client, &config.postgres.slot).await?
+            && cutover.phase == OwnershipPhase::Draining
+        {
+            let (tables, names): (Vec<u32>, Vec<&str>) = (cutover.columns.iter())
+                .map(|(oid, column)| (*oid, column.name()))
+                .unzip();
+            let mut more = self
+                .fragments(OWNERSHIP_COLUMNS, &[&tables, &names])
+                .await?;
+            more.retain(|privileges| !lacks.contains(privileges));
+            lacks.extend(more);
+        }
+        Ok(lacks)
     }
-    Ok(lacks)
-}
 
-/// Returns a fault if a worker with this configuration reads outbox tables, and row-level security
-/// applies to `role` there (PostgreSQL manual, "Row Security Policies").
-pub(super) async fn hidden_from_worker(
-    server: &InspectedServer<'_>,
-    role: &str,
-) -> Result<Option<Finding>> {
-    let grantee = Grantee::named(role);
-    let needs = lacking(server, Purpose::Run, &grantee).await?.needs;
-    let applies = "c.relrowsecurity AND (c.relforcerowsecurity OR NOT pg_has_role($ROLE, c.relowner, 'USAGE'))
-                   AND NOT (SELECT rolbypassrls OR rolsuper FROM pg_roles WHERE rolname = $ROLE)";
-    let role = quote::quoted_identifier(role);
-    hidden_rows(server, &needs, (&grantee, &role), applies).await
-}
+    /// Reports what the current role lacks. `is_named` means that the command was named explicitly, so
+    /// it may not be the next one to run.
+    pub(super) async fn check(&self, is_named: bool) -> Result<()> {
+        let RolePrivileges {
+            server,
+            purpose,
+            role,
+            ..
+        } = self;
+        let [mut lacks, own, outbox] = self.lacking().await?;
+        // A role that creates the schema owns it, and needs no grants.
+        let can_create_schema = "has_database_privilege(current_database(), 'CREATE')";
+        if server.is_true(HAS_SCHEMA).await? {
+            lacks.extend(own);
+        } else if is_named
+            && !purpose.creates_slot()
+            && !own.is_empty()
+            && !server.is_true(can_create_schema).await?
+        {
+            server.report(
+                Warning::PrivilegesAfterInit,
+                format!("schema outbox_tailer does not exist yet; once it does, `outbox-tailer {purpose}` as role {role} will need these privileges: {}", own.join("; ")),
+                "a role that can run `outbox-tailer init` (verify it with --for init), and these grants afterwards",
+                self.grants(&own) + " -- after `outbox-tailer init`",
+            );
+        }
+        lacks.extend(outbox);
 
-/// Returns findings for the privileges that the role lacks for a command. `asked` means that the
-/// command was named explicitly, so it may not be the next one to run.
-pub(crate) async fn missing(
-    server: &InspectedServer<'_>,
-    purpose: Purpose,
-    asked: bool,
-) -> Result<Vec<Finding>> {
-    let role = Grantee::current();
-    let Lacking {
-        needs,
-        on_database: mut lacks,
-        own,
-        outbox,
-    } = lacking(server, purpose, &role).await?;
-    let needs = &needs;
-    let mut findings = Vec::new();
-    if server.has_schema().await? {
-        lacks.extend(own);
-    } else if asked
-        && !needs.creates_objects
-        && !own.is_empty()
-        && !server.can_create_schema().await?
-    {
-        findings.push(grants_after_init(server, needs, &own));
+        let mut of_others: Vec<(String, String, bool)> = Vec::new();
+        if purpose.creates_slot() {
+            let what = "read the owners of the outbox tables and the publication";
+            let publication = &server.config.postgres.publication;
+            let params: Params = &[
+                &self.schemas,
+                &self.tables,
+                publication,
+                &(*purpose == Cutover),
+            ];
+            let sql = OWNED.replace("$TABLES", TABLES);
+            of_others = server.sql.client.rows(what, &sql, params).await?;
+        }
+        if !lacks.is_empty() {
+            // This is probably the worker's role, which should not be given the owner's privileges.
+            let rather = if of_others.is_empty() {
+                ""
+            } else {
+                "/* log in as the table's owner, or */ "
+            };
+            server.report(
+                Fault::Privileges,
+                format!("role {role} lacks these privileges: {}", lacks.join("; ")),
+                &format!("the privileges that `outbox-tailer {purpose}` uses, or another role in OUTBOX_TAILER_DATABASE_URL"),
+                rather.to_owned() + &self.grants(&lacks),
+            );
+        }
+        for (object, owner, is_superuser) in of_others {
+            let object = quote::sql(&object);
+            // Membership in the owning role is sufficient.
+            let statement = if is_superuser {
+                format!("ALTER {object} OWNER")
+            } else {
+                format!("GRANT {}", quoted_identifier(&owner))
+            };
+            let owner = quote::comment(&owner);
+            server.report(
+                Fault::Ownership,
+                format!("{object} is owned by {owner}, not by {role}"),
+                &format!("ownership, which `outbox-tailer {purpose}` requires and no privilege can replace"),
+                format!("/* log in as {owner}, or */ {statement} TO {role};"),
+            );
+        }
+        self.check_row_security("row_security_active(c.oid)").await
     }
-    lacks.extend(outbox);
-    let of_others = if needs.creates_objects {
-        missing_ownership(server, needs).await?
-    } else {
-        Vec::new()
-    };
-    if !lacks.is_empty() {
-        // This is probably the worker's role, which should not be given the owner's privileges.
-        let rather = if of_others.is_empty() {
-            ""
-        } else {
-            "/* log in as the table's owner, or */ "
-        };
-        findings.push(Finding::fault(
-            "privileges",
-            format!("role {} lacks these privileges: {}", server.role, lacks.join("; ")),
-            format!("the privileges that `outbox-tailer {}` uses, or another role in OUTBOX_TAILER_DATABASE_URL", needs.command),
-            format!("{rather}{}", grants(server, &lacks)),
-        ));
+
+    /// Reports a fault if the command reads an outbox table `c` to which row-level security `applies`.
+    /// Hidden rows would count as delivered, so this program's sessions make such queries fail.
+    pub(super) async fn check_row_security(&self, applies: &str) -> Result<()> {
+        let RolePrivileges {
+            server,
+            purpose,
+            role,
+            schemas,
+            tables,
+            ..
+        } = self;
+        if self.needed().all(|(table, _)| table != OUTBOX_TABLES) {
+            return Ok(());
+        }
+        let sql = format!("SELECT c.oid::regclass::text FROM $TABLES WHERE {applies} ORDER BY 1");
+        let hidden = self.fragments(&sql, &[schemas, tables]).await?.join(", ");
+        if !hidden.is_empty() {
+            server.report(
+                Fault::RowSecurity,
+                format!("row-level security may hide rows of {hidden} from role {role}"),
+                &format!("access to every row, which `outbox-tailer {purpose}` requires and GRANT cannot give"),
+                format!("ALTER ROLE {role} BYPASSRLS; -- requires a superuser; alternatively, log in as the table's owner"),
+            );
+        }
+        Ok(())
     }
-    findings.extend(of_others);
-    let applies = "row_security_active(c.oid)";
-    findings.extend(hidden_rows(server, needs, (&role, &server.role), applies).await?);
-    Ok(findings)
-}
 
-/// Returns one column of SQL fragments, which the server has quoted.
-async fn query_fragments(
-    server: &InspectedServer<'_>,
-    role: &Grantee,
-    sql: &str,
-    parameters: &[&(dyn ToSql + Sync)],
-) -> Result<Vec<String>> {
-    let sql = sql.replace("$ROLE", &role.0);
-    let rows = server.sql.client.query(&sql, parameters).await;
-    let rows = rows.map_err(|e| sql_error("could not read the role's privileges", e))?;
-    Ok(rows.iter().map(|row| quote::sql(row.get(0))).collect())
-}
-
-fn grants(server: &InspectedServer<'_>, lacks: &[String]) -> String {
-    let grants: Vec<String> = lacks
-        .iter()
-        .map(|what| format!("GRANT {what} TO {};", server.role))
-        .collect();
-    grants.join(" ")
-}
-
-/// Returns a warning with the grants to run after `init`, since privileges cannot be granted before
-/// the schema exists.
-fn grants_after_init(
-    server: &InspectedServer<'_>,
-    needs: &RequiredPrivileges,
-    own: &[String],
-) -> Finding {
-    Finding::warning(
-        "privileges_after_init",
-        format!(
-            "schema outbox_tailer does not exist yet; once it does, `outbox-tailer {}` as role {} will need these privileges: {}",
-            needs.command,
-            server.role,
-            own.join("; ")
-        ),
-        "a role that can run `outbox-tailer init` (verify it with --for init), and these grants afterwards",
-        format!("{} -- after `outbox-tailer init`", grants(server, own)),
-    )
-}
-
-/// Returns a fault for each object that the role must own but does not. Membership in the owning
-/// role is sufficient.
-async fn missing_ownership(
-    server: &InspectedServer<'_>,
-    needs: &RequiredPrivileges,
-) -> Result<Vec<Finding>> {
-    let (schemas, tables) = table_parameters(&server.config.tables);
-    let publication = &server.config.postgres.publication;
-    let rows = server
-        .sql
-        .client
-        .query(
-            OWNED,
-            &[&schemas, &tables, publication, &needs.creates_trigger],
-        )
-        .await;
-    let rows = rows.map_err(|e| {
-        sql_error(
-            "could not read the owners of the outbox tables and the publication",
-            e,
-        )
-    })?;
-    let finding = |row: &tokio_postgres::Row| {
-        let (object, alter, owner, is_super): (String, String, String, bool) = (
-            quote::sql(row.get(0)),
-            quote::sql(row.get(1)),
-            row.get(2),
-            row.get(3),
-        );
-        let quoted = quote::quoted_identifier(&owner);
-        let owner = quote::comment(&owner);
-        let fix = if is_super {
-            format!("/* log in as {owner}, or */ ALTER {alter} {};", server.role)
-        } else {
-            format!(
-                "/* log in as {owner}, or */ GRANT {quoted} TO {};",
-                server.role
-            )
-        };
-        Finding::fault(
-            "ownership",
-            format!("{object} is owned by {owner}, not by {}", server.role),
-            format!(
-                "ownership, which `outbox-tailer {}` requires and no privilege can replace",
-                needs.command
-            ),
-            fix,
-        )
-    };
-    Ok(rows.iter().map(finding).collect())
-}
-
-/// Returns a fault if the command reads an outbox table `c` to which row-level security `applies`.
-/// Hidden rows would count as delivered, so this program's sessions make such queries fail.
-async fn hidden_rows(
-    server: &InspectedServer<'_>,
-    needs: &RequiredPrivileges,
-    (grantee, role): (&Grantee, &str),
-    applies: &str,
-) -> Result<Option<Finding>> {
-    if needs.outbox.is_empty() {
-        return Ok(None);
+    /// Returns the statement that grants `privileges` to the role.
+    pub(super) fn grant(&self, privileges: &str) -> String {
+        format!("GRANT {privileges} TO {};", self.role)
     }
-    let sql = format!(
-        "SELECT c.oid::regclass::text FROM unnest($1::text[], $2::text[]) AS w(schema, name)
-         JOIN pg_namespace n ON n.nspname = w.schema
-         JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
-         WHERE {applies} ORDER BY 1"
-    );
-    let (schemas, tables) = table_parameters(&server.config.tables);
-    let hidden = query_fragments(server, grantee, &sql, &[&schemas, &tables]).await?;
-    Ok((!hidden.is_empty()).then(|| {
-        Finding::fault(
-            "row_security",
-            format!("row-level security may hide rows of {} from role {role}", hidden.join(", ")),
-            format!("access to every row, which `outbox-tailer {}` requires and GRANT cannot give", needs.command),
-            format!("ALTER ROLE {role} BYPASSRLS; -- requires a superuser; alternatively, log in as the table's owner"),
-        )
-    }))
+
+    pub(super) fn grants(&self, lacks: &[String]) -> String {
+        Vec::from_iter(lacks.iter().map(|what| self.grant(what))).join(" ")
+    }
+
+    /// Returns one column of SQL fragments, which the server has quoted.
+    async fn fragments(&self, sql: &str, params: Params<'_>) -> Result<Vec<String>> {
+        let sql = sql
+            .replace("$TABLES", TABLES)
+            .replace("$ROLE", &self.role_sql);
+        let client = &self.server.sql.client;
+        let rows: Vec<String> = client
+            .rows("read the role's privileges", &sql, params)
+            .await?;
+        Ok(rows.iter().map(|row| quote::sql(row)).collect())
+    }
 }
+
+const HAS_SCHEMA: &str = "to_regnamespace('outbox_tailer') IS NOT NULL";

@@ -2,35 +2,30 @@
 //! before anything is published.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
-use crate::check::finding::{Finding, Severity, error_text};
-use crate::config::{Config, TableConfig, qualified};
+use super::finding::{Finding, Severity, error_text};
+use super::kinds::Note;
+use crate::config::{Config, TableConfig};
 use crate::core::driver::{Driver, Outcome};
-use crate::core::event::Time;
 use crate::core::hazards::{Hazard, Hazards};
 use crate::core::routing::{Router, RouterOptions};
 use crate::core::row::{Event, EventOrigin, RawRow};
-use crate::core::{Source, Sources, quote};
-use crate::error::{Error, Result};
-use crate::kafka;
-use crate::outbox::reading::{self, unreadable};
-use crate::outbox::records::unlimited_topic;
-use crate::outbox::rows::StoredTable;
-use crate::outbox::topics::topics_of_matching_rows;
-use crate::output::{note, visible};
-use crate::postgres;
-use crate::postgres::catalog::columns::read_columns;
-use crate::postgres::catalog::row_filters::RowFilters;
-use crate::postgres::catalog::slot::read_slot;
+use crate::core::{Source, Sources, event::Time, quote};
+use crate::error::Result;
+use crate::kafka::existing_topics;
+use crate::outbox::{
+    reading::READ_TABLE, records::unlimited_topic, rows::StoredTable,
+    topics::topics_of_matching_rows,
+};
+use crate::output::note;
+use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters, slot::read_slot};
 use crate::postgres::time::{now_ms, postgres_micros};
-use crate::state::audit;
-use crate::state::position::PositionRow;
-use crate::state::watermark::Watermark;
+use crate::postgres::{self, CouldNot, Query};
+use crate::state::{audit, position::PositionRow, watermark::Watermark};
 
 /// The number of rows that are tried in each table, and the time limit for all tables.
 const ROWS: u32 = 1000;
@@ -39,13 +34,13 @@ const TIME_LIMIT: Duration = Duration::from_secs(15);
 /// Prints findings as the warnings of a command that continues.
 pub(crate) fn warn(findings: Vec<Finding>) {
     for Finding { found, fix, .. } in findings {
-        note(&visible(&format!("warning: {found}; {fix}")));
+        note(&format!("warning: {found}; {fix}"));
     }
 }
 
 fn finding(hazard: Hazard, found: String) -> Finding {
-    let needed = "events that reach the consumers";
-    Finding::warning(hazard.name(), found, needed, hazard.fix())
+    let kind = (Severity::Warning, hazard.name());
+    Finding::new(kind, found, "events that reach the consumers", hazard.fix())
 }
 
 /// Works like [`try_rows`], and also reports the prefixes that look like patterns.
@@ -121,7 +116,7 @@ pub(crate) async fn try_rows(
     let tried = Box::pin(async {
         let mut sql = postgres::connect(&config.postgres).await?;
         let limit = format!("SET statement_timeout = {}", TIME_LIMIT.as_millis());
-        sql.client.batch_execute(&limit).await.map_err(unreadable)?;
+        sql.client.script(READ_TABLE, &limit).await?;
         let mut result = Ok(());
         for (table, hazard, condition) in &trials {
             result = result.and(
@@ -132,16 +127,10 @@ pub(crate) async fn try_rows(
         }
         result
     });
-    let tried = timeout(TIME_LIMIT, tried).await;
-    let tried = tried.unwrap_or_else(|_| Err(Error::transient("the time limit was reached")));
-    let untried = tried.err().map(|error| {
+    let untried = failure(TIME_LIMIT, tried).await.map(|why| {
         Finding::new(
-            Severity::Note,
-            "rows_untried",
-            format!(
-                "the payloads and timestamps of the stored rows were not all tried: {}",
-                error_text(&error)
-            ),
+            Note::RowsUntried,
+            format!("the payloads and timestamps of the stored rows were not all tried: {why}"),
             "the SELECT privilege on the outbox table, and the topics' settings",
             "the worker reports such problems when it publishes",
         )
@@ -154,6 +143,17 @@ pub(crate) async fn try_rows(
         ))
     });
     found.chain(untried).collect()
+}
+
+/// Runs a trial of stored rows, and returns why it is incomplete, if it is.
+pub(super) async fn failure(
+    limit: Duration,
+    trial: impl Future<Output = Result<()>>,
+) -> Option<String> {
+    match timeout(limit, trial).await {
+        Ok(tried) => tried.err().map(|e| error_text(&e)),
+        Err(_) => Some("the time limit was reached".to_owned()),
+    }
 }
 
 struct Trial<'a> {
@@ -172,22 +172,20 @@ impl Trial<'_> {
         condition: &str,
     ) -> Result<()> {
         let config = self.config;
-        let client = &client.transaction().await.map_err(unreadable)?;
-        let oid = client
-            .query_one("SELECT to_regclass($1)::oid", &[&qualified(table)])
-            .await;
-        let Some(oid) = oid.map_err(unreadable)?.get(0) else {
+        let client = &client.transaction().await.could_not(READ_TABLE)?;
+        let Some(mut stored) = StoredTable::find(client, table).await? else {
             return Ok(()); // other checks report that
         };
-        let filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
-        let mut stored = StoredTable::describe(client, table, oid).await?;
         if config.postgres.row_filter {
-            stored = stored.with_row_filters(&filters);
+            stored = stored.with_row_filters(
+                &RowFilters::read(client, &[&config.postgres.publication]).await?,
+            );
         }
+        let relation = stored.relation();
         let from = &stored.from;
         stored.from = format!("(SELECT r.* FROM {from} WHERE {condition} LIMIT {ROWS}) r");
         stored.order.clear();
-        let mut source = Source::new(table.outbox.clone(), oid);
+        let mut source = Source::new(table.outbox.clone(), relation.oid);
         source.columns = read_columns(client, table).await?;
         (source.outbox.key_schema, source.outbox.payload_schema) = (None, None);
         let mut sources = Sources::new(vec![source], Vec::new());
@@ -197,20 +195,20 @@ impl Trial<'_> {
             let mut topics = Vec::from_iter(topics.await?);
             topics.retain(|topic| !self.retention_ms.contains_key(topic));
             if !topics.is_empty() {
-                let found = kafka::existing_topics(&config.kafka, topics).await?;
+                let found = existing_topics(&config.kafka, topics).await?;
                 self.retention_ms.extend(found.retention_ms());
             }
             sources.retention_ms.clone_from(&self.retention_ms);
         }
         let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
         driver.clock_ms = now_ms();
-        let Some(Ok(format)) = driver.router.bind(stored.relation()) else {
+        let Some(Ok(format)) = driver.router.bind(relation) else {
             return Ok(());
         };
         let mut has_payload = false;
-        let mut rows = pin!(reading::rows(client, &stored.select("true")).await?);
+        let mut rows = stored.scan(client, "true").await?;
         let mut number = 0;
-        while let Some(row) = reading::next(&mut rows).await? {
+        while let Some(row) = rows.next().await? {
             number += 1;
             let values = stored.values(&row);
             let origin = EventOrigin::stored(number, postgres_micros(SystemTime::now()));

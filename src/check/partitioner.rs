@@ -1,21 +1,89 @@
-//! Checks that other producers of a topic assign keys to the same partitions as the worker.
+//! Checks that keys stay in their partitions: the cluster, the partition counts and the partitioner are
+//! the recorded ones, and other producers of a topic choose the same partitions as the worker.
 
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::task::spawn_blocking;
 
-use crate::check::finding::Finding;
-use crate::config::Config;
-use crate::core::router::Partitioner;
-use crate::kafka::{self, PartitionReader};
+use super::kinds::{Fault, Warning};
+use super::{brokers::KafkaCheck, finding::Finding};
+use crate::config::KafkaConfig;
+use crate::core::{plural::counted, router::Partitioner};
+use crate::kafka::{self, ClusterMetadata, tools};
+use crate::state::{diagnosis, position::PositionRow};
 
+/// The maximum number of topics sampled for a different partitioner, and the time for each.
+const READ_TOPICS: usize = 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of most recent records sampled from each partition.
 const NEWEST: i64 = 3;
+
+pub(super) async fn check(check: &KafkaCheck, now: &ClusterMetadata, row: Option<&PositionRow>) {
+    let KafkaCheck {
+        config, findings, ..
+    } = check;
+    let mut own = vec![config.kafka.partitioner];
+    if let Some(row) = row {
+        findings
+            .list()
+            .extend(diagnosis::kafka(row, now).into_iter().map(Finding::from));
+        if let Err(e) = row.check_partitioner(config) {
+            findings.explain(
+                Fault::PartitionerChanged,
+                &e.diagnostic(),
+                "the recorded partitioner",
+            );
+        }
+        own = row.partitioners.clone();
+    }
+    let mut topics = 0;
+    for (topic, found) in &now.topics {
+        let partitions = found.partitions;
+        let placed = *row
+            .and_then(|row| row.partitions.get(topic))
+            .unwrap_or(&partitions);
+        // Fewer partitions than recorded are reported above.
+        if check.witness_topic() == Some(topic) || placed > partitions {
+            continue;
+        }
+        if placed < partitions {
+            findings.add(
+                Warning::PartitionsGrown,
+                format!("topic {topic} has {}, but the partitioner uses the recorded count of {placed}", counted(partitions, "partition")),
+                "an unchanged partition count",
+                "none is required, since every key keeps its partition; to use all partitions, let consumers catch up, stop the worker and run `outbox-tailer init --accept-kafka`",
+            );
+        }
+        topics += 1;
+        let has_partition_column = config
+            .outboxes()
+            .any(|table| table.partition.is_some() && table.topic.may_route_to(topic));
+        if topics > READ_TOPICS || has_partition_column {
+            continue;
+        }
+        let (kafka, name) = (config.kafka.clone(), topic.clone());
+        let sample = KeySample::new(placed, own.clone());
+        match spawn_blocking(move || sample.of_newest(&kafka, &name, partitions)).await {
+            Ok(Ok(Some((found, fix)))) => findings.add(
+                Warning::Partitioner,
+                format!("topic {topic} has records from a producer with a different partitioner: {found}"),
+                "the same partitioner in every producer for this topic",
+                fix,
+            ),
+            Ok(Err(e)) if check.reads && e.rdkafka_error_code() == Some(RDKafkaErrorCode::TopicAuthorizationFailed) => findings.add(
+                Fault::KafkaRead,
+                format!("the Kafka user is not authorized to read topic {topic}, which is necessary to find out which events were already delivered"),
+                "the Read ACL on the topic",
+                tools::allow(&config.kafka, &["Read"]).option("--topic", topic),
+            ),
+            _ => {}
+        }
+    }
+}
 
 /// Compares the partitions of a topic's records with those that each partitioner would choose.
 pub(crate) struct KeySample {
@@ -64,66 +132,32 @@ impl KeySample {
         };
         (*moved > 0).then_some((found, fix))
     }
-}
 
-/// Returns a warning if a recent record is not in the partition that the worker would choose, since
-/// the events of its key would then be split across two partitions. Needs the Read ACL, and fails
-/// with the broker's error code.
-pub(crate) async fn other_partitioner(
-    config: &Config,
-    topic: &str,
-    partition_count: i32,
-    mut sample: KeySample,
-) -> Result<Option<Finding>, RDKafkaErrorCode> {
-    if config
-        .outboxes()
-        .any(|table| table.partition.is_some() && table.topic.may_route_to(topic))
-    {
-        return Ok(None); // a column chooses the partition
-    }
-    let kafka = config.kafka.clone();
-    let name = topic.to_owned();
-    let looked = spawn_blocking(move || {
-        let Ok(consumer) = kafka::consumer(&kafka, &[("auto.offset.reset", "earliest")]) else {
+    /// Adds the most recent records of a topic, and returns [`Self::disagreement`]. Blocks the calling thread.
+    fn of_newest(
+        mut self,
+        kafka: &KafkaConfig,
+        topic: &str,
+        partitions: i32,
+    ) -> KafkaResult<Option<(String, String)>> {
+        let mut newest = TopicPartitionList::new();
+        for partition in 0..partitions {
+            newest.add_partition_offset(topic, partition, Offset::OffsetTail(NEWEST))?;
+        }
+        let Ok(reader) = kafka::consumer(kafka, &[("auto.offset.reset", "earliest")]) else {
             return Ok(None);
         };
-        let read = read_newest(&consumer, &name, partition_count, &mut sample);
-        spawn_blocking(move || drop(consumer));
-        read.map(|()| sample.disagreement())
-            .map_err(|e| e.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Unknown))
-    });
-    Ok(looked.await.unwrap_or(Ok(None))?.map(|(found, fix)| {
-        Finding::warning(
-            "partitioner",
-            format!(
-                "topic {topic} has records from a producer with a different partitioner: {found}"
-            ),
-            "the same partitioner in every producer for this topic",
-            fix,
-        )
-    }))
-}
-
-/// Adds the most recent records to the sample. Blocks the calling thread.
-fn read_newest(
-    reader: &PartitionReader,
-    topic: &str,
-    partition_count: i32,
-    sample: &mut KeySample,
-) -> Result<(), KafkaError> {
-    let mut newest = TopicPartitionList::new();
-    for partition in 0..partition_count {
-        newest.add_partition_offset(topic, partition, Offset::OffsetTail(NEWEST))?;
+        let until = Instant::now() + READ_TIMEOUT;
+        let read = reader.read(&newest, READ_TIMEOUT, |message| {
+            self.add(message);
+            // Stop at the deadline, because reading a busy topic might never reach its end.
+            if Instant::now() < until {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        });
+        spawn_blocking(move || drop(reader)); // destroying a client blocks
+        read.map(|_| self.disagreement())
     }
-    let until = Instant::now() + READ_TIMEOUT;
-    reader.read(&newest, READ_TIMEOUT, |message| {
-        sample.add(message);
-        // Stop at the deadline, because reading a busy topic might never reach its end.
-        if Instant::now() < until {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
-    })?;
-    Ok(())
 }

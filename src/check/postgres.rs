@@ -4,30 +4,24 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::check::finding::error_text;
-use crate::check::login::connect;
-use crate::check::purpose::Purpose;
-use crate::check::server::InspectedServer;
-use crate::check::{
-    Finding, Severity, cluster_managers, grants, not_streamed, patterns, prefixes, publication,
-    quarantine, recovery, rows, setup, slot, standbys, verification, worker_role,
-};
+use super::finding::{Finding, Findings, Severity, error_text};
+use super::grants::{Purpose, RolePrivileges};
+use super::kinds::{Fault, Warning};
+use super::server::{Server, connect_to_all, unreachable};
+use super::{pollers, publication, settings, slot, tables, undelivered, worker_role};
 use crate::config::{Config, WitnessConfig};
 use crate::core::start_check::Slot;
-use crate::error::{Error, ErrorKind, Result};
-use crate::postgres::catalog::slot::read_slot;
-use crate::postgres::{SqlSession, replication};
-use crate::setup::fresh::open_transactions;
+use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::postgres::{catalog::slot::read_slot, replication::ReplicationSession};
 use crate::setup::trigger::FlagColumn;
 use crate::state::ownership::{self, OwnershipPhase};
 use crate::state::position::{self, PositionRow};
-use crate::state::snapshot::{self, StateSnapshot};
-use crate::state::tables;
+use crate::state::problem::{NOT_SET_UP, StartProblem};
+use crate::state::snapshot::{SnapshotScope, StateSnapshot};
+use crate::state::{diagnosis, tables::expand_for_check};
 
 /// The default age above which an open transaction is reported. It leaves room for batch jobs.
 pub(crate) const OLD_TRANSACTION_SECONDS: u64 = 300;
-
-pub(crate) use crate::check::login::{UNREACHABLE, unreachable_finding};
 
 /// The timeout for all checks of one server together. Each request also has its own, shorter
 /// timeout.
@@ -36,206 +30,262 @@ pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(30);
 const TIME_PER_TABLE: Duration = Duration::from_millis(250);
 
 /// The options of the PostgreSQL checks.
-pub(crate) struct CheckScope {
+#[derive(Default)]
+pub(crate) struct CheckScope<'a> {
     /// The command whose privileges to check, or `None` for the command that should be run next.
     pub purpose: Option<Purpose>,
     /// The column in which the pollers mark delivered rows, for a cutover. `None` selects the
     /// default.
-    pub column: Option<String>,
+    pub column: Option<&'a str>,
     pub flag: Option<FlagColumn>,
-    /// Transactions that have been open for at least this long are reported.
-    pub open_for: Duration,
-    /// Whether the witness is available to be read.
-    pub witness: bool,
+    /// Transactions that have been open for at least this many seconds are reported.
+    pub old_transaction: u64,
 }
 
 /// Runs the PostgreSQL checks. Returns the position row if it exists and can be read.
-pub(crate) async fn check(
+/// `has_witness` means that the witness is available to be read.
+pub(super) async fn check(
     config: &Config,
-    scope: &CheckScope,
-    findings: &mut Vec<Finding>,
+    scope: &CheckScope<'_>,
+    has_witness: bool,
+    findings: &Findings,
 ) -> Option<PositionRow> {
-    let (sql, standbys) = connect(&config.postgres, findings).await?;
-    check_primary(config, sql, &standbys, scope, findings).await.unwrap_or_else(|e| {
-        let fix = "resolve this error, then run the command again: the remaining PostgreSQL checks were skipped";
-                findings.push(Finding::fault("not_checked", error_text(&e), "a server on which every check query succeeds", fix));
-        None
-    })
+    let limit = TIME_LIMIT + TIME_PER_TABLE * config.tables.len() as u32;
+    match timeout(limit, run_checks(config, scope, has_witness, findings)).await {
+        Ok(Ok(row)) => return row,
+        Ok(Err(e)) => findings.add(
+            Fault::NotChecked,
+            error_text(&e),
+            "a server on which every check query succeeds",
+            "resolve this error, then run the command again: the remaining PostgreSQL checks were skipped",
+        ),
+        Err(_) => unreachable(findings, true, "the PostgreSQL checks timed out"),
+    }
+    None
 }
 
-async fn check_primary(
+async fn run_checks(
     config: &Config,
-    sql: SqlSession,
-    standbys: &[SqlSession],
-    scope: &CheckScope,
-    findings: &mut Vec<Finding>,
+    scope: &CheckScope<'_>,
+    has_witness: bool,
+    findings: &Findings,
 ) -> Result<Option<PositionRow>> {
-    let config = &tables::expand_for_check(&sql.client, config).await?;
-    let server = InspectedServer::new(config, sql).await?;
-    let client = &server.sql.client;
+    let Some((sql, standbys)) = connect_to_all(&config.postgres, findings).await else {
+        return Ok(None);
+    };
+    let config = &expand_for_check(&sql.client, config).await?;
+    let server = &Server::new(config, sql, findings.clone()).await?;
+    let (client, name) = (&server.sql.client, &config.postgres.slot);
     // The slot of another database is reported below, and says nothing about this one's setup.
     let is_here = |slot: &Slot| {
         slot.database
             .as_ref()
             .is_none_or(|name| *name == server.database)
     };
-    let slot = read_slot(client, &config.postgres.slot)
-        .await?
-        .filter(is_here);
-    let next = match &slot {
-        Some(_) => Purpose::Run,
-        None if position::read(client, &config.postgres.slot)
-            .await
-            .is_ok_and(|row| row.is_some()) =>
-        {
-            if config.recover.automatic {
-                Purpose::Run
-            } else {
-                Purpose::Recover
-            }
+    let slot = read_slot(client, name).await?.filter(is_here);
+    let has_slot = slot.is_some();
+    let next = if has_slot {
+        Purpose::Run
+    } else if let Ok(Some(_)) = position::read(client, name).await {
+        if config.recover.automatic {
+            Purpose::Run
+        } else {
+            Purpose::Recover
         }
-        None if is_handed_back(&server).await => Purpose::Run, // `init` would refuse
-        None => Purpose::Init,
+    } else if let Ok(Some(_)) = ownership::returned(client, name, &config.tables).await {
+        Purpose::Run // `init` would refuse after a handback
+    } else {
+        Purpose::Init
     };
     let purpose = scope.purpose.unwrap_or(next);
-    findings.extend(server.settings().await?);
-    findings.extend(standbys::check(&server, standbys).await?);
-    findings.extend(cluster_managers::check(&server, standbys, slot.is_some()).await?);
-    findings.extend(server.open_transactions(scope.open_for, purpose).await?);
-    findings.extend(server.free_slots(slot.is_some()).await?);
-    let mut replication = server.replication(slot.as_ref(), purpose, findings).await?;
-
-    let now = position::describe(client, config).await?;
-    findings.extend(patterns::check(&server).await?);
-    findings.extend(prefixes::check(&server).await?);
-    findings.extend(setup::columns(&server, &now).await?);
-    findings.extend(publication::replica_identity(&server).await?);
-    findings.extend(publication::subscription(&server, &now).await?);
-    findings.extend(rows::check(&server, &now, purpose).await?);
-    if matches!(purpose, Purpose::Init | Purpose::Cutover) {
-        findings.extend(worker_role::check(&server).await?);
+    settings::check(server).await?;
+    slot::check_failover(server, &standbys, has_slot).await?;
+    settings::open_transactions(server, Duration::from_secs(scope.old_transaction), purpose)
+        .await?;
+    settings::free_slots(server, has_slot).await?;
+    let is_streaming = slot.as_ref().is_some_and(|slot| slot.active_pid.is_some());
+    let mut replication = None;
+    if settings::free_senders(server, is_streaming).await? {
+        replication = server
+            .replicate(purpose == Purpose::Run || purpose.creates_slot())
+            .await;
     }
-    let missing = grants::missing(&server, purpose, scope.purpose.is_some()).await?;
-    let denied = missing
-        .iter()
-        .any(|finding| finding.severity == Severity::Fault);
-    findings.extend(missing);
-    if !denied {
-        let column = scope.column.as_deref();
-        let flag = scope.flag.as_ref();
-        findings.extend(
-            setup::cutover_trigger(&server, &now, slot.is_some(), purpose, column, flag).await?,
+
+    let now = &position::describe(client, config).await?;
+    tables::patterns(server).await?;
+    tables::prefixes(server).await?;
+    tables::columns(server, now).await?;
+    publication::replica_identity(server).await?;
+    if let Some(name) = publication::subscription(client, now).await? {
+        findings.add(
+            Warning::Subscription,
+            format!("subscription {name} replicates rows into the outbox table: the worker would publish those events a second time"),
+            "an outbox table that only the application writes to",
+            "when the subscriber has caught up, disable or drop the subscription, then run `outbox-tailer handover --accept`",
         );
     }
+    tables::rows(server, now, purpose).await?;
+    if matches!(purpose, Purpose::Init | Purpose::Cutover)
+        && let Some(missing) =
+            worker_role::missing(client, config.postgres.worker_role.as_deref()).await?
+    {
+        findings.explain(
+            Fault::WorkerRole,
+            &missing,
+            "the role that postgres.worker_role names",
+        );
+    }
+    let other_faults = findings.faults();
+    RolePrivileges::new(server, purpose, None)
+        .check(scope.purpose.is_some())
+        .await?;
+    let has_privileges = findings.faults() == other_faults;
+    if has_privileges {
+        pollers::check(
+            server,
+            now,
+            has_slot,
+            purpose,
+            scope.column,
+            scope.flag.as_ref(),
+        )
+        .await?;
+    }
+    if let Some(slot) = &slot
+        && diagnosis::unusable(name, slot, &server.database).is_none()
+    {
+        slot::check(server, slot).await?;
+    }
 
-    findings.extend(slot::slot(&server, slot.as_ref()).await?);
-    let mut witness = replication.as_mut().filter(|_| scope.witness);
+    let mut witness = replication.as_mut().filter(|_| has_witness);
     if let WitnessConfig::File(path) = &config.witness
         && path
             .parent()
             .is_some_and(|folder| !folder.as_os_str().is_empty() && !folder.is_dir())
         && witness.take().is_some()
     {
-        findings.push(unusable_witness(format!(
+        let found = format!(
             "the directory of witness file {} does not exist",
             path.display()
-        )));
+        );
+        unusable_witness(findings, found);
     }
-    let facts = snapshot::SnapshotScope {
+    let facts = SnapshotScope {
         config: Some(config),
         witness,
         before_init: true,
     };
-    let snapshot = match StateSnapshot::read(client, &config.postgres.slot, facts).await {
+    let snapshot = match StateSnapshot::read(client, name, facts).await {
         Err(e) if matches!(e.kind, ErrorKind::Usage | ErrorKind::Refusal(_)) => {
-            findings.extend(publication::publication(config, &now, slot.is_some(), None));
+            publication::check(server, now, has_slot, None);
             // Missing privileges are among the findings already.
-            findings.extend((!denied).then(|| setup::unreadable_row(&e)));
+            if has_privileges {
+                let fix = match e.kind {
+                    ErrorKind::Usage => "run `outbox-tailer init`",
+                    _ => "install the version of outbox-tailer that created schema outbox_tailer",
+                };
+                let needed = "a schema outbox_tailer that matches this version of the program";
+                findings.add(Fault::SchemaVersion, error_text(&e), needed, fix);
+            }
             return Ok(None);
         }
         read => read?,
     };
-    findings.extend(
-        snapshot
-            .witness_error
-            .as_ref()
-            .map(|e| unusable_witness(error_text(e))),
-    );
-    let own_slot = snapshot.slot.as_ref().filter(|slot| is_here(slot));
-    findings.extend(publication::publication(
-        config,
-        &now,
-        own_slot.is_some(),
-        snapshot.row.as_ref(),
-    ));
+    if let Some(e) = &snapshot.witness_error {
+        unusable_witness(findings, error_text(e));
+    }
+    let has_slot = snapshot.slot.as_ref().is_some_and(is_here);
+    let row = snapshot.row.as_ref();
+    publication::check(server, now, has_slot, row);
     // After a handback, the pollers deliver and no slot is needed.
     if snapshot.slot.is_some() || snapshot.phase != Some(OwnershipPhase::Returned) {
+        let refusal = row.and_then(|row| row.refusal.as_ref());
+        let recovers = config.recover.automatic
+            && config.prefixes.is_empty()
+            && !refusal.is_some_and(|refusal| refusal.is_declined());
+        let problems = snapshot.problems().into_iter();
         // List what has stopped the stream before anything that is needed to repair it.
-        findings.splice(
+        findings.list().splice(
             0..0,
-            snapshot
-                .problems()
-                .into_iter()
-                .filter_map(|problem| slot::finding(problem, purpose)),
+            problems.filter_map(|problem| start_finding(problem, purpose, recovers)),
         );
     }
-    let refusal = snapshot.row.as_ref().and_then(|row| row.refusal.as_ref());
-    if config.recover.automatic
-        && config.prefixes.is_empty()
-        && !refusal.is_some_and(|refusal| refusal.is_declined())
+    if row.is_none() {
+        publication::before_init(server, now, has_slot, purpose).await?;
+    } else if has_privileges {
+        undelivered::check(server, purpose).await?;
+        if now.filtered {
+            publication::row_filter_gaps(server, now).await?;
+        }
+    }
+    if config.recover.automatic && has_privileges && matches!(purpose, Purpose::Init | Purpose::Run)
     {
-        recovery::advise_waiting(findings);
-    }
-    if snapshot.row.is_none() {
-        findings.extend(setup::before_init(&server, &now, own_slot, purpose).await?);
-    } else if !denied {
-        findings.extend(quarantine::check(&server).await?);
-        findings.extend(not_streamed::note(&server).await?);
-        findings.extend(verification::check(&server, purpose).await?);
-        findings.extend(setup::row_filter_gaps(&server, &now).await?);
-    }
-    if config.recover.automatic && !denied && matches!(purpose, Purpose::Init | Purpose::Run) {
-        findings
-            .extend(recovery::check(&server, &now, snapshot.row.as_ref(), scope.witness).await?);
+        undelivered::automatic_recovery(server, now, row, has_witness).await?;
     }
     Ok(snapshot.row)
 }
 
-fn unusable_witness(found: String) -> Finding {
-    let fix = "give the worker access to the witness (for a topic: the Read, Write and Describe ACLs), or correct [witness]";
-    Finding::fault(
-        "witness",
-        found,
-        "a witness topic or file that the worker can read and write",
-        fix,
-    )
+/// Returns the finding for a problem of the start check, unless another part of `check` examines its
+/// subject. `recovers` means that a worker would replace a lost slot by itself.
+fn start_finding(problem: StartProblem, purpose: Purpose, recovers: bool) -> Option<Finding> {
+    let severity = match &problem {
+        StartProblem::TableMissing(_) => return None,
+        StartProblem::PublicationAltered(_) => Severity::Warning,
+        // Recorded refusals of other kinds may stem from an earlier configuration.
+        StartProblem::Recorded(record)
+            if !matches!(
+                record.kind(),
+                Some(Refusal::Poison | Refusal::Fence | Refusal::Gap)
+            ) && !record.is_last_event_missing()
+                && record.renamed_at().is_none() =>
+        {
+            return None;
+        }
+        _ => Severity::Fault,
+    };
+    let mut finding = Finding {
+        severity,
+        ..problem.into()
+    };
+    let fix = match finding.name {
+        NOT_SET_UP if purpose == Purpose::Cutover => {
+            "run `outbox-tailer cutover` with the --column or --flag that your pollers use; try it with --dry-run first"
+        }
+        NOT_SET_UP => {
+            "run `outbox-tailer init`; to migrate from pollers, run `outbox-tailer cutover` instead; from Debezium, `outbox-tailer adopt CONNECTOR_FILE`"
+        }
+        "slot_missing" | "slot_lost" | "gap" if recovers => {
+            finding.commands.clear();
+            "start a worker if none is running: it recovers by itself (recover.automatic)"
+        }
+        _ => return Some(finding),
+    };
+    finding.fix = fix.to_owned();
+    Some(finding)
 }
 
-async fn is_handed_back(server: &InspectedServer<'_>) -> bool {
-    let config = server.config;
-    matches!(
-        ownership::returned(&server.sql.client, &config.postgres.slot, &config.tables).await,
-        Ok(Some(_))
-    )
+fn unusable_witness(findings: &Findings, found: String) {
+    findings.add(
+        Fault::Witness,
+        found,
+        "a witness topic or file that the worker can read and write",
+        "give the worker access to the witness (for a topic: the Read, Write and Describe ACLs), or correct [witness]",
+    );
 }
 
 /// Fails unless the server's settings and the role allow a logical slot to be created and streamed.
 pub(crate) async fn require_replication(config: &Config) -> Result<()> {
-    let server =
-        InspectedServer::new(config, crate::postgres::connect(&config.postgres).await?).await?;
+    let server = &Server::connect(config).await?;
     let slot = read_slot(&server.sql.client, &config.postgres.slot).await?;
+    settings::wal_level(server);
+    settings::free_slots(server, slot.is_some()).await?;
     // Walsenders that are merely busy are a reason to try again, which the connection below reports.
-    let senders = server
-        .free_senders(None)
-        .await?
-        .filter(|_| server.number("max_wal_senders") == Some(0));
-    let slots = server.free_slots(slot.is_some()).await?;
-    require(
-        [server.wal_level(), slots, senders, server.failover_slots()]
-            .into_iter()
-            .flatten(),
-    )?;
-    replication::ReplicationSession::connect(&config.postgres, &server.sql.endpoint)
+    if server.number("max_wal_senders") == Some(0) {
+        settings::free_senders(server, false).await?;
+    }
+    settings::failover_slots(server);
+    require_no_faults(server)?;
+    ReplicationSession::connect(&config.postgres, &server.sql.endpoint)
         .await
         .map(drop)
 }
@@ -243,18 +293,16 @@ pub(crate) async fn require_replication(config: &Config) -> Result<()> {
 /// Fails if the role lacks a privilege for the command, so that the command does not fail halfway
 /// through.
 pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Result<()> {
-    let server =
-        InspectedServer::new(config, crate::postgres::connect(&config.postgres).await?).await?;
-    require(grants::missing(&server, purpose, true).await?)
+    let server = &Server::connect(config).await?;
+    RolePrivileges::new(server, purpose, None)
+        .check(true)
+        .await?;
+    require_no_faults(server)
 }
 
-fn require(findings: impl IntoIterator<Item = Finding>) -> Result<()> {
-    let faults = findings
-        .into_iter()
-        .filter(|finding| finding.severity == Severity::Fault);
-    let faults: Vec<String> = faults
-        .map(|fault| format!("{}; to fix this: {}", fault.found, fault.fix))
-        .collect();
+fn require_no_faults(server: &Server) -> Result<()> {
+    let faults = server.findings.take().into_iter().filter(Finding::is_fault);
+    let faults = Vec::from_iter(faults.map(|fault| fault.found + "; to fix this: " + &fault.fix));
     if faults.is_empty() {
         Ok(())
     } else {
@@ -262,78 +310,17 @@ fn require(findings: impl IntoIterator<Item = Finding>) -> Result<()> {
     }
 }
 
-/// Returns the faults and warnings of the PostgreSQL checks, for the worker's status page.
+/// Returns the faults and then the warnings of the PostgreSQL checks, for the worker's status page.
 pub(crate) async fn for_worker(config: &Config) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    let open_for = Duration::from_secs(OLD_TRANSACTION_SECONDS);
+    let findings = Findings::default();
     let scope = CheckScope {
         purpose: Some(Purpose::Run),
-        column: None,
-        flag: None,
-        open_for,
-        witness: false,
+        old_transaction: OLD_TRANSACTION_SECONDS,
+        ..CheckScope::default()
     };
-    check_with_timeout(config, &scope, &mut findings).await;
+    check(config, &scope, false, &findings).await;
+    let mut findings = findings.take();
     findings.retain(|finding| finding.severity > Severity::Note);
-    findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+    findings.sort_by_key(|finding| !finding.is_fault());
     findings
-}
-
-/// Runs [`check`] with a timeout, and reports a timeout as a finding.
-pub(crate) async fn check_with_timeout(
-    config: &Config,
-    scope: &CheckScope,
-    findings: &mut Vec<Finding>,
-) -> Option<position::PositionRow> {
-    let limit = TIME_LIMIT + TIME_PER_TABLE * config.tables.len() as u32;
-    let checked = timeout(limit, check(config, scope, findings)).await;
-    checked.unwrap_or_else(|_| {
-        findings.push(unreachable_finding("the PostgreSQL checks timed out"));
-        None
-    })
-}
-
-impl InspectedServer<'_> {
-    async fn open_transactions(
-        &self,
-        open_for: Duration,
-        purpose: Purpose,
-    ) -> Result<Vec<Finding>> {
-        let open = open_transactions(&self.sql.client, open_for).await?;
-        let (hidden, open): (Vec<_>, Vec<_>) = open.into_iter().partition(|open| open.hidden);
-        let finding = |open: crate::setup::fresh::OpenTransaction| {
-            let name = if open.prepared {
-                "prepared_transaction"
-            } else {
-                "old_transaction"
-            };
-            let found = format!(
-                "{}: until it ends, PostgreSQL retains all WAL since it began and cannot create a logical replication slot",
-                open.description
-            );
-            let or = if open.prepared {
-                " -- or COMMIT PREPARED, depending on its transaction manager's decision"
-            } else {
-                ""
-            };
-            Finding::warning(name, found, "no long-running transactions", open.end + or)
-        };
-        let mut findings: Vec<Finding> = open.into_iter().map(finding).collect();
-        let creates_slot = matches!(purpose, Purpose::Init | Purpose::Recover | Purpose::Cutover);
-        if creates_slot && !hidden.is_empty() {
-            let hidden: Vec<String> = hidden.into_iter().map(|open| open.description).collect();
-            findings.push(Finding::new(
-                Severity::Note,
-                "transactions_hidden",
-                format!(
-                    "role {} cannot see how long these transactions have been open, and creating a replication slot waits for them to end: {}",
-                    self.role,
-                    hidden.join(", ")
-                ),
-                "a role that can see other sessions in pg_stat_activity",
-                format!("GRANT pg_read_all_stats TO {};", self.role),
-            ));
-        }
-        Ok(findings)
-    }
 }

@@ -1,112 +1,107 @@
-//! Checks that the publication and its tables meet the worker's requirements.
+//! Checks that the publication and its tables meet the worker's requirements, and that no stored row
+//! escapes it.
 
-use crate::check::finding::Finding;
-use crate::check::server::InspectedServer;
-use crate::check::slot::fault;
-use crate::check::subscription;
-use crate::config::{Config, TableConfig, qualified};
-use crate::core::quote;
+use tokio_postgres::Client;
+
+use super::kinds::{Fault, Note, Warning};
+use super::{finding::Finding, grants::Purpose, server::Server};
+use crate::config::{PostgresConfig, TableConfig, qualified};
+use crate::core::{plural::counted, quote};
 use crate::error::Result;
+use crate::postgres::Query;
 use crate::postgres::catalog::descriptor::{
     Descriptor, PublicationMember, PublicationProblem, table_parameters,
 };
-use crate::postgres::sql_error;
-use crate::state::diagnosis;
-use crate::state::position::PositionRow;
+use crate::postgres::catalog::row_filters::RowFilters;
+use crate::setup::{existing_rows::is_matched, publication::publication_may_be_newer};
+use crate::state::ownership::{Ownership, OwnershipPhase};
+use crate::state::{
+    diagnosis,
+    position::{self, PositionRow},
+};
 
-const NOT_PUBLISHED: &str = "publication_without_table";
-
-/// Returns the findings about the publication and about each outbox table in it.
-pub(crate) fn publication(
-    config: &Config,
-    now: &Descriptor,
-    has_slot: bool,
-    row: Option<&PositionRow>,
-) -> Vec<Finding> {
+/// Checks the publication and each outbox table in it.
+pub(super) fn check(server: &Server, now: &Descriptor, has_slot: bool, row: Option<&PositionRow>) {
+    let config = &server.config;
     let name = &config.postgres.publication;
-    let alter = format!("ALTER PUBLICATION {}", quote::quoted_identifier(name));
-    let mut findings = Vec::new();
+    let quoted = quote::quoted_identifier(name);
+    let publish_inserts = &format!("ALTER PUBLICATION {quoted} SET (publish = 'insert');");
     // Another check reports a configured publication that differs from the recorded one.
-    let is_its_own = row.is_none_or(|row| row.publication == *name);
-    if has_slot && is_its_own {
-        findings.extend(diagnosis::missing_publication(config, row.is_some(), now).map(fault));
+    if has_slot && row.is_none_or(|row| row.publication == *name) {
+        let missing = diagnosis::missing_publication(config, row.is_some(), now);
+        server.findings.list().extend(missing.map(Finding::from));
     }
     let mut now = now.clone();
-    if let Some(publication) = now
-        .publication
-        .as_mut()
-        .filter(|publication| !publication.insert)
+    if let Some(publication) = &mut now.publication
+        && !publication.insert
     {
         let found = format!("publication {name} does not publish inserts");
-        let fix = format!("{alter} SET (publish = 'insert');");
-        findings.push(Finding::fault(
-            "publication_without_inserts",
+        server.report(
+            Fault::PublicationWithoutInserts,
             found,
             "publish = 'insert'",
-            fix,
-        ));
+            publish_inserts,
+        );
         publication.insert = true; // so that the remaining checks do not repeat this finding
     }
-    // Do not suggest adding a newly configured table manually, which could lose rows. `init` adds
-    // it under a lock.
-    let set_up = |table: &&TableConfig| {
-        !has_slot || row.is_some_and(|row| row.descriptor.table(&table.name()).is_some())
-    };
     for table in &config.tables {
-        let finding = one_table(&now, table, name);
-        findings.extend(finding.filter(|finding| finding.name != NOT_PUBLISHED || set_up(&table)));
+        let is_new =
+            has_slot && row.is_none_or(|row| row.descriptor.table(&table.name()).is_none());
+        server
+            .findings
+            .list()
+            .extend(table_fault(&now, table, name, is_new));
     }
     if let Some(excess) = now.excess() {
-        let all = now
-            .publication
-            .as_ref()
-            .is_some_and(|publication| publication.all_tables);
-        let fix = match (has_slot, all) {
-            (true, _) => "none while the slot is in use, because changing the publication halts the worker; correct it the next time you run `outbox-tailer init --start-over`".to_owned(),
-            (false, true) => format!("DROP PUBLICATION {}; -- `outbox-tailer init` recreates it for the outbox tables only", quote::quoted_identifier(name)),
-            (false, false) => format!("{alter} SET (publish = 'insert');"),
+        let fix = match &now.publication {
+            _ if has_slot => {
+                "none while the slot is in use, because changing the publication halts the worker; correct it the next time you run `outbox-tailer init --start-over`"
+            }
+            Some(publication) if publication.all_tables => &format!(
+                "DROP PUBLICATION {quoted}; -- `outbox-tailer init` recreates it for the outbox tables only"
+            ),
+            _ => publish_inserts,
         };
-        let found = format!(
-            "publication {name}: {excess}; the extra changes are decoded and sent to the worker, which ignores them"
-        );
-        findings.push(Finding::warning(
-            "publication_excess",
-            found,
+        server.report(
+            Warning::PublicationExcess,
+            format!("publication {name}: {excess}; the extra changes are decoded and sent to the worker, which ignores them"),
             "a publication of only the inserts into the outbox tables",
             fix,
-        ));
+        );
     }
-    findings.extend(now.exclusion_risk().map(|risk| {
-        Finding::warning(
-            "publication_all_tables",
+    if let Some(risk) = now.exclusion_risk() {
+        server.report(
+            Warning::PublicationAllTables,
             risk,
             "a publication that lists the outbox tables",
             "use the publication that `outbox-tailer init` creates, or run `outbox-tailer verify` after each change to the EXCEPT list",
-        )
-    }));
-    findings
+        );
+    }
 }
 
-fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option<Finding> {
+/// `is_new` means that the table has been configured since the slot was set up.
+fn table_fault(
+    now: &Descriptor,
+    table: &TableConfig,
+    publication: &str,
+    is_new: bool,
+) -> Option<Finding> {
     let name = table.name();
-    let quoted = quote::sql(&qualified(table));
     let Some(found) = now.table(&name) else {
-        let found = format!("table {name} does not exist in this database");
-        let fix = "correct `table` in [[outbox]], or create the table";
-        return Some(Finding::fault(
-            "table_missing",
-            found,
+        return Some(Finding::new(
+            Fault::TableMissing,
+            format!("table {name} does not exist in this database"),
             "every configured outbox table",
-            fix,
+            "correct `table` in [[outbox]], or create the table",
         ));
     };
-    let needed = "an ordinary or partitioned table that is WAL-logged";
+    let logged = "an ordinary or partitioned table that is WAL-logged";
     if let Some(problem) = found.problem_message(&name) {
         let fix = match found.persistence.as_str() {
-            "u" => format!("ALTER TABLE {quoted} SET LOGGED;"),
-            _ => "configure another table in [[outbox]]".to_owned(),
+            "u" => &format!("ALTER TABLE {} SET LOGGED;", quote::sql(&qualified(table))),
+            _ => "configure another table in [[outbox]]",
         };
-        return Some(Finding::fault("table_kind", problem, needed, fix));
+        return Some(Finding::new(Fault::TableKind, problem, logged, fix));
     }
     let published = now.publication.as_ref()?;
     let mut alone = now.clone();
@@ -115,40 +110,49 @@ fn one_table(now: &Descriptor, table: &TableConfig, publication: &str) -> Option
         .leaves
         .retain(|leaf, _| leaf.starts_with(&format!("{name}/")));
     let PublicationProblem { what, fix } = alone.problem(publication)?;
-    if found.member.as_ref().is_some_and(|member| member.excluded) {
-        let fix = "remove the table from the publication's EXCEPT list";
-        return Some(Finding::fault(
-            "publication_except",
-            what,
-            "each outbox table in the publication",
-            fix,
-        ));
-    }
+    let mut fix = fix
+        .as_deref()
+        .unwrap_or("run ALTER TABLE ... SET LOGGED on that partition");
     let (kind, needed) = match &found.member {
-        None if !published.all_tables => (NOT_PUBLISHED, "every outbox table in the publication"),
+        Some(member) if member.excluded => {
+            fix = "remove the table from the publication's EXCEPT list";
+            (
+                Fault::PublicationExcept,
+                "each outbox table in the publication",
+            )
+        }
+        // Do not suggest adding a new table manually, which could lose rows. `init` adds it under a lock.
+        None if !published.all_tables && is_new => return None,
+        None if !published.all_tables => (
+            Fault::PublicationWithoutTable,
+            "every outbox table in the publication",
+        ),
         Some(PublicationMember {
             filter: Some(_), ..
-        }) if !now.filtered => ("publication_filter", "a publication without a row filter"),
+        }) if !now.filtered => (
+            Fault::PublicationFilter,
+            "a publication without a row filter",
+        ),
         None | Some(PublicationMember { filter: None, .. }) if now.filtered => {
-            ("publication_filter", "a publication with a row filter")
+            (Fault::PublicationFilter, "a publication with a row filter")
         }
-        Some(PublicationMember {
-            columns: Some(_), ..
-        }) => ("publication_columns", "a publication without a column list"),
+        Some(member) if member.columns.is_some() => (
+            Fault::PublicationColumns,
+            "a publication without a column list",
+        ),
         _ if found.kind == "p" && !published.via_root => (
-            "publication_root",
+            Fault::PublicationRoot,
             "publish_via_partition_root, so that rows are published under the partitioned table's name",
         ),
-        _ => ("table_kind", needed),
+        _ => (Fault::TableKind, logged),
     };
-    let fix = fix.unwrap_or_else(|| "run ALTER TABLE ... SET LOGGED on that partition".to_owned());
-    Some(Finding::fault(kind, what, needed, fix))
+    Some(Finding::new(kind, what, needed, fix))
 }
 
 /// Reports tables on which UPDATE and DELETE fail because they are published without a replica
 /// identity. Covers the tables of the worker's publication, and the outbox tables in any
 /// publication.
-pub(crate) async fn replica_identity(server: &InspectedServer<'_>) -> Result<Vec<Finding>> {
+pub(super) async fn replica_identity(server: &Server) -> Result<()> {
     let sql = "WITH published AS (
                  SELECT t.pubname, c.oid, n.nspname::text AS schema, c.relname::text AS name
                  FROM pg_publication p JOIN pg_publication_tables t ON t.pubname = p.pubname
@@ -167,39 +171,136 @@ pub(crate) async fn replica_identity(server: &InspectedServer<'_>) -> Result<Vec
                ORDER BY 1 LIMIT 20";
     let (schemas, tables) = table_parameters(&server.config.tables);
     let publication = &server.config.postgres.publication;
-    let rows = server
+    let what = "read the tables' replica identities";
+    for (table, publication) in server
         .sql
         .client
-        .query(sql, &[publication, &schemas, &tables])
-        .await;
-    let rows = rows.map_err(|e| sql_error("could not read the tables' replica identities", e))?;
-    let finding = |row: &tokio_postgres::Row| {
-        let (table, publication): (String, String) = (quote::sql(row.get(0)), row.get(1));
-        Finding::fault(
-            "replica_identity",
-            format!(
-                "table {table} has no replica identity, and publication {publication} publishes updates or deletes: the application's UPDATE and DELETE statements on it fail"
-            ),
+        .rows::<(String, String)>(what, sql, &[publication, &schemas, &tables])
+        .await?
+    {
+        let table = quote::sql(&table); // quoted by the server
+        server.report(
+            Fault::ReplicaIdentity,
+            format!("table {table} has no replica identity, and publication {publication} publishes updates or deletes: the application's UPDATE and DELETE statements on it fail"),
             "a primary key, or another replica identity",
-            format!("ALTER TABLE {table} REPLICA IDENTITY FULL;"), // quoted by the server
-        )
-    };
-    Ok(rows.iter().map(finding).collect())
+            format!("ALTER TABLE {table} REPLICA IDENTITY FULL;"),
+        );
+    }
+    Ok(())
 }
 
-/// Warns if a subscription writes into an outbox table, because those events were already published
-/// from the source database.
-pub(crate) async fn subscription(
-    server: &InspectedServer<'_>,
+/// Returns the name of an enabled subscription that writes into one of the outbox tables, if there
+/// is one.
+pub(crate) async fn subscription(client: &Client, now: &Descriptor) -> Result<Option<String>> {
+    let sql = "SELECT s.subname::text FROM pg_subscription s JOIN pg_subscription_rel r ON r.srsubid = s.oid
+               WHERE s.subenabled AND r.srrelid = ANY ($1::oid[]) LIMIT 1";
+    let tables = Vec::from_iter(now.tables.values().flatten().map(|table| table.oid));
+    client
+        .optional("read the subscriptions", sql, &[&tables])
+        .await
+}
+
+/// Returns the valid outbox tables that the role can read, with their OIDs.
+async fn readable<'a>(server: &'a Server, now: &Descriptor) -> Result<Vec<(&'a TableConfig, u32)>> {
+    let mut readable = Vec::new();
+    for table in &server.config.tables {
+        let name = table.name();
+        let sql = "SELECT has_table_privilege($1::oid, 'SELECT') IS TRUE";
+        if let Some(found) = now.table(&name)
+            && found.problem_message(&name).is_none()
+            && server
+                .sql
+                .client
+                .one("read the role's privileges", sql, &[&found.oid])
+                .await?
+        {
+            readable.push((table, found.oid));
+        }
+    }
+    Ok(readable)
+}
+
+/// Reports stored rows that match no slot's row filter, and are therefore never published.
+pub(super) async fn row_filter_gaps(server: &Server, now: &Descriptor) -> Result<()> {
+    let client = &server.sql.client;
+    let publications = position::publications(client).await?;
+    let publications = Vec::from_iter(publications.iter().map(String::as_str));
+    let filters = RowFilters::read(client, &publications).await?;
+    for (table, oid) in readable(server, now).await? {
+        // A sample of rows is enough to reveal a gap between the filters.
+        let sql = format!(
+            "SELECT count(*), count(*) FILTER (WHERE NOT {}) FROM (SELECT * FROM {} LIMIT 10000) r",
+            filters.condition(oid),
+            qualified(table)
+        );
+        let (rows, left): (i64, i64) = client.one("read the outbox table", &sql, &[]).await?;
+        let unmatched = format!(
+            "table {} has rows that match no slot's row filter",
+            table.name()
+        );
+        let sample = format!("({left} of {} sampled)", counted(rows, "row"));
+        if left > 0 && table.has_other_rows {
+            server.report(
+                Note::OtherRows,
+                format!("{unmatched}, as other_rows declares {sample}"),
+                "another program that delivers those rows, if they are events",
+                "if the worker should publish them, correct the row filter and run `outbox-tailer backfill`",
+            );
+        } else if left > 0 {
+            server.report(
+                Fault::RowFilterGap,
+                format!("{unmatched} and are never published {sample}"),
+                "publications whose row filters together cover every row",
+                "create the missing publication; then, configured for its slot, run `outbox-tailer init --publish-existing`",
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Reports conditions under which `init` would refuse to run or would miss events.
+pub(super) async fn before_init(
+    server: &Server,
     now: &Descriptor,
-) -> Result<Option<Finding>> {
-    let found = subscription::subscription(&server.sql.client, now).await?;
-    Ok(found.map(|name| {
-        Finding::warning(
-            "subscription",
-            format!("subscription {name} replicates rows into the outbox table: the worker would publish those events a second time"),
-            "an outbox table that only the application writes to",
-            "when the subscriber has caught up, disable or drop the subscription, then run `outbox-tailer handover --accept`",
-        )
-    }))
+    has_slot: bool,
+    purpose: Purpose,
+) -> Result<()> {
+    let client = &server.sql.client;
+    let PostgresConfig {
+        publication, slot, ..
+    } = &server.config.postgres;
+    if has_slot && publication_may_be_newer(client, publication, slot).await? {
+        server.report(
+            Warning::PublicationYoungerThanSlot,
+            format!("publication {publication} may have been created or altered after replication slot {slot}: rows inserted before that are not streamed"),
+            "a publication that was created before the slot",
+            "check whether the topic is missing events; if the slot is not needed, drop it and run `outbox-tailer init` to recreate it",
+        );
+    }
+    // `cutover` handles the rows that predate the slot. After a handback the pollers deliver them, and
+    // `init` refuses to create a slot.
+    if has_slot
+        || purpose == Purpose::Cutover
+        || matches!(Ownership::read(client, slot).await, Ok(Some(found)) if found.phase == OwnershipPhase::Returned)
+    {
+        return Ok(());
+    }
+    let filters = RowFilters::read(client, &[publication]).await?;
+    for (table, oid) in readable(server, now).await? {
+        let has_rows = format!(
+            "SELECT EXISTS (SELECT FROM {} WHERE {})",
+            qualified(table),
+            filters.condition(oid)
+        );
+        // `init` publishes the rows of a table that a pattern matches.
+        if !is_matched(table) && client.one("read the outbox table", &has_rows, &[]).await? {
+            server.report(
+                Warning::RowsBeforeSlot,
+                format!("table {} already contains rows, which a new replication slot will not stream", table.name()),
+                "an empty table or an explicit choice; otherwise `outbox-tailer init` refuses to run",
+                "publish them with `outbox-tailer init --publish-existing`, or exclude them with `outbox-tailer init --from-now`; to migrate from pollers that are still running, use `outbox-tailer cutover`",
+            );
+        }
+    }
+    Ok(())
 }

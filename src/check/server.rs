@@ -1,102 +1,309 @@
-//! The SQL connection that the PostgreSQL checks share.
+//! Connects to the hosts of `postgres.url`, and holds the connection that the PostgreSQL checks share.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
-use tokio_postgres::types::{FromSqlOwned, ToSql};
+use futures_util::future::join_all;
+use tokio_postgres::error::SqlState;
 
-use crate::check::platform::Platform;
-use crate::config::Config;
-use crate::core::quote;
-use crate::error::Result;
-use crate::postgres::{SqlSession, sql_error};
+use super::finding::{Findings, Kind, error_text};
+use super::kinds::{Fault, Note, Warning};
+use super::platform::Platform;
+use crate::config::{Config, PostgresConfig, TableConfig};
+use crate::core::quote::quoted_identifier;
+use crate::error::{Error, ErrorKind, Result};
+use crate::postgres::{self, Endpoint, Query, SqlSession, credentials, tls};
+use crate::postgres::{catalog::descriptor::Descriptor, replication::ReplicationSession};
+use crate::state::facts;
+
+/// REPLICATION and SUPERUSER are role attributes, so GRANT cannot give them.
+pub(super) const REPLICATION_ADVICE: &str = "requires a superuser or the managed service's admin role; on RDS and Aurora, GRANT rds_replication to the role instead";
 
 /// A connection to the primary, together with its role, database and settings.
-pub(crate) struct InspectedServer<'a> {
-    pub config: &'a Config,
+pub(super) struct Server {
+    pub config: Config,
     pub sql: SqlSession,
+    pub findings: Findings,
     /// The current role, quoted for use in an SQL statement.
     pub role: String,
     pub database: String,
-    pub started: String,
     pub platform: Platform,
     /// The values from `pg_settings`, in their base units. Which settings exist depends on the
     /// PostgreSQL version.
     pub settings: BTreeMap<String, String>,
+    started: String,
 }
 
-impl<'a> InspectedServer<'a> {
-    pub(crate) async fn new(config: &'a Config, sql: SqlSession) -> Result<Self> {
-        let who = sql
+impl Server {
+    pub(super) async fn connect(config: &Config) -> Result<Self> {
+        let sql = postgres::connect(&config.postgres).await?;
+        Self::new(config, sql, Findings::default()).await
+    }
+
+    pub(super) async fn new(config: &Config, sql: SqlSession, findings: Findings) -> Result<Self> {
+        let who = "SELECT current_user::text, current_database()::text";
+        let (role, database): (String, _) = sql
             .client
-            .query_one("SELECT current_user::text, current_database()::text", &[])
-            .await;
-        let who = who.map_err(|e| sql_error("could not read the current role and database", e))?;
-        let settings = sql
+            .one("read the current role and database", who, &[])
+            .await?;
+        let all = "SELECT name, coalesce(setting, '') FROM pg_settings";
+        let settings: Vec<(String, String)> = sql
             .client
-            .query("SELECT name, coalesce(setting, '') FROM pg_settings", &[])
-            .await;
-        let settings =
-            settings.map_err(|e| sql_error("could not read the server's settings", e))?;
-        Ok(InspectedServer {
-            config,
-            role: quote::quoted_identifier(who.get(0)),
-            database: who.get(1),
+            .rows("read the server's settings", all, &[])
+            .await?;
+        Ok(Server {
+            config: config.clone(),
+            findings,
+            role: quoted_identifier(&role),
+            database,
             started: start_time(&sql).await?,
             platform: Platform::of(&sql).await,
-            settings: settings
-                .iter()
-                .map(|row| (row.get(0), row.get(1)))
-                .collect(),
+            settings: BTreeMap::from_iter(settings),
             sql,
         })
     }
 
-    pub(crate) async fn has_schema(&self) -> Result<bool> {
-        self.is_true("to_regnamespace('outbox_tailer') IS NOT NULL")
-            .await
-    }
-
-    /// Returns whether the role can create schema `outbox_tailer`. It would then own the schema and
-    /// need no grants.
-    pub(crate) async fn can_create_schema(&self) -> Result<bool> {
-        self.is_true("has_database_privilege(current_database(), 'CREATE')")
-            .await
-    }
-
-    pub(crate) async fn is_true(&self, condition: &str) -> Result<bool> {
-        self.value("the system catalogs", &format!("SELECT {condition}"), &[])
-            .await
-    }
-
-    /// Runs a query that returns one value. An error says that it could not read `what`.
-    pub(crate) async fn value<T: FromSqlOwned>(
+    pub(super) fn report(
         &self,
-        what: &str,
-        sql: &str,
-        parameters: &[&(dyn ToSql + Sync)],
-    ) -> Result<T> {
-        let row = self.sql.client.query_one(sql, parameters).await;
-        Ok(row
-            .map_err(|e| sql_error(&format!("could not read {what}"), e))?
-            .get(0))
+        kind: impl Kind,
+        found: impl Display,
+        needed: &str,
+        fix: impl Display,
+    ) {
+        self.findings.add(kind, found, needed, fix);
     }
 
-    pub(crate) fn text(&self, setting: &str) -> &str {
+    pub(super) async fn is_true(&self, condition: &str) -> Result<bool> {
+        let sql = format!("SELECT {condition}");
+        self.sql
+            .client
+            .one("read the system catalogs", &sql, &[])
+            .await
+    }
+
+    pub(super) fn text(&self, setting: &str) -> &str {
         self.settings.get(setting).map_or("", String::as_str)
     }
 
-    pub(crate) fn number(&self, setting: &str) -> Option<i64> {
+    pub(super) fn number(&self, setting: &str) -> Option<i64> {
         self.text(setting).parse().ok()
+    }
+
+    /// Returns the outbox tables that exist, with their OIDs.
+    pub(super) fn tables(&self, now: &Descriptor) -> Vec<(&TableConfig, u32)> {
+        let tables = self.config.tables.iter();
+        tables
+            .filter_map(|table| Some((table, now.table(&table.name())?.oid)))
+            .collect()
+    }
+
+    /// Opens and verifies a replication connection, which is the only reliable test of whether the
+    /// role may have one. Unless it `is_needed`, a role without REPLICATION is not reported.
+    pub(super) async fn replicate(&self, is_needed: bool) -> Option<ReplicationSession> {
+        self.try_replicate(is_needed).await.unwrap_or_else(|e| {
+            let fix = "allow the role in the server's pg_hba.conf, and connect without a connection pooler";
+            self.report(Fault::ReplicationConnection, error_text(&e), "a replication connection", fix);
+            None
+        })
+    }
+
+    async fn try_replicate(&self, is_needed: bool) -> Result<Option<ReplicationSession>> {
+        let Server {
+            config,
+            sql,
+            findings,
+            role,
+            ..
+        } = self;
+        let may_replicate =
+            "SELECT rolreplication OR rolsuper FROM pg_roles WHERE rolname = current_user";
+        let mut session = match ReplicationSession::connect(&config.postgres, &sql.endpoint).await {
+            Ok(session) => session,
+            Err(e) => {
+                if is_pooler(&e) {
+                    pooler(findings, true, &e.line());
+                } else if sql
+                    .client
+                    .one("read the role's attributes", may_replicate, &[])
+                    .await?
+                {
+                    return Err(e);
+                } else if is_needed {
+                    let fix = format!("ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}");
+                    self.report(
+                        Fault::RoleReplication,
+                        error_text(&e),
+                        "a role with REPLICATION",
+                        fix,
+                    );
+                }
+                return Ok(None);
+            }
+        };
+        let failure = "could not identify the backend of the replication connection";
+        let rows = session
+            .query(
+                failure,
+                "SELECT pg_backend_pid(), pg_postmaster_start_time()",
+            )
+            .await?;
+        let field = |i: usize| rows.first()?.get(i)?.as_deref();
+        if field(0) != Some(&session.backend_pid.to_string()) {
+            let found = "two queries on one connection were answered by different backends, which indicates a connection pooler";
+            pooler(findings, true, found);
+            return Ok(None);
+        }
+        if field(1) != Some(&self.started) {
+            self.report(
+                Fault::DifferentServers,
+                format!(
+                    "two connections to {} reached different servers",
+                    sql.endpoint
+                ),
+                "an address that always connects to the primary",
+                "list the individual hosts in postgres.url; the primary is selected automatically",
+            );
+            return Ok(None);
+        }
+        // Later checks report a server that cannot be identified.
+        if let Ok(server) = facts::identify(&mut session, String::new()).await
+            && let Some(found) = facts::missing_history(&server)
+        {
+            self.report(
+                Warning::TimelineHistory,
+                found,
+                "the history file, which shows whether a failover lost published events",
+                format!("copy {:08X}.history from the WAL archive or a standby server into pg_wal; a managed service might not allow that", server.system.timeline),
+            );
+        }
+        Ok(Some(session))
     }
 }
 
-/// Returns the server's start time, which is precise enough to tell two servers apart.
-pub(crate) async fn start_time(sql: &SqlSession) -> Result<String> {
-    let row = sql
-        .client
-        .query_one("SELECT pg_postmaster_start_time()::text", &[])
-        .await;
-    Ok(row
-        .map_err(|e| sql_error("could not read the server's start time", e))?
-        .get(0))
+/// Returns the server's start time, which is precise enough to distinguish two servers.
+async fn start_time(sql: &SqlSession) -> Result<String> {
+    let query = "SELECT pg_postmaster_start_time()::text";
+    sql.client
+        .one("read the server's start time", query, &[])
+        .await
+}
+
+/// Connects to all hosts concurrently. Returns the connection to the primary and those to the
+/// standby servers.
+pub(super) async fn connect_to_all(
+    settings: &PostgresConfig,
+    findings: &Findings,
+) -> Option<(SqlSession, Vec<SqlSession>)> {
+    if tls::accepts_any_public_certificate(&settings.tls) {
+        // A warning would change the exit code for a deployment that has not changed.
+        findings.add(
+            Note::TlsVerifyCa,
+            tls::ANY_PUBLIC_CERTIFICATE,
+            "verification that the certificate belongs to this server",
+            tls::ANY_PUBLIC_CERTIFICATE_HINT,
+        );
+    }
+    let endpoints = postgres::endpoints(settings);
+    let logins = endpoints
+        .iter()
+        .map(|endpoint| postgres::connect_to(settings, endpoint));
+    let answers = join_all(logins).await;
+    // Once a primary is found, standby servers are expected, and an unreachable host is only a warning.
+    let has_primary = answers
+        .iter()
+        .any(|answer| matches!(answer, Ok((_, false))));
+    let (mut primaries, mut standbys) = (Vec::new(), Vec::new());
+    for (endpoint, answer) in endpoints.iter().zip(answers) {
+        match answer {
+            Ok((sql, false)) => primaries.push(sql),
+            Ok((sql, _)) if has_primary => standbys.push(sql),
+            Ok(_) => findings.add(
+                Fault::StandbyEndpoint,
+                format!("{endpoint} is a standby server (in recovery)"),
+                "a connection to the primary server",
+                "add the primary's host to postgres.url; if it lists several hosts, the primary is selected automatically",
+            ),
+            Err(e) => login_failure(findings, !has_primary, settings, endpoint, &e),
+        }
+    }
+    let mut primaries = primaries.into_iter();
+    let first = primaries.next()?;
+    for other in primaries {
+        // Two addresses may belong to the same server.
+        if start_time(&first).await.ok() != start_time(&other).await.ok() {
+            findings.add(
+                Fault::SeveralPrimaries,
+                format!(
+                    "{} and {} are different servers, and both accept writes",
+                    first.endpoint, other.endpoint
+                ),
+                "one primary among the hosts of postgres.url",
+                "shut down the former primary that is still running after the last failover",
+            );
+        }
+    }
+    Some((first, standbys))
+}
+
+fn login_failure(
+    findings: &Findings,
+    is_fault: bool,
+    settings: &PostgresConfig,
+    endpoint: &Endpoint,
+    e: &Error,
+) {
+    if is_pooler(e) {
+        return pooler(findings, is_fault, &e.cause());
+    }
+    if credentials::are_unavailable(e) && e.kind == ErrorKind::Transient {
+        return findings.add(
+            Warning::PostgresCredentials.fault_if(is_fault),
+            e.line(),
+            "a user and a password for each login",
+            "correct postgres.password_command, or the files that [postgres] refers to",
+        );
+    }
+    let fix = match e.sqlstate() {
+        Some(code) if code == SqlState::INSUFFICIENT_PRIVILEGE.code() => {
+            let current = settings.reread();
+            let url = &current.as_ref().unwrap_or(settings).url;
+            let user = url.get_user().unwrap_or_default();
+            let [database, user] = [url.get_dbname().unwrap_or(user), user].map(quoted_identifier);
+            &format!("GRANT CONNECT ON DATABASE {database} TO {user};")
+        }
+        _ if e.kind != ErrorKind::Usage => return unreachable(findings, is_fault, &e.line()),
+        Some(_) => "correct postgres.url and the password, or the server's pg_hba.conf",
+        None => "correct that setting in [postgres], or the file that it refers to",
+    };
+    let needed = format!("a successful login at {endpoint}");
+    findings.add(
+        Warning::PostgresRefused.fault_if(is_fault),
+        e.line(),
+        &needed,
+        fix,
+    );
+}
+
+pub(super) fn unreachable(findings: &Findings, is_fault: bool, found: &str) {
+    findings.add(
+        Warning::PostgresUnreachable.fault_if(is_fault),
+        found,
+        "a reachable PostgreSQL server",
+        "start the server, or correct postgres.url; a running worker reconnects automatically",
+    );
+}
+
+/// Returns whether the error says that a connection pooler has rejected or dropped a startup
+/// parameter.
+fn is_pooler(e: &Error) -> bool {
+    e.sqlstate() == Some(SqlState::PROTOCOL_VIOLATION.code())
+}
+
+fn pooler(findings: &Findings, is_fault: bool, found: &str) {
+    findings.add(
+        Warning::Pooler.fault_if(is_fault),
+        found,
+        "a direct connection: a connection pooler does not preserve startup parameters, session state or replication connections",
+        postgres::CONNECT_DIRECTLY,
+    );
 }

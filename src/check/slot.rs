@@ -1,58 +1,66 @@
-//! Checks the replication slot, and converts the problems found by the start check into findings.
+//! Checks whether the replication slot would survive the next checkpoint, and a failover to each
+//! standby server in `postgres.url`.
+//!
+//! From PostgreSQL 17 on, a standby can synchronize the primary's slots. After a switchover the old
+//! primary still has its own slot of that name, and does not synchronize it ("exiting from slot
+//! synchronization because same name slot already exists on the standby", slotsync.c).
+//!
+//! The configuration of Patroni and CloudNativePG cannot be read through SQL, so their checks rely on
+//! its effects.
 
-use crate::check::finding::{Finding, Severity};
-use crate::check::platform::Activation;
-use crate::check::purpose::Purpose;
-use crate::check::server::InspectedServer;
-use crate::core::quote::{self, Command};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use postgres_protocol::escape::escape_literal;
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::kinds::{Fault, Note, Warning};
+use super::{platform::Platform, server::Server};
+use crate::config::PostgresConfig;
+use crate::core::quote::{Command, quoted_identifier};
 use crate::core::start_check::Slot;
-use crate::error::{Refusal, Result};
-use crate::postgres::sql_error;
-use crate::state::diagnosis;
-use crate::state::problem::{NOT_SET_UP, ProblemDescription, StartProblem};
+use crate::error::Result;
+use crate::postgres::{self, APPLICATION_NAME, Query, SqlSession};
 
-/// Returns the risks to a slot that is currently usable.
-pub(crate) async fn slot(
-    server: &InspectedServer<'_>,
-    slot: Option<&Slot>,
-) -> Result<Vec<Finding>> {
-    let settings = &server.config.postgres;
-    let name = &settings.slot;
-    let mut findings = Vec::new();
-    let Some(slot) =
-        slot.filter(|slot| diagnosis::unusable(name, slot, &server.database).is_none())
-    else {
-        return Ok(findings);
-    };
+/// The first PostgreSQL version that synchronizes slots to standby servers.
+const SLOT_SYNC_VERSION: i32 = 170_000;
+
+const READ_STANDBY: &str = "read the replication slots of the standby server";
+
+/// Reports the risks to a slot that is currently usable.
+pub(super) async fn check(server: &Server, slot: &Slot) -> Result<()> {
+    let name = &server.config.postgres.slot;
     if slot.wal_status.as_deref() == Some("unreserved") {
-        let unlimited = [("max_slot_wal_keep_size", "-1")];
-        let raise = server.platform.advise(&unlimited, Activation::Reload, "");
-        findings.push(Finding::fault(
-            "slot_unreserved",
+        let raise = server
+            .platform
+            .reload_with(&[("max_slot_wal_keep_size", "-1")], "");
+        server.report(
+            Fault::SlotUnreserved,
             format!("replication slot {name} retains more WAL than max_slot_wal_keep_size: the next checkpoint may invalidate it"),
             "a worker that catches up before the next checkpoint",
             format!("start the worker, or raise the limit: {raise}"),
-        ));
+        );
     }
-    let sql = "SELECT (to_jsonb(s)->>'failover')::boolean FROM pg_replication_slots s WHERE slot_name = $1";
-    let row = server.sql.client.query_opt(sql, &[name]).await;
-    let row = row.map_err(|e| sql_error("could not read the replication slot", e))?;
-    if settings.failover != Some(false)
-        && row.is_some_and(|row| row.get::<_, Option<bool>>(0) == Some(false))
-    {
-        findings.push(Finding::warning(
-            "slot_failover",
+    if failover_option(server, "read the replication slot").await? == Some(false) {
+        let database = conninfo_value(&server.database);
+        let psql = Command::new("psql").operand(format!("dbname={database} replication=database"));
+        server.report(
+            Warning::SlotFailover,
             format!("replication slot {name} is not synchronized to standby servers: a failover would lose it"),
             "a slot with failover = true, or postgres.failover = false if there are no standby servers",
-            format!(
-                "ALTER_REPLICATION_SLOT {} (FAILOVER true); -- with the worker stopped, in {}",
-                quote::quoted_identifier(name),
-                Command::new("psql")
-                    .operand(format!("dbname={} replication=database", conninfo_value(&server.database)))
-            ),
-        ));
+            format!("ALTER_REPLICATION_SLOT {} (FAILOVER true); -- with the worker stopped, in {psql}", quoted_identifier(name)),
+        );
     }
-    Ok(findings)
+    Ok(())
+}
+
+/// Returns the slot's `failover` option, or `None` if it has none or the configuration wants none.
+async fn failover_option(server: &Server, what: &str) -> Result<Option<bool>> {
+    let settings = &server.config.postgres;
+    let sql = "SELECT (SELECT (to_jsonb(s)->>'failover')::boolean FROM pg_replication_slots s WHERE slot_name = $1)";
+    let option: Option<bool> = server.sql.client.one(what, sql, &[&settings.slot]).await?;
+    Ok(option.filter(|_| settings.failover != Some(false)))
 }
 
 /// Quotes a value of a connection string (PostgreSQL manual, "Connection Strings").
@@ -64,44 +72,233 @@ fn conninfo_value(value: &str) -> String {
     }
 }
 
-/// Reports a problem as a fault.
-pub(crate) fn fault(problem: StartProblem) -> Finding {
-    let ProblemDescription {
-        name,
-        needed,
-        error,
-    } = problem.explain();
-    Finding::of(Severity::Fault, name, &error.diagnostic(), needed)
+/// The reason why a failover to one standby server would lose the slot, and the fix.
+#[derive(serde::Serialize)]
+pub(crate) struct FailoverRisk {
+    pub host: String,
+    pub found: String,
+    pub fix: String,
 }
 
-/// Returns the finding for a problem, unless another part of `check` examines its subject.
-pub(crate) fn finding(problem: StartProblem, purpose: Purpose) -> Option<Finding> {
-    let severity = match &problem {
-        StartProblem::TableMissing(_) => return None,
-        StartProblem::PublicationAltered(_) => Severity::Warning,
-        // Recorded refusals of other kinds may stem from an earlier configuration.
-        StartProblem::Recorded(record) => {
-            let is_current = matches!(
-                record.kind(),
-                Some(Refusal::Poison | Refusal::Fence | Refusal::Gap)
-            );
-            (is_current || record.is_last_event_missing() || record.renamed_at().is_some())
-                .then_some(Severity::Fault)?
-        }
-        _ => Severity::Fault,
-    };
-    let mut finding = Finding {
-        severity,
-        ..fault(problem)
-    };
-    if finding.name == NOT_SET_UP {
-        finding.fix = match purpose {
-            Purpose::Cutover => {
-                "run `outbox-tailer cutover` with the --column or --flag that your pollers use; try it with --dry-run first"
-            }
-            _ => "run `outbox-tailer init`; to migrate from pollers, run `outbox-tailer cutover` instead; from Debezium, `outbox-tailer adopt CONNECTOR_FILE`",
-        }
-        .to_owned();
+/// Reads whether the standby's copy of the slot is synchronized (NULL if there is none), temporary or
+/// invalidated, and whether each of [`SYNC_SETTINGS`] is right (NULL if the role may not see it).
+const STANDBY_SQL: &str = r"
+SELECT (to_jsonb(s)->>'synced')::boolean, s.temporary IS TRUE, to_jsonb(s)->>'invalidation_reason', ARRAY[
+       (SELECT setting = 'on' FROM pg_settings WHERE name = 'sync_replication_slots'),
+       (SELECT setting = 'on' FROM pg_settings WHERE name = 'hot_standby_feedback'),
+       (SELECT setting <> '' FROM pg_settings WHERE name = 'primary_slot_name'),
+       (SELECT setting ~ '(^|\s)dbname\s*=|^postgres(ql)?://[^/]*/[^?]' FROM pg_settings WHERE name = 'primary_conninfo')]
+FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot_name = wanted.name";
+
+const SYNC_SETTINGS: [(&str, &str); 4] = [
+    ("sync_replication_slots", "on"),
+    ("hot_standby_feedback", "on"),
+    ("primary_slot_name", "'<its slot on the primary>'"),
+    (
+        "primary_conninfo",
+        "'<current value, plus dbname=postgres>'",
+    ),
+];
+
+/// Returns the risk on one standby, or `None` if it has a synchronized slot or its version cannot
+/// synchronize slots.
+async fn failover_risk(standby: &SqlSession, slot: &str) -> Result<Option<FailoverRisk>> {
+    if standby.version < SLOT_SYNC_VERSION {
+        return Ok(None);
     }
-    Some(finding)
+    let (synced, temporary, invalidation, are_right): (
+        Option<bool>,
+        bool,
+        Option<String>,
+        Vec<Option<bool>>,
+    ) = standby
+        .client
+        .one(READ_STANDBY, STANDBY_SQL, &[&slot])
+        .await?;
+    let mut steps = Vec::new();
+    let state = match (synced, invalidation) {
+        (Some(false), _) => {
+            steps.push(format!(
+                "SELECT pg_drop_replication_slot({});",
+                escape_literal(slot)
+            ));
+            "on this standby is left over from before a switchover and is not synchronized: the next failover may lose events"
+        }
+        (None, _) => "does not exist on this standby: a failover would lose it",
+        (_, Some(reason)) => {
+            &format!("is invalidated on this standby ({reason}): a failover would lose it")
+        }
+        _ if temporary => {
+            "is not fully synchronized to this standby yet: a failover now would lose it"
+        }
+        _ => return Ok(None),
+    };
+    let found = format!("replication slot {slot} {state}");
+    let settings = SYNC_SETTINGS.into_iter().zip(are_right);
+    let wrong =
+        Vec::from_iter(settings.filter_map(|(setting, is_right)| (!is_right?).then_some(setting)));
+    if !wrong.is_empty() {
+        steps.push(Platform::of(standby).await.reload_with(&wrong, ""));
+    }
+    let host = standby.endpoint.to_string();
+    let fix = if steps.is_empty() {
+        "wait a minute with the worker running, then see the standby's log; on an idle primary, run SELECT pg_log_standby_snapshot();".to_owned()
+    } else {
+        steps.join(" ") + " -- on " + &host
+    };
+    Ok(Some(FailoverRisk { host, found, fix }))
+}
+
+/// Checks all standby servers in `postgres.url` concurrently. Hosts that do not respond within
+/// `limit` are ignored.
+pub(crate) async fn failover_risks(
+    settings: &PostgresConfig,
+    limit: Duration,
+) -> Vec<FailoverRisk> {
+    let endpoints = postgres::endpoints(settings);
+    if endpoints.len() < 2 || settings.failover == Some(false) {
+        return Vec::new();
+    }
+    let mut settings = settings.clone();
+    settings.connect_timeout = settings.connect_timeout.min(limit);
+    let ask = async |endpoint| match postgres::connect_to(&settings, endpoint).await {
+        Ok((standby, true)) => failover_risk(&standby, &settings.slot).await.ok()?,
+        _ => None,
+    };
+    let limit = limit + settings.password_timeout();
+    let answers = join_all(
+        endpoints
+            .iter()
+            .map(|endpoint| timeout(limit, ask(endpoint))),
+    )
+    .await;
+    answers.into_iter().flatten().flatten().collect()
+}
+
+/// Checks the connected standby servers and the cluster manager, and notes further standbys.
+pub(super) async fn check_failover(
+    server: &Server,
+    standbys: &[SqlSession],
+    has_slot: bool,
+) -> Result<()> {
+    let slot = &server.config.postgres.slot;
+    // Another check reports a slot without the failover option.
+    if failover_option(server, "read the replication slots").await? == Some(true) {
+        for standby in standbys {
+            if let Some(FailoverRisk { host, found, fix }) = failover_risk(standby, slot).await? {
+                let needed = "a slot that the standby synchronizes from the primary";
+                server.report(
+                    Warning::StandbySlot,
+                    format!("standby {host}: {found}"),
+                    needed,
+                    fix,
+                );
+            }
+        }
+        // This is an upper bound, because tools such as pg_receivewal also use physical replication.
+        let sql = "SELECT greatest(
+                     (SELECT count(*) FROM pg_stat_replication r LEFT JOIN pg_replication_slots s ON s.active_pid = r.pid
+                      WHERE s.slot_type IS DISTINCT FROM 'logical' AND r.application_name <> $1 AND coalesce(r.state, 'streaming') IN ('streaming', 'catchup')),
+                     (SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'physical'))";
+        let attached: i64 = server
+            .sql
+            .client
+            .one(
+                "read the connected standby servers",
+                sql,
+                &[&APPLICATION_NAME],
+            )
+            .await?;
+        let reached = standbys.len() as i64;
+        if attached > reached {
+            server.report(
+                Note::StandbysNotAsked,
+                format!("could not verify on every standby server that replication slot {slot} survives a failover: up to {attached} may be attached, and {reached} could be reached through postgres.url"),
+                "a slot on each standby that is synced, not temporary and not invalidated",
+                format!("SELECT synced, temporary, invalidation_reason FROM pg_replication_slots WHERE slot_name = {}; -- on each standby; or add its host to postgres.url", escape_literal(slot)),
+            );
+        }
+    }
+    match server.platform {
+        Platform::Patroni => patroni(server, standbys, has_slot).await,
+        Platform::CloudNativePg => cloudnativepg(server).await,
+        _ => Ok(()),
+    }
+}
+
+/// Patroni drops every inactive slot that its configuration does not list, except for failover slots since version 4.1
+/// (`_drop_incorrect_slots` and `load_replication_slots` in patroni/postgresql/slots.py).
+async fn patroni(server: &Server, standbys: &[SqlSession], has_slot: bool) -> Result<()> {
+    let PostgresConfig { slot, failover, .. } = &server.config.postgres;
+    if server.sql.version >= SLOT_SYNC_VERSION && *failover != Some(false) {
+        server.report(
+            Note::PatroniSlot,
+            format!("Patroni manages this server, and its version is unknown: before 4.1, it drops failover slots such as {slot}"),
+            "Patroni 4.1 or later, and a callback that drops the former primary's slot after a switchover",
+            "\"Patroni\" in docs/cluster-managers.md",
+        );
+        return Ok(());
+    }
+    // Patroni turns hot_standby_feedback on while it has a permanent logical slot, and copies that slot to its standbys.
+    let has_feedback = server.text("hot_standby_feedback") != "off";
+    if has_slot && has_feedback {
+        for standby in standbys {
+            let sql = "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1)";
+            if standby.client.one(READ_STANDBY, sql, &[slot]).await? {
+                return Ok(());
+            }
+        }
+    }
+    let is_unknown = !has_slot || (has_feedback && standbys.is_empty());
+    let found = if is_unknown {
+        format!(
+            "drops replication slot {slot} unless it is a permanent slot, which can only be verified on a standby server in postgres.url"
+        )
+    } else {
+        format!(
+            "does not keep replication slot {slot} as a permanent slot: a restart can drop it, and a failover loses it"
+        )
+    };
+    // JSON is also YAML, and quotes any database name.
+    let entry = json!({ "slots": { slot: { "type": "logical", "database": server.database, "plugin": "pgoutput" } } });
+    server.report(
+        Warning::PatroniSlot.note_if(is_unknown),
+        format!("Patroni manages this server, and {found}"),
+        "an entry under `slots` in Patroni's dynamic configuration",
+        format!("once the slot exists, add this with `patronictl edit-config`: {entry}"),
+    );
+    Ok(())
+}
+
+/// All instances of a Cluster have the same settings, so the primary shows whether its standbys synchronize the slot
+/// ("Logical Decoding Slot Synchronization" in CloudNativePG's manual).
+async fn cloudnativepg(server: &Server) -> Result<()> {
+    let PostgresConfig { slot, failover, .. } = &server.config.postgres;
+    let (is_kept, parameters) = if server.sql.version >= SLOT_SYNC_VERSION {
+        (
+            server.text("sync_replication_slots") == "on"
+                && server.text("hot_standby_feedback") == "on"
+                && !server.text("synchronized_standby_slots").is_empty(),
+            "sync_replication_slots = 'on'",
+        )
+    } else {
+        (
+            server
+                .settings
+                .keys()
+                .any(|name| name.starts_with("pg_failover_slots.")),
+            "a pg_failover_slots parameter, which loads that extension,",
+        )
+    };
+    let has_standbys = "EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical')
+                        OR EXISTS (SELECT FROM pg_stat_replication WHERE usename = 'streaming_replica')";
+    if !is_kept && *failover != Some(false) && server.is_true(has_standbys).await? {
+        server.report(
+            Warning::CloudnativepgSlot.note_if(server.config.recover.automatic),
+            format!("CloudNativePG manages this server, and does not synchronize replication slot {slot} to its standby servers: a failover or a switchover can lose it"),
+            "synchronization of logical slots, or recover.automatic",
+            format!("in the Cluster, set spec.replicationSlots.highAvailability.synchronizeLogicalDecoding = true, and set hot_standby_feedback = 'on' and {parameters} under spec.postgresql.parameters"),
+        );
+    }
+    Ok(())
 }

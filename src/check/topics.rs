@@ -1,150 +1,380 @@
-//! Finds the topics that are selected by column values rather than named in the configuration.
+//! Checks the topics: their settings, whether `init` or the worker can create those that are missing,
+//! and whether they have lost acknowledged events.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use postgres_protocol::escape::{escape_identifier, escape_literal};
+use rdkafka::admin::ConfigResource;
 use tokio::time::timeout;
-use tokio_postgres::Client;
-use tokio_postgres::error::SqlState;
 
-use crate::check::finding::{Finding, Severity};
-use crate::config::{Config, qualified};
+use super::brokers::{Brokers, KafkaCheck};
+use super::kinds::{Fault, Warning};
+use super::routed_topics::RoutedTopics;
+use crate::config::TableConfig;
+use crate::core::event::{OnPoison, Time};
 use crate::core::plural::counted;
-use crate::core::quote;
-use crate::error::Result;
-use crate::outbox::topics::{
-    too_many_topics, topic_columns, topics_of_matching_rows, topics_of_rows,
-};
+use crate::error::{ErrorKind, Result};
+use crate::kafka::{self, Cluster, tools, witness};
+use crate::kafka::{client::REQUEST_TIMEOUT, cluster::TopicConfigs};
 use crate::postgres;
-use crate::postgres::catalog::columns::read_columns;
-use crate::postgres::catalog::members::MemberSql;
-use crate::state::{audit, position};
+use crate::state::lost_topics::{self, TopicNotes};
 
-const TIME_LIMIT: Duration = Duration::from_secs(10);
-/// The number of rows sampled from each table, as in `outbox::topics`.
-const ROWS: u32 = 100_000;
+/// The broker default of `max.message.bytes`.
+const DEFAULT_LIMIT_BYTES: usize = 1_048_588;
+const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
+const OFFSETS_TIME_LIMIT: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Default)]
-pub(crate) struct RoutedTopics {
-    /// The topics of the rows that are stored in the outbox.
-    pub stored: BTreeSet<String>,
-    /// The topics that events have already been published to.
-    pub published: BTreeSet<String>,
-}
-
-/// Returns the topics that column values select. Connection errors are ignored, because other
-/// checks report them.
-pub(crate) async fn routed_topics(config: &Config, findings: &mut Vec<Finding>) -> RoutedTopics {
-    if !config.kafka.has_dynamic_topics {
-        return RoutedTopics::default();
-    }
-    let mut routed = timeout(TIME_LIMIT, query(config, findings))
-        .await
-        .ok()
-        .and_then(Result::ok)
-        .unwrap_or_default();
-    let found = routed.stored.union(&routed.published).count();
-    let most = config.kafka.topics_max;
-    if found > most {
-        let needed = format!("at most {}", counted(most, "topic"));
-        let fix = "correct `topic` in [[outbox]], or raise kafka.topics_max";
-        findings.push(Finding::fault(
-            "topics_max",
-            too_many_topics(config, found),
-            needed,
-            fix,
-        ));
-        routed = RoutedTopics::default();
-    }
-    routed
-}
-
-async fn query(config: &Config, findings: &mut Vec<Finding>) -> Result<RoutedTopics> {
-    let sql = postgres::connect(&config.postgres).await?;
-    let stored = topics_of_rows(&sql.client, config).await;
-    if stored
-        .as_ref()
-        .is_err_and(|e| e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()))
-    {
-        findings.extend(unreadable_columns(&sql.client, config).await);
-    }
-    let row = position::read(&sql.client, &config.postgres.slot)
-        .await
-        .ok()
-        .flatten();
-    let before = row.map_or(BTreeSet::new(), |row| {
-        row.discovered_topics(config).into_iter().collect()
-    });
-    let mut stored = stored.unwrap_or_default();
-    // A role that cannot read the ids gets the topics of all rows.
-    if let Ok(Some(needed)) = topics_of_unskipped_rows(&sql.client, config).await {
-        stored.retain(|topic| needed.contains(topic));
-    }
-    Ok(RoutedTopics {
-        stored,
-        published: before,
-    })
-}
-
-/// Returns the topics of the stored rows that no operator has skipped, or `None` if no event was ever skipped.
-async fn topics_of_unskipped_rows(
-    client: &Client,
-    config: &Config,
-) -> Result<Option<BTreeSet<String>>> {
-    let slot = &config.postgres.slot;
-    if audit::skips(client, slot).await?.is_empty() {
-        return Ok(None);
-    }
-    let unskipped = format!(
-        "NOT {}",
-        audit::is_skipped(&escape_literal(slot), "r.outbox_tailer_id")
-    );
-    let mut topics = BTreeSet::new();
-    for table in config
-        .tables
-        .iter()
-        .filter(|table| table.topic.fixed().is_none())
-    {
-        let columns = read_columns(client, table).await?;
-        let is_member = table.member(&table.id).is_some();
-        let exists = |id: &&String| is_member || columns.iter().any(|column| column.name == **id);
-        let Some(id) = table.id.0.iter().find(exists) else {
-            return Ok(None);
+/// Reads and checks the settings of the existing topics.
+pub(super) async fn settings(check: &KafkaCheck, brokers: &Brokers) {
+    let unknown = |topic: &str, why: &str| {
+        let consequence = if check.witness_topic() == Some(topic) {
+            "cannot verify that this witness topic is compacted"
+        } else {
+            "its size limit stays unknown until the broker rejects an event"
         };
-        let members = MemberSql::read(client, table).await?;
-        let id = format!(", {} AS outbox_tailer_id", members.value(id));
-        let from = members.topic_sample(table, &id, ROWS);
-        topics.extend(
-            topics_of_matching_rows(client, config, &table.topic, &from, &unskipped).await?,
+        check.findings.add(
+            Warning::TopicSettingsDenied,
+            format!("could not read the configuration of topic {topic} ({why}): {consequence}"),
+            "the DescribeConfigs ACL on the topic",
+            check.allow(topic, false),
+        );
+    };
+    let names = Vec::from_iter(brokers.replicas.keys().cloned());
+    let cluster = Cluster::new(&check.config.kafka);
+    match cluster
+        .describe_configs(&names, REQUEST_TIMEOUT, "no answer from Kafka")
+        .await
+    {
+        Ok(TopicConfigs::Described(described)) => {
+            for ((name, replicas), described) in brokers.replicas.iter().zip(described) {
+                match described {
+                    // This is the response to a user without the DescribeConfigs ACL.
+                    Ok(settings) if settings.entries.is_empty() => {
+                        unknown(name, "the broker returns no settings to this user")
+                    }
+                    Ok(settings) => topic_settings(check, name, *replicas, &settings),
+                    Err(e) => unknown(name, &e.to_string()),
+                }
+            }
+        }
+        Ok(TopicConfigs::Unsupported) => {
+            check.findings.add(
+                Warning::TopicSettingsUnsupported,
+                "the brokers do not support DescribeConfigs, so the topics' size limits, retention, cleanup policy and min.insync.replicas are unknown: an oversized event is detected only when a broker rejects it",
+                "event topics that are not compacted, a witness topic that is, and dead letters that do not expire",
+                "verify these settings with the service's own tools",
+            );
+            for (name, replicas) in &brokers.replicas {
+                replication(check, name, *replicas, None);
+            }
+        }
+        Ok(TopicConfigs::NoLogin) => unknown(
+            &names[0],
+            "the admin client does not support OAuth tokens from a file or a command",
+        ),
+        Err(e) => unknown(&names[0], &e.line()),
+    }
+}
+
+fn topic_settings(
+    check: &KafkaCheck,
+    name: &str,
+    replicas: (usize, usize),
+    settings: &ConfigResource,
+) {
+    let KafkaCheck {
+        config, findings, ..
+    } = check;
+    let text = |setting| {
+        settings
+            .get(setting)
+            .and_then(|entry| entry.value.as_deref())
+            .unwrap_or_default()
+    };
+    let alter = |setting: &str| tools::alter_topic(&config.kafka, name, setting.to_owned());
+    // Redpanda has no such setting.
+    replication(
+        check,
+        name,
+        replicas,
+        text("min.insync.replicas").parse().ok(),
+    );
+    if text("unclean.leader.election.enable") == "true" {
+        let found = format!(
+            "topic {name} allows an out-of-sync replica to become leader: acknowledged events can be lost"
+        );
+        let needed = "unclean.leader.election.enable=false";
+        findings.add(Warning::UncleanElection, found, needed, alter(needed));
+    }
+    let policy = text("cleanup.policy");
+    let is_compacted = policy.contains("compact");
+    if check.witness_topic() == Some(name) {
+        // With `compact,delete`, retention applies to compacted segments too (Kafka, "Topic Configs").
+        let state = match (is_compacted, policy.contains("delete")) {
+            (false, _) => "is not compacted",
+            (_, true) => &format!("has cleanup.policy={policy}"),
+            _ => return,
+        };
+        let found = format!(
+            "witness topic {name} {state}: its last record can expire, and a restored database then goes unnoticed"
+        );
+        let needed = "cleanup.policy=compact";
+        return findings.add(Warning::WitnessTopic, found, needed, alter(needed));
+    }
+    if is_compacted {
+        let found = format!("topic {name} is compacted: only the last event of each key is kept");
+        let needed = "cleanup.policy=delete";
+        let fix = format!("{}  # events then expire after retention.ms", alter(needed));
+        findings.add(Warning::TopicCompacted, found, needed, fix);
+    }
+    if config.dead_letter_topics().any(|topic| topic == name)
+        && let Some(limit) = ["retention.ms", "retention.bytes"]
+            .into_iter()
+            .find(|limit| !matches!(text(limit), "-1" | ""))
+    {
+        findings.add(
+            Warning::DeadLetterRetention,
+            format!("dead-letter topic {name} deletes old records ({limit} is {}), possibly before anyone has handled them", text(limit)),
+            "unlimited retention, or enough time to handle every dead letter",
+            alter("retention.ms=-1,retention.bytes=-1"),
         );
     }
-    Ok(Some(topics))
+    let limit = text("max.message.bytes")
+        .parse()
+        .unwrap_or(DEFAULT_LIMIT_BYTES);
+    let outcome = if config.outboxes().any(|table| halts_at(table, name)) {
+        "a larger event halts the worker"
+    } else {
+        "a larger event is parked or dead-lettered"
+    };
+    if let Some(given) = config.kafka.properties.get("message.max.bytes")
+        && let Ok(given) = given.parse::<usize>()
+        && given < limit
+    {
+        findings.add(
+            Warning::ClientSizeLimit,
+            format!("message.max.bytes in kafka.properties is {given}, although topic {name} accepts {limit} bytes: {outcome}"),
+            "message.max.bytes in [kafka.properties] at least as large as the topic's max.message.bytes",
+            "remove message.max.bytes from [kafka.properties]; the worker then uses the topics' limits",
+        );
+    }
+    // After an outage, records that carry their commit time are as old as the outage.
+    if let Ok(ms @ ..WEEK_MS) = text("message.timestamp.before.max.ms").parse()
+        && config
+            .outboxes()
+            .any(|table| table.topic.may_route_to(name) && table.timestamp != Time::Produce)
+    {
+        findings.add(
+            Warning::TopicTimeLimit,
+            format!("topic {name} rejects record timestamps that are more than {} s old: after a longer outage, the worker halts at the first event of the backlog", ms / 1000),
+            "message.timestamp.before.max.ms above the longest expected outage, or timestamp = \"produce\"",
+            alter("message.timestamp.before.max.ms=9223372036854775807"),
+        );
+    }
+    if limit < DEFAULT_LIMIT_BYTES {
+        findings.add(
+            Warning::TopicSizeLimit,
+            format!("topic {name} accepts at most {limit} bytes (max.message.bytes): {outcome}"),
+            &format!("at least the broker default of {DEFAULT_LIMIT_BYTES} bytes"),
+            alter(&format!("max.message.bytes={DEFAULT_LIMIT_BYTES}")),
+        );
+    }
 }
 
-/// Returns a note that the role cannot read the topic columns. It is not a fault, because the
-/// worker does not read the table.
-async fn unreadable_columns(client: &Client, config: &Config) -> Option<Finding> {
-    let role: String = client
-        .query_one("SELECT quote_ident(current_user)", &[])
-        .await
-        .ok()?
-        .get(0);
-    let grants = config.tables.iter().filter(|table| table.topic.fixed().is_none()).map(|table| {
-        let schema = escape_identifier(&table.schema);
-        let columns = topic_columns(table);
-        let name = qualified(table);
-        quote::sql(&format!(
-            "GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT SELECT ({columns}) ON {name} TO {role};"
-        ))
-    });
-    Some(Finding::new(
-        Severity::Note,
-        "topics_unchecked",
-        format!(
-            "role {role} cannot read the columns that determine the topic: topics that have not received an event yet are not checked"
+/// Returns whether an unpublishable event of `table` for `topic` halts the worker.
+fn halts_at(table: &TableConfig, topic: &str) -> bool {
+    table.topic.may_route_to(topic) && table.on_poison == OnPoison::Stop
+}
+
+/// Checks the topic's replication factor, and its in-sync replicas against `min.insync.replicas` if that is known.
+fn replication(
+    check: &KafkaCheck,
+    name: &str,
+    (replicas, in_sync): (usize, usize),
+    min_insync: Option<usize>,
+) {
+    let KafkaCheck {
+        config, findings, ..
+    } = check;
+    let set_min = |found, needed, min: usize| {
+        let fix = tools::alter_topic(&config.kafka, name, format!("min.insync.replicas={min}"));
+        findings.add(
+            Warning::MinInsyncReplicas,
+            format!("topic {name} {found}"),
+            needed,
+            fix,
+        );
+    };
+    let usual = "min.insync.replicas 2 with replication factor 3";
+    match min_insync {
+        Some(min) if min > replicas => set_min(
+            format!("has replication factor {replicas}, but min.insync.replicas is {min}: older brokers reject every write, and newer ones require only the replicas that exist"),
+            "min.insync.replicas below the replication factor",
+            replicas.saturating_sub(1).max(1),
         ),
-        "the SELECT privilege on these columns, or the login of the table's owner",
-        Vec::from_iter(grants).join(" "),
-    ))
+        Some(min) if in_sync < min => findings.add(
+            Fault::ReplicasInSync,
+            format!("a partition of topic {name} has {}, but min.insync.replicas is {min}: events for it cannot be published", counted(in_sync, "in-sync replica")),
+            &counted(replicas, "in-sync replica"),
+            "start the brokers that are down",
+        ),
+        _ if replicas < 3 => findings.add(
+            Warning::ReplicationFactor,
+            format!("topic {name} has replication factor {replicas}: if a broker fails, events can be lost or delayed"),
+            "replication factor 3, min.insync.replicas 2",
+            "add replicas to the topic's partitions with kafka-reassign-partitions.sh",
+        ),
+        Some(min @ ..2) => set_min(format!("can acknowledge an event that only one broker has stored (min.insync.replicas is {min})"), usual, 2),
+        Some(min) if min == replicas => set_min(
+            format!("rejects writes while any one of its replicas is down (min.insync.replicas is {min}, replication factor {replicas})"),
+            usual,
+            2,
+        ),
+        _ => {}
+    }
+}
+
+/// Reports missing topics. `is_set_up` means that `init` has been run, so the topics that it creates
+/// should exist.
+pub(super) async fn missing(
+    check: &KafkaCheck,
+    routed: &RoutedTopics,
+    brokers: &Brokers,
+    is_set_up: bool,
+) {
+    let KafkaCheck {
+        config, findings, ..
+    } = check;
+    let kafka = &config.kafka;
+    // Kafka does not reveal whether a topic exists to a user who may not describe it, so it may
+    // still have to be created.
+    let hidden = check.witness_topic().filter(|topic| {
+        !is_set_up
+            && !brokers.replicas.contains_key(*topic)
+            && !brokers.missing.iter().any(|missing| missing == topic)
+    });
+    for topic in brokers.missing.iter().map(String::as_str).chain(hidden) {
+        let create = tools::command(kafka, "kafka-topics.sh")
+            .flag("--create")
+            .option("--topic", topic);
+        // The command asks for no more replicas than there are brokers.
+        let by_hand = |partitions: u32| {
+            let in_sync = if brokers.count >= 3 {
+                " --config min.insync.replicas=2"
+            } else {
+                ""
+            };
+            format!(
+                "{create} --partitions {partitions} --replication-factor {}{in_sync}",
+                brokers.count.clamp(1, 3)
+            )
+        };
+        // `tried` is the result of a validate-only creation request.
+        let created_by_init = |shown: &str, tried: Result<()>, should_exist, by_hand| {
+            let (found, fix) = match tried {
+                Err(e) => (
+                    format!(
+                        "the topic does not exist and cannot be created: {}",
+                        e.cause()
+                    ),
+                    by_hand,
+                ),
+                _ if should_exist => (
+                    format!("topic {shown} does not exist"),
+                    "run `outbox-tailer init` to create it".to_owned(),
+                ),
+                _ => return,
+            };
+            findings.add(Fault::TopicMissing, found, "an existing topic", fix);
+        };
+        let absent = format!("topic {topic} does not exist");
+        let is_stored = routed.stored.contains(topic);
+        let is_configured = !routed.all.contains(topic);
+        if check.witness_topic() == Some(topic) {
+            if is_set_up {
+                let needed = "the witness topic, where the worker keeps a copy of its position";
+                findings.add(
+                    Fault::WitnessTopic,
+                    format!("witness {absent}"),
+                    needed,
+                    "run `outbox-tailer init`",
+                );
+            } else if kafka.tokens.is_none() // the admin client cannot use these tokens, which `init` reports
+                && let Ok(Some(code)) = witness::creation_error(config, topic).await
+            {
+                findings.add(
+                    Fault::WitnessTopic,
+                    format!("witness {absent}, and the Kafka user cannot create it: {code}"),
+                    "the Create ACL on the topic, or a topic that is created in advance",
+                    format!("{create} --partitions 1 --config cleanup.policy=compact"),
+                );
+            }
+        } else if config.dead_letter_topics().any(|letters| letters == topic) {
+            let tried = kafka::validate_dead_letter_topic(kafka, topic).await;
+            let by_hand = by_hand(1) + " --config retention.ms=-1";
+            created_by_init(
+                &format!("{topic} (for dead letters)"),
+                tried,
+                is_set_up,
+                by_hand,
+            );
+        } else if let Some(why) = kafka::collision(kafka, topic).await {
+            let halts = is_stored && config.tables.iter().any(|table| halts_at(table, topic));
+            findings.add(
+                Warning::TopicMissing.fault_if(is_configured || halts),
+                format!("an event for topic {topic} cannot be published: {why}"),
+                "a topic name that does not collide with an existing one",
+                "use the spelling of the existing topic in the outbox rows or in [[outbox]]",
+            );
+        } else if kafka.new_topics.is_some() {
+            // The worker creates the topics that column values select.
+            let tried = kafka::validate_topic(kafka, topic).await;
+            created_by_init(topic, tried, is_set_up && is_configured, by_hand(6));
+        } else if is_configured {
+            let needed =
+                "every configured topic; topics are created only if kafka.new_topics is set";
+            findings.add(Fault::TopicMissing, absent, needed, by_hand(6));
+        } else {
+            let source = if is_stored {
+                "rows in the outbox are routed to it"
+            } else {
+                "earlier events were published to it"
+            };
+            findings.add(
+                Warning::TopicMissing.fault_if(is_stored),
+                format!("{absent}, but {source}: publishing stops at the next event for this topic"),
+                "every topic that events are routed to, or kafka.new_topics so that the worker creates them",
+                by_hand(6),
+            );
+        }
+    }
+    if kafka.has_dynamic_topics
+        && let Err(why) = kafka::validate_new_topics(kafka).await
+        && why.kind == ErrorKind::Usage
+    {
+        let needed = "settings with which Kafka can create a topic";
+        findings.add(
+            Fault::NewTopics,
+            why.cause(),
+            needed,
+            "correct kafka.new_topics",
+        );
+    }
+}
+
+/// Reports each topic that has lost events. Other checks report an unreachable server.
+pub(super) async fn lost(check: &KafkaCheck) {
+    let config = &check.config;
+    let read = async {
+        let sql = postgres::connect(&config.postgres).await?;
+        TopicNotes::read(&sql.client, config, &config.postgres.slot).await
+    };
+    if let Ok(Ok(notes)) = timeout(OFFSETS_TIME_LIMIT, read).await {
+        for topic in notes.compare(config, OFFSETS_TIME_LIMIT).await.lost {
+            let loss = lost_topics::describe(&Vec::from_iter(config.outboxes().cloned()), &topic);
+            let needed = "a topic that still contains the events it has acknowledged";
+            check
+                .findings
+                .explain(Warning::TopicLostEvents, &loss, needed);
+        }
+    }
 }

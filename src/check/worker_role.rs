@@ -1,20 +1,18 @@
-//! Grants the worker's role the privileges that [`grants`] lists for `run`, and reports what the
+//! Grants the worker's role the privileges that [`super::grants`] lists for `run`, and reports what the
 //! current role cannot give it. Nothing is revoked, because other commands and slots may share the role.
 
-use std::collections::BTreeSet;
-
 use serde::Serialize;
-use tokio_postgres::Client;
-use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, error::SqlState};
 
-use crate::check::finding::{Finding, Severity};
-use crate::check::grants;
-use crate::check::server::InspectedServer;
-use crate::core::{Diagnostic, quote};
+use super::finding::Finding;
+use super::grants::{Purpose, RolePrivileges};
+use super::kinds::{Fault, Note};
+use super::server::{REPLICATION_ADVICE, Server};
+use crate::core::{Diagnostic, quote::quoted_identifier};
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
-use crate::postgres::{self, sql_error};
-use crate::setup::init::Init;
+use crate::postgres::{CouldNot, Query};
+use crate::{setup::init::InitOptions, state::context::Context};
 
 /// What a command has done for the worker's role.
 #[derive(Serialize)]
@@ -26,141 +24,112 @@ pub(crate) struct WorkerGrants {
     missing: Vec<Finding>,
 }
 
-/// The attributes of a role, which GRANT cannot give.
-struct Attributes {
-    can_log_in: bool,
-    can_replicate: bool,
+/// Whether row-level security applies to `$ROLE` on table `c` (PostgreSQL manual, "Row Security Policies").
+const HAS_ROW_SECURITY: &str = "
+c.relrowsecurity AND (c.relforcerowsecurity OR NOT pg_has_role($ROLE, c.relowner, 'USAGE'))
+AND NOT (SELECT rolbypassrls OR rolsuper FROM pg_roles WHERE rolname = $ROLE)";
+
+/// Returns whether the role can log in and whether it can replicate, or `None` if it does not exist.
+async fn attributes(client: &Client, role: &str) -> Result<Option<(bool, bool)>> {
+    let sql = "SELECT r.rolcanlogin, r.rolreplication OR r.rolsuper OR EXISTS (
+                 SELECT FROM pg_roles g WHERE g.rolname = 'rds_replication' AND pg_has_role(r.oid, g.oid, 'MEMBER'))
+               FROM pg_roles r WHERE r.rolname::text = $1";
+    client
+        .optional("read the attributes of the worker's role", sql, &[&role])
+        .await
 }
 
-impl Attributes {
-    async fn of(client: &Client, role: &str) -> Result<Option<Self>> {
-        let sql = "SELECT r.rolcanlogin, r.rolreplication OR r.rolsuper OR EXISTS (
-                     SELECT FROM pg_roles g WHERE g.rolname = 'rds_replication' AND pg_has_role(r.oid, g.oid, 'MEMBER'))
-                   FROM pg_roles r WHERE r.rolname::text = $1";
-        let row = client.query_opt(sql, &[&role]).await;
-        let row =
-            row.map_err(|e| sql_error("could not read the attributes of the worker's role", e))?;
-        Ok(row.map(|row| Attributes {
-            can_log_in: row.get(0),
-            can_replicate: row.get(1),
-        }))
-    }
-
-    fn finding(&self, role: &str) -> Option<Finding> {
-        let needed = "a login role with REPLICATION";
-        let who = "requires a superuser or the managed service's admin role; on RDS and Aurora, GRANT rds_replication to the role instead";
-        if !self.can_log_in {
-            return Some(Finding::new(
-                Severity::Note,
-                "role_login",
-                format!(
-                    "role {role} cannot log in, and its members do not inherit the REPLICATION attribute"
-                ),
-                needed,
-                format!(
-                    "create each role that the worker logs in as with LOGIN REPLICATION IN ROLE {role}"
-                ),
-            ));
-        }
-        (!self.can_replicate).then(|| {
-            Finding::fault(
-                "role_replication",
-                format!("role {role} lacks the REPLICATION attribute, which GRANT cannot give"),
-                needed,
-                format!("ALTER ROLE {role} REPLICATION; -- {who}"),
-            )
-        })
-    }
+fn name<'a>(ctx: &Context<'a>, args: &'a InitOptions) -> Option<&'a str> {
+    args.worker_role
+        .as_deref()
+        .or(ctx.config.postgres.worker_role.as_deref())
 }
 
-fn name<'a>(init: &Init<'a>) -> Option<&'a str> {
-    let configured = init.config.postgres.worker_role.as_deref();
-    init.args.worker_role.as_deref().or(configured)
-}
-
-fn no_such_role(role: &str) -> Diagnostic {
-    let role = quote::quoted_identifier(role);
-    Diagnostic::new(format!("the worker's role {role} does not exist")).with_hint(format!(
+/// Describes the problem if the worker's role is named and does not exist.
+pub(super) async fn missing(client: &Client, role: Option<&str>) -> Result<Option<Diagnostic>> {
+    let role = match role {
+        Some(role) if attributes(client, role).await?.is_none() => quoted_identifier(role),
+        _ => return Ok(None),
+    };
+    Ok(Some(Diagnostic::new(format!("the worker's role {role} does not exist")).with_hint(format!(
         "correct --worker-role or postgres.worker_role, or have a superuser run `CREATE ROLE {role} LOGIN REPLICATION;`"
-    ))
+    ))))
 }
 
 /// Fails if the worker's role is named and does not exist.
-pub(crate) async fn require(init: &Init<'_>) -> Result<()> {
-    match name(init) {
-        Some(role) if Attributes::of(&init.sql.client, role).await?.is_none() => {
-            Err(Error::usage(no_such_role(role)))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Works like [`require`], for `check`.
-pub(super) async fn check(server: &InspectedServer<'_>) -> Result<Option<Finding>> {
-    let Some(role) = &server.config.postgres.worker_role else {
-        return Ok(None);
-    };
-    let exists = Attributes::of(&server.sql.client, role).await?.is_some();
-    let needed = "the role that postgres.worker_role names";
-    Ok((!exists).then(|| Finding::of(Severity::Fault, "worker_role", &no_such_role(role), needed)))
+pub(crate) async fn require(ctx: &Context<'_>, args: &InitOptions) -> Result<()> {
+    let missing = missing(ctx.client(), name(ctx, args)).await?;
+    missing.map(Error::usage).map_or(Ok(()), Err)
 }
 
 /// Grants the missing privileges if the worker's role is named, and prints them. Schema
 /// `outbox_tailer` must exist, except in a dry run.
-pub(crate) async fn grant(init: &Init<'_>) -> Result<Option<WorkerGrants>> {
-    let Some(name) = name(init) else {
+pub(crate) async fn grant(ctx: &Context<'_>, args: &InitOptions) -> Result<Option<WorkerGrants>> {
+    let Some(name) = name(ctx, args) else {
         return Ok(None);
     };
-    let config = init.config;
-    let server = InspectedServer::new(config, postgres::connect(&config.postgres).await?).await?;
+    let server = Server::connect(ctx.config).await?;
     let client = &server.sql.client;
-    let role = quote::quoted_identifier(name);
-    let statement = |privileges: &String| format!("GRANT {privileges} TO {role};");
+    let role = quoted_identifier(name);
+    let worker = RolePrivileges::new(&server, Purpose::Run, Some(name));
 
-    let mut granted = grants::lacked_by_worker(&server, name).await?;
+    let mut granted = worker.lacked_by_worker().await?;
     let mut denied = Vec::new();
-    if init.args.dry_run {
+    if ctx.dry_run {
         for privileges in &granted {
-            out_sql!("{}", statement(privileges));
+            out_sql!("{}", worker.grant(privileges));
         }
     } else if !granted.is_empty() {
         // One transaction is the usual case. Otherwise, grant as much as possible.
-        if !try_grant(client, &granted.iter().map(statement).collect::<String>()).await? {
+        if !try_grant(client, &worker.grants(&granted)).await? {
             for privileges in &granted {
-                try_grant(client, &statement(privileges)).await?;
+                try_grant(client, &worker.grant(privileges)).await?;
             }
         }
         // Without the grant option, GRANT can also succeed with only a warning (PostgreSQL manual, "GRANT").
-        denied = grants::lacked_by_worker(&server, name).await?;
+        denied = worker.lacked_by_worker().await?;
         let object = |privileges: &str| Some(privileges.split_once(" ON ")?.1.to_owned());
-        let incomplete: BTreeSet<_> = denied.iter().map(|privileges| object(privileges)).collect();
-        granted.retain(|privileges| !incomplete.contains(&object(privileges)));
+        granted.retain(|wanted| denied.iter().all(|lacked| object(lacked) != object(wanted)));
         for privileges in &granted {
             outln!("granted {privileges} to role {role}");
         }
     }
 
-    let attributes = Attributes::of(client, name).await?;
-    let mut missing = Vec::from_iter(attributes.and_then(|found| found.finding(&role)));
+    let needed = "a login role with REPLICATION";
+    match attributes(client, name).await? {
+        Some((false, _)) => server.report(
+            Note::RoleLogin,
+            format!("role {role} cannot log in, and its members do not inherit the REPLICATION attribute"),
+            needed,
+            format!("create each role that the worker logs in as with LOGIN REPLICATION IN ROLE {role}"),
+        ),
+        Some((_, false)) => server.report(
+            Fault::RoleReplication,
+            format!("role {role} lacks the REPLICATION attribute, which GRANT cannot give"),
+            needed,
+            format!("ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}"),
+        ),
+        _ => {}
+    }
     if !denied.is_empty() {
-        missing.push(Finding::fault(
-            "privileges",
+        server.report(
+            Fault::Privileges,
             format!(
                 "role {} cannot grant these privileges to role {role}: {}",
                 server.role,
                 denied.join("; ")
             ),
             "the privileges that `outbox-tailer run` uses",
-            Vec::from_iter(denied.iter().map(statement)).join(" ")
-                + " -- as the owner of each object",
-        ));
+            worker.grants(&denied) + " -- as the owner of each object",
+        );
     }
-    missing.extend(grants::hidden_from_worker(&server, name).await?);
-    for finding in &missing {
-        let Finding { found, fix, .. } = finding;
-        match finding.severity {
-            Severity::Note => outln!("note: {found}; {fix}"),
-            _ => outln!("warning: the worker cannot run yet: {found}; to fix this: {fix}"),
+    worker.check_row_security(HAS_ROW_SECURITY).await?;
+    let missing = server.findings.take();
+    for finding @ Finding { found, fix, .. } in &missing {
+        if finding.is_fault() {
+            outln!("warning: the worker cannot run yet: {found}; to fix this: {fix}");
+        } else {
+            outln!("note: {found}; {fix}");
         }
     }
     Ok(Some(WorkerGrants {
@@ -173,11 +142,9 @@ pub(crate) async fn grant(init: &Init<'_>) -> Result<Option<WorkerGrants>> {
 /// Returns `false` if the current role may not run the statements.
 async fn try_grant(client: &Client, statements: &str) -> Result<bool> {
     match client.batch_execute(statements).await {
-        Ok(()) => Ok(true),
         Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Ok(false),
-        Err(e) => Err(sql_error(
-            "could not grant privileges to the worker's role",
-            e,
-        )),
+        result => result
+            .map(|()| true)
+            .could_not("grant privileges to the worker's role"),
     }
 }

@@ -8,8 +8,20 @@ use crate::core::Diagnostic;
 use crate::state::verification::VerificationStatus;
 
 /// The current activity of a worker.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum WorkerState {
     #[default]
     Starting,
@@ -43,17 +55,7 @@ impl WorkerState {
 
     /// Returns the name used in the metrics, `/readyz` and `/status.json`.
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            WorkerState::Starting => "starting",
-            WorkerState::Standby => "standby",
-            WorkerState::CatchingUp => "catching_up",
-            WorkerState::Streaming => "streaming",
-            WorkerState::Blocked => "blocked",
-            WorkerState::Disconnected => "disconnected",
-            WorkerState::Recovering => "recovering",
-            WorkerState::Refused => "refused",
-            WorkerState::Stopping => "stopping",
-        }
+        self.into()
     }
 
     pub(crate) fn is_ready(self) -> bool {

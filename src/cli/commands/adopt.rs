@@ -187,12 +187,12 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     };
     let init = Init::connect(config, &settings).await?;
     let mut adoption = Adoption { plan, init };
-    worker_role::require(&adoption.init).await?;
+    worker_role::require(&adoption.init, adoption.init.args).await?;
     adoption.init.refuse_other_stream().await?;
     let slot = adoption.slot().await?;
     if adoption.init.row().await?.is_some() {
         adoption.check_no_other_client().await?;
-        worker_role::grant(&adoption.init).await?;
+        worker_role::grant(&adoption.init, adoption.init.args).await?;
         return print(&format!(
             "replication slot {} is already adopted; start the worker with `outbox-tailer run`\n",
             plan.slot
@@ -222,7 +222,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     settings_verdict?;
     adoption.init.validate_new_topics().await?;
     adoption.init.create_topics_and_schema().await?;
-    worker_role::grant(&adoption.init).await?;
+    worker_role::grant(&adoption.init, adoption.init.args).await?;
     adoption.init.create_publication().await?;
     if args.dry_run {
         outln!(

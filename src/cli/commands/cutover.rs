@@ -78,7 +78,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     };
     init.ownership_column = Some(&column);
     require_replication(config).await?;
-    worker_role::require(&init).await?;
+    worker_role::require(&init, init.args).await?;
     init.refuse_other_stream().await?;
     let unlimited = init
         .sql
@@ -91,7 +91,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     }
     if let Some(id) = &args.after_id {
         after_id::cutover(&mut init, args, id).await?;
-        return worker_role::grant(&init).await.map(drop);
+        return worker_role::grant(&init, init.args).await.map(drop);
     }
     if args.for_good {
         return permanent::make_permanent(&init).await;
@@ -135,7 +135,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         let is_ours = ownership.phase == OwnershipPhase::Streaming;
         if is_ours {
             if stands && is_done(&init, ownership, &tables).await? {
-                return worker_role::grant(&init).await.map(drop);
+                return worker_role::grant(&init, init.args).await.map(drop);
             }
             rerun::require_stream_caught_up(&init).await?;
             if args.drain {
@@ -158,13 +158,13 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         create_slot(&mut init, args, &tables).await?;
     }
     if args.dry_run {
-        worker_role::grant(&init).await?;
+        worker_role::grant(&init, init.args).await?;
         return print_plan(&init, args, &tables).await;
     }
     if needs_trigger {
         install_trigger(&init, args, &tables, keys_move).await?;
     }
-    worker_role::grant(&init).await?;
+    worker_role::grant(&init, init.args).await?;
     let mut ownership = read_ownership(&init).await?;
     delivery_timestamps::set_remaining_timestamps(&init, args, &tables).await?;
     for hold in tables.iter().filter_map(CutoverTable::hold_delayed_sql) {

@@ -5,43 +5,38 @@
 //! worker. PostgreSQL drops the copy when the connection ends. The real slot and the position row
 //! do not change, so a running worker is unaffected.
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::time::Duration;
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use postgres_protocol::escape::escape_literal;
 use serde::{Serialize, Serializer};
 use tokio::time::timeout;
-use tokio_postgres::Client;
 
 use crate::cli::args::PeekArgs;
-use crate::config::{Config, KafkaConfig};
-use crate::core::avro::schema_id;
-use crate::core::driver::{IgnoreReason, Outcome, Report};
-use crate::core::pgoutput::texts;
-use crate::core::plural::counted;
-use crate::core::quarantine::QuarantinedEvent;
-use crate::core::quote;
-use crate::core::router::{Limits, Record, TopicMetadata, Unpublishable};
+use crate::config::Config;
+use crate::core::driver::{self, IgnoreReason, Outcome};
+use crate::core::router::{Record, Unpublishable};
 use crate::core::routing::{Router, RouterOptions};
 use crate::core::schemas::{InputKind, encode_column_key};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::{Lsn, Relay, RelayError, Sources, UnpublishableEvent};
+use crate::core::{
+    avro::schema_id, pgoutput::texts, plural::counted, quarantine::QuarantinedEvent, quote,
+};
 use crate::error::{Error, Refusal, Result, from_relay_error};
 use crate::kafka::{self, ClusterMetadata, TopicDescription};
+use crate::outbox::records::unlimited_topic;
 use crate::outbox::schemas::{FetchError, SchemaFetcher};
-use crate::output::{print, visible};
-use crate::postgres;
-use crate::postgres::catalog::slot::read_slot;
+use crate::output::{Report, print, visible};
 use crate::postgres::catalog::tables::{add_unstored, tables};
-use crate::postgres::encoding::Utf8Converter;
-use crate::postgres::replication::{self, Protocol, ReplicationStream, StreamMessage};
+use crate::postgres::replication::{Protocol, ReplicationStream, StreamMessage};
+use crate::postgres::{catalog::slot::read_slot, encoding::Utf8Converter};
 use crate::state::consistent_point::{self, ConsistentPointSearch, print_warning};
-use crate::state::diagnosis;
-use crate::state::ownership::Ownership;
-use crate::state::problem::StartProblem;
-use crate::state::snapshot::StateSnapshot;
-use crate::state::{audit, position, quarantine};
+use crate::state::{audit, context::Context, diagnosis, ownership::Ownership, quarantine};
+use crate::state::{
+    position::{self, PositionRow},
+    problem::StartProblem,
+    snapshot::StateSnapshot,
+};
 
 /// After this long without a message, `peek` requests a keepalive from the server.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(1);
@@ -54,129 +49,104 @@ const SILENCE_MIN: Duration = Duration::from_secs(60);
 /// Fails with a refusal if the slot is lost or the next event is unpublishable, and with a
 /// transient error if a server is unreachable or no replication slot is free.
 pub(crate) async fn peek(config: &Config, args: &PeekArgs) -> Result<()> {
-    let topics = config.topics();
-    let (sql, kafka) = tokio::join!(
-        postgres::connect(&config.postgres),
-        kafka::preflight(&config.kafka, topics)
+    let (ctx, kafka) = tokio::join!(
+        Context::open(config, &[], false, 0),
+        kafka::preflight(&config.kafka, config.topics())
     );
-    let sql = sql?;
-    let (row, obstacle) = read_position(&sql.client, config).await?;
-    let shown = show_records(config, args, &sql, &row, kafka).await;
-    let Some(obstacle) = obstacle else {
-        return shown;
-    };
-    // Decoding can fail as the worker did. The worker's error may have a further hint.
-    if matches!(&shown, Err(e) if e.kind == obstacle.kind && obstacle.line().starts_with(&e.line()))
-    {
-        return Err(obstacle);
-    }
-    note(&format!("the worker cannot publish: {}", obstacle.line()));
-    shown
-}
-
-async fn show_records(
-    config: &Config,
-    args: &PeekArgs,
-    sql: &postgres::SqlSession,
-    row: &position::PositionRow,
-    kafka: Result<ClusterMetadata>,
-) -> Result<()> {
-    let brokers = kafka.is_ok().then_some(&config.kafka);
-    let mut tables = bind(&sql.client, config, row, kafka).await?;
-    add_unstored(&mut tables, config);
-    if let Some(ownership) = Ownership::read(&sql.client, &config.postgres.slot).await? {
-        ownership.apply(&mut tables.tables);
-    }
-    let encoding = Utf8Converter::of(&config.postgres).await?;
-    let skips = audit::skips(&sql.client, &config.postgres.slot).await?;
-    let options = RouterOptions {
-        skips,
-        check_text: encoding.is_some(),
-        apply_on_poison: true,
-    };
-    let mut relay = Relay::with_options(tables, options, true);
-    relay.set_quarantine(
-        quarantine::read(
-            &sql.client,
-            &config.postgres.slot,
-            config.worker.quarantine_limit,
-        )
-        .await?,
-    );
-    let (mut stream, end) = stream_slot_copy(sql, config, encoding.is_some()).await?;
-    let mut preview = Preview {
-        relay,
-        encoding,
-        brokers,
-        schemas: SchemaFetcher::new(config),
-        args,
-        shown: 0,
-    };
-    let read = preview
-        .read(
-            &mut stream,
-            end,
-            config.postgres.silence_timeout.max(SILENCE_MIN),
-        )
-        .await;
-    stream.finish().await;
-    let more = read?;
-    if !args.json {
-        let of_key = args
-            .key
-            .as_ref()
-            .map_or(String::new(), |key| format!(" with key {}", visible(key)));
-        let shown = counted(preview.shown, "record");
-        let last = match preview.shown {
-            0 if more => return Ok(()), // stdout is closed
-            0 => format!("no pending records{of_key} up to the current end of WAL ({end})\n"),
-            _ if more => format!("{shown} shown; there may be more, raise --limit to see them\n"),
-            _ => format!(
-                "{shown} shown; no more records{of_key} up to the current end of WAL ({end})\n"
-            ),
-        };
-        print(&last)?;
-    }
-    Ok(())
-}
-
-/// Prints a note to standard error, so that it stays out of redirected records.
-fn note(text: &str) {
-    crate::output::note(&format!("note: {text}"));
-}
-
-/// Returns the position row, and the error that keeps the worker from publishing, if any. Fails if
-/// the slot cannot be streamed.
-async fn read_position(
-    client: &Client,
-    config: &Config,
-) -> Result<(position::PositionRow, Option<Error>)> {
-    let name = &config.postgres.slot;
-    let snapshot = StateSnapshot::of(client, config, None).await?;
+    let ctx = &ctx?;
+    let name = ctx.slot_name();
+    let snapshot = StateSnapshot::of(ctx.client(), config, None).await?;
     let is_usable = |slot| diagnosis::unusable(name, slot, &snapshot.server.database).is_none();
     let is_readable = snapshot.row.is_some() && snapshot.slot.as_ref().is_some_and(is_usable);
+    // This is the error that keeps the worker from publishing.
     let obstacle = match snapshot.problems().into_iter().next() {
         Some(problem) if !is_readable => return Err(problem.error()),
-        // The unpublishable event is the next one in the stream, so decoding it reports the
-        // problem.
+        // The unpublishable event is the next one in the stream, so decoding it reports the problem.
         Some(StartProblem::Recorded(record)) if record.is(Refusal::Poison) => None,
-        problem => problem.map(|problem| problem.error()),
+        problem => problem.map(StartProblem::error),
     };
     let row = snapshot
         .row
         .ok_or_else(|| Error::transient(format!("replication slot {name} has no position row")))?;
-    Ok((row, obstacle))
+    let shown = show_records(ctx, args, &row, kafka).await;
+    if let Some(obstacle) = obstacle {
+        // Decoding can fail as the worker did. The worker's error may have a further hint.
+        if let Err(e) = &shown
+            && e.kind == obstacle.kind
+            && obstacle.line().starts_with(&e.line())
+        {
+            return Err(obstacle);
+        }
+        note(format!("the worker cannot publish: {}", obstacle.line()));
+    }
+    shown
+}
+
+async fn show_records(
+    ctx: &Context<'_>,
+    args: &PeekArgs,
+    row: &PositionRow,
+    kafka: Result<ClusterMetadata>,
+) -> Result<()> {
+    let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
+    let has_kafka = kafka.is_ok();
+    let mut sources = bind(ctx, row, kafka).await?;
+    add_unstored(&mut sources, config);
+    if let Some(ownership) = Ownership::read(client, slot).await? {
+        ownership.apply(&mut sources.tables);
+    }
+    let encoding = Utf8Converter::of(&config.postgres).await?;
+    let options = RouterOptions {
+        skips: audit::skips(client, slot).await?,
+        check_text: encoding.is_some(),
+        apply_on_poison: true,
+    };
+    let mut relay = Relay::with_options(sources, options, true);
+    relay.set_quarantine(quarantine::read(client, slot, config.worker.quarantine_limit).await?);
+    let (mut stream, end) = stream_slot_copy(ctx, encoding.is_some()).await?;
+    let schemas = SchemaFetcher::new(config);
+    let mut preview = Preview {
+        config,
+        args,
+        relay,
+        encoding,
+        has_kafka,
+        schemas,
+        shown: 0,
+    };
+    let read = preview.read(&mut stream, end).await;
+    stream.finish().await;
+    let of_key = args
+        .key
+        .as_ref()
+        .map(|key| format!(" with key {}", visible(key)))
+        .unwrap_or_default();
+    let rest = format!("records{of_key} up to the current end of WAL ({end})");
+    let shown = counted(preview.shown, "record");
+    let last = match (preview.shown, read?) {
+        _ if args.json => return Ok(()),
+        (0, true) => return Ok(()), // stdout is closed
+        (0, _) => format!("no pending {rest}\n"),
+        (_, true) => shown + " shown; there may be more, raise --limit to see them\n",
+        _ => format!("{shown} shown; no more {rest}\n"),
+    };
+    print(&last).map(drop)
+}
+
+/// Prints a note to standard error, so that it stays out of redirected records.
+fn note(text: impl fmt::Display) {
+    crate::output::note(&format!("note: {text}"));
 }
 
 /// Resolves the outbox tables and their topics as the worker does. If Kafka is unreachable, uses
 /// the recorded partition counts and does not check record sizes.
 async fn bind(
-    client: &Client,
-    config: &Config,
-    row: &position::PositionRow,
+    ctx: &Context<'_>,
+    row: &PositionRow,
     kafka: Result<ClusterMetadata>,
 ) -> Result<Sources> {
-    let now = position::describe(client, config).await?;
+    let config = ctx.config;
+    let now = ctx.describe().await?;
     if config
         .tables
         .iter()
@@ -185,143 +155,110 @@ async fn bind(
     {
         return Err(problem.error());
     }
-    let placed = kafka.and_then(|kafka| {
-        let placement = row.placement(config, &kafka)?;
-        Ok((kafka, placement))
-    });
-    let (kafka, placement) = match placed {
-        Ok(placed) => placed,
-        Err(e)
-            if config.outboxes().any(|table| {
-                table
-                    .topic
-                    .fixed()
-                    .is_some_and(|topic| !row.partitions.contains_key(topic))
-            }) =>
-        {
-            return Err(e); // a topic has no recorded partition count
-        }
-        Err(e) => {
-            note(&format!(
-                "using the recorded partition counts and not checking record sizes: {}",
-                e.line()
-            ));
-            let facts = |&partitions: &i32| TopicDescription {
-                partitions,
-                ..TopicDescription::default()
-            };
-            let topics: BTreeMap<_, _> = row
-                .partitions
-                .iter()
-                .map(|(topic, partitions)| (topic.clone(), facts(partitions)))
-                .collect();
-            (
-                ClusterMetadata {
-                    cluster: String::new(),
-                    topics,
-                },
-                row.partitions.clone(),
-            )
-        }
-    };
-    let mut kafka = kafka;
+    let mut fixed = config.outboxes().filter_map(|table| table.topic.fixed());
+    let are_recorded = fixed.all(|topic| row.partitions.contains_key(topic));
+    let (placement, mut kafka) =
+        match kafka.and_then(|kafka| Ok((row.placement(config, &kafka)?, kafka))) {
+            Err(e) if are_recorded => {
+                note(format!(
+                    "using the recorded partition counts and not checking record sizes: {}",
+                    e.line()
+                ));
+                (
+                    row.partitions.clone(),
+                    ClusterMetadata {
+                        cluster: String::new(),
+                        topics: BTreeMap::new(),
+                    },
+                )
+            }
+            placed => placed?,
+        };
+    // This includes the topics that column values have selected so far.
     for (topic, &partitions) in &row.partitions {
-        // Include the topics that column values have selected so far.
-        let facts = TopicDescription {
+        let recorded = TopicDescription {
             partitions,
             ..TopicDescription::default()
         };
-        kafka.topics.entry(topic.clone()).or_insert(facts);
+        kafka.topics.entry(topic.clone()).or_insert(recorded);
     }
-    let client_limit_bytes =
-        kafka::max_message_bytes(&config.kafka, &config.worker, &kafka.topics)?;
+    let limit_bytes = kafka::max_message_bytes(&config.kafka, &config.worker, &kafka.topics)?;
     tables(
-        client,
+        ctx.client(),
         config,
         &row.descriptor,
         &kafka,
         &placement,
-        client_limit_bytes,
+        limit_bytes,
     )
     .await
 }
 
 /// Starts streaming a temporary copy of the slot from the persisted position. Also returns the
 /// current end of WAL.
-async fn stream_slot_copy(
-    sql: &postgres::SqlSession,
-    config: &Config,
-    as_stored: bool,
-) -> Result<(ReplicationStream, Lsn)> {
-    let name = &config.postgres.slot;
-    let mut replication =
-        replication::ReplicationSession::connect(&config.postgres, &sql.endpoint).await?;
+async fn stream_slot_copy(ctx: &Context<'_>, as_stored: bool) -> Result<(ReplicationStream, Lsn)> {
+    let (config, client, name) = (ctx.config, ctx.client(), ctx.slot_name());
+    let mut replication = ctx.replication().await?;
     let copy = format!("outbox_tailer_peek_{:016x}", fastrand::u64(..));
     let command = format!(
-        "SELECT pg_copy_logical_replication_slot({}, {}, true)",
-        escape_literal(name),
-        escape_literal(&copy)
+        "SELECT pg_copy_logical_replication_slot({}, '{copy}', true)",
+        escape_literal(name)
     );
     let what = format!(
         "could not create a temporary copy of replication slot {name} (this needs a free slot under max_replication_slots)"
     );
     replication.query(&what, &command).await?;
     // Read the position after copying the slot, so that it cannot be behind the copy.
-    let row = position::read(&sql.client, name).await?;
-    let row = row.ok_or_else(|| {
+    let row = position::read(client, name).await?.ok_or_else(|| {
         Error::transient("the position row was deleted while the slot was being copied")
     })?;
     // A slot that was advanced manually starts after the position.
-    let from = read_slot(&sql.client, &copy)
+    let confirmed = read_slot(client, &copy)
         .await?
-        .and_then(|slot| slot.confirmed)
-        .unwrap_or(row.confirmed)
-        .max(row.confirmed);
+        .and_then(|slot| slot.confirmed);
+    let from = confirmed.unwrap_or(row.confirmed).max(row.confirmed);
     let system = replication.identify_system().await?;
     if as_stored {
         Utf8Converter::disable_conversion(&mut replication).await?;
     }
+    let messages = !config.prefixes.is_empty();
     let mut stream = replication
         .start_with(
             Protocol::Committed,
-            !config.prefixes.is_empty(),
+            messages,
             &copy,
-            &config.postgres.publication,
+            ctx.publication(),
             from,
         )
         .await?;
     let check = ConsistencyCheck::new(from, row.timeline, system.timeline);
     let mut search = ConsistentPointSearch {
         stream: &mut stream,
-        client: &sql.client,
+        client,
         config,
     };
     if let Some(gap) = search.verify(check, print_warning).await? {
-        consistent_point::release(stream, &sql.client, config, &copy).await?;
+        consistent_point::release(stream, client, config, &copy).await?;
         return Err(consistent_point::refusal(gap, name, from));
     }
     Ok((stream, system.wal_end))
 }
 
 struct Preview<'a> {
+    config: &'a Config,
+    args: &'a PeekArgs,
     relay: Relay,
     /// Converts text to UTF-8 if the server sends it in the database's own encoding.
     encoding: Option<Utf8Converter>,
-    /// The Kafka settings, or `None` if the brokers are unreachable.
-    brokers: Option<&'a KafkaConfig>,
+    /// Whether the brokers are reachable.
+    has_kafka: bool,
     schemas: SchemaFetcher,
-    args: &'a PeekArgs,
     shown: u64,
 }
 
 impl Preview<'_> {
     /// Prints the records committed before `end`. Returns `true` if it stopped early at `--limit`.
-    async fn read(
-        &mut self,
-        stream: &mut ReplicationStream,
-        end: Lsn,
-        silence_max: Duration,
-    ) -> Result<bool> {
+    async fn read(&mut self, stream: &mut ReplicationStream, end: Lsn) -> Result<bool> {
         // Always report LSN 0, so that the copy does not advance and this connection cannot count
         // as a synchronous standby.
         let nothing = Lsn::from(0);
@@ -330,169 +267,148 @@ impl Preview<'_> {
             while let Some(received) = stream.take()? {
                 match received {
                     StreamMessage::Wal { lsn, .. } if lsn > end => return Ok(false),
-                    StreamMessage::Wal { data, .. } => {
-                        let data = match &self.encoding {
-                            Some(encoding) => encoding.utf8(data).await?,
-                            None => data,
-                        };
-                        if !self.process_message(&data).await? {
-                            return Ok(true);
+                    StreamMessage::Wal { mut data, .. } => {
+                        if let Some(encoding) = &self.encoding {
+                            data = encoding.utf8(data).await?;
+                        }
+                        if let Some(record) = self.record(&data).await? {
+                            if !print(&record.render(self.args.json)?)? {
+                                return Ok(true);
+                            }
+                            self.shown += 1;
+                            if self.shown >= self.args.limit {
+                                return Ok(true);
+                            }
                         }
                     }
                     StreamMessage::Keepalive { wal_end, .. } if wal_end >= end => return Ok(false),
                     StreamMessage::Keepalive {
                         reply_requested: true,
                         ..
-                    } => {
-                        stream.status(nothing, nothing, false).await?;
+                    } => stream.status(nothing, nothing, false).await?,
+                    StreamMessage::Notice { text, .. } => {
+                        note(format!("notice from PostgreSQL: {}", quote::text(&text)))
                     }
                     StreamMessage::Keepalive { .. } => {}
-                    StreamMessage::Notice { text, .. } => {
-                        note(&format!("notice from PostgreSQL: {}", quote::text(&text)))
-                    }
                 }
             }
-            match timeout(KEEPALIVE_AFTER, stream.fill(false)).await {
-                Ok(filled) => {
-                    filled?;
-                    silence = Duration::ZERO;
-                }
-                Err(_) if silence >= silence_max => {
-                    let silence = silence.as_secs();
-                    return Err(Error::transient(format!(
-                        "PostgreSQL has not responded for {silence} s"
-                    )));
-                }
-                Err(_) => {
-                    silence += KEEPALIVE_AFTER;
-                    stream.status(nothing, nothing, true).await?;
-                }
+            if let Ok(filled) = timeout(KEEPALIVE_AFTER, stream.fill(false)).await {
+                filled?;
+                silence = Duration::ZERO;
+            } else if silence < self.config.postgres.silence_timeout.max(SILENCE_MIN) {
+                silence += KEEPALIVE_AFTER;
+                stream.status(nothing, nothing, true).await?;
+            } else {
+                return Err(Error::transient(format!(
+                    "PostgreSQL has not responded for {} s",
+                    silence.as_secs()
+                )));
             }
         }
     }
 
-    /// Adds a topic that has had no event yet, with its current partition count, which the worker
+    /// Returns the current partition count of a topic that has had no event yet, which the worker
     /// would also use.
-    async fn add_topic(&mut self, name: String) {
-        let found = match self.brokers {
-            Some(brokers) => kafka::existing_topics(brokers, vec![name.clone()])
-                .await
-                .inspect_err(|e| note(&e.line()))
-                .ok(),
-            None => None,
-        };
-        let partitions = found.and_then(|found| Some(found.topics.get(&name)?.partitions));
-        if partitions.is_none() {
-            note(&format!(
-                "topic {name} was not found in Kafka; its records are shown as if it had one partition"
-            ));
+    async fn partitions(&self, topic: &str) -> i32 {
+        if self.has_kafka {
+            match kafka::existing_topics(&self.config.kafka, vec![topic.to_owned()]).await {
+                Ok(found) if found.topics.contains_key(topic) => {
+                    return found.topics[topic].partitions;
+                }
+                Ok(_) => {}
+                Err(e) => note(e.line()),
+            }
         }
-        let limits = Limits {
-            topic: None,
-            client: usize::MAX,
-            compressed: false,
-        };
-        self.relay.driver.router.add_topic(TopicMetadata {
-            name,
-            partitions: partitions.unwrap_or(1),
-            limits,
-        });
+        note(format!(
+            "topic {topic} was not found in Kafka; its records are shown as if it had one partition"
+        ));
+        1
     }
 
-    /// Processes one pgoutput message and prints its record, if any. Returns whether to continue.
-    async fn process_message(&mut self, data: &[u8]) -> Result<bool> {
+    /// Processes one pgoutput message, and returns its record if it has one that is to be shown.
+    async fn record(&mut self, data: &[u8]) -> Result<Option<PeekedRecord>> {
         let Some(mut outcome) = self
             .relay
             .read(data, Duration::ZERO)
             .map_err(from_relay_error)?
         else {
-            return Ok(true);
+            return Ok(None);
         };
-        loop {
+        let (seq, mut record, encoded) = loop {
             match outcome {
-                Outcome::NeedsTopic(name) => self.add_topic(name).await,
+                Outcome::NeedsTopic(name) => {
+                    let partitions = self.partitions(&name).await;
+                    self.relay.add_topic(unlimited_topic(name, partitions));
+                }
                 Outcome::NeedsSchema(request) => {
-                    let schema = self.schemas.fetch(&request.name).await;
-                    let schema = schema.map_err(FetchError::into_error)?;
+                    let schema = self
+                        .schemas
+                        .fetch(&request.name)
+                        .await
+                        .map_err(FetchError::into_error)?;
                     // Every event that is shown was committed before this request.
                     (self.relay.driver.router.schemas).add(request.name, schema, u64::MAX.into());
                 }
-                _ => break,
+                Outcome::Publish { seq, record } => {
+                    let encoded = (record.key.to_vec(), record.value.map(<[u8]>::to_vec));
+                    break (seq, PeekedRecord::new(&record), Some(encoded));
+                }
+                Outcome::DeadLetter {
+                    seq, record, event, ..
+                } => {
+                    note_quarantine(&event);
+                    break (seq, PeekedRecord::new(&record), None);
+                }
+                Outcome::Unpublishable(poison) => {
+                    return Err(from_relay_error(RelayError::Poison(poison)));
+                }
+                Outcome::Blocked { .. } => unreachable!("no record is in flight"),
+                omitted => {
+                    match omitted {
+                        Outcome::Parked(event) => note_quarantine(&event),
+                        Outcome::Ignored(IgnoreReason::Skipped(place)) => {
+                            note(format!(
+                                "the event at {place} is omitted because an operator has skipped it"
+                            ));
+                        }
+                        Outcome::Ignored(IgnoreReason::NonTransactional { lsn, .. }) => {
+                            note(format!(
+                                "the message at {lsn} is omitted because it is not transactional"
+                            ));
+                        }
+                        _ => {}
+                    }
+                    return Ok(None);
+                }
             }
             outcome = self.relay.resume(Duration::ZERO);
-        }
-        if let Outcome::Parked(event) | Outcome::DeadLetter { event, .. } = &outcome {
-            note(&quarantine_note(event));
-        }
-        let (seq, mut message, encoded) = match outcome {
-            Outcome::Publish { seq, record } => {
-                let encoded = (record.key.to_vec(), record.value.map(<[u8]>::to_vec));
-                (seq, PeekedRecord::new(&record), Some(encoded))
-            }
-            Outcome::DeadLetter { seq, record, .. } => (seq, PeekedRecord::new(&record), None),
-            Outcome::Ignored(IgnoreReason::Skipped(place)) => {
-                note(&format!(
-                    "the event at {place} is omitted because an operator has skipped it"
-                ));
-                return Ok(true);
-            }
-            Outcome::Ignored(IgnoreReason::NonTransactional { lsn, .. }) => {
-                note(&format!(
-                    "the message at {lsn} is omitted because it is not transactional"
-                ));
-                return Ok(true);
-            }
-            Outcome::Parked(_) | Outcome::Ignored(_) => return Ok(true),
-            Outcome::Unpublishable(poison) => {
-                return Err(from_relay_error(RelayError::Poison(poison)));
-            }
-            Outcome::NeedsTopic(_) | Outcome::NeedsSchema(_) | Outcome::Blocked { .. } => {
-                unreachable!("no record is in flight and the topic and the schemas are resolved")
-            }
         };
         let driver = &mut self.relay.driver;
         let event = driver
             .progress()
             .in_flight(seq)
             .expect("the event was just submitted");
-        message.commit_lsn = event.place.commit_lsn.to_string();
-        let mut encodes_to_key = false;
+        record.commit_lsn = event.place.commit_lsn.to_string();
+        let mut is_wanted = self.args.key.is_none();
         if let Some((key, value)) = encoded {
-            message.decode_avro(&driver.router, event.table, &key, value.as_deref());
-            let wanted = self.args.key.as_ref();
-            encodes_to_key = message.key_schema_id.is_some()
-                && wanted.is_some_and(|text| is_avro_key(&driver.router, text, &key));
+            record.decode_avro(&driver.router, event.table, &key, value.as_deref());
+            if let (Some(wanted), Some(_)) = (&self.args.key, record.key_schema_id) {
+                is_wanted = is_avro_key(&driver.router, wanted, &key);
+            }
+        }
+        if let (Some(wanted), Some(key)) = (&self.args.key, &record.key) {
+            is_wanted |= quote::denotes(wanted, key);
         }
         let unexpanded = driver.unexpanded.take_reports();
         // Acknowledge the record at once, or the in-flight window would grow with every event.
         driver
-            .report(Report::Acked(seq))
+            .report(driver::Report::Acked(seq))
             .expect("reporting an acknowledgement cannot fail");
         self.relay.persisted(self.relay.published());
-        if self.args.key.as_ref().is_some_and(|key| {
-            !encodes_to_key
-                && !message
-                    .key
-                    .as_ref()
-                    .is_some_and(|its| quote::denotes(key, its))
-        }) {
-            return Ok(true);
+        if is_wanted {
+            unexpanded.into_iter().for_each(note);
         }
-        for report in unexpanded {
-            note(&report.to_string());
-        }
-        let text = if self.args.json {
-            let line = serde_json::to_string(&message);
-            line.map_err(|e| Error::bug("could not serialize a record as JSON").with_source(e))?
-                + "\n"
-        } else {
-            message.to_string()
-        };
-        if !print(&text)? {
-            return Ok(false);
-        }
-        self.shown += 1;
-        Ok(self.shown < self.args.limit)
+        Ok(is_wanted.then_some(record))
     }
 }
 
@@ -507,12 +423,13 @@ fn is_avro_key(router: &Router, text: &str, key: &[u8]) -> bool {
     })
 }
 
-fn quarantine_note(event: &QuarantinedEvent) -> String {
+fn note_quarantine(event: &QuarantinedEvent) {
     let Some(why) = event.why.clone() else {
-        return "an event will be parked because an earlier event with the same key is parked"
-            .to_owned();
+        return note(
+            "an event will be parked because an earlier event with the same key is parked",
+        );
     };
-    let unpublishable = UnpublishableEvent {
+    let poison = RelayError::Poison(Box::new(UnpublishableEvent {
         table: event.table_name.clone(),
         event_id: event.event_id.clone(),
         key: event
@@ -521,15 +438,14 @@ fn quarantine_note(event: &QuarantinedEvent) -> String {
             .map(|key| texts::display(key).into_owned()),
         place: event.place,
         why: Unpublishable::Refused(why),
-    };
-    format!(
-        "{}; the worker will park it or send it to the dead-letter topic",
-        RelayError::Poison(Box::new(unpublishable))
-    )
+    }));
+    note(format!(
+        "{poison}; the worker will park it or send it to the dead-letter topic"
+    ));
 }
 
 /// A Kafka record as text. Invalid UTF-8, which only an SQL_ASCII database can send, is replaced.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct PeekedRecord {
     topic: String,
     partition: i32,
@@ -549,26 +465,29 @@ struct PeekedRecord {
     value_schema_id: Option<u32>,
 }
 
+impl Report for PeekedRecord {}
+
 impl PeekedRecord {
     fn new(record: &Record<'_>) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let headers: Vec<_> = record
-            .headers
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), value.map(text)))
-            .collect();
-        let id = headers.first().and_then(|(_, id)| id.clone());
+        let headers = Vec::from_iter(
+            record
+                .headers
+                .iter()
+                .map(|(name, value)| (name.to_string(), value.map(text))),
+        );
         PeekedRecord {
             topic: record.topic.to_owned(),
             partition: record.partition,
             key: record.has_key.then(|| text(record.key)),
+            id: headers
+                .first()
+                .and_then(|(_, id)| id.clone())
+                .unwrap_or_default(),
             headers,
             value: record.value.map(text),
             timestamp_ms: record.timestamp_ms,
-            id: id.unwrap_or_default(),
-            commit_lsn: String::new(),
-            key_schema_id: None,
-            value_schema_id: None,
+            ..PeekedRecord::default()
         }
     }
 
@@ -595,10 +514,8 @@ fn in_order<S: Serializer>(headers: &[(String, Option<String>)], to: S) -> Resul
 
 impl fmt::Display for PeekedRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = |text: &Option<String>| {
-            text.as_deref()
-                .map_or("(null)".to_owned(), |text| visible(text).into_owned())
-        };
+        let shown =
+            |text: &Option<String>| visible(text.as_deref().unwrap_or("(null)")).into_owned();
         let PeekedRecord {
             topic,
             partition,

@@ -4,32 +4,26 @@
 //! timeout, after which it is reported as unreachable.
 
 mod progress;
-pub(crate) mod query;
+mod query;
 mod screen;
 
-use std::collections::BTreeSet;
-use std::io::IsTerminal as _;
-use std::time::Duration;
+use std::{collections::BTreeSet, io::IsTerminal as _, time::Duration};
 
+use StatusLevel::{ConfigError, Fine, Incomplete, Lagging, Refused, Unreachable, Waiting};
 use progress::SlotProgress;
-use query::PostgresStatus;
-use tokio::time::sleep;
+use query::{PostgresStatus, duration};
 
-use crate::check::without_advice_to_run;
-use crate::check::worker::WorkerReply;
+use crate::check::slot::{FailoverRisk, failover_risks};
 use crate::check::worker::document::{SlotMetrics, WorkerState, WorkerStatus};
-use crate::check::{self, standbys::FailoverRisk};
+use crate::check::{without_advice_to_run, worker::fetch_status};
 use crate::cli::args::StatusArgs;
 use crate::config::Config;
-use crate::core::plural::counted_as;
-use crate::core::quote;
+use crate::core::{Diagnostic, plural::counted_as, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::ClusterMetadata;
-use crate::kafka::topics::is_other_cluster;
-use crate::output::{bytes, print_verbatim, seconds, visible};
-use crate::state::ownership::{HELD_BACK, OwnershipPhase};
-use crate::state::tables;
-use crate::state::verification::VerificationStatus;
+use crate::output::{Report, bytes, print_verbatim, seconds, visible};
+use crate::state::ownership::OwnershipPhase::{Draining, Returned, Returning};
+use crate::state::{ownership::HELD_BACK, tables};
 
 /// The worker's sample of the slot is ignored if it is older than this.
 const FRESH_SECONDS: f64 = 15.0;
@@ -49,34 +43,34 @@ const DECODING_OTHER_WAL: &str =
 
 /// Prints the status once, or repeatedly until Ctrl-C with `--watch`. Returns the exit code.
 pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
-    let Some(pause) = args.watch else {
-        let report = StatusReport::collect(config, args).await;
-        print_verbatim(&report.text(args.json))?;
-        return Ok(report.summary().0.exit_code());
-    };
-    let in_place = !args.json && std::io::stdout().is_terminal();
-    let watching = async {
+    let showing = async {
         loop {
-            let mut text = StatusReport::collect(config, args).await.text(args.json);
-            if in_place {
+            let report = StatusReport::collect(config, args.lag_seconds as f64).await;
+            // The screen has colors, and has escaped its data itself.
+            let mut text = report.render(args.json)?;
+            if args.json {
+                text = quote::lines(&text).into_owned();
+            } else if args.watch.is_some() && std::io::stdout().is_terminal() {
                 // Overwrite from the top and erase the leftovers, because clearing the screen first
                 // would flicker.
                 text = format!("\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n"));
             }
-            if !print_verbatim(&text)? {
-                return Ok(0);
+            match (args.watch, print_verbatim(&text)?) {
+                (None, _) => return Ok(report.exit_code()),
+                (_, false) => return Ok(0),
+                (Some(pause), _) => tokio::time::sleep(Duration::from_secs(pause)).await,
             }
-            sleep(Duration::from_secs(pause)).await;
         }
     };
     tokio::select! {
-        _ = tokio::signal::ctrl_c() => Ok(0),
-        ended = watching => ended,
+        _ = tokio::signal::ctrl_c(), if args.watch.is_some() => Ok(0),
+        ended = showing => ended,
     }
 }
 
 /// The overall state, which is the first word of the output.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 enum StatusLevel {
     /// Events are being published, and none is known to be missing from Kafka.
     Fine,
@@ -91,30 +85,8 @@ enum StatusLevel {
     Unreachable,
     /// The worker has halted until an operator intervenes, for example because the slot is lost.
     Refused,
+    #[strum(serialize = "mistake")]
     ConfigError,
-}
-
-impl StatusLevel {
-    fn name(self) -> &'static str {
-        match self {
-            StatusLevel::Fine | StatusLevel::Incomplete => "fine",
-            StatusLevel::Waiting => "waiting",
-            StatusLevel::Lagging => "lagging",
-            StatusLevel::Unreachable => "unreachable",
-            StatusLevel::Refused => "refused",
-            StatusLevel::ConfigError => "mistake",
-        }
-    }
-
-    fn exit_code(self) -> u8 {
-        match self {
-            StatusLevel::Fine | StatusLevel::Incomplete | StatusLevel::Waiting => 0,
-            StatusLevel::ConfigError => 2,
-            StatusLevel::Refused => 3,
-            StatusLevel::Unreachable => 4,
-            StatusLevel::Lagging => 6,
-        }
-    }
 }
 
 /// The responses of PostgreSQL, Kafka and the worker, from which the status is derived.
@@ -127,9 +99,6 @@ struct StatusReport<'a> {
     worker_is_frozen: bool,
     /// Whether the slot is advancing, or the error that prevented finding out.
     progress: Result<SlotProgress>,
-    /// The refusal that the worker reports over HTTP. The worker may have been unable to record it
-    /// in the position row.
-    reported_refusal: Option<Error>,
     /// The standby servers on which the slot would not survive a failover.
     failover_risks: Vec<FailoverRisk>,
     /// The witness topic, if it does not exist.
@@ -138,350 +107,310 @@ struct StatusReport<'a> {
     lost_topics: BTreeSet<String>,
 }
 
+impl Report for StatusReport<'_> {
+    fn exit_code(&self) -> u8 {
+        match self.summary().0 {
+            Fine | Incomplete | Waiting => 0,
+            ConfigError => 2,
+            Refused => 3,
+            Unreachable => 4,
+            Lagging => 6,
+        }
+    }
+}
+
+/// Returns the worker's status unless it is about another database: workers of two databases may run
+/// on one machine and use the same slot name.
+fn own_worker(
+    worker: Result<WorkerStatus>,
+    server: &Result<PostgresStatus>,
+) -> Result<WorkerStatus> {
+    let mut worker = worker?;
+    if let Ok(server) = server
+        && worker.ready
+        && !server.was_acquired_by(&worker)
+    {
+        return Err(Error::transient(
+            "the worker at observe.listen belongs to another database",
+        ));
+    }
+    worker.diagnostic = without_advice_to_run("status", worker.diagnostic);
+    Ok(worker)
+}
+
 impl<'a> StatusReport<'a> {
-    async fn collect(config: &'a Config, args: &StatusArgs) -> Self {
-        let server = async {
-            let server = query::postgres(config).await;
-            let notes = server
-                .as_ref()
-                .map(|server| server.topic_notes.clone())
-                .unwrap_or_default();
-            (server, query::lost_topics(config, notes).await)
-        };
-        let ((server, mut lost_topics), kafka, worker, dangers, missing_witness) = tokio::join!(
-            server,
-            query::kafka(config),
-            check::worker::fetch_status(config),
-            query::standbys(config),
+    async fn collect(config: &'a Config, lag_seconds_max: f64) -> Self {
+        let mut worker_is_frozen = false;
+        let ((server, kafka, lost_topics), worker, mut failover_risks, missing_witness) = tokio::join!(
+            query::servers(config),
+            fetch_status(config, &mut worker_is_frozen),
+            failover_risks(&config.postgres, query::CONNECT_LIMIT),
             query::missing_witness(config)
         );
-        // Recorded offsets cannot be compared with those of a different cluster.
-        if let (Ok(server), Ok(kafka)) = (&server, &kafka)
-            && is_other_cluster(
-                server.cluster.as_deref().unwrap_or_default(),
-                &kafka.cluster,
-            )
-        {
-            lost_topics.clone_from(&server.topic_notes.lost);
-        }
         let has_slot = server
             .as_ref()
             .is_ok_and(|server| server.sample.slot.is_some());
-        let dangers = if has_slot { dangers } else { Vec::new() };
-        let lag_seconds_max = args.lag_seconds as f64;
+        failover_risks.retain(|_| has_slot);
         let mut report = StatusReport {
-            failover_risks: dangers,
+            config,
+            lag_seconds_max,
+            worker: own_worker(worker, &server),
+            server,
+            kafka,
+            worker_is_frozen,
+            progress: Ok(SlotProgress::Advancing),
+            failover_risks,
             missing_witness,
             lost_topics,
-            ..Self::new(config, lag_seconds_max, server, kafka, worker)
         };
-        // Probing decodes WAL, so skip it if the worker is known to be halted, blocked or caught
-        // up.
-        let keeps_up = report.worker.as_ref().is_ok_and(|worker| worker.ready)
-            && report
-                .worker_slot_metrics()
-                .and_then(|slot| slot.lag_seconds)
-                .is_some_and(|lag| lag < STALLED_AFTER.as_secs_f64());
+        // Probing decodes WAL, so skip it if the worker is known to be halted, blocked or caught up.
+        let lag = report
+            .worker_slot_metrics()
+            .and_then(|slot| slot.lag_seconds);
+        let keeps_up = report.worker().is_some_and(|worker| worker.ready)
+            && lag.is_some_and(|lag| lag < STALLED_AFTER.as_secs_f64());
         if let Ok(server) = &report.server
             && has_slot
             && !keeps_up
             && !server.is_recovering
-            && report.refusal().is_none()
-            && report.blocked_reason(server).is_none()
-            && server.phase != Some(OwnershipPhase::Draining)
+            && !report.is_stopped(server)
+            && server.phase != Some(Draining)
         {
             report.progress = progress::probe(config, &server.sample).await;
         }
         report
     }
 
-    fn new(
-        config: &'a Config,
-        lag_seconds_max: f64,
-        server: Result<PostgresStatus>,
-        kafka: Result<ClusterMetadata>,
-        reply: WorkerReply,
-    ) -> Self {
-        let worker = reply.status.and_then(|worker| match &server {
-            // Workers of two databases may run on one machine and use the same slot name.
-            Ok(server) if worker.ready && !server.was_acquired_by(&worker.instance) => Err(
-                Error::transient("the worker at observe.listen belongs to another database"),
-            ),
-            _ => Ok(WorkerStatus {
-                diagnostic: without_advice_to_run("status", worker.diagnostic),
-                ..worker
-            }),
-        });
-        let reported = worker.as_ref().ok().and_then(|worker| {
-            let refusal = Refusal::from_name(worker.refusal.as_ref()?).unwrap_or(Refusal::Gap);
-            Some(Error::refusal(refusal, worker.diagnostic.clone()))
-        });
-        StatusReport {
-            config,
-            lag_seconds_max,
-            server,
-            kafka,
-            worker,
-            worker_is_frozen: reply.is_frozen,
-            progress: Ok(SlotProgress::Advancing),
-            reported_refusal: reported,
-            failover_risks: Vec::new(),
-            missing_witness: None,
-            lost_topics: BTreeSet::new(),
-        }
+    fn server(&self) -> Option<&PostgresStatus> {
+        self.server.as_ref().ok()
     }
 
-    fn text(&self, as_json: bool) -> String {
-        if as_json {
-            format!("{}\n", quote::lines(&self.document().to_string()))
-        } else {
-            self.screen()
-        }
+    fn worker(&self) -> Option<&WorkerStatus> {
+        self.worker.as_ref().ok()
     }
 
     /// Returns the worker's slot metrics if they are recent. They are preferred because the worker
     /// has measured rates over time. A standby worker's are ignored, because it does not know what
     /// Kafka has acknowledged.
     fn worker_slot_metrics(&self) -> Option<&SlotMetrics> {
-        let worker = self
-            .worker
-            .as_ref()
-            .ok()
-            .filter(|worker| worker.state != WorkerState::Standby)?;
-        let sample = worker
-            .slot_sample
-            .as_ref()
-            .filter(|sample| sample.age_seconds < FRESH_SECONDS)?;
+        let worker = self.worker()?;
+        let metrics = worker.slot_sample.as_ref()?;
         // Discard the sample if the slot was dropped or recreated after it was taken.
-        let is_gone = |wal_status: &str| ["lost", "missing"].contains(&wal_status);
-        let now = self
-            .server()
-            .map(|server| server.sample.wal_status().is_none_or(is_gone));
-        let then = sample.wal_status.as_deref().map(is_gone);
-        now.zip(then)
-            .is_none_or(|(now, then)| now == then)
-            .then_some(sample)
+        let is_gone = |wal_status: &str| matches!(wal_status, "lost" | "missing");
+        if let (Ok(server), Some(then)) = (&self.server, &metrics.wal_status)
+            && server.sample.wal_status().is_none_or(is_gone) != is_gone(then)
+        {
+            return None;
+        }
+        (worker.state != WorkerState::Standby && metrics.age_seconds < FRESH_SECONDS)
+            .then_some(metrics)
     }
 
     /// Returns `None` if the lag is unknown, or the slot is gone.
     fn lag_seconds(&self) -> Option<f64> {
-        let server = self.server();
-        if server.is_some_and(|server| server.sample.is_gone()) {
+        if self.server().is_some_and(|server| server.sample.is_gone()) {
             return None;
         }
-        let estimate = self
-            .worker_slot_metrics()
-            .and_then(|slot| slot.lag_seconds)
-            .or_else(|| Some(server?.lag()?.as_secs_f64()));
+        let reported = self.worker_slot_metrics().and_then(|slot| slot.lag_seconds);
+        let estimate = reported.or_else(|| Some(self.server()?.lag()?.as_secs_f64()));
         match self.progress {
             Ok(SlotProgress::Pending(age)) => Some(age.as_secs_f64().max(estimate.unwrap_or(0.0))),
             _ => estimate,
         }
     }
 
+    /// Returns whether the lag has reached `--lag-seconds`, or is unknown.
+    fn is_lagging(&self) -> bool {
+        self.lag_seconds()
+            .is_none_or(|lag| lag >= self.lag_seconds_max)
+    }
+
     /// Estimates the time until the slot's WAL headroom is used up. Returns `None` if there is no
     /// risk or no reliable estimate.
     fn seconds_until_lost(&self) -> Option<f64> {
-        let from_checkpoint = || {
-            let server = self.server()?;
-            // This estimate assumes that the slot stands still.
-            let advances = server.sample.is_active()
-                && matches!(self.progress, Ok(SlotProgress::Advancing))
-                && self.blocked_reason(server).is_none()
-                && self.refusal().is_none();
-            let left = server.until_lost(self.config.observe.wal_budget_bytes);
-            let left = left.filter(|left| !advances || left.is_zero())?;
-            self.lag_seconds()
-                .is_none_or(|lag| lag >= self.lag_seconds_max)
-                .then_some(left.as_secs_f64())
-        };
         // Ignore the worker's report of exhausted headroom if the slot has headroom again.
-        let budget = self.config.observe.wal_budget_bytes;
-        let headroom = self
+        let has_headroom = self
             .server()
-            .and_then(|server| server.sample.headroom_bytes(budget));
-        let is_current = |seconds: &f64| *seconds > 0.0 || headroom.is_none_or(|bytes| bytes == 0);
-        self.worker_slot_metrics()
+            .is_some_and(|server| server.headroom > Some(0));
+        if let Some(left) = self
+            .worker_slot_metrics()
             .and_then(|slot| slot.seconds_until_lost)
-            .filter(is_current)
-            .or_else(from_checkpoint)
+            && (left > 0.0 || !has_headroom)
+        {
+            return Some(left);
+        }
+        let server = self.server()?;
+        // This estimate assumes that the slot stands still.
+        let left = server.until_lost()?;
+        let advances = server.sample.is_active()
+            && matches!(self.progress, Ok(SlotProgress::Advancing))
+            && !self.is_stopped(server);
+        ((!advances || left.is_zero()) && self.is_lagging()).then_some(left.as_secs_f64())
     }
 
-    fn refusal(&self) -> Option<&Error> {
-        match &self.server {
-            Ok(server) if server.is_recovering => None,
-            Ok(server) if server.refusal.is_some() => server.refusal.as_ref(),
-            // After a handback, the worker may still report a refusal until it notices that it is
-            // on standby.
-            Ok(server) if server.phase == Some(OwnershipPhase::Returned) => None,
-            Ok(server) if !server.sample.is_active() => self.reported_refusal.as_ref(),
-            Ok(_) => None, // another worker is publishing
-            Err(e) => matches!(e.kind, ErrorKind::Refusal(_)).then_some(e),
+    fn is_stopped(&self, server: &PostgresStatus) -> bool {
+        self.refusal().is_some() || self.blocked_reason(server).is_some()
+    }
+
+    /// Returns why the worker has halted or is about to.
+    fn refusal(&self) -> Option<(ErrorKind, Diagnostic)> {
+        let error = match &self.server {
+            Ok(server) if server.is_recovering => return None,
+            Ok(PostgresStatus {
+                refusal: Some(refusal),
+                ..
+            }) => refusal,
+            // The worker may have been unable to record its refusal in the position row. That does not count
+            // while another worker is publishing, or after a handback, which the worker has yet to notice.
+            Ok(server) if !server.sample.is_active() && server.phase != Some(Returned) => {
+                let worker = self.worker()?;
+                let refusal = Refusal::from_name(worker.refusal.as_ref()?).unwrap_or(Refusal::Gap);
+                &Error::refusal(refusal, worker.diagnostic.clone())
+            }
+            Err(e) if matches!(e.kind, ErrorKind::Refusal(_)) => e,
+            _ => return None,
+        };
+        Some((error.kind, error.diagnostic()))
+    }
+
+    /// Describes what happens when the headroom is used up, and a slot that has none left. Without a
+    /// server-side limit, which is assumed for an unknown slot, only the configured budget is exceeded.
+    fn limit(&self) -> (&'static str, &'static str) {
+        const OVER_BUDGET: &str = "observe.wal_budget_bytes is exceeded";
+        match self.server().and_then(PostgresStatus::slot) {
+            Some(slot) if slot.safe_wal_bytes.is_none() => (OVER_BUDGET, OVER_BUDGET),
+            _ => (
+                "the slot is invalidated",
+                "the slot has no WAL headroom left",
+            ),
         }
     }
 
-    /// Describes what happens when the headroom is used up. Without a server-side limit, only the
-    /// configured budget is exceeded.
-    fn limit_description(&self) -> &'static str {
-        if self.has_server_limit() {
-            "the slot is invalidated"
+    /// Describes [`Self::seconds_until_lost`] if it is below `max`. Zero is not an estimate: it means
+    /// that the limit has already been reached.
+    fn time_left(&self, max: f64) -> Option<String> {
+        let left = self.seconds_until_lost().filter(|left| *left < max)?;
+        let (event, reached) = self.limit();
+        Some(if left > 0.0 {
+            format!("{} until {event} at the current WAL rate", seconds(left))
         } else {
-            "observe.wal_budget_bytes is exceeded"
-        }
-    }
-
-    /// Describes a result of [`Self::seconds_until_lost`]. Zero is not an estimate: it means that
-    /// the limit has already been reached.
-    fn time_left(&self, left: f64) -> String {
-        if left > 0.0 {
-            let limit = self.limit_description();
-            format!("{} until {limit} at the current WAL rate", seconds(left))
-        } else {
-            self.limit_reached().to_owned()
-        }
-    }
-
-    /// Returns whether PostgreSQL limits the slot's WAL, which is assumed if the slot is unknown.
-    fn has_server_limit(&self) -> bool {
-        let server = self.server();
-        let slot = server.and_then(|server| server.sample.slot.as_ref());
-        slot.is_none_or(|slot| slot.safe_wal_bytes.is_some())
-    }
-
-    /// Describes a slot that has no headroom left.
-    fn limit_reached(&self) -> &'static str {
-        if self.has_server_limit() {
-            "the slot has no WAL headroom left"
-        } else {
-            self.limit_description()
-        }
+            reached.to_owned()
+        })
     }
 
     /// Returns the level and the summary for the first line of the output.
     fn summary(&self) -> (StatusLevel, String) {
         let (mut level, mut line) = self.publishing_summary();
-        let mut append = |instead_of_fine, remark: String| {
+        let mut append = |instead_of_fine, remark| {
             line = format!("{line}; {remark}");
-            if level == StatusLevel::Fine {
+            if level == Fine {
                 level = instead_of_fine;
             }
         };
+        // Everything else comes from PostgreSQL, or is reported only for a slot that exists.
         if let Ok(server) = &self.server {
             if let Some(unstreamed) = tables::describe_unstreamed(&server.unstreamed_tables) {
-                append(StatusLevel::Waiting, unstreamed.to_string());
+                append(Waiting, unstreamed.to_string());
             }
             if server.parked > 0 {
                 let parked = counted_as(server.parked, "event is", "events are");
                 append(
-                    StatusLevel::Incomplete,
-                    format!("{parked} parked, run `outbox-tailer parked` for details"),
+                    Incomplete,
+                    parked + " parked, run `outbox-tailer parked` for details",
                 );
             }
-        }
-        if let Some(topic) = self.lost_topics.first() {
-            let which = match self.lost_topics.len() - 1 {
-                0 => "has",
-                more => &format!("and {more} more have"),
-            };
-            append(
-                StatusLevel::Incomplete,
-                format!(
-                    "topic {topic} {which} lost acknowledged events, so their outbox rows are not pruned"
-                ),
-            );
-        }
-        if let Some(problem) = self.verification().and_then(VerificationStatus::problem) {
-            append(StatusLevel::Incomplete, problem.message().to_owned());
-        }
-        if let Some(FailoverRisk { host, .. }) = self.failover_risks.first() {
-            append(
-                StatusLevel::Fine,
-                format!(
-                    "a failover to {host} may lose the slot, run `outbox-tailer check` for details"
-                ),
-            );
+            if let Some(topic) = self.lost_topics.first() {
+                let which = match self.lost_topics.len() - 1 {
+                    0 => "has",
+                    more => &format!("and {more} more have"),
+                };
+                append(
+                    Incomplete,
+                    format!(
+                        "topic {topic} {which} lost acknowledged events, so their outbox rows are not pruned"
+                    ),
+                );
+            }
+            if let Some(problem) = server
+                .verification
+                .as_ref()
+                .and_then(|status| status.problem())
+            {
+                append(Incomplete, problem.message().to_owned());
+            }
+            if let Some(FailoverRisk { host, .. }) = self.failover_risks.first() {
+                append(
+                    Fine,
+                    format!(
+                        "a failover to {host} may lose the slot, run `outbox-tailer check` for details"
+                    ),
+                );
+            }
         }
         (level, line)
     }
 
-    /// Returns the response of PostgreSQL, if there was one.
-    fn server(&self) -> Option<&PostgresStatus> {
-        self.server.as_ref().ok()
-    }
-
-    fn verification(&self) -> Option<&VerificationStatus> {
-        self.server()?.verification.as_ref()
-    }
-
     /// Returns the level and a summary of whether events are being published, and if not, why.
     fn publishing_summary(&self) -> (StatusLevel, String) {
-        if let Some(recovery) = self.recovery_summary() {
-            return recovery;
+        if let Ok(server) = &self.server {
+            let refusal = server.refusal.as_ref();
+            if server.is_recovering {
+                let cause = refusal
+                    .map(|refusal| format!(": {}", refusal.cause()))
+                    .unwrap_or_default();
+                return (
+                    Waiting,
+                    format!("the replication slot is being recovered{cause}"),
+                );
+            }
+            // The worker waits to try another recovery.
+            if let Ok(
+                worker @ WorkerStatus {
+                    state: WorkerState::Disconnected,
+                    recoveries: Some(_),
+                    ..
+                },
+            ) = &self.worker
+                && refusal.is_some_and(|refusal| refusal.kind == ErrorKind::Refusal(Refusal::Gap))
+            {
+                return (
+                    Unreachable,
+                    format!("{}; events are delayed", worker.diagnostic),
+                );
+            }
         }
-        if let Some(refusal) = self.refusal() {
-            let streams = self
-                .server
-                .as_ref()
-                .is_ok_and(|server| server.sample.is_active());
-            let what = if streams {
-                "the worker will halt at its next check"
-            } else {
-                "publishing is halted"
+        if let Some((_, refusal)) = self.refusal() {
+            let what = match &self.server {
+                Ok(server) if server.sample.is_active() => "the worker will halt at its next check",
+                _ => "publishing is halted",
             };
             return (
-                StatusLevel::Refused,
-                format!(
-                    "{what}: {}",
-                    without_advice_to_run("status", refusal.diagnostic())
-                ),
+                Refused,
+                format!("{what}: {}", without_advice_to_run("status", refusal)),
             );
         }
         let lost = self
-            .seconds_until_lost()
-            .filter(|left| *left < ESTIMATE_MAX_SECONDS);
-        let lost = lost.map_or(String::new(), |left| format!(", {}", self.time_left(left)));
-        let server = match (&self.server, &self.kafka) {
+            .time_left(ESTIMATE_MAX_SECONDS)
+            .map(|left| format!(", {left}"))
+            .unwrap_or_default();
+        let obstacle = match (&self.server, &self.kafka) {
             (Err(e), _) | (_, Err(e)) if e.kind == ErrorKind::Usage => {
-                return (StatusLevel::ConfigError, e.line());
+                return (ConfigError, e.line());
             }
             // The error's causes are printed in the details below the summary.
-            (Err(e), _) | (_, Err(e)) => {
-                return (
-                    StatusLevel::Unreachable,
-                    format!("{}; events are delayed{lost}", visible(&e.to_string())),
-                );
+            (Err(e), _) | (_, Err(e)) => e.to_string(),
+            (Ok(server), _) if server.phase == Some(Returned) && server.slot().is_none() => {
+                let line = "pollers deliver the outbox events: it was handed back to them, so no replication slot is needed";
+                return (Fine, line.to_owned());
             }
-            (Ok(server), Ok(_)) => server,
-        };
-        let sample = &server.sample;
-        if server.phase == Some(OwnershipPhase::Returned) && sample.slot.is_none() {
-            return (StatusLevel::Fine, "pollers deliver the outbox events: it was handed back to them, so no replication slot is needed".to_owned());
-        }
-        match self.blocked_reason(server) {
-            Some(obstacle) => (
-                StatusLevel::Unreachable,
-                format!("{obstacle}; events are delayed{lost}"),
-            ),
-            None => self.lag_summary(server, &lost),
-        }
-    }
-
-    /// Returns the summary while the slot is being recovered, or a worker waits to try again.
-    fn recovery_summary(&self) -> Option<(StatusLevel, String)> {
-        let server = self.server()?;
-        if server.is_recovering {
-            let cause = server.refusal.as_ref().map(Error::cause);
-            let cause = cause.map_or(String::new(), |cause| format!(": {cause}"));
-            let line = format!("the replication slot is being recovered{cause}");
-            return Some((StatusLevel::Waiting, line));
-        }
-        let worker = self.worker.as_ref().ok()?;
-        let is_gap = server.refusal.as_ref()?.kind == ErrorKind::Refusal(Refusal::Gap);
-        (is_gap && worker.recoveries.is_some() && worker.state == WorkerState::Disconnected).then(
-            || {
-                let line = format!("{}; events are delayed", worker.diagnostic);
-                (StatusLevel::Unreachable, line)
+            (Ok(server), _) => match self.blocked_reason(server) {
+                Some(obstacle) => obstacle,
+                None => return self.lag_summary(server, &lost),
             },
+        };
+        (
+            Unreachable,
+            format!("{}; events are delayed{lost}", visible(&obstacle)),
         )
     }
 
@@ -492,149 +421,114 @@ impl<'a> StatusReport<'a> {
                 "witness topic {topic} does not exist; run `outbox-tailer init`"
             ));
         }
-        let sample = &server.sample;
         if let Ok(worker) = &self.worker
             && (worker.state == WorkerState::Blocked
                 || (worker.state == WorkerState::Disconnected
-                    && (!sample.is_active() || server.was_acquired_by(&worker.instance))))
+                    && (!server.sample.is_active() || server.was_acquired_by(worker))))
         {
-            return Some(visible(&worker.diagnostic.to_string()).into_owned());
+            return Some(worker.diagnostic.to_string());
         }
-        sample.foreign_consumer().map(|other| {
-            format!(
-                "the replication slot is in use by {}, which is not an outbox-tailer worker",
-                visible(other)
-            )
-        })
+        let other = server.sample.foreign_consumer()?;
+        Some(format!(
+            "the replication slot is in use by {other}, which is not an outbox-tailer worker"
+        ))
     }
 
     /// Returns the level and summary based on lag and on the slot's limits. `lost` is the formatted
     /// time to invalidation.
     fn lag_summary(&self, server: &PostgresStatus, lost: &str) -> (StatusLevel, String) {
         let sample = &server.sample;
-        let inactivity = server.inactivity();
+        let lag = self.lag_seconds();
         let stalled = self.stalled(server);
-        let holder = stalled.as_deref().unwrap_or("streaming");
-        let holder = if self.is_decoding_other_wal(server) {
+        // The lag is the server's if the worker has nothing to do although it is behind, while its
+        // walsender is busy.
+        let activity = if sample.decoding.is_busy
+            && self
+                .worker()
+                .is_some_and(|worker| worker.ready && worker.in_flight_events == 0)
+            && lag >= Some(STALLED_AFTER.as_secs_f64().min(self.lag_seconds_max))
+        {
             DECODING_OTHER_WAL
         } else {
-            holder
+            stalled.as_deref().unwrap_or("streaming")
         };
-        let lag = self.lag_seconds();
-        let behind = lag.map_or("lag unknown".to_owned(), |lag| {
-            format!("{} behind", seconds(lag))
-        });
-        let danger = match server.phase {
-            Some(OwnershipPhase::Returning | OwnershipPhase::Returned) => Some(HELD_BACK.to_owned()),
-            _ if sample.wal_status() == Some("unreserved") => Some("the slot has exceeded max_slot_wal_keep_size, and the next checkpoint may remove WAL that it still needs".to_owned()),
-            _ => self.seconds_until_lost().filter(|left| *left < LOST_SOON_SECONDS).map(|left| self.time_left(left)),
+        let behind = lag.map_or("lag unknown".to_owned(), |lag| seconds(lag) + " behind");
+        let time_left = self.time_left(LOST_SOON_SECONDS);
+        let danger = match (server.phase, sample.wal_status()) {
+            (Some(Returning | Returned), _) => Some(HELD_BACK),
+            (_, Some("unreserved")) => Some(
+                "the slot has exceeded max_slot_wal_keep_size, and the next checkpoint may remove WAL that it still needs",
+            ),
+            _ => time_left.as_deref(),
         };
         if let Some(danger) = danger {
-            return (
-                StatusLevel::Lagging,
-                format!("{danger}; {behind}, {holder}"),
-            );
+            return (Lagging, format!("{danger}; {behind}, {activity}"));
         }
-        // Every worker restart leaves the slot inactive briefly, so warn only after half of the
-        // timeout.
-        let half = sample
-            .idle_timeout
-            .map_or(0.0, |timeout| timeout.as_secs_f64() / 2.0);
-        if let Some(left) = sample.until_idle_timeout().map(|left| left.as_secs_f64())
-            && left < half.min(LOST_SOON_SECONDS)
+        // Every worker restart leaves the slot inactive briefly, so warn only after half of the timeout.
+        if let Some((left, timeout)) = sample.until_idle_timeout().zip(sample.idle_timeout)
+            && left < timeout / 2
+            && left.as_secs_f64() < LOST_SOON_SECONDS
         {
-            let when = if left > 0.0 {
-                format!("in {}", seconds(left))
+            let when = if left.is_zero() {
+                "at its next checkpoint"
             } else {
-                "at its next checkpoint".to_owned()
+                &format!("in {}", duration(left))
             };
-            let why = "because it is inactive (idle_replication_slot_timeout)";
             return (
-                StatusLevel::Lagging,
-                format!("PostgreSQL will invalidate the slot {when} {why}; start a worker"),
+                Lagging,
+                format!(
+                    "PostgreSQL will invalidate the slot {when} because it is inactive (idle_replication_slot_timeout); start a worker"
+                ),
             );
         }
-        // Without a worker, the lag stays zero until WAL is written, so the time of inactivity
-        // counts too.
-        let late = |seconds: f64| seconds >= self.lag_seconds_max;
-        if lag.is_none_or(late)
-            || inactivity.is_some_and(|away| !away.at_most && late(away.since.as_secs_f64()))
+        // Without a worker, the lag stays zero until WAL is written, so the time of inactivity counts too.
+        let inactive = server
+            .slot()
+            .and_then(|slot| slot.inactive)
+            .filter(|_| !sample.is_active());
+        if self.is_lagging()
+            || inactive.is_some_and(|time| time.as_secs_f64() >= self.lag_seconds_max)
         {
             let left = bytes(sample.unconfirmed_bytes().unwrap_or(0));
             return (
-                StatusLevel::Lagging,
-                format!("{behind}, {left} of WAL unconfirmed, {holder}{lost}"),
+                Lagging,
+                format!("{behind}, {left} of WAL unconfirmed, {activity}{lost}"),
             );
         }
-        if let Some(altered) = &server.altered {
-            return (StatusLevel::Waiting, altered.line());
-        }
-        match (&stalled, &self.progress) {
-            (None, _) => (StatusLevel::Fine, format!("{holder}, {behind}")),
-            (Some(_), Ok(SlotProgress::Pending(_))) => (
-                StatusLevel::Waiting,
-                format!("events are pending, {holder}"),
-            ),
-            (Some(_), _) => (StatusLevel::Waiting, holder.to_owned()),
+        match (&server.altered, &stalled, &self.progress) {
+            (Some(altered), ..) => (Waiting, altered.line()),
+            (_, None, _) => (Fine, format!("{activity}, {behind}")),
+            (.., Ok(SlotProgress::Pending(_))) => {
+                (Waiting, format!("events are pending, {activity}"))
+            }
+            _ => (Waiting, activity.to_owned()),
         }
     }
 
-    /// Returns whether the lag is the server's: the worker has nothing to do although it is behind,
-    /// while its walsender is busy.
-    fn is_decoding_other_wal(&self, server: &PostgresStatus) -> bool {
-        let is_idle = |worker: &WorkerStatus| worker.ready && worker.in_flight_events == 0;
-        let noticeable = STALLED_AFTER.as_secs_f64().min(self.lag_seconds_max);
-        server.sample.decoding.is_busy
-            && self.worker.as_ref().is_ok_and(is_idle)
-            && self.lag_seconds().is_some_and(|lag| lag >= noticeable)
-    }
-
-    /// Returns why publishing has stalled or cannot be verified, or `None` if the slot is
-    /// advancing.
+    /// Returns why publishing has stalled or cannot be verified, or `None` if the slot is advancing.
     fn stalled(&self, server: &PostgresStatus) -> Option<String> {
-        match server.inactivity() {
-            Some(_) if server.phase == Some(OwnershipPhase::Draining) => {
-                return Some("the cutover is waiting for the pollers to deliver the remaining poller-owned rows".to_owned());
-            }
-            Some(away) => {
-                return Some(format!(
-                    "no worker has been connected to the slot for {away}"
-                ));
-            }
-            None => {}
-        }
+        let is_inactive = !server.sample.is_active();
         let intervals = &self.config.worker;
-        let was_confirmed_lately = || {
-            let row = server.sample.row.as_ref()?;
-            let is_recent = row.updated_at.elapsed().unwrap_or_default()
-                < intervals.idle_interval + STALLED_AFTER;
-            Some(is_recent && server.sample.slot.as_ref()?.confirmed? >= row.confirmed)
-        };
-        match (
-            &self.progress,
-            self.worker.as_ref().map(|worker| worker.state),
-        ) {
-            (_, Ok(state @ (WorkerState::Starting | WorkerState::Stopping))) => {
-                Some(format!("the worker is {}", state.name()))
+        let was_confirmed_lately = server.sample.row.as_ref().is_some_and(|row| {
+            row.updated_at.elapsed().unwrap_or_default() < intervals.idle_interval + STALLED_AFTER
+                && server.slot().and_then(|slot| slot.confirmed) >= Some(row.confirmed)
+        });
+        Some(match (&self.progress, self.worker().map(|worker| worker.state)) {
+            _ if is_inactive && server.phase == Some(Draining) => {
+                "the cutover is waiting for the pollers to deliver the remaining poller-owned rows".to_owned()
             }
-            (Ok(SlotProgress::Advancing), _) => None,
-            _ if self.worker_is_frozen => {
-                Some("the worker accepts HTTP connections but does not respond".to_owned())
+            _ if is_inactive => format!("no worker has been connected to the slot for {}", server.inactivity()),
+            (_, Some(state @ (WorkerState::Starting | WorkerState::Stopping))) => format!("the worker is {}", state.name()),
+            (Ok(SlotProgress::Advancing), _) => return None,
+            _ if self.worker_is_frozen => "the worker accepts HTTP connections but does not respond".to_owned(),
+            (Ok(SlotProgress::Pending(age)), _) if *age >= intervals.position_interval + STALLED_AFTER => {
+                format!("a worker is connected to the slot but has left an event unconfirmed for {}", duration(*age))
             }
-            (Ok(SlotProgress::Pending(age)), _)
-                if *age >= intervals.position_interval + STALLED_AFTER =>
-            {
-                Some(format!(
-                    "a worker is connected to the slot but has left an event unconfirmed for {}",
-                    seconds(age.as_secs_f64())
-                ))
+            (Err(e), _) if !was_confirmed_lately => {
+                format!("a worker is connected to the slot, but its progress could not be determined: {}", e.line())
             }
-            (Err(e), _) if was_confirmed_lately() != Some(true) => Some(format!(
-                "a worker is connected to the slot, but its progress could not be determined: {}",
-                e.line()
-            )),
-            _ => None,
-        }
+            _ => return None,
+        })
     }
 }
 
@@ -672,13 +566,18 @@ mod tests {
             cluster: String::new(),
             topics: BTreeMap::new(),
         };
-        let reply = WorkerReply {
-            status,
-            is_frozen: false,
-        };
+        let server = Ok(server);
         StatusReport {
+            config: &config,
+            lag_seconds_max: 60.0,
+            worker: own_worker(status, &server),
+            server,
+            kafka: Ok(kafka),
+            worker_is_frozen: false,
             progress,
-            ..StatusReport::new(&config, 60.0, Ok(server), Ok(kafka), reply)
+            failover_risks: Vec::new(),
+            missing_witness: None,
+            lost_topics: BTreeSet::new(),
         }
         .summary()
     }
@@ -759,6 +658,7 @@ mod tests {
         for state in ["streaming", "blocked"] {
             let mut server = query::tests::server(KEEPS_UP, Some(1));
             server.sample.slot.as_mut().unwrap().safe_wal_bytes = Some(0);
+            server.headroom = server.sample.headroom_bytes(None);
             let mut worker = sampled(state, 3, 0);
             worker["reason"] = json!("stuck");
             worker["slot_sample"]["seconds_until_lost"] = json!(0.0);
@@ -814,7 +714,7 @@ mod tests {
     #[test]
     fn a_missing_slot_is_fine_after_a_handback() {
         let mut server = query::tests::server(KEEPS_UP, None);
-        (server.sample.slot, server.phase) = (None, Some(OwnershipPhase::Returned));
+        (server.sample.slot, server.phase) = (None, Some(Returned));
         let refused = json!({ "state": "refused", "refusal": "gap", "reason": "the slot is gone" });
         let (level, line) = summarize(server, refused);
         assert!(

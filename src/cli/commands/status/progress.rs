@@ -12,13 +12,11 @@ use tokio_postgres::Client;
 use crate::config::Config;
 use crate::core::pgoutput::{self, Message};
 use crate::error::{Error, Result};
-use crate::postgres::time::system_time;
-use crate::postgres::{self, sql_error};
+use crate::postgres::{self, Query, query::Params, time::system_time};
 use crate::state::tables::{self, Scope};
 use crate::worker::observe::slot::{self, SlotSample};
 
 const TIME_LIMIT: Duration = Duration::from_secs(4);
-const DECODE_LIMIT: Duration = Duration::from_secs(1);
 /// How long to wait for the slot to advance: three times the default of
 /// `worker.position_interval_ms`.
 const WATCH_FOR: Duration = Duration::from_millis(300);
@@ -37,26 +35,24 @@ pub(super) enum SlotProgress {
 
 /// Waits briefly for the slot to advance. If it does not, searches it for unconfirmed events.
 pub(super) async fn probe(config: &Config, before: &SlotSample) -> Result<SlotProgress> {
-    let confirmed = |sample: &SlotSample| sample.slot.as_ref().and_then(|slot| slot.confirmed);
+    let confirmed = |sample: &SlotSample| sample.slot.as_ref()?.confirmed;
     let probed = async {
-        let sql = postgres::connect(&config.postgres).await?;
+        let client = &postgres::connect(&config.postgres).await?.client;
         let has_advanced = async || {
-            let now = slot::read(&sql.client, &config.postgres.slot).await;
+            let now = slot::read(client, &config.postgres.slot).await;
             now.is_ok_and(|now| before.is_active() && confirmed(&now) > confirmed(before))
         };
         if before.is_active() {
             sleep(WATCH_FOR).await;
         }
-        if has_advanced().await {
-            return Ok(SlotProgress::Advancing);
+        if !has_advanced().await {
+            let config = tables::expand(client, config, Scope::Streamed).await?;
+            let pending = oldest_event(client, &config).await;
+            if !has_advanced().await {
+                return pending;
+            }
         }
-        let config = tables::expand(&sql.client, config, Scope::Streamed).await?;
-        let pending = oldest_event(&sql.client, &config).await;
-        if has_advanced().await {
-            Ok(SlotProgress::Advancing)
-        } else {
-            pending
-        }
+        Ok(SlotProgress::Advancing)
     };
     timeout(TIME_LIMIT, probed)
         .await
@@ -66,15 +62,13 @@ pub(super) async fn probe(config: &Config, before: &SlotSample) -> Result<SlotPr
 /// Finds the oldest unconfirmed event by decoding a temporary copy of the slot, so that the slot
 /// itself stays available.
 async fn oldest_event(client: &Client, config: &Config) -> Result<SlotProgress> {
-    let failed = |e| sql_error("could not read a temporary copy of the replication slot", e);
+    let what = "read a temporary copy of the replication slot";
     let copy = format!("outbox_tailer_status_{:016x}", fastrand::u64(..));
-    let limit = format!("SET statement_timeout = {}", DECODE_LIMIT.as_millis());
-    client.batch_execute(&limit).await.map_err(failed)?;
+    client.script(what, "SET statement_timeout = 1000").await?;
     let create = "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, true)";
     client
-        .execute(create, &[&config.postgres.slot, &copy])
-        .await
-        .map_err(failed)?;
+        .run(what, create, &[&config.postgres.slot, &copy])
+        .await?;
     // An insert begins with I and its table's OID, a commit with C, and a transactional message with M, 1, its LSN
     // and its prefix (PostgreSQL manual, "Logical Replication Message Formats").
     let query = "
@@ -98,28 +92,22 @@ async fn oldest_event(client: &Client, config: &Config) -> Result<SlotProgress> 
     let dropped = Vec::from_iter(config.matches.dropped.iter().map(|dropped| dropped.oid));
     let prefixes = config.prefix_ids().into_keys();
     let prefixes = Vec::from_iter(prefixes.map(|prefix| (prefix + "\0").into_bytes()));
-    let row = client
-        .query_one(
-            query,
-            &[
-                &copy,
-                &config.postgres.publication,
-                &MESSAGES_MAX,
-                &tables,
-                &dropped,
-                &prefixes,
-            ],
-        )
-        .await;
-    let row = row.map_err(failed)?;
-    match row.get::<_, Option<&[u8]>>(2).map(pgoutput::decode) {
+    let params: Params = &[
+        &copy,
+        &config.postgres.publication,
+        &MESSAGES_MAX,
+        &tables,
+        &dropped,
+        &prefixes,
+    ];
+    let (is_complete, now, commit): (bool, SystemTime, Option<Vec<u8>>) =
+        client.one(what, query, params).await?;
+    match commit.as_deref().map(pgoutput::decode) {
         Some(Ok(Message::Commit(commit))) => {
-            let age = row
-                .get::<_, SystemTime>(1)
-                .duration_since(system_time(commit.commit_time_micros));
+            let age = now.duration_since(system_time(commit.commit_time_micros));
             Ok(SlotProgress::Pending(age.unwrap_or_default()))
         }
-        None if row.get(0) => Ok(SlotProgress::Idle),
+        None if is_complete => Ok(SlotProgress::Idle),
         _ => Err(Error::transient(format!(
             "the first {MESSAGES_MAX} messages in the replication slot contain no outbox event"
         ))),

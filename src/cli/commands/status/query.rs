@@ -5,38 +5,32 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::timeout;
 
-use crate::check;
-use crate::check::standbys::FailoverRisk;
+use crate::check::worker::document::WorkerStatus;
 use crate::config::{Config, WitnessConfig};
 use crate::core::Lsn;
 use crate::error::{Error, ErrorKind, Result};
-use crate::kafka::{self, ClusterMetadata};
+use crate::kafka::{self, Cluster, ClusterMetadata, topics::is_other_cluster};
 use crate::output::seconds;
-use crate::postgres;
-use crate::postgres::replication::ReplicationSession;
-use crate::state::lost_topics::TopicNotes;
-use crate::state::ownership::OwnershipPhase;
-use crate::state::problem::StartProblem;
+use crate::postgres::{self, Query, replication::ReplicationSession};
 use crate::state::recovery::{self, PastRecovery};
-use crate::state::snapshot::StateSnapshot;
 use crate::state::tables::{self, Scope};
 use crate::state::verification::{self, VerificationStatus};
-use crate::state::{not_streamed, quarantine};
-use crate::worker::observe::slot::{self, IDLE_BYTES, SlotSample};
+use crate::state::{lost_topics::TopicNotes, not_streamed, ownership::OwnershipPhase, quarantine};
+use crate::state::{problem::StartProblem, snapshot::StateSnapshot};
+use crate::worker::observe::slot::{self, IDLE_BYTES, SampledSlot, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
 
-/// The timeout for all PostgreSQL queries together, including `CONNECT_LIMIT`.
-const POSTGRES_LIMIT: Duration = Duration::from_secs(4);
-const CONNECT_LIMIT: Duration = Duration::from_secs(3);
-const WITNESS_LIMIT: Duration = Duration::from_secs(3);
-/// The overall Kafka timeout. `KAFKA_ASK_LIMIT` is shorter, so that librdkafka can report why a
-/// request failed.
-const KAFKA_LIMIT: Duration = Duration::from_secs(4);
-const KAFKA_ASK_LIMIT: Duration = Duration::from_secs(3);
+/// The timeout for all queries to PostgreSQL, or to Kafka.
+const TIME_LIMIT: Duration = Duration::from_secs(4);
+/// The timeout for connecting, and for each request to Kafka. It is shorter, so that the client can
+/// report why it failed.
+pub(super) const CONNECT_LIMIT: Duration = Duration::from_secs(3);
 
 /// The state of the slot and of the worker's tables, as read from PostgreSQL.
-pub(crate) struct PostgresStatus {
+pub(super) struct PostgresStatus {
     pub sample: SlotSample,
+    /// See [`SlotSample::headroom_bytes`].
+    pub headroom: Option<u64>,
     /// The time and redo LSN of the last checkpoint.
     pub checkpoint: Option<(SystemTime, Lsn)>,
     /// The number of parked events.
@@ -65,220 +59,222 @@ pub(crate) struct PostgresStatus {
     pub phase: Option<OwnershipPhase>,
 }
 
-/// How long the slot has been inactive. Before PostgreSQL 17 only an upper bound is known: the time
-/// since the last position write.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Inactivity {
-    pub since: Duration,
-    pub at_most: bool,
-}
-
-impl std::fmt::Display for Inactivity {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let at_most = if self.at_most { "at most " } else { "" };
-        write!(f, "{at_most}{}", seconds(self.since.as_secs_f64()))
-    }
-}
-
 impl PostgresStatus {
+    pub(super) fn slot(&self) -> Option<&SampledSlot> {
+        self.sample.slot.as_ref()
+    }
+
+    /// Returns how long before the sample `time` was.
+    pub(super) fn age(&self, time: SystemTime) -> Duration {
+        self.sample.at.duration_since(time).unwrap_or_default()
+    }
+
     /// Estimates the lag in time from a single sample.
     ///
     /// The age of the position row is not enough, because a worker also updates it while it is
     /// behind. So this interpolates from the last checkpoint, which is the only earlier LSN whose
     /// time is known.
-    pub(crate) fn lag(&self) -> Option<Duration> {
-        let glance = self.sample.estimated_lag()?;
+    pub(super) fn lag(&self) -> Option<Duration> {
+        let mut lag = self.sample.estimated_lag()?;
         let unconfirmed = self.sample.unconfirmed_bytes()?;
-        let Some((since, written)) = self.since_checkpoint() else {
-            return Some(glance);
-        };
-        // The fraction is 1 if the slot is at or before the checkpoint.
-        let part = (unconfirmed as f64 / written.max(1) as f64).min(1.0);
-        if unconfirmed < IDLE_BYTES || (part < 1.0 && !self.sample.is_active()) {
-            return Some(glance);
+        if let Some((since, written)) = self.since_checkpoint()
+            && unconfirmed >= IDLE_BYTES
+        {
+            // The fraction is 1 if the slot is at or before the checkpoint.
+            let part = (unconfirmed as f64 / written.max(1) as f64).min(1.0);
+            if part >= 1.0 || self.sample.is_active() {
+                lag = lag.max(since.mul_f64(part));
+            }
         }
-        Some(glance.max(since.mul_f64(part)))
+        Some(lag)
     }
 
-    /// Returns whether the worker named `instance` was the last one to acquire the slot.
-    pub(crate) fn was_acquired_by(&self, instance: &str) -> bool {
+    /// Returns whether `worker` was the last one to acquire the slot.
+    pub(super) fn was_acquired_by(&self, worker: &WorkerStatus) -> bool {
         let last = self
             .sample
             .row
             .as_ref()
-            .and_then(|row| row.instance.as_deref())
-            .unwrap_or_default();
-        last.strip_prefix(instance)
-            .is_some_and(|rest| rest.starts_with('/'))
+            .and_then(|row| row.instance.as_ref());
+        last.is_some_and(|last| last.starts_with(&format!("{}/", worker.instance)))
     }
 
-    /// Returns how long the slot has been inactive, or `None` while it is active.
-    pub(crate) fn inactivity(&self) -> Option<Inactivity> {
-        let written = || {
-            self.sample
-                .at
-                .duration_since(self.sample.row.as_ref()?.updated_at)
-                .ok()
-        };
-        let inactive = self.sample.slot.as_ref().and_then(|slot| slot.inactive);
-        let since = || Inactivity {
-            since: inactive.or_else(written).unwrap_or_default(),
-            at_most: inactive.is_none(),
-        };
-        (!self.sample.is_active()).then(since)
+    /// Describes how long the slot has been inactive. Before PostgreSQL 17 only an upper bound is known:
+    /// the time since the last position write.
+    pub(super) fn inactivity(&self) -> String {
+        let written = self.sample.row.as_ref().map(|row| self.age(row.updated_at));
+        match self.slot().and_then(|slot| slot.inactive) {
+            Some(inactive) => duration(inactive),
+            None => format!("at most {}", duration(written.unwrap_or_default())),
+        }
     }
 
     /// Estimates the time until a slot that does not advance is invalidated, at the WAL rate since
     /// the last checkpoint. Returns `None` if that checkpoint is too recent.
-    pub(crate) fn until_lost(&self, budget_bytes: Option<u64>) -> Option<Duration> {
+    pub(super) fn until_lost(&self) -> Option<Duration> {
         let (since, written) = self.since_checkpoint()?;
         // Full-page writes inflate the rate just after a checkpoint.
-        slot::until_lost(
-            self.sample.headroom_bytes(budget_bytes),
-            written.cast_signed(),
-            since,
-        )
-        .filter(|_| since >= OBSERVATION_MIN || self.sample.headroom_bytes(budget_bytes) == Some(0))
+        slot::until_lost(self.headroom, written.cast_signed(), since)
+            .filter(|_| since >= OBSERVATION_MIN || self.headroom == Some(0))
     }
 
     /// Returns the time since the last checkpoint and the bytes of WAL written since then.
     fn since_checkpoint(&self) -> Option<(Duration, u64)> {
         let (at, end) = self.checkpoint?;
-        let since = self.sample.at.duration_since(at).unwrap_or_default();
         Some((
-            since,
+            self.age(at),
             u64::from(self.sample.wal_end).saturating_sub(end.into()),
         ))
     }
 }
 
-/// Reads the state from PostgreSQL. Fails with a configuration error if `init` has not been run or
-/// the configuration is wrong, and with a transient error on timeout.
-pub(crate) async fn postgres(config: &Config) -> Result<PostgresStatus> {
+pub(super) fn duration(time: Duration) -> String {
+    seconds(time.as_secs_f64())
+}
+
+/// Returns the state in PostgreSQL, the metadata of the configured topics, and the topics that have
+/// lost acknowledged events. A missing topic is a transient error.
+pub(super) async fn servers(
+    config: &Config,
+) -> (
+    Result<PostgresStatus>,
+    Result<ClusterMetadata>,
+    BTreeSet<String>,
+) {
+    let server = async {
+        let limit = TIME_LIMIT + config.postgres.password_timeout();
+        let silent = |_| {
+            Error::transient(format!(
+                "PostgreSQL did not respond within {} s",
+                limit.as_secs()
+            ))
+        };
+        let server = timeout(limit, postgres(config))
+            .await
+            .map_err(silent)
+            .and_then(|read| read);
+        let mut lost = BTreeSet::new();
+        if let Ok(server) = &server {
+            lost = server
+                .topic_notes
+                .clone()
+                .compare(config, CONNECT_LIMIT)
+                .await
+                .lost;
+        }
+        (server, lost)
+    };
+    let kafka = async {
+        let mut kafka = config.kafka.clone();
+        kafka.brokers_report_limits = false; // `status` does not need the topics' size limits
+        let cluster = Cluster::new(&kafka).with_timeout(CONNECT_LIMIT);
+        let silent = |_| Error::transient(format!("no answer from Kafka at {}", kafka.brokers));
+        timeout(TIME_LIMIT, cluster.preflight(config.topics()))
+            .await
+            .map_err(silent)?
+    };
+    let ((server, mut lost), kafka) = tokio::join!(server, kafka);
+    // Recorded offsets cannot be compared with those of a different cluster.
+    if let (Ok(server), Ok(kafka)) = (&server, &kafka)
+        && is_other_cluster(
+            server.cluster.as_deref().unwrap_or_default(),
+            &kafka.cluster,
+        )
+    {
+        lost.clone_from(&server.topic_notes.lost);
+    }
+    (server, kafka, lost)
+}
+
+/// Fails with a configuration error if `init` has not been run or the configuration is wrong.
+async fn postgres(config: &Config) -> Result<PostgresStatus> {
     let mut settings = config.postgres.clone();
     // Divide the timeout, so that one unreachable host leaves time for the others.
-    let hosts = u32::try_from(settings.url.get_hosts().len())
-        .unwrap_or(u32::MAX)
-        .max(1);
+    let hosts = settings.url.get_hosts().len().max(1) as u32;
     settings.connect_timeout = settings.connect_timeout.min(CONNECT_LIMIT / hosts);
-    let password_timeout = settings.password_timeout();
-    let limit = POSTGRES_LIMIT + password_timeout;
-    let asked = async {
-        let sql = postgres::connect(&settings).await?;
-        let client = &sql.client;
-        let config = &tables::expand(client, config, Scope::Streamed).await?;
-        let name = &config.postgres.slot;
-        let sample = slot::read(client, name).await?;
-        let mut snapshot = StateSnapshot::of(client, config, None).await?;
-        // Only the witness shows whether a slot that is ahead of the position row is a gap. A running
-        // worker has decided that already, and a Kafka outage is reported separately.
-        if !sample.is_active() && matches!(snapshot.start(), Err(StartProblem::SlotAhead(_))) {
-            let with_witness = async {
-                let mut session = ReplicationSession::connect(&settings, &sql.endpoint).await?;
-                StateSnapshot::of(client, config, Some(&mut session)).await
-            };
-            if let Ok(Ok(complete)) = timeout(WITNESS_LIMIT + password_timeout, with_witness).await
-            {
-                snapshot = complete;
-            }
-        }
-        let checkpoint = "SELECT checkpoint_time, redo_lsn FROM pg_control_checkpoint()";
-        let checkpoint = client.query_one(checkpoint, &[]).await.ok();
-        let phase = snapshot.phase;
-        let mut server = PostgresStatus {
-            sample,
-            checkpoint: checkpoint.map(|row| (row.get(0), row.get(1))),
-            refusal: None,
-            is_recovering: config.recover.automatic && recovery::is_locked(client, name).await?,
-            last_recovery: recovery::last_automatic(client, name).await.ok().flatten(),
-            altered: None,
-            phase,
-            parked: quarantine::count_parked(client, name)
-                .await
-                .unwrap_or_default(),
-            not_streamed: not_streamed::count(client, name).await.ok(),
-            unstreamed_tables: config.matches.unstreamed_names(),
-            dropped_tables: config.matches.dropped_names(),
-            partition_counts: BTreeMap::new(),
-            cluster: None,
-            verification: verification::read(client, name)
-                .await
-                .ok()
-                .flatten()
-                .map(|row| row.status),
-            topic_notes: TopicNotes::read(client, config, name)
-                .await
-                .unwrap_or_default(),
+    let sql = postgres::connect(&settings).await?;
+    let client = &sql.client;
+    let config = &tables::expand(client, config, Scope::Streamed).await?;
+    let name = &config.postgres.slot;
+    let sample = slot::read(client, name).await?;
+    let mut snapshot = StateSnapshot::of(client, config, None).await?;
+    // Only the witness shows whether a slot that is ahead of the position row is a gap. A running
+    // worker has decided that already, and a Kafka outage is reported separately.
+    if !sample.is_active() && matches!(snapshot.start(), Err(StartProblem::SlotAhead(_))) {
+        let with_witness = async {
+            let mut session = ReplicationSession::connect(&settings, &sql.endpoint).await?;
+            StateSnapshot::of(client, config, Some(&mut session)).await
         };
-        if phase == Some(OwnershipPhase::Returned) {
-            return Ok(server); // a missing slot is expected after a handback
-        }
-        match snapshot.problems().into_iter().next() {
-            None | Some(StartProblem::NotReady(_)) => {}
-            Some(altered @ StartProblem::PublicationAltered(_)) => {
-                server.altered = Some(altered.error())
-            }
-            Some(problem) => match problem.error() {
-                error if error.kind == ErrorKind::Usage => return Err(error),
-                refusal => server.refusal = Some(refusal),
-            },
-        }
-        let Some(row) = snapshot.row else {
-            return Ok(server);
-        };
-        if let Some(found) = &mut server.refusal
-            && let Some(record) = row.refusal.filter(|record| record.is_declined())
-            && found.kind == record.error().kind
+        if let Ok(Ok(complete)) =
+            timeout(CONNECT_LIMIT + settings.password_timeout(), with_witness).await
         {
-            *found = record.error(); // it adds why automatic recovery has declined
+            snapshot = complete;
         }
-        (server.partition_counts, server.cluster) = (row.partitions, row.kafka_cluster);
-        Ok(server)
-    };
-    let silent = |_| {
-        Error::transient(format!(
-            "PostgreSQL did not respond within {} s",
-            limit.as_secs()
-        ))
-    };
-    timeout(limit, asked).await.map_err(silent)?
-}
-
-/// Returns the standby servers on which the slot would not survive a failover.
-pub(crate) async fn standbys(config: &Config) -> Vec<FailoverRisk> {
-    check::standbys::failover_risks(&config.postgres, CONNECT_LIMIT).await
-}
-
-/// Fetches the metadata of the configured topics. Fails with a transient error if Kafka is
-/// unreachable or a topic is missing.
-pub(crate) async fn kafka(config: &Config) -> Result<ClusterMetadata> {
-    let mut kafka = config.kafka.clone();
-    kafka.brokers_report_limits = false; // `status` does not need the topics' size limits
-    let topics = config.topics();
-    let asked = kafka::preflight_within(KAFKA_ASK_LIMIT, &kafka, topics);
-    let silent = |_| Error::transient(format!("no answer from Kafka at {}", kafka.brokers));
-    timeout(KAFKA_LIMIT, asked).await.map_err(silent)?
+    }
+    let (mut refusal, mut altered) = (None, None);
+    match snapshot.problems().into_iter().next() {
+        // A missing slot is expected after a handback.
+        _ if snapshot.phase == Some(OwnershipPhase::Returned) => snapshot.row = None,
+        None | Some(StartProblem::NotReady(_)) => {}
+        Some(problem @ StartProblem::PublicationAltered(_)) => altered = Some(problem.error()),
+        Some(problem) => {
+            let error = problem.error();
+            refusal = Some(
+                match snapshot.row.as_ref().and_then(|row| row.refusal.as_ref()) {
+                    _ if error.kind == ErrorKind::Usage => return Err(error),
+                    // The record adds why automatic recovery has declined.
+                    Some(record) if record.is_declined() && record.error().kind == error.kind => {
+                        record.error()
+                    }
+                    _ => error,
+                },
+            );
+        }
+    }
+    let (partition_counts, cluster) = snapshot
+        .row
+        .map(|row| (row.partitions, row.kafka_cluster))
+        .unwrap_or_default();
+    let checkpoint = "SELECT checkpoint_time, redo_lsn FROM pg_control_checkpoint()";
+    Ok(PostgresStatus {
+        headroom: sample.headroom_bytes(config.observe.wal_budget_bytes),
+        sample,
+        checkpoint: client
+            .one("read the last checkpoint", checkpoint, &[])
+            .await
+            .ok(),
+        is_recovering: config.recover.automatic && recovery::is_locked(client, name).await?,
+        last_recovery: recovery::last_automatic(client, name).await.unwrap_or(None),
+        parked: quarantine::count_parked(client, name).await.unwrap_or(0),
+        not_streamed: not_streamed::count(client, name).await.ok(),
+        unstreamed_tables: config.matches.unstreamed_names(),
+        dropped_tables: config.matches.dropped_names(),
+        verification: verification::read(client, name)
+            .await
+            .unwrap_or(None)
+            .map(|row| row.status),
+        topic_notes: TopicNotes::read(client, config, name)
+            .await
+            .unwrap_or_default(),
+        phase: snapshot.phase,
+        partition_counts,
+        cluster,
+        refusal,
+        altered,
+    })
 }
 
 /// Returns the witness topic if Kafka says that it does not exist.
-pub(crate) async fn missing_witness(config: &Config) -> Option<&str> {
+pub(super) async fn missing_witness(config: &Config) -> Option<&str> {
     let WitnessConfig::Kafka { topic } = &config.witness else {
         return None;
     };
-    let exists = timeout(KAFKA_LIMIT, kafka::exists(&config.kafka, topic))
-        .await
-        .ok()?
-        .ok()?;
-    (!exists).then_some(topic)
-}
-
-/// Returns the topics that have lost acknowledged events.
-pub(crate) async fn lost_topics(config: &Config, notes: TopicNotes) -> BTreeSet<String> {
-    notes.compare(config, KAFKA_ASK_LIMIT).await.lost
+    let exists = timeout(TIME_LIMIT, kafka::exists(&config.kafka, topic)).await;
+    matches!(exists, Ok(Ok(false))).then_some(topic)
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::state::position;
 
@@ -286,7 +282,7 @@ pub(crate) mod tests {
 
     /// Returns a server with a checkpoint 100 s ago at 1 MB, the end of WAL at 3 MB, and a position
     /// written a second ago.
-    pub(crate) fn server(confirmed: u64, active_pid: Option<i32>) -> PostgresStatus {
+    pub(in super::super) fn server(confirmed: u64, active_pid: Option<i32>) -> PostgresStatus {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let confirmed = Lsn::from(confirmed);
         let slot = slot::SampledSlot {
@@ -317,6 +313,7 @@ pub(crate) mod tests {
         };
         let checkpoint = Some((now - 100 * Duration::from_secs(1), Lsn::from(1_000_000)));
         PostgresStatus {
+            headroom: sample.headroom_bytes(None),
             sample,
             checkpoint,
             parked: 0,
@@ -349,7 +346,7 @@ pub(crate) mod tests {
     #[test]
     fn time_to_invalidation_follows_from_the_wal_rate() {
         assert_eq!(
-            server(2_000_000, None).until_lost(None),
+            server(2_000_000, None).until_lost(),
             Some(MINUTE + Duration::from_secs(40))
         );
     }
@@ -361,10 +358,11 @@ pub(crate) mod tests {
             server.sample.at - Duration::from_secs(59),
             Lsn::from(1_000_000),
         ));
-        assert_eq!(server.until_lost(None), None);
+        assert_eq!(server.until_lost(), None);
         server.sample.slot.as_mut().unwrap().safe_wal_bytes = Some(0);
+        server.headroom = server.sample.headroom_bytes(None);
         assert_eq!(
-            server.until_lost(None),
+            server.until_lost(),
             Some(Duration::ZERO),
             "exhausted headroom is not an estimate"
         );

@@ -1,161 +1,164 @@
 //! Formats the status as text and as JSON.
 
-use std::fmt::{Display, Write as _};
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
 use std::io::IsTerminal as _;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use serde_json::{Map, Value, json};
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
 
-use super::query::PostgresStatus;
-use super::{StatusLevel, StatusReport};
-use crate::check::standbys::FailoverRisk;
-use crate::check::worker::document::WorkerStatus;
+use super::StatusLevel::{Fine, Incomplete, Lagging, Waiting};
+use super::StatusReport;
+use super::query::{PostgresStatus, duration};
+use crate::check::worker::document::{Quantiles, WorkerStatus};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind};
-use crate::kafka::ClusterMetadata;
 use crate::output::{bytes, seconds, visible};
-use crate::state::verification::VerificationStatus;
-use crate::state::{lost_topics, not_streamed, tables};
+use crate::state::{lost_topics, not_streamed, tables, verification::VerificationStatus};
 
-impl StatusReport<'_> {
-    pub(super) fn document(&self) -> Value {
+/// A topic's current partition count, and the count that the partitioner uses.
+#[derive(Serialize)]
+struct Partitions {
+    partitions: i32,
+    placed: i32,
+}
+
+impl Serialize for StatusReport<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let (level, summary) = self.summary();
         let server = self.server();
-        let sample = server.map(|server| &server.sample);
-        let budget = self.config.observe.wal_budget_bytes;
-        let slot = sample.map(|sample| {
+        let slot = server.map(|server @ PostgresStatus { sample, .. }| {
             json!({
                 "name": self.config.postgres.slot,
                 "wal_status": sample.wal_status(),
-                "active_pid": sample.slot.as_ref().and_then(|slot| slot.active_pid),
+                "active_pid": server.slot().map(|slot| slot.active_pid),
                 "unconfirmed_bytes": sample.unconfirmed_bytes(),
                 "retained_bytes": sample.retained_bytes(),
                 "lag_seconds": self.lag_seconds(),
-                "headroom_bytes": sample.headroom_bytes(budget),
+                "headroom_bytes": server.headroom,
                 "seconds_until_lost": self.seconds_until_lost(),
                 "seconds_until_idle_timeout": sample.until_idle_timeout().map(|left| left.as_secs_f64()),
             })
         });
-        let since_1970 = |at: SystemTime| {
-            at.duration_since(SystemTime::UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_secs_f64()
-        };
-        let position = sample.and_then(|sample| sample.row.as_ref()).map(|row| {
-            json!({
-                "lsn": row.confirmed.to_string(),
-                "committed_at": row.committed_at.map(since_1970),
-                "updated_at": since_1970(row.updated_at),
-                "instance": row.instance,
-                "epoch": row.epoch,
-            })
-        });
-        let refusal = self.refusal().and_then(|e| match e.kind {
-            ErrorKind::Refusal(refusal) => {
-                Some(json!({ "kind": refusal.name(), "message": e.line(), "diagnostic": e.diagnostic() }))
+        let position = server
+            .and_then(|server| server.sample.row.as_ref())
+            .map(|row| {
+                json!({
+                    "lsn": row.confirmed.to_string(),
+                    "committed_at": row.committed_at.map(unix_seconds),
+                    "updated_at": unix_seconds(row.updated_at),
+                    "instance": row.instance,
+                    "epoch": row.epoch,
+                })
+            });
+        let refusal = match self.refusal() {
+            Some((ErrorKind::Refusal(kind), why)) => {
+                json!({ "kind": kind.name(), "message": why.to_string(), "diagnostic": why })
             }
-            _ => None,
-        });
-        let topic = |(name, partitions, placed): (&str, i32, i32)| {
-            (
-                name.to_owned(),
-                json!({ "partitions": partitions, "placed": placed }),
-            )
+            _ => Value::Null,
         };
-        let topics = self
-            .kafka
-            .as_ref()
-            .ok()
-            .map(|kafka| self.topics(kafka).map(topic).collect::<Map<_, _>>());
-        let mut worker = self.worker.as_ref().ok().map(|worker| json!(worker));
-        if let Some(Value::Object(worker)) = &mut worker {
+        let mut worker = json!(self.worker());
+        if let Value::Object(worker) = &mut worker {
             worker.retain(|name, _| name != "history" && name != "last_events"); // only the status page needs these
         }
-        let danger = |danger: &FailoverRisk| json!({ "host": danger.host, "found": danger.problem, "fix": danger.fix });
-        let dangers: Vec<Value> = self.failover_risks.iter().map(danger).collect();
         let not_streamed = server.and_then(|server| server.not_streamed);
-        let error = |error: Option<&Error>| error.map(Error::line);
         json!({
-            "status": level.name(),
+            "status": (if level == Incomplete { Fine } else { level }).to_string(),
             "summary": summary,
             "slot": slot,
             "position": position,
             "refusal": refusal,
             "recovering": server.map(|server| server.is_recovering),
-            "last_automatic_recovery": server.and_then(|server| server.last_recovery.as_ref()),
+            "last_automatic_recovery": server.map(|server| &server.last_recovery),
             "parked_events": server.map(|server| server.parked),
             "not_streamed_events": not_streamed.map(|count| count.events),
             "not_streamed_is_exact": not_streamed.map(|count| count.is_exact),
             "unstreamed_tables": server.map(|server| &server.unstreamed_tables),
             "dropped_tables": server.map(|server| &server.dropped_tables),
-            "topics": topics,
+            "topics": self.topics().ok(),
             "lost_topics": self.lost_topics,
-            "verification": self.verification(),
+            "verification": server.map(|server| &server.verification),
             "worker": worker,
-            "standbys": dangers,
+            "standbys": self.failover_risks,
             "errors": {
-                "postgres": error(self.server.as_ref().err()),
-                "kafka": error(self.kafka.as_ref().err()),
-                "worker": error(self.worker.as_ref().err()),
+                "postgres": self.server.as_ref().err().map(Error::line),
+                "kafka": self.kafka.as_ref().err().map(Error::line),
+                "worker": self.worker.as_ref().err().map(Error::line),
             },
         })
+        .serialize(to)
     }
+}
 
-    /// Returns each topic's name, its current partition count, and the count that the partitioner
-    /// uses.
-    fn topics<'a>(
-        &'a self,
-        kafka: &'a ClusterMetadata,
-    ) -> impl Iterator<Item = (&'a str, i32, i32)> {
-        let placed = self.server().map(|server| &server.partition_counts);
-        kafka.topics.iter().map(move |(name, facts)| {
-            let placed = placed.and_then(|placed| placed.get(name)).copied();
-            (
-                name.as_str(),
-                facts.partitions,
-                placed.unwrap_or(facts.partitions),
-            )
-        })
-    }
-
-    pub(super) fn screen(&self) -> String {
+impl Display for StatusReport<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (level, summary) = self.summary();
-        let mut screen = Screen(format!("{}: {}\n\n", colored(level), visible(&summary)));
+        let mut word = level.to_string().to_uppercase();
+        if std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none() {
+            let color = match level {
+                Fine => 32,
+                Incomplete | Waiting | Lagging => 33,
+                _ => 31,
+            };
+            word = format!("\x1b[1;{color}m{word}\x1b[0m");
+        }
+        let screen = &mut Screen(format!("{word}: {}\n\n", visible(&summary)));
         // A refusal recorded by an earlier release has no hint, so print its commands separately.
-        if let Some(refusal) = self
-            .refusal()
-            .map(Error::diagnostic)
-            .filter(|refusal| refusal.hint().is_none())
+        if let Some((_, refusal)) = self.refusal()
+            && refusal.hint().is_none()
         {
-            refusal
-                .commands()
-                .iter()
-                .for_each(|command| screen.line("run", command));
+            for command in refusal.commands() {
+                screen.line("run", command);
+            }
         }
         match &self.server {
-            Ok(server) => self.show_server(server, &mut screen),
+            Ok(server) => self.show_server(server, screen),
             Err(e) => screen.line("postgres", e.line()),
         }
-        match &self.kafka {
-            Ok(kafka) => self.show_topics(kafka, &mut screen),
+        match self.topics() {
+            Ok(topics) => self.show_topics(topics, screen),
             Err(e) => screen.line("kafka", e.line()),
         }
         for topic in &self.lost_topics {
             let entries = Vec::from_iter(self.config.entries().cloned());
             screen.line("kafka", lost_topics::describe(&entries, topic));
         }
-        if let Some(verification) = self.verification() {
-            show_verification(verification, &mut screen);
+        if let Ok(PostgresStatus {
+            verification: Some(status),
+            ..
+        }) = &self.server
+        {
+            show_verification(status, screen);
         }
         match &self.worker {
-            Ok(worker) => show_worker(worker, &mut screen),
+            Ok(worker) => show_worker(worker, screen),
             Err(e) => screen.line("worker", e.line()),
         }
-        for danger in &self.failover_risks {
-            screen.line("standby", format!("{}: {}", danger.host, danger.problem));
-            screen.line("", &danger.fix);
+        for risk in &self.failover_risks {
+            screen.line("standby", format!("{}: {}", risk.host, risk.found));
+            screen.more(&risk.fix);
         }
-        screen.0
+        f.write_str(&screen.0)
+    }
+}
+
+impl StatusReport<'_> {
+    fn topics(&self) -> Result<BTreeMap<&String, Partitions>, &Error> {
+        let topics = self.kafka.as_ref()?.topics.iter().map(|(name, topic)| {
+            let partitions = topic.partitions;
+            let recorded = self
+                .server()
+                .and_then(|server| server.partition_counts.get(name));
+            (
+                name,
+                Partitions {
+                    partitions,
+                    placed: *recorded.unwrap_or(&partitions),
+                },
+            )
+        });
+        Ok(topics.collect())
     }
 
     fn show_server(&self, server: &PostgresStatus, screen: &mut Screen) {
@@ -166,21 +169,13 @@ impl StatusReport<'_> {
                 "none (not needed while pollers deliver the outbox events)",
             );
         };
-        let holder = match (
-            sample.slot.as_ref().and_then(|slot| slot.active_pid),
-            server.inactivity(),
-        ) {
-            (Some(pid), _) => format!("active (walsender PID {pid})"),
-            (None, away) => {
-                format!(
-                    "inactive for {}",
-                    away.map_or("?".to_owned(), |away| away.to_string())
-                )
-            }
+        let activity = match server.slot().and_then(|slot| slot.active_pid) {
+            Some(pid) => format!("active (walsender PID {pid})"),
+            None => format!("inactive for {}", server.inactivity()),
         };
         screen.line(
             "slot",
-            format!("{}, {wal_status}, {holder}", self.config.postgres.slot),
+            format!("{}, {wal_status}, {activity}", self.config.postgres.slot),
         );
         if !sample.is_gone() {
             self.show_retained(server, screen);
@@ -188,144 +183,132 @@ impl StatusReport<'_> {
         let Some(row) = &sample.row else {
             return screen.line("position", "none");
         };
-        let since = |at: SystemTime| ago(sample.at.duration_since(at).unwrap_or_default());
+        let age = |time| duration(server.age(time));
+        let mut position = row.confirmed.to_string();
         // The row has no commit time after `init` or `recover`, whatever was published before.
-        let event = row.committed_at.map(|at| {
-            format!(
+        if let Some(at) = row.committed_at {
+            position += &format!(
                 ", the last event before this LSN was committed {} ago",
-                since(at)
-            )
-        });
-        screen.line(
-            "position",
-            format!("{}{}", row.confirmed, event.unwrap_or_default()),
-        );
-        let taken = match &row.instance {
-            Some(instance) => {
-                format!(
-                    "the last worker to acquire the slot was {}, epoch {}",
-                    visible(instance),
-                    row.epoch
-                )
-            }
-            None => "no worker has acquired the slot yet".to_owned(),
-        };
-        screen.line(
-            "",
-            format!("updated {} ago; {taken}", since(row.updated_at)),
-        );
-        if let Some(last) = &server.last_recovery {
-            let at = SystemTime::UNIX_EPOCH + Duration::from_secs_f64(last.at.max(0.0));
-            let events = counted(last.published, "event");
-            let line = format!(
-                "recovered automatically {} ago, publishing {events}",
-                since(at)
+                age(at)
             );
-            screen.line("recovery", line);
-            screen.line("", &last.cause);
+        }
+        screen.line("position", position);
+        let taken = match &row.instance {
+            Some(instance) => &format!(
+                "the last worker to acquire the slot was {instance}, epoch {}",
+                row.epoch
+            ),
+            None => "no worker has acquired the slot yet",
+        };
+        screen.more(format!("updated {} ago; {taken}", age(row.updated_at)));
+        if let Some(last) = &server.last_recovery {
+            let age = age(UNIX_EPOCH + Duration::from_secs_f64(last.at.max(0.0)));
+            let events = counted(last.published, "event");
+            screen.line(
+                "recovery",
+                format!("recovered automatically {age} ago, publishing {events}"),
+            );
+            screen.more(&last.cause);
         }
         if !server.dropped_tables.is_empty() {
             let names = tables::list(&server.dropped_tables);
-            screen.line("dropped", format!("{names}; the worker forgets a table when none of its events is pending or parked"));
+            screen.line(
+                "dropped",
+                names + "; the worker forgets a table when none of its events is pending or parked",
+            );
         }
-        if let Some(count) = server.not_streamed.filter(|count| count.events > 0) {
+        if let Some(count) = server.not_streamed
+            && count.events > 0
+        {
             screen.line("left out", count);
-            screen.line("", not_streamed::HINT);
+            screen.more(not_streamed::HINT);
         }
     }
 
     /// Adds the lines about lag, retained WAL and headroom.
     fn show_retained(&self, server: &PostgresStatus, screen: &mut Screen) {
         let sample = &server.sample;
-        let size = |n: Option<u64>| n.map_or("?".to_owned(), bytes);
         let lag = self
             .lag_seconds()
-            .filter(|lag| *lag > 0.0 || self.progress.is_ok())
-            .map_or("?".to_owned(), seconds);
-        let unconfirmed = size(sample.unconfirmed_bytes());
-        let retained = size(sample.retained_bytes());
-        screen.line(
-            "",
-            format!("{lag} behind, {unconfirmed} unconfirmed, {retained} retained"),
-        );
-        match sample.headroom_bytes(self.config.observe.wal_budget_bytes) {
-            None => screen.line(
-                "",
+            .filter(|lag| *lag > 0.0 || self.progress.is_ok());
+        let [lag, unconfirmed, retained] = [
+            lag.map(seconds),
+            sample.unconfirmed_bytes().map(bytes),
+            sample.retained_bytes().map(bytes),
+        ]
+        .map(|text| text.unwrap_or("?".to_owned()));
+        screen.more(format!(
+            "{lag} behind, {unconfirmed} unconfirmed, {retained} retained"
+        ));
+        let (event, reached) = self.limit();
+        match server.headroom {
+            None => screen.more(
                 "WAL retention is unlimited and can fill the disk (max_slot_wal_keep_size is -1)",
             ),
-            Some(0) => screen.line("", self.limit_reached()),
+            Some(0) => screen.more(reached),
             Some(left) => {
-                let left = bytes(left);
-                let lost = self.seconds_until_lost();
-                let lost = lost.map_or(String::new(), |s| {
-                    format!(", {} at the current WAL rate", seconds(s))
-                });
-                screen.line(
-                    "",
-                    format!("{left} more WAL until {}{lost}", self.limit_description()),
-                );
+                let time = self
+                    .seconds_until_lost()
+                    .map(|left| format!(", {} at the current WAL rate", seconds(left)));
+                screen.more(format!(
+                    "{} more WAL until {event}{}",
+                    bytes(left),
+                    time.unwrap_or_default()
+                ));
             }
         }
         if let Some(left) = sample.until_idle_timeout() {
-            screen
-                .line("", format!("PostgreSQL will invalidate the inactive slot in {} (idle_replication_slot_timeout)", ago(left)));
+            screen.more(format!("PostgreSQL will invalidate the inactive slot in {} (idle_replication_slot_timeout)", duration(left)));
         }
     }
 
-    fn show_topics(&self, kafka: &ClusterMetadata, screen: &mut Screen) {
-        for (name, partitions, placed) in self.topics(kafka) {
-            let grown = if placed == partitions {
-                String::new()
-            } else {
-                format!(", of which the partitioner uses {placed}")
-            };
-            screen.line(
-                "kafka",
-                format!("topic {name}, {}{grown}", counted(partitions, "partition")),
-            );
+    fn show_topics(&self, topics: BTreeMap<&String, Partitions>, screen: &mut Screen) {
+        for (name, Partitions { partitions, placed }) in &topics {
+            let mut line = format!("topic {name}, {}", counted(partitions, "partition"));
+            if placed != partitions {
+                line += &format!(", of which the partitioner uses {placed}");
+            }
+            screen.line("kafka", line);
         }
-        let Ok(server) = &self.server else { return };
-        let used = server.partition_counts.keys();
-        let routed = Vec::from_iter(
-            used.filter(|topic| !kafka.topics.contains_key(*topic))
-                .cloned(),
-        );
+        let used = self
+            .server
+            .iter()
+            .flat_map(|server| server.partition_counts.keys());
+        let routed = Vec::from_iter(used.filter(|topic| !topics.contains_key(topic)).cloned());
         if !routed.is_empty() {
-            let (count, names) = (routed.len(), tables::list(&routed));
             screen.line(
                 "kafka",
-                format!("topics chosen by column values so far: {count} ({names})"),
+                format!(
+                    "topics chosen by column values so far: {} ({})",
+                    routed.len(),
+                    tables::list(&routed)
+                ),
             );
         }
     }
 }
 
 fn show_verification(status: &VerificationStatus, screen: &mut Screen) {
-    let now = SystemTime::UNIX_EPOCH
-        .elapsed()
-        .unwrap_or_default()
-        .as_secs_f64();
-    let progress = status
-        .verified_until
-        .map_or("no pass is complete yet".to_owned(), |until| {
-            let compared = counted(status.compared_events, "event");
-            format!(
-                "compared {compared} with Kafka, up to {} ago",
-                seconds((now - until).max(0.0))
-            )
-        });
-    screen.line("verify", progress);
-    if status.nothing_to_compare {
+    if let Some(until) = status.verified_until {
+        let compared = counted(status.compared_events, "event");
+        let age = seconds((unix_seconds(SystemTime::now()) - until).max(0.0));
         screen.line(
-            "",
+            "verify",
+            format!("compared {compared} with Kafka, up to {age} ago"),
+        );
+    } else {
+        screen.line("verify", "no pass is complete yet");
+    }
+    if status.nothing_to_compare {
+        screen.more(
             "there is nothing to compare, because the rows are deleted before a pass reads them",
         );
     }
     if let Some(failure) = &status.failure {
-        screen.line("", format!("the current pass is not complete: {failure}"));
+        screen.more(format!("the current pass is not complete: {failure}"));
     }
     if let Some(problem) = status.problem() {
-        screen.line("", problem);
+        screen.more(problem);
     }
 }
 
@@ -340,39 +323,34 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
         ),
     );
     if !worker.diagnostic.message().is_empty() {
-        screen.line("", &worker.diagnostic);
+        screen.more(&worker.diagnostic);
     }
+    let mut load = format!("{} in flight", worker.in_flight_events);
     // The first point is taken at the start, before any event.
-    let last = worker.history.iter().skip(1).next_back();
-    let rate = last.map_or(String::new(), |point| {
-        format!("{:.1} events/s, ", point.events_per_second)
-    });
-    let time = |ms: f64| {
-        if ms < 1000.0 {
-            format!("{ms:.1} ms")
-        } else {
-            seconds(ms / 1000.0)
-        }
-    };
+    if let Some(point) = worker.history.iter().skip(1).next_back() {
+        load = format!("{:.1} events/s, {load}", point.events_per_second);
+    }
     // Workers of earlier releases report latency only since their start, which is not shown because
     // it may be outdated.
-    let recent = &worker.recent_latency_ms;
-    let from_commit = match (
-        recent.p50.map(time),
-        recent.p99.map(time),
-        recent.seconds.map(seconds),
-    ) {
-        (Some(p50), Some(p99), Some(within)) => {
-            format!(
-                ", commit-to-acknowledgement latency {p50} (p50), {p99} (p99) in the last {within}"
-            )
-        }
-        _ => String::new(),
-    };
-    screen.line(
-        "",
-        format!("{rate}{} in flight{from_commit}", worker.in_flight_events),
-    );
+    if let Quantiles {
+        p50: Some(p50),
+        p99: Some(p99),
+        seconds: Some(period),
+    } = worker.recent_latency_ms
+    {
+        let [p50, p99] = [p50, p99].map(|ms| {
+            if ms < 1000.0 {
+                format!("{ms:.1} ms")
+            } else {
+                seconds(ms / 1000.0)
+            }
+        });
+        load += &format!(
+            ", commit-to-acknowledgement latency {p50} (p50), {p99} (p99) in the last {}",
+            seconds(period)
+        );
+    }
+    screen.more(load);
     for (count, noun, outcome) in [
         (worker.left_to_pollers, "event", "left to the pollers"),
         (
@@ -393,7 +371,7 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     ] {
         if let Some(count @ 1..) = count {
             let subject = counted_as(count, &format!("{noun} was"), &format!("{noun}s were"));
-            screen.line("", format!("{subject} {outcome}; see the worker's log"));
+            screen.more(format!("{subject} {outcome}; see the worker's log"));
         }
     }
     for hazard in worker.hazards.values() {
@@ -401,15 +379,14 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     }
     // `check` also examines Kafka and runs later, so a count would differ from its own.
     if !worker.findings.is_empty() {
-        screen.line(
-            "",
-            "the worker has found problems; run `outbox-tailer check` for details",
-        );
+        screen.more("the worker has found problems; run `outbox-tailer check` for details");
     }
 }
 
-fn ago(time: Duration) -> String {
-    seconds(time.as_secs_f64())
+fn unix_seconds(time: SystemTime) -> f64 {
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs_f64()
 }
 
 struct Screen(String);
@@ -417,31 +394,16 @@ struct Screen(String);
 impl Screen {
     fn line(&mut self, label: &str, text: impl Display) {
         let text = text.to_string();
-        let text = visible(&text);
-        let is_repeated =
-            text.len() > 60 && self.0.lines().take(1).any(|first| first.contains(&*text));
-        let text = if is_repeated { "see above" } else { &text };
-        // Writing to a string cannot fail.
-        let _ = writeln!(self.0, "{label:<10}{text}");
+        let mut text = &*visible(&text);
+        if text.len() > 60 && self.0.lines().take(1).any(|first| first.contains(text)) {
+            text = "see above";
+        }
+        self.0 += &format!("{label:<10}{text}\n");
     }
-}
 
-fn colored(level: StatusLevel) -> String {
-    let word = match level {
-        StatusLevel::Incomplete => "incomplete",
-        _ => level.name(),
-    };
-    let word = word.to_uppercase();
-    let colour = match level {
-        StatusLevel::Fine => 32,
-        StatusLevel::Incomplete | StatusLevel::Waiting | StatusLevel::Lagging => 33,
-        StatusLevel::Unreachable | StatusLevel::Refused | StatusLevel::ConfigError => 31,
-    };
-    let paints = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    if paints {
-        format!("\x1b[1;{colour}m{word}\x1b[0m")
-    } else {
-        word
+    /// Adds a line under the previous label.
+    fn more(&mut self, text: impl Display) {
+        self.line("", text);
     }
 }
 

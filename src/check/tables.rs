@@ -1,0 +1,279 @@
+//! Checks the outboxes: which tables and prefixes are configured, their columns, and their rows'
+//! encoding, ids, order, retention and partition.
+
+use tokio_postgres::GenericClient;
+
+use super::kinds::{Fault, Note, Warning};
+use super::{finding::Finding, grants::Purpose, server::Server};
+use crate::config::qualified;
+use crate::core::event::{NullKey, OnPoison};
+use crate::core::{plural::counted, quote};
+use crate::error::{ErrorKind, Result};
+use crate::outbox::order::{EventOrder, order_of};
+use crate::outbox::reused_ids::numbered_tables;
+use crate::postgres::Query;
+use crate::postgres::catalog::columns::{check_columns, read_all_columns};
+use crate::postgres::catalog::{delayed, descriptor::Descriptor};
+use crate::setup::trigger::overwritten_delayed_values;
+use crate::state::tables;
+
+/// Reports table patterns that match nothing, and matching tables that are not streamed yet.
+pub(super) async fn patterns(server: &Server) -> Result<()> {
+    let Server {
+        config,
+        sql,
+        findings,
+        ..
+    } = server;
+    for pattern in tables::unmatched(config).iter() {
+        findings.add(
+            Warning::PatternUnmatched,
+            tables::describe_unmatched(pattern),
+            "at least one table for each pattern",
+            "correct `table` in [[outbox]], or create the table and run `outbox-tailer init`",
+        );
+    }
+    if let Some(mut unstreamed) = tables::describe_unstreamed(&config.matches.unstreamed_names()) {
+        match check_columns(&sql.client, &config.matches.unstreamed).await {
+            Err(e) if e.kind == ErrorKind::Usage => {
+                unstreamed = unstreamed.with_detail(format!("`init` will fail: {}", e.cause()));
+            }
+            checked => checked?,
+        }
+        findings.explain(
+            Warning::UnstreamedTables,
+            &unstreamed,
+            "every matching table in the publication",
+        );
+    }
+    Ok(())
+}
+
+/// Reports the risks of an outbox without a table: unrecoverable events, emitters of any role, and
+/// content in another encoding.
+pub(super) async fn prefixes(server: &Server) -> Result<()> {
+    let prefixes = &server.config.prefixes;
+    if prefixes.is_empty() {
+        return Ok(());
+    }
+    let sql = "SELECT string_agg(oid::regprocedure::text, ', ' ORDER BY oid) FROM pg_proc
+               WHERE proname = 'pg_logical_emit_message' AND pronamespace = 'pg_catalog'::regnamespace
+                 AND has_function_privilege('public', oid, 'EXECUTE')";
+    let public: Option<String> = server
+        .sql
+        .client
+        .one("read the system catalogs", sql, &[])
+        .await?;
+    let names = Vec::from_iter(prefixes.iter().map(|entry| entry.name())).join(", ");
+    server.report(
+        Note::MessagesUnrecoverable,
+        format!("the events of {names} exist only in the WAL: if the replication slot is lost, nothing can bring back those that are unpublished, and verify cannot compare any"),
+        "a replication slot that is never invalidated, and that survives a failover",
+        "docs/logical-messages.md#what-you-give-up",
+    );
+    if let Some(functions) = public {
+        server.report(
+            Warning::MessagesFromAnyRole,
+            format!("every role that can connect to this database may call pg_logical_emit_message, and so publish events of {names}"),
+            "the EXECUTE privilege only for the application, and for the role that runs backfill, handback and handover",
+            quote::sql(&format!("REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC; -- as a superuser, after granting it to those roles")),
+        );
+    }
+    let encoding = server.text("server_encoding");
+    if !matches!(encoding, "UTF8" | "SQL_ASCII") {
+        server.report(
+            Warning::MessagesEncoding,
+            format!("the database's encoding is {encoding}, and PostgreSQL does not convert the content of a message: text beyond ASCII would be unpublishable"),
+            "message content in UTF-8",
+            "have the application emit convert_to(content, 'UTF8')",
+        );
+    }
+    Ok(())
+}
+
+/// Reports columns that are missing, have an unpublishable type, or may contain a NULL that halts
+/// the worker.
+pub(super) async fn columns(server: &Server, now: &Descriptor) -> Result<()> {
+    let client = &server.sql.client;
+    let are_valid = check_columns(client, &server.config.tables).await.is_ok();
+    for (table, oid) in server.tables(now) {
+        if !are_valid && let Err(e) = check_columns(client, std::slice::from_ref(table)).await {
+            if e.kind != ErrorKind::Usage {
+                return Err(e);
+            }
+            server.report(
+                Fault::Column,
+                e.cause(),
+                "every configured column, with a type that can be published",
+                e.diagnostic()
+                    .hint()
+                    .unwrap_or("correct the column names in [[outbox]], or alter the table"),
+            );
+        }
+        if table.on_poison != OnPoison::Stop {
+            continue;
+        }
+        let mut names = Vec::from_iter(&table.id.0);
+        if table.null_key == NullKey::Refuse {
+            names.extend(&table.key.0);
+        }
+        let sql = "SELECT a.attname::text FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid
+                   WHERE a.attrelid = $1 AND a.attname = ANY($2::text[]) AND NOT a.attnotnull AND NOT t.typnotnull";
+        for column in client
+            .rows::<String>("read the columns of the outbox table", sql, &[&oid, &names])
+            .await?
+        {
+            server.report(
+                Warning::NullableColumn,
+                format!("column {column} of table {} is nullable: an event with NULL in it halts the worker", table.name()),
+                "an id and a key in every row",
+                format!(
+                    "ALTER TABLE {} ALTER COLUMN {} SET NOT NULL; -- locks the table while it is scanned",
+                    quote::sql(&qualified(table)),
+                    quote::quoted_identifier(&column)
+                ),
+            );
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn rows(server: &Server, now: &Descriptor, purpose: Purpose) -> Result<()> {
+    let Server {
+        config, findings, ..
+    } = server;
+    let client = &server.sql.client;
+    let encoding = server.text("server_encoding");
+    // This is too minor to justify a warning.
+    if encoding != "UTF8" {
+        findings.add(
+            Note::Encoding,
+            format!("the database encoding is {encoding}: an event whose text cannot be converted to UTF-8 halts the worker"),
+            "text that can be converted to UTF-8",
+            "on_poison in [[outbox]], which keeps such an event and lets the stream continue",
+        );
+    }
+    let mut delayed = delayed::warnings(client, config).await?;
+    delayed.extend(overwritten_delayed_values(client, &config.tables).await?);
+    for warning in &delayed {
+        findings.explain(
+            Warning::DelayedRows,
+            warning,
+            "no event is published before it is due",
+        );
+    }
+    repeated_ids(server, now).await?;
+    let columns = read_all_columns(client, &config.tables).await?;
+    for (table, columns) in config.tables.iter().zip(columns) {
+        let name = table.name();
+        let Some(oid) = now.table(&name).map(|found| found.oid) else {
+            continue;
+        };
+        let in_default = default_partition(client, oid).await?;
+        findings.list().extend(in_default);
+        // Some frameworks delete each event in the transaction that inserts it.
+        let sql = "SELECT n_tup_ins FROM pg_stat_all_tables
+                   WHERE relid = $1 AND n_tup_ins > 0 AND n_tup_del >= n_tup_ins AND n_live_tup = 0";
+        if let Some(inserted) = client
+            .optional::<i64>("read the statistics of the outbox table", sql, &[&oid])
+            .await?
+        {
+            findings.add(
+                Note::RowsDeleted,
+                format!("table {name} is empty because every inserted row was deleted ({}): the events are still streamed from the WAL, but if the slot is ever lost, there are no rows to republish them from", counted(inserted, "row")),
+                "rows that are kept for longer than the worker may be down",
+                "keep the rows, and let `outbox-tailer prune` delete them",
+            );
+        }
+        // Another check reports a missing column.
+        if !table.has_ids(&columns) {
+            findings.add(
+                Warning::NoIds,
+                format!("table {name} has a bytea id, which is formatted as in Java, so the record contains only its length: consumers cannot detect duplicates, and recovery from a lost slot cannot determine which events were delivered"),
+                "the event id in the Kafka record",
+                "set header_format = \"text\" in [[outbox]], or use an id column of another type",
+            );
+        }
+        if purpose == Purpose::Recover
+            && table.has_key()
+            && let Ok(order) = order_of(client, table, oid).await
+        {
+            findings.add(
+                Warning::Order.note_if(!matches!(
+                    order,
+                    EventOrder::Unknown | EventOrder::Unreliable(..)
+                )),
+                format!("table {name}: {order}"),
+                "a way to sort the stored events of each key, for `outbox-tailer recover`",
+                "set `order` in [[outbox]] to a column that increases with each event of a key",
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Warns if different events on one topic can have the same id: tables are numbered independently,
+/// or the id is a revision of the key.
+async fn repeated_ids(server: &Server, now: &Descriptor) -> Result<()> {
+    let client = &server.sql.client;
+    let numbered = numbered_tables(client, &server.config).await?;
+    let mut names = Vec::new();
+    for one in &numbered {
+        let name = one.table.name();
+        let mut can_repeat = numbered.iter().any(|other| {
+            !std::ptr::eq(one, other)
+                && (one.sequence().is_none() || one.sequence() != other.sequence())
+                && one.table.topic.may_overlap(&other.table.topic)
+        });
+        if let Some(found) = now.table(&name)
+            && let Ok(order) = order_of(client, &one.table, found.oid).await
+        {
+            can_repeat |= order.is_revision() && order.columns().contains(&one.id_column);
+        }
+        names.extend(can_repeat.then_some(name));
+    }
+    if !names.is_empty() {
+        server.report(
+            Warning::RepeatedIds,
+            format!("ids are counted per table or per key in {}, so different events on a topic can have the same id, and consumers that drop duplicates by id will drop them", tables::list(&names)),
+            "ids that are unique within each topic",
+            "use UUIDs or one shared sequence, or let consumers also compare the key and a header that names the source",
+        );
+    }
+    Ok(())
+}
+
+/// Returns a warning if a DEFAULT partition of the table with OID `table` contains rows. Partition
+/// managers later move such rows to their proper partition, which publishes duplicates.
+pub async fn default_partition(client: &impl GenericClient, table: u32) -> Result<Option<Finding>> {
+    let what = "read the partitions of the outbox table";
+    let sql = "SELECT p.partdefid::regclass::text, p.partrelid::regclass::text, has_table_privilege(p.partdefid, 'SELECT')
+               FROM pg_partition_tree($1::oid) tree JOIN pg_partitioned_table p ON p.partrelid = tree.relid
+               WHERE p.partdefid <> 0 AND EXISTS (SELECT FROM pg_partition_tree(p.partdefid) WHERE pg_relation_size(relid) > 0)
+               ORDER BY 1";
+    for (name, parent, is_readable) in client
+        .rows::<(String, String, bool)>(what, sql, &[&table])
+        .await?
+    {
+        // Without the SELECT privilege, rely on the partition's size, although it may consist of
+        // dead rows only.
+        if !is_readable
+            || client
+                .one(what, &format!("SELECT EXISTS (SELECT FROM {name})"), &[])
+                .await?
+        {
+            let (name, parent) = (quote::sql(&name), quote::sql(&parent));
+            return Ok(Some(Finding::new(
+                Warning::EventsInDefaultPartition,
+                format!(
+                    "{name}, the DEFAULT partition of {parent}, contains events: moving them to another partition inserts them again, so they would all be published again with the same ids"
+                ),
+                "partitions that are created before their range begins",
+                format!(
+                    "BEGIN; LOCK TABLE {parent} IN SHARE ROW EXCLUSIVE MODE; CREATE TABLE new (LIKE {parent} INCLUDING ALL); INSERT INTO new SELECT * FROM {name} WHERE ...; DELETE FROM {name} WHERE ...; ALTER TABLE {parent} ATTACH PARTITION new FOR VALUES ...; COMMIT; -- rows inserted into a table before it is attached are not published"
+                ),
+            )));
+        }
+    }
+    Ok(None)
+}

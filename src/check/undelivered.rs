@@ -1,0 +1,237 @@
+//! Reports the events that are parked, left out or unverified, and whether the worker could recover
+//! those of a lost slot by itself.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::kinds::{Fault, Note, Warning};
+use super::{grants::Purpose, server::Server};
+use crate::config::{Config, WitnessConfig};
+use crate::core::plural::counted_as;
+use crate::error::{ErrorKind, Result, blocking};
+use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
+use crate::outbox::topic::{ReadStart, TopicReader};
+use crate::outbox::{deletes::unexplained_deletes, reused_ids::numbered_tables};
+use crate::postgres::{CouldNot, catalog::descriptor::Descriptor};
+use crate::state::{
+    not_streamed, position::PositionRow, quarantine, recovery::RecoveryFacts, verification,
+};
+
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
+    let Server {
+        config,
+        findings,
+        role,
+        ..
+    } = server;
+    let (client, slot) = (&server.sql.client, &config.postgres.slot);
+    if let Err(missing) = quarantine::check(client, config).await {
+        findings.add(
+            Fault::SetAsideMissing,
+            missing.cause(),
+            "table outbox_tailer.set_aside, which records parked and dead-lettered events",
+            "run `outbox-tailer init`",
+        );
+    }
+    if let parked @ 1.. = quarantine::count_parked(client, slot).await? {
+        findings.add(
+            Warning::Parked,
+            counted_as(parked, "event is", "events are") + " parked: an unpublishable event is held back together with all later events of its key",
+            "an operator's decision on the parked events",
+            "run `outbox-tailer parked` to see the cause, fix it, then run `outbox-tailer parked --retry`",
+        );
+    }
+
+    // This is only a note: an operator has chosen to leave these events out, or Debezium has published them.
+    let count = not_streamed::count(client, slot)
+        .await
+        .could_not("count the events in outbox_tailer.not_streamed")?;
+    if count.events > 0 {
+        let mut hint = not_streamed::HINT.to_owned();
+        if !count.is_readable {
+            hint += &format!(
+                ". For an exact count: GRANT SELECT ON outbox_tailer.not_streamed TO {role};"
+            );
+        }
+        let needed = "nothing, if these events were delivered in another way or are not wanted";
+        findings.add(Note::NotStreamed, count, needed, hint);
+    }
+
+    if let Err(missing) = verification::check(client, config).await {
+        let needed = "the tables in which continuous verification stores its result";
+        findings.explain(Fault::VerificationMissing, &missing.diagnostic(), needed);
+    } else if let Some(row) = verification::read(client, slot).await? {
+        if config.verify.is_none() && purpose == Purpose::Run {
+            findings.add(
+                Warning::VerificationStopped,
+                "continuous verification is on in the database, but this configuration has no verify.interval",
+                "a worker that verifies, because prune deletes only verified rows",
+                "set verify.interval again, or run `outbox-tailer init` to turn verification off",
+            );
+        }
+        if let Some(problem) = row.status.problem() {
+            let needed = "a record in Kafka for each event, or an operator's decision";
+            findings.explain(Warning::UnverifiedEvents, &problem, needed);
+        }
+        if let Some(failure) = row.status.failure {
+            findings.add(
+                Warning::VerificationDelayed,
+                format!("the current verification pass is not complete: {failure}"),
+                "complete passes, because prune deletes only verified rows",
+                "remove the cause; the worker then continues by itself",
+            );
+        }
+    } else if config.verify.is_none()
+        && (config.prune.retention.is_some() || purpose == Purpose::Prune)
+    {
+        findings.add(
+            Note::VerificationOff,
+            "prune deletes rows that Kafka has acknowledged, without checking that their records are in the topic",
+            "continuous verification, for which the worker needs SELECT on the outbox tables and the Read ACL on the topics",
+            "set interval = \"10min\" in [verify], run `outbox-tailer init`, and then `outbox-tailer check --for run` for the grants",
+        );
+    }
+    Ok(())
+}
+
+/// Reports each thing that could make an automatic recovery decline, or else notes that there is none.
+/// `row` is `None` before `init`. [`super::grants`] checks the privileges.
+pub(super) async fn automatic_recovery(
+    server: &Server,
+    now: &Descriptor,
+    row: Option<&PositionRow>,
+    has_kafka: bool,
+) -> Result<()> {
+    let Server {
+        config, findings, ..
+    } = server;
+    let client = &server.sql.client;
+    let needed = "a worker that can recover a lost slot by itself (recover.automatic)";
+    let earlier_findings = findings.list().len();
+    if let Some(refusal) = row.and_then(|row| row.refusal.as_ref())
+        && refusal.is_declined()
+    {
+        findings.explain(
+            Fault::RecoveryDeclined,
+            &refusal.error().diagnostic(),
+            needed,
+        );
+    }
+    if !config.prefixes.is_empty() {
+        findings.add(
+            Warning::RecoveryUnavailable,
+            "an [[outbox]] has a prefix: automatic recovery declines, because it cannot recover logical decoding messages",
+            needed,
+            "publish the prefix through a slot of its own, or turn recover.automatic off",
+        );
+    }
+    let (mut oids, mut unordered) = (Vec::new(), Vec::new());
+    for (table, oid) in server.tables(now) {
+        oids.push(oid);
+        // Another check reports a missing column.
+        if table.has_key()
+            && let Ok(EventOrder::Unknown | EventOrder::Unreliable(..)) =
+                order_of(client, table, oid).await
+        {
+            unordered.push(table.name());
+        }
+    }
+    if let Some(tables) = some_of(&unordered) {
+        let found = format!(
+            "no column reliably orders the events of each key in {tables}: automatic recovery declines if a key has several missing events"
+        );
+        findings.add(Warning::RecoveryOrder, found, needed, ORDER_HINT);
+    }
+    let facts = match row {
+        Some(_) => Some(RecoveryFacts::read(client, config).await?),
+        None => None,
+    };
+    if !facts.as_ref().is_some_and(|facts| facts.may_be_pruned)
+        && let deletes @ [first, ..] = &unexplained_deletes(client, &oids).await?[..]
+    {
+        let oids = Vec::from_iter(deletes.iter().map(|found| found.oid.to_string())).join(",");
+        findings.add(
+            Warning::RecoveryDeletes,
+            format!("{first}: automatic recovery would decline"),
+            needed,
+            format!("SELECT pg_stat_reset_single_table_counters(t) FROM unnest('{{{oids}}}'::oid[]) t; -- as a superuser, once nothing but prune deletes rows"),
+        );
+    }
+    match facts {
+        Some(RecoveryFacts {
+            database: Some(name),
+            ..
+        }) if name != server.database => findings.add(
+            Warning::RecoveryUnavailable,
+            format!(
+                "the position row was created in database {name}, so this database counts as a copy"
+            ),
+            needed,
+            "when the slot is lost, run `outbox-tailer recover` once",
+        ),
+        Some(facts) if facts.started >= config.recover.max_per_day => findings.add(
+            Warning::RecoveryUnavailable,
+            counted_as(
+                facts.started,
+                "automatic recovery has",
+                "automatic recoveries have",
+            ) + " started in the last 24 hours, and recover.max_per_day allows no more",
+            needed,
+            "find out what drops or invalidates the slot",
+        ),
+        _ => {}
+    }
+    if config.witness == WitnessConfig::None {
+        findings.add(
+            Warning::RecoveryWitness,
+            "witness.kind is none: a restarted worker would take a restored copy for the original database, and recover from it",
+            needed,
+            "remove kind = \"none\" from [witness], and run `outbox-tailer init`",
+        );
+    }
+    // The Kafka checks report any other failure.
+    if has_kafka
+        && let Ok(Err(e)) = timeout(READ_TIMEOUT, read_topics(config)).await
+        && e.kind == ErrorKind::Usage
+    {
+        findings.explain(Warning::RecoveryRead, &e.diagnostic(), needed);
+    }
+    if findings.list().len() == earlier_findings {
+        let numbered = numbered_tables(client, config).await?;
+        let mut found = "the worker will recover a lost slot by itself".to_owned();
+        if let Some(tables) = some_of(&Vec::from_iter(numbered.iter().map(|table| table.name()))) {
+            found += &format!(
+                ", except after a failover that loses published events, because the ids of {tables} could then be issued again"
+            );
+        }
+        findings.add(
+            Note::AutomaticRecovery,
+            found,
+            "that only prune deletes outbox rows; for the worker, SELECT on the outbox tables and their id sequences, SELECT on outbox_tailer.not_streamed, INSERT on outbox_tailer.audit, TEMPORARY on the database, and the Read ACL on the topics",
+            "docs/operations.md#automatic-recovery",
+        );
+    }
+    Ok(())
+}
+
+/// Reads the last record of each partition. Only a fetch shows that the Read ACL is missing, so an
+/// empty topic passes.
+async fn read_topics(config: &Config) -> Result<()> {
+    let topics = config.tables.iter().filter_map(|table| table.topic.fixed());
+    let starts = topics
+        .map(|topic| (topic.to_owned(), ReadStart::Last(1)))
+        .collect();
+    let kafka = config.kafka.clone();
+    let read = move || TopicReader::new(&kafka)?.read(&starts, |_| {}, |_, e| Err(e));
+    blocking("reads the topics", read).await?.map(drop)
+}
+
+fn some_of(tables: &[String]) -> Option<String> {
+    Some(match tables.split_first()? {
+        (only, []) => format!("table {only}"),
+        (first, rest) => format!("table {first} and {} more", rest.len()),
+    })
+}
