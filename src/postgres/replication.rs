@@ -29,7 +29,7 @@ use crate::config::PostgresConfig;
 use crate::core::{Lsn, start_check::System};
 use crate::error::{Error, Result};
 
-pub(crate) use stream::{Preamble, ReplicationStream};
+pub(crate) use stream::ReplicationStream;
 pub use stream::{StreamMessage, take};
 
 const OUT_OF_ORDER: &str = "an authentication message arrived out of order";
@@ -331,17 +331,6 @@ impl ReplicationSession {
             .map_err(|_| {
                 Error::transient(format!("PostgreSQL did not respond to {what} in time"))
             })?
-    }
-
-    /// Starts reading committed transactions from a pgoutput slot, as [`Self::start_with`] does.
-    pub(crate) async fn start(
-        self,
-        slot: &str,
-        publication: &str,
-        from: Lsn,
-    ) -> Result<ReplicationStream> {
-        self.start_with(Protocol::Committed, false, slot, publication, from)
-            .await
     }
 
     /// Starts streaming from a pgoutput slot in text format. `with_messages` requests logical

@@ -285,27 +285,26 @@ async fn connect_tcp(settings: &PostgresConfig, name: &str, port: u16) -> io::Re
 }
 
 async fn connect_address(settings: &PostgresConfig, address: SocketAddr) -> io::Result<TcpStream> {
-    if settings.receive_buffer_bytes != Some(0) {
-        // The TCP handshake measures one round trip. Try three times, because a busy machine can
-        // delay one attempt.
-        for _ in 0..3 {
-            let asked = Instant::now();
-            let bytes = settings
-                .receive_buffer_bytes
-                .unwrap_or(RECEIVE_BUFFER_BYTES);
-            let stream = connect_with(settings, address, Some(bytes)).await?;
-            if settings.receive_buffer_bytes.is_some() || asked.elapsed() < LONG_ROUND_TRIP {
-                return Ok(stream);
-            }
+    if let Some(bytes) = settings.receive_buffer_bytes {
+        return connect_with(settings, address, bytes).await;
+    }
+    // The TCP handshake measures one round trip. Try three times, because a busy machine can
+    // delay one attempt.
+    for _ in 0..3 {
+        let asked = Instant::now();
+        let stream = connect_with(settings, address, RECEIVE_BUFFER_BYTES).await?;
+        if asked.elapsed() < LONG_ROUND_TRIP {
+            return Ok(stream);
         }
     }
-    connect_with(settings, address, None).await
+    connect_with(settings, address, 0).await
 }
 
+/// Connects with a receive buffer of this size, or with the system's default if that is 0.
 async fn connect_with(
     settings: &PostgresConfig,
     address: SocketAddr,
-    receive_buffer_bytes: Option<usize>,
+    receive_buffer_bytes: usize,
 ) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()?
@@ -313,9 +312,9 @@ async fn connect_with(
         TcpSocket::new_v6()?
     };
     let options = socket2::SockRef::from(&socket);
-    if let Some(bytes) = receive_buffer_bytes {
+    if receive_buffer_bytes > 0 {
         // Set the size before connecting, because it also determines the window scale.
-        options.set_recv_buffer_size(bytes)?;
+        options.set_recv_buffer_size(receive_buffer_bytes)?;
     }
     options.set_tcp_nodelay(true)?;
     let keepalive = socket2::TcpKeepalive::new()

@@ -1,19 +1,21 @@
 //! TLS for both kinds of PostgreSQL session, with libpq's meaning of the modes. Like libpq and librdkafka, it uses OpenSSL.
 
-mod names;
-
 use std::task::{Context, Poll, ready};
 use std::{convert::Infallible, io, net::IpAddr, path::Path, pin::Pin};
 
 use futures_util::future::BoxFuture;
 use openssl::ssl::{self, ErrorCode, Ssl, SslContext, SslVerifyMode};
-use openssl::{error::ErrorStack, hash::MessageDigest, nid::Nid, x509::X509VerifyResult};
+use openssl::{
+    error::ErrorStack,
+    hash::MessageDigest,
+    nid::Nid,
+    x509::{X509, X509VerifyResult},
+};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio_openssl::SslStream;
 use tokio_postgres::Socket;
 use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
 
-use self::names::CertificateNames;
 use super::Endpoint;
 use crate::config::tls::{client_context, load_cas};
 use crate::config::{TlsConfig, TlsMode};
@@ -79,12 +81,10 @@ pub(crate) fn configuration_error(what: &str, error: &io::Error) -> Option<Error
     if let Some(refused) = cause.downcast_ref::<CertificateRejected>() {
         return Some(Error::usage(format!("{what} over TLS: {refused}")));
     }
-    let errors = cause
-        .downcast_ref::<ssl::Error>()
-        .filter(|e| e.code() == ErrorCode::SSL)?
-        .ssl_error()?
-        .errors();
-    if errors.iter().any(|e| e.reason_code() == UNEXPECTED_EOF) {
+    let failure: &ssl::Error = cause.downcast_ref()?;
+    let errors = failure.ssl_error()?.errors();
+    if failure.code() != ErrorCode::SSL || errors.iter().any(|e| e.reason_code() == UNEXPECTED_EOF)
+    {
         return None;
     }
     let reason = errors
@@ -246,5 +246,114 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedTlsStream<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.for_io().poll_shutdown(cx)
+    }
+}
+
+/// The host names and IP addresses that a certificate was issued for. libpq's rules for comparing
+/// them with the host differ from OpenSSL's.
+#[derive(Debug, Default)]
+struct CertificateNames {
+    dns: Vec<String>,
+    addresses: Vec<IpAddr>,
+    common: Option<String>,
+}
+
+impl CertificateNames {
+    fn of(certificate: &X509) -> Self {
+        let mut names = CertificateNames::default();
+        for name in certificate.subject_alt_names().iter().flatten() {
+            names.dns.extend(name.dnsname().map(str::to_owned));
+            if let Some(bytes) = name.ipaddress() {
+                names
+                    .addresses
+                    .extend(<[u8; 4]>::try_from(bytes).map(IpAddr::from));
+                names
+                    .addresses
+                    .extend(<[u8; 16]>::try_from(bytes).map(IpAddr::from));
+            }
+        }
+        let common = certificate
+            .subject_name()
+            .entries_by_nid(Nid::COMMONNAME)
+            .next();
+        names.common = common.and_then(|entry| entry.data().to_string().ok());
+        names
+    }
+
+    /// Returns whether the certificate is valid for `host` by libpq's rules
+    /// (`pgtls_verify_peer_name_matches_certificate_guts`). The common name counts only if there is
+    /// no alternative name of the host's type (DNS name or IP address).
+    fn match_host(&self, host: &str) -> bool {
+        let is_host = |name: &String| matches(name, host);
+        let (named, of_its_kind) = match host.parse::<IpAddr>() {
+            Ok(ip) => (self.addresses.contains(&ip), !self.addresses.is_empty()),
+            Err(_) => (false, !self.dns.is_empty()),
+        };
+        named || self.dns.iter().any(is_host) || (!of_its_kind && self.common.iter().any(is_host))
+    }
+
+    fn list(&self) -> String {
+        let addresses = self.addresses.iter().map(IpAddr::to_string);
+        let alternative: Vec<String> = self.dns.iter().cloned().chain(addresses).collect();
+        match &self.common {
+            _ if !alternative.is_empty() => alternative.join(", "),
+            Some(common) => common.clone(),
+            None => "no name".to_owned(),
+        }
+    }
+}
+
+/// Returns whether a certificate name matches `host`. A leading `*` matches one label (libpq's
+/// `wildcard_certificate_match`).
+fn matches(name: &str, host: &str) -> bool {
+    let covers = |(_, rest): (&str, &str)| {
+        name.strip_prefix("*.")
+            .is_some_and(|name| name.eq_ignore_ascii_case(rest))
+    };
+    name.eq_ignore_ascii_case(host) || host.split_once('.').is_some_and(covers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_compared_as_libpq_does() {
+        let names = |dns: &[&str], addresses: &[&str], common: Option<&str>| CertificateNames {
+            dns: dns.iter().map(|name| (*name).to_owned()).collect(),
+            addresses: addresses.iter().map(|ip| ip.parse().unwrap()).collect(),
+            common: common.map(str::to_owned),
+        };
+        let cases = [
+            (names(&[], &[], Some("db.example")), "DB.example", true),
+            (
+                names(&["other"], &[], Some("db.example")),
+                "db.example",
+                false,
+            ),
+            (
+                names(&[], &["10.0.0.1"], Some("db.example")),
+                "db.example",
+                true,
+            ),
+            (names(&["*.example"], &[], None), "db.example", true),
+            (names(&["*.example"], &[], None), "a.db.example", false),
+            (names(&["*.example"], &[], None), "example", false),
+            (names(&["*"], &[], None), "db", false),
+            (names(&["d*.example"], &[], None), "db.example", false),
+            (names(&["db"], &["10.0.0.1"], None), "10.0.0.1", true),
+            (
+                names(&["db"], &["10.0.0.2"], Some("10.0.0.1")),
+                "10.0.0.1",
+                false,
+            ),
+            (names(&["db"], &[], Some("10.0.0.1")), "10.0.0.1", true),
+            (names(&["10.0.0.1"], &["10.0.0.2"], None), "10.0.0.1", true),
+            (names(&[], &["::1"], None), "::1", true),
+            (names(&[], &[], None), "db", false),
+        ];
+        for (names, host, expected) in cases {
+            assert_eq!(names.match_host(host), expected, "{names:?} {host:?}");
+        }
     }
 }

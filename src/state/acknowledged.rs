@@ -43,7 +43,11 @@ impl SlotState {
     /// [`Self::find`] fails for any.
     pub(crate) async fn all(client: &Client, slot: &str) -> Result<Vec<Self>> {
         let mut all = vec![Self::find(client, slot).await?];
-        for name in position::other_slots(client, slot).await? {
+        let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
+        for name in client
+            .rows::<String>("read the position rows", sql, &[&slot])
+            .await?
+        {
             let row = position::read(client, &name).await?;
             if row.is_some_and(|row| row.descriptor.shares_table(&all[0].row.descriptor)) {
                 all.push(Self::find(client, &name).await?);
@@ -98,7 +102,7 @@ pub(crate) struct Heap {
     pub pages: u32,
     /// The partition's key in the publication definition, or `None` for an unpartitioned table.
     leaf: Option<String>,
-    is_delayed: Option<String>,
+    is_delayed: String,
 }
 
 impl Heap {
@@ -134,7 +138,7 @@ impl Heap {
                 name,
                 pages: pages.ok_or_else(missing)?.try_into().unwrap_or(u32::MAX),
                 leaf: leaves.get(&oid).cloned(),
-                is_delayed: is_delayed.clone(),
+                is_delayed: is_delayed.as_deref().unwrap_or("false").to_owned(),
             })
         };
         rows.into_iter().map(heap).collect()
@@ -153,7 +157,7 @@ impl Heap {
 
     /// Returns the SQL condition, never NULL, for a row that is meant for later.
     pub(crate) fn is_delayed(&self) -> &str {
-        self.is_delayed.as_deref().unwrap_or("false")
+        &self.is_delayed
     }
 
     pub(crate) fn is_partition(&self) -> bool {

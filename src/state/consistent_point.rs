@@ -14,7 +14,7 @@ use crate::core::start_check::consistent_point::{
 };
 use crate::error::{Error, Result};
 use crate::output::{Waiter, note};
-use crate::postgres::replication::{Preamble, ReplicationSession, ReplicationStream};
+use crate::postgres::replication::{Protocol, ReplicationSession, ReplicationStream};
 use crate::postgres::{self, Query, SqlSession, catalog::slot::read_slot};
 
 /// A walsender that sends nothing for this long is asked for a keepalive.
@@ -52,35 +52,28 @@ impl ConsistentPointSearch<'_> {
         let nothing = Lsn::from(0);
         let mut last_received = Instant::now();
         loop {
-            match self.stream.take_preamble()? {
-                Some(Preamble::Signal {
-                    signal,
-                    reply_requested,
-                }) => {
-                    if reply_requested {
-                        self.stream.status(nothing, nothing, false).await?;
-                    }
-                    return Ok(signal);
+            if let Some((signal, reply_requested)) = self.stream.take_signal(&mut *warn)? {
+                if reply_requested {
+                    self.stream.status(nothing, nothing, false).await?;
                 }
-                Some(Preamble::Warning(text)) => warn(&text),
-                None => {
-                    if let Ok(filled) = timeout(PING_INTERVAL, self.stream.fill(false)).await {
-                        filled?;
-                        last_received = Instant::now();
-                    } else if self.is_blocked().await? {
-                        return Ok(Signal::Blocked);
-                    } else if last_received.elapsed()
-                        >= self.config.postgres.silence_timeout.max(PING_INTERVAL * 2)
-                    {
-                        let silent = last_received.elapsed().as_secs();
-                        return Err(Error::transient(format!(
-                            "PostgreSQL has not answered keepalive requests on the replication connection for {silent} s"
-                        )));
-                    } else {
-                        self.stream.status(nothing, nothing, true).await?;
-                    }
-                }
+                return Ok(signal);
             }
+            if let Ok(filled) = timeout(PING_INTERVAL, self.stream.fill(false)).await {
+                filled?;
+                last_received = Instant::now();
+                continue;
+            }
+            if self.is_blocked().await? {
+                return Ok(Signal::Blocked);
+            }
+            let silent = last_received.elapsed();
+            if silent >= self.config.postgres.silence_timeout.max(PING_INTERVAL * 2) {
+                return Err(Error::transient(format!(
+                    "PostgreSQL has not answered keepalive requests on the replication connection for {} s",
+                    silent.as_secs()
+                )));
+            }
+            self.stream.status(nothing, nothing, true).await?;
         }
     }
 
@@ -169,7 +162,13 @@ async fn start(config: &Config, sql: &SqlSession) -> Result<(ReplicationStream, 
     let timeline = session.identify_system().await?.timeline;
     Ok((
         session
-            .start(&settings.slot, &settings.publication, Lsn::from(0))
+            .start_with(
+                Protocol::Committed,
+                false,
+                &settings.slot,
+                &settings.publication,
+                Lsn::from(0),
+            )
             .await?,
         timeline,
     ))

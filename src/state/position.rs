@@ -461,12 +461,6 @@ pub(crate) async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>
     client.optional(READ, sql, &[&slot]).await
 }
 
-/// Returns the names of the other slots that have a position row in this database.
-pub(crate) async fn other_slots(client: &Client, slot: &str) -> Result<Vec<String>> {
-    let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
-    client.rows(READ, sql, &[&slot]).await
-}
-
 /// Returns whether another slot uses this publication.
 pub(crate) async fn is_shared(client: &Client, slot: &str, publication: &str) -> Result<bool> {
     let sql =

@@ -113,11 +113,13 @@ impl MemberSql {
         if self.members.is_empty() && condition.is_none() {
             return format!("{table} r");
         }
-        let member =
-            |(name, sql): (&String, &String)| format!(", {sql} AS {}", escape_identifier(name));
+        let members = self
+            .members
+            .iter()
+            .map(|(name, sql)| format!(", {sql} AS {}", escape_identifier(name)));
         format!(
             "(SELECT r.xmin, r.tableoid, r.ctid, r.*{} FROM {table} r WHERE {}) r",
-            self.members.iter().map(member).collect::<String>(),
+            String::from_iter(members),
             condition.unwrap_or("true")
         )
     }
@@ -138,17 +140,19 @@ impl MemberSql {
 /// Returns the text at the first of the member's paths that has a value in `document`.
 fn first_value(member: &Member, document: &str) -> String {
     let value = |path: &Vec<String>| {
-        let steps = path
-            .iter()
-            .map(|name| format!(" -> {}::text", escape_literal(name)));
-        let mut steps = Vec::from_iter(steps);
-        if member.kind == MemberType::Json {
-            return format!("nullif(({document}{})::text, 'null')", steps.concat());
+        let mut value = document.to_owned();
+        for (at, name) in path.iter().enumerate() {
+            let is_text = member.kind != MemberType::Json && at + 1 == path.len();
+            value += &format!(
+                " {} {}::text",
+                if is_text { "->>" } else { "->" },
+                escape_literal(name)
+            );
         }
-        if let Some(last) = steps.last_mut() {
-            last.replace_range(..3, " ->>");
+        match member.kind {
+            MemberType::Json => format!("nullif(({value})::text, 'null')"),
+            _ => value,
         }
-        format!("{document}{}", steps.concat())
     };
     let values = Vec::from_iter(member.paths.iter().map(value));
     match &*values {
@@ -163,10 +167,12 @@ fn first_value(member: &Member, document: &str) -> String {
 /// surrogate (manual, "JSON Types"), so those become question marks. Meanwhile, a character that
 /// cannot occur in JSON stands for each escaped backslash.
 fn value_in_text(member: &Member, text: &str, is_valid: &str) -> String {
-    let suspect = escape_literal(r"\\u(0000|d[89a-f])");
-    let undecodable =
-        escape_literal(r"\\u0000|\\ud[89ab]..(?!\\ud[c-f])|(?<!\\ud[89ab]..)\\ud[c-f]..");
-    let backslash = escape_literal(r"\\");
+    let [suspect, undecodable, backslash] = [
+        r"\\u(0000|d[89a-f])",
+        r"\\u0000|\\ud[89ab]..(?!\\ud[c-f])|(?<!\\ud[89ab]..)\\ud[c-f]..",
+        r"\\",
+    ]
+    .map(escape_literal);
     format!(
         "(SELECT {} FROM (SELECT CASE WHEN ({is_valid}) IS NOT TRUE THEN NULL WHEN {text} !~* {suspect} THEN {text}
            ELSE replace(regexp_replace(replace({text}, {backslash}, chr(1)), {undecodable}, '?', 'gi'), chr(1), {backslash})

@@ -49,16 +49,6 @@ pub(crate) struct ReplicationStream {
     restart: Option<Lsn>,
 }
 
-/// A message that precedes the first decoded transaction.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Preamble {
-    Signal {
-        signal: Signal,
-        reply_requested: bool,
-    },
-    Warning(String),
-}
-
 /// A message received from the server while streaming.
 #[derive(Debug, PartialEq, Eq)]
 pub enum StreamMessage {
@@ -106,48 +96,42 @@ impl ReplicationStream {
     }
 
     /// Takes the next message about the search for the consistent point from the buffer, without
-    /// waiting. A pgoutput message stays in the buffer. Fails if the server ends the stream or
-    /// violates the protocol.
-    pub(crate) fn take_preamble(&mut self) -> Result<Option<Preamble>> {
-        let found = |signal| {
-            Ok(Some(Preamble::Signal {
-                signal,
-                reply_requested: false,
-            }))
-        };
+    /// waiting, and returns it with whether the server requests a reply. A pgoutput message stays in
+    /// the buffer, and `warn` receives the server's warnings.
+    ///
+    /// Fails if the server ends the stream or violates the protocol.
+    pub(crate) fn take_signal(
+        &mut self,
+        mut warn: impl FnMut(&str),
+    ) -> Result<Option<(Signal, bool)>> {
         let Some(restart) = self.restart else {
-            return found(Signal::Silent);
+            return Ok(Some((Signal::Silent, false)));
         };
-        loop {
-            // Match a CopyData header (tag and length) followed by the XLogData tag.
-            if let [b'd', _, _, _, _, b'w', ..] = self.buffer[..] {
-                return found(Signal::Decoded);
-            }
+        // Match a CopyData header (tag and length) followed by the XLogData tag.
+        while !matches!(self.buffer[..], [b'd', _, _, _, _, b'w', ..]) {
             let Some((tag, body)) = take_message(&mut self.buffer)? else {
                 return Ok(None);
             };
             if tag == b'N'
                 && let Some(signal) = messages::signal(&body, restart)
             {
-                return found(signal);
+                return Ok(Some((signal, false)));
             }
-            return Ok(Some(match parse(tag, body)? {
-                None => continue,
+            match parse(tag, body)? {
+                None => {}
+                Some(StreamMessage::Notice { text, .. }) => warn(&text),
                 Some(StreamMessage::Keepalive {
                     wal_end,
                     reply_requested,
-                }) => Preamble::Signal {
-                    signal: Signal::ReadUpTo(wal_end),
-                    reply_requested,
-                },
-                Some(StreamMessage::Notice { text, .. }) => Preamble::Warning(text),
+                }) => return Ok(Some((Signal::ReadUpTo(wal_end), reply_requested))),
                 Some(StreamMessage::Wal { .. }) => {
                     return Err(Error::bug(
                         "received a pgoutput message while waiting for the slot's consistent point",
                     ));
                 }
-            }));
+            }
         }
+        Ok(Some((Signal::Decoded, false)))
     }
 
     /// Waits for bytes and appends them to the buffer. It is cancel-safe, because partial messages
@@ -177,11 +161,10 @@ impl ReplicationStream {
     /// and the server would time out the connection.
     pub(crate) async fn read_while_paused(&mut self) -> Result<()> {
         let enough = PAUSED_BUFFER_BYTES_MAX.min(self.buffer.len() + PAUSED_READ_BYTES);
-        while self.buffer.len() < enough {
-            match timeout(Duration::ZERO, self.socket.fill(&mut self.buffer)).await {
-                Ok(filled) => filled.map_err(connection_lost)?,
-                Err(_) => break,
-            }
+        while self.buffer.len() < enough
+            && let Ok(filled) = timeout(Duration::ZERO, self.socket.fill(&mut self.buffer)).await
+        {
+            filled.map_err(connection_lost)?;
         }
         Ok(())
     }
@@ -198,16 +181,12 @@ impl ReplicationStream {
         } else {
             COALESCE_BYTES
         };
-        while self.buffer.len() < enough {
-            // Ignore a read error here, so that the server's final messages are processed first.
-            // The next `fill` reports the error.
-            if !matches!(
-                timeout_at(until, self.socket.fill_coalesced(&mut self.buffer)).await,
-                Ok(Ok(()))
-            ) {
-                break;
-            }
-        }
+        // Ignore a read error here, so that the server's final messages are processed first.
+        // The next `fill` reports the error.
+        while self.buffer.len() < enough
+            && let Ok(Ok(())) =
+                timeout_at(until, self.socket.fill_coalesced(&mut self.buffer)).await
+        {}
         Ok(())
     }
 
@@ -338,25 +317,28 @@ pub fn take(buffer: &mut BytesMut) -> Result<Option<StreamMessage>> {
 /// Parses one message of a stream. Returns `None` for one that is to be ignored.
 #[inline]
 fn parse(tag: u8, body: Bytes) -> Result<Option<StreamMessage>> {
-    match tag {
+    const ENDED: &str = "PostgreSQL ended the replication stream";
+    Ok(Some(match tag {
         b'd' => match parse_copy_data(body) {
             Ok(ReplicationCopyData::XLogData {
                 wal_start, data, ..
-            }) => Ok(Some(StreamMessage::Wal {
-                lsn: Lsn::from(wal_start.0),
+            }) => StreamMessage::Wal {
+                lsn: wal_start.0.into(),
                 data,
-            })),
+            },
             Ok(ReplicationCopyData::KeepAlive {
                 wal_end,
                 reply_requested,
                 ..
-            }) => Ok(Some(StreamMessage::Keepalive {
-                wal_end: Lsn::from(wal_end.0),
+            }) => StreamMessage::Keepalive {
+                wal_end: wal_end.0.into(),
                 reply_requested,
-            })),
-            Err(e) => Err(Error::transient("the replication stream is malformed").with_source(e)),
+            },
+            Err(e) => {
+                return Err(Error::transient("the replication stream is malformed").with_source(e));
+            }
         },
-        b'N' if messages::is_informational(&body) => Ok(None),
+        b'N' if messages::is_informational(&body) => return Ok(None),
         b'N' => {
             let fields = ErrorFields::parse(&body);
             // Match on the SQLSTATE (object_not_in_prerequisite_state) and the routine, because the
@@ -364,27 +346,29 @@ fn parse(tag: u8, body: Bytes) -> Result<Option<StreamMessage>> {
             // `synchronized_standby_slots`.
             let rows_skipped = fields.code.as_deref() == Some("55000")
                 && fields.routine.as_deref() == Some("LoadPublications");
-            Ok(Some(StreamMessage::Notice {
+            StreamMessage::Notice {
                 rows_skipped,
                 text: fields.to_error_string(),
-            }))
-        }
-        b'E' => {
-            let error = server_error("PostgreSQL ended the replication stream", &body);
-            // undefined_object: before version 18, decoding fails if the publication did not exist
-            // when the row was written.
-            match ErrorFields::parse(&body).code.as_deref() {
-                Some("42704") => Err(Error::refusal(Refusal::Publication, error.line())),
-                _ => Err(error),
             }
         }
-        b'c' => Err(Error::transient("PostgreSQL ended the replication stream")),
-        b'S' => Ok(None), // ParameterStatus after a configuration reload
-        other => Err(Error::transient(format!(
-            "unexpected message {:?} in the replication stream",
-            char::from(other)
-        ))),
-    }
+        b'E' => {
+            let error = server_error(ENDED, &body);
+            return Err(match error.sqlstate() {
+                // undefined_object: before version 18, decoding fails if the publication did not exist
+                // when the row was written.
+                Some("42704") => Error::refusal(Refusal::Publication, error.line()),
+                _ => error,
+            });
+        }
+        b'c' => return Err(Error::transient(ENDED)),
+        b'S' => return Ok(None), // ParameterStatus after a configuration reload
+        _ => {
+            return Err(Error::transient(format!(
+                "unexpected message {:?} in the replication stream",
+                tag as char
+            )));
+        }
+    }))
 }
 
 fn connection_lost(e: std::io::Error) -> Error {
