@@ -1,6 +1,6 @@
 //! What the binary and the tests in `tests/` use beyond the library. Not a stable interface.
 
-pub use crate::check::default_partition::default_partition;
+pub use crate::check::tables::default_partition;
 pub use crate::cli::program::main;
 pub use crate::error::{ErrorKind, Result};
 pub use crate::kafka::registry::avro::compile as compile_avro;

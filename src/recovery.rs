@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 use tokio_postgres::{Client, IsolationLevel};
 
-use crate::core::{Lsn, recovery::Decline, start_check::System};
+use crate::core::recovery::Decline;
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{self, previous_prefix::PreviousPrefix, witness::record_move};
 use crate::outbox::publisher::{Publisher, producer};
@@ -42,7 +42,6 @@ use crate::state::{
 };
 
 mod automatic;
-mod candidates;
 mod deliveries;
 mod evidence;
 mod missing;
@@ -116,7 +115,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     {
         return Err(lost.refusal(plan));
     }
-    let (mut recovery, labels) = Recovery::prepare(ctx, plan, &now).await?;
+    let mut recovery = Recovery::prepare(ctx, plan, &now).await?;
     let Recovery { rows, sender, .. } = &mut recovery;
     for table in &report.dropped_tables {
         tracing::warn!(
@@ -160,13 +159,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     disable_timeouts(&transaction).await?;
     // This runs first, because a key or an id that is not UTF-8 would make the other reads fail.
     interruptible(sender.check_encoding(rows)).await?;
-    let uncertain = interruptible(missing::find_missing(
-        rows,
-        labels,
-        &transaction,
-        &mut report,
-    ))
-    .await?;
+    let uncertain = interruptible(missing::find_missing(rows, &transaction, &mut report)).await?;
     if plan.automatic.is_none() {
         interruptible(rows.check_order(&transaction)).await?;
     }
@@ -214,8 +207,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
         .await?;
     let descriptor = publication::describe_suitable(&transaction, config).await?;
     // The snapshot has been imported, so this command may end the transaction that exported it.
-    let system = replication.identify_system().await?;
-    let history = replication.timeline_history(system.timeline).await?;
+    replication.identify_system().await?;
     // Check the rows that were committed since the first pass.
     if let Some(run) = plan.automatic {
         let examination = Examination {
@@ -244,14 +236,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     temporary.persist(ctx, &mut replication).await?;
     report.position = Some(temporary.point.to_string());
     recovery
-        .write_position(
-            &mut ctx.sql.client,
-            &report,
-            system,
-            history,
-            descriptor,
-            temporary.point,
-        )
+        .write_position(&mut ctx.sql.client, &report, descriptor, temporary)
         .await?;
     Ok(report)
 }
@@ -265,13 +250,8 @@ struct Recovery<'a> {
 }
 
 impl<'a> Recovery<'a> {
-    /// Describes the tables and connects to Kafka. Also returns how to recognize each table's events
-    /// in a topic.
-    async fn prepare(
-        ctx: &Context<'a>,
-        plan: &'a RecoveryPlan,
-        now: &Descriptor,
-    ) -> Result<(Self, Vec<Fingerprinter>)> {
+    /// Describes the tables and connects to Kafka.
+    async fn prepare(ctx: &Context<'a>, plan: &'a RecoveryPlan, now: &Descriptor) -> Result<Self> {
         let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
         let (mut cluster, mut recorded_partitions) = Default::default();
         if let Some(row) = &plan.row {
@@ -312,6 +292,7 @@ impl<'a> Recovery<'a> {
             config,
             plan,
             tables,
+            labels,
             passed,
             forks: Forks::default(),
             is_witness_ahead: false,
@@ -320,15 +301,12 @@ impl<'a> Recovery<'a> {
             topics: BTreeSet::new(),
             recorded_partitions,
         };
-        Ok((
-            Recovery {
-                rows,
-                sender: Republisher::new(publisher),
-                cluster: facts.cluster,
-                placement,
-            },
-            labels,
-        ))
+        Ok(Recovery {
+            rows,
+            sender: Republisher::new(publisher),
+            cluster: facts.cluster,
+            placement,
+        })
     }
 
     /// Writes the new position row and the audit records in one transaction. The worker resumes
@@ -337,10 +315,13 @@ impl<'a> Recovery<'a> {
         self,
         client: &mut Client,
         report: &RecoveryReport,
-        system: System,
-        history: Vec<(u32, Lsn)>,
         descriptor: Descriptor,
-        point: Lsn,
+        TemporarySlot {
+            system,
+            history,
+            point,
+            ..
+        }: TemporarySlot,
     ) -> Result<()> {
         let (config, plan, publisher) = (self.rows.config, self.rows.plan, self.sender.publisher);
         let (slot, old, what) = (

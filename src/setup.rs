@@ -18,8 +18,7 @@ pub(crate) mod position;
 pub(crate) mod preconditions;
 pub(crate) mod publication;
 mod sources;
-pub(crate) mod teardown;
 pub(crate) mod trigger;
 pub(crate) mod verification;
 
-pub(crate) use position as first_position;
+pub(crate) use {position as first_position, publication as teardown};

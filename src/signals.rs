@@ -11,9 +11,9 @@ use crate::output::note;
 
 const RUN_AGAIN: &str = "interrupted; run the command again to resume";
 
-static SENT: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::channel(()).0);
+static SENT: LazyLock<watch::Sender<()>> = LazyLock::new(Default::default);
 
-static HANGUPS: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::channel(()).0);
+static HANGUPS: LazyLock<watch::Sender<()>> = LazyLock::new(Default::default);
 
 /// Makes SIGHUP notify the receivers of [`hangups`] instead of ending the process.
 pub(crate) fn handle_hangups() -> Result<()> {
@@ -35,25 +35,31 @@ pub(crate) fn hangups() -> watch::Receiver<()> {
     HANGUPS.subscribe()
 }
 
-/// Installs the signal handlers. An unhandled signal exits with 128 plus its number, as shells
-/// expect.
-pub(crate) fn install_handlers() -> Result<()> {
+/// Calls `handle` at each SIGINT and SIGTERM.
+pub(crate) fn on_stop_signal(mut handle: impl FnMut(SignalKind) + Send + 'static) -> Result<()> {
     let failed = |e| Error::bug("could not install signal handlers").with_source(e);
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     tokio::spawn(async move {
         loop {
-            let kind = tokio::select! {
+            handle(tokio::select! {
                 _ = interrupt.recv() => SignalKind::interrupt(),
                 _ = terminate.recv() => SignalKind::terminate(),
-            };
-            if !notify_waiters() {
-                note(&format!("outbox-tailer: {RUN_AGAIN}"));
-                std::process::exit(128 + kind.as_raw_value());
-            }
+            });
         }
     });
     Ok(())
+}
+
+/// Installs a command's signal handlers. An unhandled signal exits with 128 plus its number, as
+/// shells expect.
+pub(crate) fn install_handlers() -> Result<()> {
+    on_stop_signal(|kind| {
+        if !notify_waiters() {
+            note(&format!("outbox-tailer: {RUN_AGAIN}"));
+            std::process::exit(128 + kind.as_raw_value());
+        }
+    })
 }
 
 /// Wakes the tasks that await [`interrupted`]. Returns whether there were any.

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, ValueEnum as _};
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
+use tokio::{runtime::Builder, sync::watch};
 
 use crate::check::Purpose;
 use crate::cli::args::{Cli, Command, GlobalArgs, LogFormat};
@@ -32,12 +31,15 @@ pub fn main() -> ExitCode {
     openssl::init();
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
-    let name = matches.subcommand_name().unwrap_or_default();
+    let (name, options) = matches.subcommand().unwrap_or(("", &matches));
     if Purpose::from_str(name, false).is_ok() {
         crate::postgres::errors::COMMAND.get_or_init(|| name.to_owned());
     }
     if !matches!(cli.command, Command::Run(_)) {
-        output::set_sink(if prints_data(&cli.command) {
+        // Standard output is then JSON, event data or a manual page.
+        let prints_data = matches!(options.try_get_one("json"), Ok(Some(true)))
+            || matches!(cli.command, Command::Peek(_) | Command::Manual(_));
+        output::set_sink(if prints_data {
             &Terminal::Data
         } else {
             &Terminal::Text
@@ -45,18 +47,13 @@ pub fn main() -> ExitCode {
     }
     repeat_options_in_suggestions(&cli.common);
     let result = set_up_logs(&cli).and_then(|()| {
-        let runtime = match cli.command {
-            // One thread reads the connection and handles its rows, which avoids cross-thread wakeups.
-            Command::Run(_) | Command::Verify(_) => tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build(),
-            _ => tokio::runtime::Builder::new_multi_thread()
-                .worker_threads(2)
-                .enable_all()
-                .build(),
+        // One thread reads the connection and handles its rows, which avoids cross-thread wakeups.
+        let mut runtime = match cli.command {
+            Command::Run(_) | Command::Verify(_) => Builder::new_current_thread(),
+            _ => Builder::new_multi_thread(),
         };
-        let runtime =
-            runtime.map_err(|e| Error::bug("could not start the async runtime").with_source(e))?;
+        let runtime = (runtime.worker_threads(2).enable_all().build())
+            .map_err(|e| Error::bug("could not start the async runtime").with_source(e))?;
         let result = runtime.block_on(command(cli));
         // A blocked call into librdkafka must not hold up the exit.
         runtime.shutdown_timeout(std::time::Duration::from_secs(1));
@@ -154,25 +151,6 @@ fn repeat_options_in_suggestions(args: &GlobalArgs) {
     );
 }
 
-/// Returns whether the command's standard output is JSON, event data or a manual page.
-fn prints_data(command: &Command) -> bool {
-    match command {
-        Command::Peek(_) | Command::Manual(_) => true,
-        Command::Init(args) => args.json,
-        Command::Parked(args) => args.json,
-        Command::Check(args) => args.json,
-        Command::Verify(args) => args.json,
-        Command::Locate(args) => args.json,
-        Command::Unverified(args) => args.json,
-        Command::Status(args) => args.json,
-        Command::Recover(args) => args.json,
-        Command::Backfill(args) => args.json,
-        Command::Prune(args) => args.json,
-        Command::AcceptGap(args) => args.json,
-        _ => false,
-    }
-}
-
 /// Returns whether Ctrl-C should print that the command can be rerun. `run` and `demo` handle
 /// signals themselves.
 fn changes_something(command: &Command) -> bool {
@@ -209,26 +187,16 @@ fn configuration_file(cli: &Cli, overrides: &Overrides) -> Result<Option<PathBuf
 
 /// Returns a flag that the first SIGTERM or SIGINT sets. The second signal exits at once.
 fn stop_on_signals() -> Result<watch::Receiver<bool>> {
-    let failed = |e| Error::bug("could not install signal handlers").with_source(e);
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let (stop, stopped) = watch::channel(false);
-    tokio::spawn(async move {
-        for forced in [false, true] {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
-            if forced {
-                say(
-                    "forced to stop by a second signal; unconfirmed events are published again at the next start",
-                );
-                std::process::exit(FORCED);
-            }
-            let _ = stop.send(true);
-            signals::notify_waiters(); // interrupts the `init` step of `demo`
+    signals::on_stop_signal(move |_| {
+        if stop.send_replace(true) {
+            say(
+                "forced to stop by a second signal; unconfirmed events are published again at the next start",
+            );
+            std::process::exit(FORCED);
         }
-    });
+        signals::notify_waiters(); // interrupts the `init` step of `demo`
+    })?;
     Ok(stopped)
 }
 

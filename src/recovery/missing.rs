@@ -1,6 +1,6 @@
 //! Determines which stored events are missing from the topics.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio_postgres::Transaction;
@@ -12,12 +12,17 @@ use crate::error::{Error, Result};
 use crate::outbox::digest::{Digest, digest_of};
 use crate::outbox::offsets::{high_watermarks, wait_until_stable};
 use crate::outbox::{
-    deletes::numbers_consecutively, fingerprints::Fingerprinter, gaps::NumberGaps, reading::Scan,
-    rows::StoredTable, topics::check_topic_count,
+    deletes::numbers_consecutively,
+    gaps::NumberGaps,
+    reading::{READ_TABLE, Scan},
+    rows::StoredTable,
+    topics::check_topic_count,
 };
 use crate::output::{ProgressMeter, note};
-use crate::postgres::catalog::event::has_updates;
-use crate::recovery::candidates::{TableSearch, candidates};
+use crate::postgres::{
+    Query,
+    catalog::event::{has_updates, output},
+};
 use crate::recovery::sightings::{Candidate, Sightings};
 use crate::recovery::{
     deliveries::Delivery, report::RecoveryReport, rows::OutboxRows, topics::Findings,
@@ -26,13 +31,12 @@ use crate::state::forks::{CLOCK_SKEW, full_xid};
 use crate::state::{audit, position};
 
 /// Searches the topics for the rows that no watermark proves delivered, and counts the results in
-/// the report. `labels` has an entry for each table.
+/// the report.
 ///
 /// Returns why it is unknown whether some events were published. Only an automatic recovery needs
 /// that; an operator's has failed or printed a note by then.
 pub(super) async fn find_missing(
     rows: &mut OutboxRows<'_>,
-    labels: Vec<Fingerprinter>,
     transaction: &Transaction<'_>,
     report: &mut RecoveryReport,
 ) -> Result<Option<String>> {
@@ -54,10 +58,9 @@ pub(super) async fn find_missing(
         without_values: Vec::new(),
         unidentifiable: Vec::new(),
         rows,
-        labels,
         transaction,
     };
-    let count = search.labels.len();
+    let count = search.rows.tables.len();
     let mut progress = ProgressMeter::new("tables read", Some(count as u64));
     for table in 0..count {
         search.collect_unproven(table).await?;
@@ -83,10 +86,20 @@ pub(super) async fn find_missing(
     search.check_uncertain()
 }
 
+/// Identifies the version of row `r` that a snapshot sees.
+const PLACE: &str = "(r.tableoid::text || r.ctid::text)";
+
+struct TableSearch {
+    /// The SQL condition for the rows that are searched for.
+    searched: String,
+    /// The SQL condition that a row's value is not compared.
+    any_value: String,
+    /// Whether the value of some row is.
+    has_values: bool,
+}
+
 struct Search<'a, 'r> {
     rows: &'a mut OutboxRows<'r>,
-    /// For each table, how to recognize its events in a topic.
-    labels: Vec<Fingerprinter>,
     transaction: &'a Transaction<'a>,
     tables: Vec<TableSearch>,
     found: Findings,
@@ -126,7 +139,7 @@ impl Search<'_, '_> {
             true => may_be_published(self.rows, stored),
             false => ["false"; 2].map(String::from),
         };
-        let (labels, found) = (&mut self.labels[table], &mut self.found);
+        let (labels, found) = (&mut self.rows.labels[table], &mut self.found);
         let sql = format!(
             "SELECT {}, {}, {is_sealed}, {any_value}, {is_passed}, {is_rewritten}, {} FROM {} WHERE {condition}",
             event.digest(),
@@ -248,22 +261,95 @@ impl Search<'_, '_> {
             return Ok(());
         }
         self.found = std::mem::take(&mut self.found)
-            .read(self.rows, &self.labels, topics, since)
+            .read(self.rows, topics, since)
             .await?;
-        let sightings = &mut self.found.sightings;
-        if sightings.sort() {
-            let mut rows = candidates(
-                self.transaction,
-                &self.rows.tables,
-                &self.tables,
-                &mut self.labels,
-                sightings,
-            )
-            .await?;
-            rows.extend_from_slice(&self.without_values);
-            sightings.judge(rows, &mut self.rows.events)?;
+        if self.found.sightings.sort() {
+            let candidates = self.candidates().await?;
+            self.found
+                .sightings
+                .judge(candidates, &mut self.rows.events)?;
         }
         Ok(())
+    }
+
+    /// Returns the unproven rows, and all other rows with the key and id of one. Of those whose
+    /// values are compared, it returns only the ones that a record matches.
+    async fn candidates(&mut self) -> Result<Vec<Candidate>> {
+        let mut candidates = self.without_values.clone();
+        let twins = self.find_twins().await?;
+        for (at, search) in self.tables.iter().enumerate() {
+            let (table, labels) = (&self.rows.tables[at], &mut self.rows.labels[at]);
+            let (searched, any_value) = (&search.searched, &search.any_value);
+            let is_twin = match twins.get(&at) {
+                Some(places) => format!("{PLACE} = ANY ({places})"),
+                None if search.has_values => "false".to_owned(),
+                None => continue,
+            };
+            let condition = format!("CASE WHEN {searched} THEN NOT {any_value} ELSE {is_twin} END");
+            let sql = format!(
+                "SELECT {}, {any_value}, {}, {} FROM {} WHERE {}",
+                table.select_list(),
+                table.standings.event.digest(),
+                labels.select_list(),
+                table.from,
+                table.without_unconvertible(&condition)
+            );
+            let first = table.columns.len();
+            let mut rows = Scan::start(self.transaction, &sql).await?;
+            while let Some(row) = rows.next().await? {
+                if let Some(label) = labels.read(&row, first + 2)
+                    && let Some(schemas) = self.found.sightings.schemas_of(label.digest)
+                {
+                    let is_compared = !row.get::<_, bool>(first);
+                    candidates.push(Candidate {
+                        fingerprint: label.digest,
+                        values: is_compared.then(|| labels.values(&table.values(&row), &schemas)),
+                        event: digest_of(&row, first + 1),
+                    });
+                }
+            }
+        }
+        Ok(candidates)
+    }
+
+    /// Finds the rows that are not searched for, but have the key and id of one that is. One join
+    /// covers all tables. Returns an array literal of their [`PLACE`] for each table's index.
+    async fn find_twins(&self) -> Result<BTreeMap<usize, String>> {
+        let (tables, transaction) = (&self.rows.tables, self.transaction);
+        let (mut searched, mut others) = (Vec::new(), Vec::new());
+        for (at, (table, search)) in tables.iter().zip(&self.tables).enumerate() {
+            let event = &table.standings.event;
+            let mut sharing = tables.iter().filter(|other| other.oid != table.oid);
+            if event.is_id_unique && !sharing.any(|other| table.may_share_topic(other)) {
+                continue;
+            }
+            let (key, id, from) = (output(&event.key), output(&event.id), &table.from);
+            let select = format!("SELECT {at}, {PLACE}, {key}, {id} FROM {from} WHERE");
+            searched.push(format!("{select} {}", search.searched));
+            others.push(format!("{select} ({}) IS NOT TRUE", search.searched));
+        }
+        if searched.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let sql = format!(
+            "SELECT n, quote_literal(array_agg(place)) FROM ({}) o (n, place, key, id)
+             WHERE (key, id) IN (SELECT key, id FROM ({}) s (n, place, key, id)) GROUP BY n",
+            others.join(" UNION ALL "),
+            searched.join(" UNION ALL ")
+        );
+        // The planner cannot estimate these expressions.
+        transaction
+            .script(READ_TABLE, "SET LOCAL enable_nestloop TO off")
+            .await?;
+        let mut twins = BTreeMap::new();
+        let mut rows = Scan::start(transaction, &sql).await?;
+        while let Some(row) = rows.next().await? {
+            twins.insert(row.get::<_, i32>(0) as usize, row.get(1));
+        }
+        transaction
+            .script(READ_TABLE, "SET LOCAL enable_nestloop TO DEFAULT")
+            .await?;
+        Ok(twins)
     }
 
     fn without_record(&self, events: &[Digest]) -> usize {

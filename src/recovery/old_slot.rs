@@ -26,9 +26,8 @@ impl Replaceable<'_> {
     pub(super) async fn drop_slot(self, client: &Client) -> Result<()> {
         let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
         client
-            .run("drop the old replication slot", drop, &[&self.0])
-            .await?;
-        Ok(())
+            .write("drop the old replication slot", drop, &[&self.0])
+            .await
     }
 }
 

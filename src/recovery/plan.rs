@@ -229,7 +229,7 @@ impl RecoveryPlan {
             if let Some(table) = table
                 && self.position.is_some()
                 && !now.tables.contains_key(name)
-                && !now.table_oids().contains(&table.oid)
+                && now.by_oid(table.oid).is_none()
                 && ctx
                     .client()
                     .one("read the system catalogs", exists, &[&table.oid])

@@ -10,7 +10,8 @@ use crate::error::{Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::outbox::reused_ids::{ReusedIds, find_reused_ids, numbered_tables, routed_topics};
 use crate::outbox::{
-    offsets::high_watermarks, order::EventOrder, rows::StoredTable, unproven::PassedWatermark,
+    fingerprints::Fingerprinter, offsets::high_watermarks, order::EventOrder, rows::StoredTable,
+    unproven::PassedWatermark,
 };
 use crate::postgres::{Query, catalog::slot::database};
 use crate::recovery::deliveries::{Deliveries, Delivery};
@@ -21,6 +22,8 @@ pub(super) struct OutboxRows<'a> {
     pub config: &'a Config,
     pub plan: &'a RecoveryPlan,
     pub tables: Vec<StoredTable>,
+    /// For each table, how to recognize its events in a topic.
+    pub labels: Vec<Fingerprinter>,
     pub passed: Option<PassedWatermark>,
     /// Where the database might have lost published events. Records from a lost history prove no
     /// delivery.

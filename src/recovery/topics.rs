@@ -12,9 +12,7 @@ use crate::outbox::digest::{Digest, fingerprint};
 use crate::outbox::record_schemas::{KeyTexts, RecordSchemas};
 use crate::outbox::records::{RecordIdentity, headers_of};
 use crate::outbox::topic::{ReadStart, TopicReader, header, origin};
-use crate::outbox::{
-    fingerprints::Fingerprinter, gaps::NumberGaps, reused_ids::has_column_timestamps,
-};
+use crate::outbox::{gaps::NumberGaps, reused_ids::has_column_timestamps};
 use crate::output::note;
 use crate::recovery::{
     rows::OutboxRows,
@@ -66,7 +64,6 @@ impl Findings {
     pub(super) async fn read(
         mut self,
         rows: &OutboxRows<'_>,
-        labels: &[Fingerprinter],
         topics: BTreeSet<String>,
         since: Option<SystemTime>,
     ) -> Result<Self> {
@@ -106,7 +103,8 @@ impl Findings {
             scans.insert(topic, scan);
         }
         // These recognize the keys with gaps that were written with any version of their Avro schema.
-        let keys = labels
+        let keys = rows
+            .labels
             .iter()
             .zip(&self.gaps)
             .map(|(labels, gaps)| Some(KeyTexts::new(labels.avro_keys?, gaps.keys())));

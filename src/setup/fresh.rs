@@ -27,7 +27,7 @@ use crate::setup::{position::create_position_row, publication};
 use crate::state::ownership::{self, POLLERS_COLUMN};
 use crate::state::{audit::AuditAction, context::Context, not_streamed};
 
-pub(crate) use crate::setup::open_transactions::{OpenTransaction, open_transactions};
+pub(crate) use crate::setup::open_transactions::open_transactions;
 
 pub(super) async fn create(
     ctx: &mut Context<'_>,
@@ -88,8 +88,6 @@ async fn create_slot_and_position(
     let (config, slot) = (ctx.config, ctx.slot_name());
     let mut rows = existing_rows::publisher(config, args).await?;
     let mut replication = ctx.replication().await?;
-    let system = replication.identify_system().await?;
-    let history = replication.timeline_history(system.timeline).await?;
     let temporary = TemporarySlot::create(ctx, &mut replication).await?;
     let point = temporary.point;
 
@@ -114,7 +112,16 @@ async fn create_slot_and_position(
         rows.observe(&now)?;
         rows.publish(&transaction).await?;
     }
-    create_position_row(config, &transaction, &system, history, &now, point, epoch).await?;
+    create_position_row(
+        config,
+        &transaction,
+        &temporary.system,
+        temporary.history.clone(),
+        &now,
+        point,
+        epoch,
+    )
+    .await?;
     if let Some(rows) = &rows {
         rows.record_kafka(&transaction).await?;
     }

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::Client;
 
 use crate::config::Config;
@@ -13,15 +14,16 @@ use crate::core::Lsn;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::outbox::reading::disable_timeouts;
 use crate::outbox::slot_changes;
+use crate::output::outln;
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::{self, Query, sql_error};
 use crate::setup::errors::no_position_row;
 use crate::setup::locks::lock_out_writers;
 use crate::setup::open_transactions::wait_for_emitters;
-use crate::setup::teardown::teardown_sql;
+use crate::state::not_streamed::{self, published_rows};
 use crate::state::position::{self, PositionRow};
 use crate::state::slot_state::SlotState;
-use crate::state::{diagnosis, quarantine, tables};
+use crate::state::{diagnosis, notes, quarantine, tables, verification, watermark};
 
 /// A destructive step, which determines the events that must have been delivered.
 #[derive(Clone, Copy)]
@@ -109,11 +111,7 @@ pub(crate) fn require_recorded_sources(
     now: &Descriptor,
 ) -> Result<()> {
     let (recorded, _) = tables::comparable(config, &row.descriptor, now);
-    let lacking = recorded
-        .tables
-        .keys()
-        .find(|name| !now.tables.contains_key(*name));
-    let change = lacking.map(|name| {
+    let change = recorded.tables_not_in(now).next().map(|name| {
         format!(
             "table {name} is set up for this replication slot but is not configured in [[outbox]]"
         )
@@ -212,4 +210,34 @@ impl<'a> Cleared<'a> {
             .await;
         committed.map_err(|e| sql_error(what, e))
     }
+}
+
+/// Returns the statements of [`Cleared::forget`].
+pub(crate) async fn teardown_sql(
+    client: &Client,
+    slot: &str,
+    publication: Option<&str>,
+) -> Result<String> {
+    let mut statements = vec![
+        not_streamed::delete_sql(slot),
+        published_rows::delete_sql(slot),
+        watermark::delete_sql(slot),
+        notes::delete_sql(slot),
+        position::delete_sql(slot),
+    ];
+    statements.extend(
+        quarantine::table_exists(client)
+            .await?
+            .then(|| quarantine::delete_sql(slot)),
+    );
+    if let Some(row) = verification::read(client, slot).await? {
+        // Known losses outlast the slot, so that a later `prune` still keeps their rows.
+        match row.status.problem() {
+            Some(problem) => outln!("keeping the result of continuous verification: {problem}"),
+            None => statements.push(verification::delete_sql(slot)),
+        }
+    }
+    statements
+        .extend(publication.map(|name| format!("DROP PUBLICATION {}", escape_identifier(name))));
+    Ok(statements.join(";\n"))
 }

@@ -8,7 +8,7 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::sleep;
 use tokio_postgres::{Client, IsolationLevel, Transaction};
 
-use crate::core::Lsn;
+use crate::core::{Lsn, start_check::System};
 use crate::error::{Error, Result};
 use crate::outbox::reading::disable_timeouts;
 use crate::output::Waiter;
@@ -21,6 +21,9 @@ use crate::state::context::Context;
 /// committed before its consistent point are in its snapshot, and all later ones are streamed.
 pub(crate) struct TemporarySlot {
     name: String,
+    /// The server that has the slot, and its earlier timelines.
+    pub system: System,
+    pub history: Vec<(u32, Lsn)>,
     /// The slot's consistent point, where streaming starts.
     pub point: Lsn,
     /// The name of the exported snapshot, which is valid until the replication session's next
@@ -36,8 +39,8 @@ impl TemporarySlot {
         replication: &mut ReplicationSession,
     ) -> Result<Self> {
         // Discover a missing history file now. Once the slot exists, that error would drop it.
-        let timeline = replication.identify_system().await?.timeline;
-        replication.timeline_history(timeline).await?;
+        let system = replication.identify_system().await?;
+        let history = replication.timeline_history(system.timeline).await?;
         // Slot names are cluster-wide, so a random name keeps concurrent `init` runs in different
         // databases apart.
         let name = format!("outbox_tailer_init_{:016x}", fastrand::u64(..));
@@ -68,6 +71,8 @@ impl TemporarySlot {
         {
             return Ok(TemporarySlot {
                 name,
+                system,
+                history,
                 point,
                 snapshot: snapshot.clone(),
             });

@@ -1,7 +1,6 @@
 //! Creates the position row of a new or an adopted slot.
 
 use serde_json::json;
-use tokio_postgres::GenericClient;
 
 use crate::config::Config;
 use crate::core::start_check::{Slot, System};
@@ -10,14 +9,14 @@ use crate::error::{Error, Result};
 use crate::kafka::witness;
 use crate::outbox::slot_changes;
 use crate::output::outln;
-use crate::postgres::{CouldNot, catalog::descriptor::Descriptor};
+use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
 use crate::setup::publication::describe_suitable;
 use crate::state::{audit::AuditAction, context::Context, ownership, position};
 
 /// Inserts the position row, and writes the witness record before the caller commits.
 pub(crate) async fn create_position_row(
     config: &Config,
-    transaction: &impl GenericClient,
+    transaction: &impl Query,
     system: &System,
     history: Vec<(u32, Lsn)>,
     descriptor: &Descriptor,

@@ -3,13 +3,16 @@
 
 use postgres_protocol::escape::escape_identifier;
 use serde_json::{Value, json};
-use tokio_postgres::{Client, GenericClient};
+use tokio_postgres::Client;
 
 use crate::config::{Config, qualified};
 use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
-use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
+use crate::postgres::{
+    CouldNot, Query,
+    catalog::descriptor::{Descriptor, table_parameters},
+};
 use crate::setup::locks::{lock_command, lock_out_writers};
 use crate::state::audit::{AuditAction, SlotOrigin};
 use crate::state::{context::Context, position};
@@ -23,10 +26,7 @@ pub(crate) fn require_suitable(now: &Descriptor, config: &Config) -> Result<()> 
 }
 
 /// Reads the publication's definition, and applies [`require_suitable`].
-pub(crate) async fn describe_suitable(
-    client: &impl GenericClient,
-    config: &Config,
-) -> Result<Descriptor> {
+pub(crate) async fn describe_suitable(client: &impl Query, config: &Config) -> Result<Descriptor> {
     let now = position::describe(client, config).await?;
     require_suitable(&now, config).map(|()| now)
 }
@@ -70,9 +70,42 @@ pub(crate) async fn create(ctx: &Context<'_>) -> Result<bool> {
     Ok(true)
 }
 
+/// Returns the publication's name if it can be dropped along with the slot. Otherwise prints why it
+/// is kept.
+pub(crate) async fn unneeded_publication(
+    client: &Client,
+    config: &Config,
+    now: &Descriptor,
+) -> Result<Option<String>> {
+    let name = &config.postgres.publication;
+    if now.publication.is_none() {
+        return Ok(None);
+    }
+    let sql = "SELECT CASE
+                 WHEN NOT pg_has_role(p.pubowner, 'USAGE') THEN 'it is owned by ' || pg_get_userbyid(p.pubowner)
+                 WHEN $2 THEN 'another replication slot uses it'
+                 WHEN EXISTS (SELECT FROM pg_publication_tables t WHERE t.pubname = p.pubname
+                     AND (t.schemaname::text, t.tablename::text) NOT IN (SELECT * FROM unnest($3::text[], $4::text[])))
+                   THEN 'it contains other tables' END
+               FROM pg_publication p WHERE p.pubname = $1::text";
+    let (schemas, tables) = table_parameters(&config.tables);
+    let is_shared = position::is_shared(client, &config.postgres.slot, name).await?;
+    let why: Option<String> = client
+        .one(
+            "read the publication",
+            sql,
+            &[name, &is_shared, &schemas, &tables],
+        )
+        .await?;
+    if let Some(why) = &why {
+        outln!("kept publication {name}: {why}");
+    }
+    Ok(why.is_none().then(|| name.clone()))
+}
+
 /// Records a changed publication definition in the position row, and writes its audit record.
 pub(super) async fn store_descriptor(
-    client: &impl GenericClient,
+    client: &impl Query,
     slot: &str,
     descriptor: &Descriptor,
     action: AuditAction,
@@ -172,14 +205,4 @@ pub(crate) async fn publication_may_be_newer(
                  AND least(age(p.xmin), age(r.xmin)) <= age(s.catalog_xmin))";
     let what = "check whether the publication is newer than the replication slot";
     client.one(what, sql, &[&publication, &slot]).await
-}
-
-impl Descriptor {
-    pub(crate) fn table_oids(&self) -> Vec<u32> {
-        self.tables
-            .values()
-            .flatten()
-            .map(|table| table.oid)
-            .collect()
-    }
 }

@@ -17,8 +17,7 @@ use crate::output::{out_sql, outln};
 use crate::postgres::catalog::slot::database;
 use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::guard::{self, Cleared, Step, Undelivered};
-use crate::setup::publication::check_slot_return;
-use crate::setup::teardown::{teardown_sql, unneeded_publication};
+use crate::setup::publication::{check_slot_return, unneeded_publication};
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::{Context, Lock};
 use crate::state::ownership::{Ownership, OwnershipPhase};
@@ -111,7 +110,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
         detail = json!({ "slot_kept_at": confirmed.to_string(), "reason": args.reason });
     }
     if args.dry_run {
-        let forget = teardown_sql(client, name, publication).await?;
+        let forget = guard::teardown_sql(client, name, publication).await?;
         if has_slot && !args.keep_slot {
             out_sql!("SELECT pg_drop_replication_slot({});", escape_literal(name));
         }

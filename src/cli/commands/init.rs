@@ -39,17 +39,11 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     let config = &suitable;
     ctx.config = config;
     ctx.lock(Lock::Setup).await?;
-    let mut ctx = init::Init {
-        ctx,
-        args,
-        epoch: 0,
-        ownership_column: None,
-    };
     if let Some(topic) = &args.accept_lost_topic {
         return lost_topic::accept(&mut ctx, topic).await;
     }
     require_replication(config).await?;
-    worker_role::require(&ctx, ctx.args).await?;
+    worker_role::require(&ctx, args).await?;
     preconditions::refuse_after_handback(&ctx).await?;
     if args.sample {
         migrations::create_sample(&mut ctx).await?;
@@ -72,7 +66,7 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     };
     hazards::warn(hazards::check(config, is_due).await);
     // A running worker needs its privileges on a table as soon as that is added.
-    let grants = worker_role::grant(&ctx, ctx.args).await?;
+    let grants = worker_role::grant(&ctx, args).await?;
     let mut outcome = init::complete(&mut ctx, args, found).await?;
     outcome.left_out.append(&mut left_out);
     verification::set_up(&ctx).await?;

@@ -203,6 +203,14 @@ impl Descriptor {
             .find(|table| table.oid == oid)
     }
 
+    pub(crate) fn table_oids(&self) -> Vec<u32> {
+        self.tables
+            .values()
+            .flatten()
+            .map(|table| table.oid)
+            .collect()
+    }
+
     /// Returns the names of the tables for which `other` has no entry.
     pub(crate) fn tables_not_in(&self, other: &Self) -> impl Iterator<Item = &String> {
         self.tables
