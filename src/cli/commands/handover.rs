@@ -21,43 +21,35 @@ use serde_json::json;
 use tokio_postgres::{Client, Transaction};
 
 use super::recover::recover;
-use crate::check::Purpose;
-use crate::check::postgres::require_privileges;
-use crate::check::subscription::subscription;
+use crate::check::{Purpose, postgres::require_privileges, subscription::subscription};
 use crate::cli::args::HandoverArgs;
 use crate::config::Config;
-use crate::core::Diagnostic;
-use crate::core::Lsn;
-use crate::core::plural::counted_as;
-use crate::core::start_check::WORKER_NAME;
-use crate::error::{Destructive, Error, Result};
-use crate::kafka::witness::{self, record_move};
-use crate::outbox::catch_up::wait_until_published;
-use crate::outbox::reading::disable_timeouts;
-use crate::outbox::rows::StoredTable;
-use crate::outbox::slot_changes;
-use crate::output::{Waiter, note, print};
-use crate::postgres::catalog::columns::check_columns;
-use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::catalog::row_filters::RowFilters;
-use crate::postgres::catalog::slot::{database, read_slot};
-use crate::postgres::{self, replication, sql_error};
+use crate::core::{Diagnostic, Lsn, plural::counted_as, start_check::WORKER_NAME};
+use crate::error::{Destructive::AcceptIdentity, Error, Result};
+use crate::kafka::witness;
+use crate::outbox::{
+    catch_up::wait_until_published, reading::disable_timeouts, rows::StoredTable, slot_changes,
+};
+use crate::output::{note, print};
+use crate::postgres::catalog::{
+    columns::check_columns, descriptor::Descriptor, row_filters::RowFilters, slot::database,
+};
+use crate::postgres::{CouldNot, Query};
 use crate::recovery::RecoverOptions;
-use crate::setup::errors::slot_in_use;
-use crate::setup::first_position::create_position_row;
 use crate::setup::guard::{self, Cleared, Step};
-use crate::setup::init::{Init, InitOptions};
-use crate::setup::locks::lock_out_writers;
-use crate::setup::open_transactions::wait_for_emitters;
+use crate::setup::{
+    errors::slot_in_use, kafka::prepare_witness, locks::lock_out_writers,
+    open_transactions::wait_for_emitters, position::create_position_row,
+};
 use crate::signals::interruptible;
-use crate::state::acknowledged::DeliveryProof;
 use crate::state::audit::{self, AuditAction};
-use crate::state::heap::Heap;
+use crate::state::context::{Context, Lock};
 use crate::state::ownership::{Ownership, OwnershipPhase};
-use crate::state::position::{self, PositionRow, Seal};
-use crate::state::slot_state::SlotState;
-use crate::state::standing::Standings;
-use crate::state::{not_streamed, watermark};
+use crate::state::position::{self, PositionRow};
+use crate::state::{
+    acknowledged::DeliveryProof, heap::Heap, not_streamed, slot_state::SlotState,
+    standing::Standings, watermark,
+};
 
 /// Seals the slot on the old server (`--seal`), or resumes streaming on the new one (`--accept`).
 ///
@@ -67,63 +59,85 @@ pub(crate) async fn handover(config: &Config, args: &HandoverArgs) -> Result<()>
     if !args.dry_run {
         require_privileges(config, Purpose::Cutover).await?;
     }
-    if args.seal {
-        interruptible(seal(config, args)).await
-    } else {
-        accept(config, args).await
+    // The session ends before a recovery, which takes the same lock.
+    let outcome = interruptible(async {
+        let ctx = &mut Context::open(config, &[Lock::Setup], args.dry_run, args.wait).await?;
+        let slot = ctx.slot_name();
+        let missing = || {
+            Error::usage(format!(
+                "replication slot {slot} has no position row in this database"
+            ))
+        };
+        let row = position::read(ctx.client(), slot)
+            .await?
+            .ok_or_else(missing)?;
+        if args.seal {
+            seal(ctx, row).await.map(Some)
+        } else {
+            resume_with_slot(ctx, row).await
+        }
+    });
+    if let Some(text) = outcome.await? {
+        return print(&text).map(drop);
     }
-}
-
-async fn seal(config: &Config, args: &HandoverArgs) -> Result<()> {
-    let slot = &config.postgres.slot;
-    let wait = Duration::from_secs(args.wait);
-    let settings = InitOptions {
+    let options = RecoverOptions {
+        accept_identity: true,
         wait: args.wait,
         dry_run: args.dry_run,
-        ..InitOptions::default()
+        skip: args.skip.clone(),
+        repeat_unproven: args.repeat_unproven,
+        abandon_messages: args.abandon_messages,
+        ..RecoverOptions::default()
     };
-    let mut init = Init::connect(config, &settings).await?;
-    let sql = &mut init.sql;
-    let mut reader = postgres::connect(&config.postgres).await?;
-    let row = position_row(&sql.client, slot).await?;
-    let ownership = Ownership::read(&sql.client, slot).await?;
+    recover(config, &options).await
+}
+
+/// Seals the slot, and returns the text to print.
+async fn seal(ctx: &mut Context<'_>, row: PositionRow) -> Result<String> {
+    let (config, slot) = (ctx.config, ctx.slot_name());
+    let reader = &mut ctx.connect().await?.client;
+    let ownership = Ownership::read(ctx.client(), slot).await?;
     if ownership.is_some_and(|ownership| ownership.phase != OwnershipPhase::Streaming) {
-        return Err(Error::usage(
-            Diagnostic::new("cannot seal the stream during a cutover or handback")
+        return Err(
+            Error::usage("cannot seal the stream during a cutover or handback")
                 .with_hint("finish `outbox-tailer cutover` or `outbox-tailer handback` first"),
+        );
+    }
+    let now = ctx.describe().await?;
+    guard::require_recorded_sources(config, &row, &now)?;
+    if ctx.dry_run {
+        return Ok(format!(
+            "would seal replication slot {slot}, which stops streaming on this server, once every event is published\n"
         ));
     }
-    let now = position::describe(&sql.client, config).await?;
-    guard::require_recorded_sources(config, &row, &now)?;
-    if args.dry_run {
-        return print(&format!("would seal replication slot {slot}, which stops streaming on this server, once every event is published\n"))
-            .map(drop);
-    }
     if row.seal.is_none() {
-        SlotState::find(&sql.client, slot).await?; // fails if the worker cannot publish the rest
+        let client = &mut ctx.sql.client;
+        SlotState::find(client, slot).await?; // fails if the worker cannot publish the rest
         if !now.prefixes.is_empty() {
-            wait_for_emitters(&sql.client, wait).await?;
+            wait_for_emitters(client, ctx.wait).await?;
         }
-        let end = take_watermark(&sql.client, &reader.client, config, wait).await?;
-        wait_until_published(&sql.client, slot, end, wait).await?;
-        write_seal(&mut sql.client, config, None).await?;
+        // While writers are locked out, the watermark covers every row written so far.
+        lock_out_writers(reader, &config.tables, ctx.wait).await?;
+        let end = watermark::take(client, slot)
+            .await
+            .could_not("record a watermark")?;
+        reader.script("unlock the outbox table", "ROLLBACK").await?;
+        wait_until_published(client, slot, end, ctx.wait).await?;
+        write_seal(client, config, None).await?;
     }
-    match finish(&sql.client, &mut reader.client, config, &now, wait).await {
-        Ok(SealOutcome::Sealed(end)) => print(&format!(
+    match complete_seal(ctx, reader, &now).await {
+        Ok(SealOutcome::Sealed(end)) => Ok(format!(
             "sealed replication slot {slot} at {end}: every event is published, and no worker will stream from it\n\
              next, stop the server and upgrade it, or move its data; then run `outbox-tailer handover --accept` against the new server\n"
-        ))
-        .map(drop),
-        Ok(SealOutcome::LateEvents(events)) => Err(Error::usage(
-            Diagnostic::new(format!("could not seal replication slot {slot}"))
-                .with_detail(format!("{} written to the outbox during the handover, so the worker resumes streaming", counted_as(events, "event was", "events were")))
-                .with_hint("stop the applications that write to the outbox, then run this command again"),
         )),
-        Err(e) => Err(Error::new(
-            e.kind,
-            e.diagnostic().with_hint(
-                "streaming has stopped on this server, so run `outbox-tailer handover --seal` again to complete the seal, or `outbox-tailer handover --accept` to resume streaming here",
-            ),
+        Ok(SealOutcome::LateEvents(events)) => Err(Error::usage(format!("could not seal replication slot {slot}"))
+            .because(format!(
+                "{} written to the outbox during the handover, so the worker resumes streaming",
+                counted_as(events, "event was", "events were")
+            ))
+            .with_hint("stop the applications that write to the outbox, then run this command again")),
+        Err(e) => Err(Error::new(e.kind, e.diagnostic()).with_hint(
+            "streaming has stopped on this server, so run `outbox-tailer handover --seal` again to complete the seal, or `outbox-tailer handover --accept` to resume streaming here",
         )),
     }
 }
@@ -135,70 +149,47 @@ enum SealOutcome {
     LateEvents(u64),
 }
 
-/// Completes the seal if the slot holds no unpublished events, and removes the seal otherwise.
-async fn finish(
-    locker: &Client,
-    reader: &mut Client,
-    config: &Config,
+/// Completes the seal if the slot holds no unpublished events, and removes the seal otherwise. The
+/// context's session holds the table locks meanwhile, so `writer` makes the changes.
+async fn complete_seal(
+    ctx: &Context<'_>,
+    writer: &mut Client,
     now: &Descriptor,
-    wait: Duration,
 ) -> Result<SealOutcome> {
-    let slot = &config.postgres.slot;
-    disconnect_worker(locker, slot, wait).await?;
-    let late = match Cleared::check(locker, config, Step::Seal, wait).await? {
+    let (config, slot) = (ctx.config, ctx.slot_name());
+    disconnect_worker(ctx).await?;
+    let late = match Cleared::check(ctx.client(), config, Step::Seal, ctx.wait).await? {
         Err(left) => left.in_slot?,
         Ok(cleared) => {
-            write_seal(reader, config, Some(now)).await?;
+            write_seal(writer, config, Some(now)).await?;
             if now.prefixes.is_empty() {
                 return cleared.advance_slot(None).await.map(SealOutcome::Sealed);
             }
             // No lock keeps messages out, so the slot advances only over WAL that was checked.
-            let end = reader
-                .query_one("SELECT pg_current_wal_flush_lsn()", &[])
-                .await;
-            let end = end.map_err(|e| sql_error("could not read the current WAL position", e))?;
-            let late = guard::undelivered(locker, config, Step::Seal)
+            let end = writer
+                .one(
+                    "read the current WAL position",
+                    "SELECT pg_current_wal_flush_lsn()",
+                    &[],
+                )
+                .await?;
+            let late = guard::undelivered(ctx.client(), config, Step::Seal)
                 .await?
                 .in_slot?;
             if late == 0 {
                 note(
                     "a logical decoding message that is emitted before `handover --accept` can be lost without notice",
                 );
-                return cleared
-                    .advance_slot(end.get(0))
-                    .await
-                    .map(SealOutcome::Sealed);
+                return cleared.advance_slot(end).await.map(SealOutcome::Sealed);
             }
             late
         }
     };
-    break_seal(reader, slot).await?;
+    position::unseal(writer, slot)
+        .await
+        .could_not("undo `handover --seal` in the position row")?;
+    AuditAction::Unseal.record(writer, slot, &json!({})).await?;
     Ok(SealOutcome::LateEvents(late))
-}
-
-async fn position_row(client: &Client, slot: &str) -> Result<PositionRow> {
-    let missing = || {
-        Error::usage(format!(
-            "replication slot {slot} has no position row in this database"
-        ))
-    };
-    position::read(client, slot).await?.ok_or_else(missing)
-}
-
-/// Records a watermark while the outbox is locked against writers, so that it covers every row
-/// written so far.
-async fn take_watermark(
-    client: &Client,
-    locker: &Client,
-    config: &Config,
-    wait: Duration,
-) -> Result<Lsn> {
-    lock_out_writers(locker, &config.tables, wait).await?;
-    let end = watermark::take(client, &config.postgres.slot).await;
-    let end = end.map_err(|e| sql_error("could not record a watermark", e))?;
-    let unlocked = locker.batch_execute("ROLLBACK").await;
-    unlocked.map_err(|e| sql_error("could not unlock the outbox table", e))?;
-    Ok(end)
 }
 
 /// Writes the seal, which marks the stream as ended on this server in the position row.
@@ -213,22 +204,34 @@ async fn write_seal(
     config: &Config,
     delivered: Option<&Descriptor>,
 ) -> Result<()> {
-    let slot = &config.postgres.slot;
-    let failed = |e| sql_error("could not seal the position row", e);
-    let transaction = client.transaction().await.map_err(failed)?;
+    let (slot, what) = (&config.postgres.slot, "seal the position row");
+    let transaction = client.transaction().await.could_not(what)?;
     disable_timeouts(&transaction).await?;
-    let held = match delivered {
-        Some(now) => {
-            record_untraced(&transaction, config, now).await?;
-            Some(checksums(&transaction, config, now).await?)
+    let mut held = None;
+    if let Some(now) = delivered {
+        record_untraced(&transaction, config, now).await?;
+        let checksums = held.insert(BTreeMap::new());
+        let filters = RowFilters::read(&transaction, &[&config.postgres.publication]).await?;
+        for table in &config.tables {
+            let name = table.name();
+            let found = now
+                .table(&name)
+                .ok_or_else(|| Error::usage(format!("table {name} does not exist")))?;
+            let stored = StoredTable::read(&transaction, slot, table, found.oid).await?;
+            checksums.insert(
+                name,
+                stored
+                    .with_row_filters(&filters)
+                    .checksum(&transaction)
+                    .await?,
+            );
         }
-        None => None,
-    };
+    }
     position::increment_epoch(&transaction, slot)
         .await
-        .map_err(failed)?;
+        .could_not(what)?;
     audit::record_seal(&transaction, slot, held.as_ref()).await?;
-    transaction.commit().await.map_err(failed)
+    transaction.commit().await.could_not(what)
 }
 
 /// Records in `outbox_tailer.not_streamed` all rows of partitions that were not empty when the
@@ -251,55 +254,32 @@ async fn record_untraced(
                 .event;
             let (entry, name, id) = (not_streamed::entry(&event), &heap.name, &event.id);
             let rows = format!("SELECT {entry} FROM ONLY {name} r WHERE {id} IS NOT NULL");
-            let recorded = not_streamed::record(transaction, slot, &rows).await;
-            recorded.map_err(|e| {
-                sql_error(
-                    "could not record the rows that might not have been streamed",
-                    e,
-                )
-            })?;
+            not_streamed::record(transaction, slot, &rows)
+                .await
+                .could_not("record the rows that might not have been streamed")?;
         }
     }
     Ok(())
 }
 
-/// Returns a checksum of each outbox table's rows, by table name.
-async fn checksums(
-    transaction: &Transaction<'_>,
-    config: &Config,
-    now: &Descriptor,
-) -> Result<BTreeMap<String, String>> {
-    let mut held = BTreeMap::new();
-    let filters = RowFilters::read(transaction, &[&config.postgres.publication]).await?;
-    for table in &config.tables {
-        let name = table.name();
-        let oid = now.table(&name).map(|table| table.oid);
-        let oid = oid.ok_or_else(|| Error::usage(format!("table {name} does not exist")))?;
-        let stored = StoredTable::read(transaction, &config.postgres.slot, table, oid)
-            .await?
-            .with_row_filters(&filters);
-        held.insert(name, stored.checksum(transaction).await?);
-    }
-    Ok(held)
-}
-
 /// Terminates the worker's replication connection and waits until the slot is free. The worker sees
 /// the seal when it reconnects.
-async fn disconnect_worker(client: &Client, slot: &str, wait: Duration) -> Result<()> {
-    let waiting = Waiter::new(wait);
-    while let Some((pid, holder)) = read_slot(client, slot)
-        .await?
-        .and_then(|slot| Some((slot.active_pid?, slot.holder)))
+async fn disconnect_worker(ctx: &Context<'_>) -> Result<()> {
+    let waiting = ctx.waiter();
+    while let Some(slot) = ctx.slot().await?
+        && let Some(pid) = slot.active_pid
     {
-        if holder.as_deref() == Some(WORKER_NAME) && !waiting.has_timed_out() {
+        if slot.holder.as_deref() == Some(WORKER_NAME) && !waiting.has_timed_out() {
             // The role might lack the privilege. An operator must then stop the worker.
-            let _ = client
+            let _ = ctx
+                .client()
                 .execute("SELECT pg_terminate_backend($1)", &[&pid])
                 .await;
         }
         let given_up = || {
             format!(
-                "replication slot {slot} is still in use (PID {pid}); stop the worker or other client that is using it"
+                "replication slot {} is still in use (PID {pid}); stop the worker or other client that is using it",
+                ctx.slot_name()
             )
         };
         waiting.pause(Duration::from_millis(200), given_up).await?;
@@ -307,112 +287,100 @@ async fn disconnect_worker(client: &Client, slot: &str, wait: Duration) -> Resul
     Ok(())
 }
 
-/// Removes the seal, so that the worker resumes streaming.
-async fn break_seal(client: &Client, slot: &str) -> Result<()> {
-    position::unseal(client, slot)
-        .await
-        .map_err(|e| sql_error("could not undo `handover --seal` in the position row", e))?;
-    AuditAction::Unseal.record(client, slot, &json!({})).await
-}
-
-async fn accept(config: &Config, args: &HandoverArgs) -> Result<()> {
-    if interruptible(resume_with_slot(config, args)).await? {
-        return Ok(());
-    }
-    let rest = RecoverOptions {
-        accept_identity: true,
-        wait: args.wait,
-        dry_run: args.dry_run,
-        skip: args.skip.clone(),
-        repeat_unproven: args.repeat_unproven,
-        abandon_messages: args.abandon_messages,
-        ..RecoverOptions::default()
-    };
-    recover(config, &rest).await
-}
-
 /// Resumes with the existing slot (kept by `pg_upgrade`, or still on the same server) if it holds
-/// every event written since the seal. Returns `false` if a recovery is needed instead.
-async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> {
-    let settings = InitOptions {
-        wait: args.wait,
-        dry_run: args.dry_run,
-        ..InitOptions::default()
-    };
-    let mut init = Init::connect(config, &settings).await?;
-    let name = &config.postgres.slot;
-    let row = position_row(&init.sql.client, name).await?;
-    let mut replication =
-        replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
+/// every event written since the seal. Returns the text to print, or `None` if a recovery is needed
+/// instead.
+async fn resume_with_slot(ctx: &mut Context<'_>, row: PositionRow) -> Result<Option<String>> {
+    let (client, config, name) = (ctx.client(), ctx.config, ctx.slot_name());
+    let mut replication = ctx.replication().await?;
     let system = replication.identify_system().await?;
+    let is_same_server = row.system_identifier == system.identifier;
+    let refuse = |problem, condition| Err(Error::usage(AcceptIdentity.suggest(problem, condition)));
     let Some(seal) = &row.seal else {
-        if row.system_identifier == system.identifier {
-            print(&format!(
+        if is_same_server {
+            return Ok(Some(format!(
                 "nothing to accept: replication slot {name} is not sealed, and its position already belongs to this server\n"
-            ))?;
-            return Ok(true);
+            )));
         }
-        return Err(Error::usage(
-            Destructive::AcceptIdentity.suggest(
-                Diagnostic::new(format!("replication slot {name} is not sealed"))
-                    .with_hint("run `outbox-tailer handover --seal` against the old server first"),
-                "if that server is gone",
-            ),
-        ));
+        let problem = Diagnostic::new(format!("replication slot {name} is not sealed"))
+            .with_hint("run `outbox-tailer handover --seal` against the old server first");
+        return refuse(problem, "if that server is gone");
     };
-    let now = init.describe().await?;
+    let now = ctx.describe().await?;
     guard::require_recorded_sources(config, &row, &now)?;
-    refuse_unfinished_move(&init, &now, &row, seal, &system.identifier).await?;
-    if args.dry_run {
-        return Ok(false);
+    row.check_partitioner(config)?;
+    // Rows that a subscription still inserts into the outbox would be published a second time.
+    if let Some(name) = subscription(client, &now).await? {
+        return Err(Error::usage(format!(
+            "subscription {name} is still replicating rows into the outbox"
+        ))
+        .with_hint("disable or drop it once it has caught up"));
     }
-    audit::advance_sequence(&init.sql.client).await?;
-    let Some(slot) = read_slot(&init.sql.client, name).await? else {
-        return Ok(false);
+    if seal.held.is_none() && !is_same_server {
+        let problem = Diagnostic::new(format!("`handover --seal` did not finish for replication slot {name}"))
+            .with_detail("some events might not have been published")
+            .with_hint("run `outbox-tailer handover --seal` against the old server again, then move the data again");
+        return refuse(problem, "if that server is gone");
+    }
+    // A later witness record shows which server has accepted the handover.
+    if let Some(later) = witness::read(config, &row.system_identifier).await?
+        && later.epoch > row.epoch
+        && let server = later.moved_to.unwrap_or(later.system_identifier)
+        && server != system.identifier
+    {
+        let problem = Diagnostic::new(format!(
+            "replication slot {name} was already handed over to the server with system identifier {server}"
+        ));
+        return refuse(
+            problem.with_hint("connect to that server"),
+            "to stream from this one instead, once the worker there is stopped",
+        );
+    }
+    if ctx.dry_run {
+        return Ok(None);
+    }
+
+    audit::advance_sequence(client).await?;
+    let Some(slot) = ctx.slot().await? else {
+        return Ok(None);
     };
     if let Some(pid) = slot.active_pid {
         return Err(slot_in_use(name, pid));
     }
-    let fits = slot
-        .kind_mismatch(name, &database(&init.sql.client).await?)
-        .is_none()
-        && slot.lost(name).is_none();
-    let (Some(confirmed), None, true) = (
-        slot.confirmed,
-        now.problem_message(&config.postgres.publication),
-        fits && seal.same_files,
-    ) else {
-        return Ok(false);
+    let is_usable = slot.kind_mismatch(name, &database(client).await?).is_none()
+        && slot.lost(name).is_none()
+        && now.problem_message(ctx.publication()).is_none()
+        && seal.same_files;
+    let (true, Some(confirmed)) = (is_usable, slot.confirmed) else {
+        return Ok(None);
     };
-    check_columns(&init.sql.client, &config.tables).await?;
-    init.prepare_witness().await?;
-    let epoch = init.epoch.max(row.epoch + 1);
+    check_columns(client, &config.tables).await?;
+    let epoch = prepare_witness(ctx, false).await?.max(row.epoch + 1);
     let history = replication.timeline_history(system.timeline).await?;
-    let mut reader = postgres::connect(&config.postgres).await?;
+    let reader = &mut ctx.connect().await?.client;
     let sealed = SlotState {
-        slot: name.clone(),
+        slot: name.to_owned(),
         row: row.clone(),
         confirmed: row.confirmed,
     };
-    let delivered = DeliveryProof::new(&reader.client, &[sealed], Duration::ZERO).await?;
+    let delivered = DeliveryProof::new(reader, &[sealed], Duration::ZERO).await?;
 
-    let failed = |e| sql_error("could not write the position row", e);
-    let transaction = init.sql.client.transaction().await.map_err(failed)?;
-    let from = Some(confirmed);
+    let what = "write the position row";
+    let transaction = ctx.sql.client.transaction().await.could_not(what)?;
     let missing = slot_changes::record_not_streamed(
         &transaction,
-        &mut reader.client,
+        reader,
         config,
         &now,
-        from,
+        Some(confirmed),
         delivered.as_ref(),
     )
     .await?;
     if missing > 0 {
-        return Ok(false); // dropping the transaction rolls it back
+        return Ok(None); // dropping the transaction rolls it back
     }
-    position::delete(&transaction, name).await.map_err(failed)?;
-    record_move(config, &row.system_identifier, &system.identifier, epoch).await;
+    position::delete(&transaction, name).await.could_not(what)?;
+    witness::record_move(config, &row.system_identifier, &system.identifier, epoch).await;
     create_position_row(
         config,
         &transaction,
@@ -426,64 +394,12 @@ async fn resume_with_slot(config: &Config, args: &HandoverArgs) -> Result<bool> 
     if let Some(cluster) = &row.kafka_cluster {
         position::record_kafka(&transaction, name, cluster, &row.partitions).await?;
     }
+    let detail = json!({ "position": confirmed.to_string() });
     AuditAction::Handover
-        .record(
-            &transaction,
-            name,
-            &json!({ "position": confirmed.to_string() }),
-        )
+        .record(&transaction, name, &detail)
         .await?;
-    transaction.commit().await.map_err(failed)?;
-    print(&format!(
+    transaction.commit().await.could_not(what)?;
+    Ok(Some(format!(
         "replication slot {name} holds every event written since `handover --seal` stopped the stream; the worker resumes at {confirmed}\n"
-    ))?;
-    Ok(true)
-}
-
-/// Fails if rows are still being replicated to this server, the seal is incomplete, or another
-/// server has already accepted the handover.
-async fn refuse_unfinished_move(
-    init: &Init<'_>,
-    now: &Descriptor,
-    row: &PositionRow,
-    seal: &Seal,
-    here: &str,
-) -> Result<()> {
-    let name = init.slot_name();
-    row.check_partitioner(init.config)?;
-    // Rows that a subscription still inserts into the outbox would be published a second time.
-    if let Some(name) = subscription(&init.sql.client, now).await? {
-        return Err(Error::usage(
-            Diagnostic::new(format!(
-                "subscription {name} is still replicating rows into the outbox"
-            ))
-            .with_hint("disable or drop it once it has caught up"),
-        ));
-    }
-    if seal.held.is_none() && row.system_identifier != here {
-        return Err(Error::usage(Destructive::AcceptIdentity.suggest(
-            Diagnostic::new(format!("`handover --seal` did not finish for replication slot {name}"))
-                .with_detail("some events might not have been published")
-                .with_hint("run `outbox-tailer handover --seal` against the old server again, then move the data again"),
-            "if that server is gone",
-        )));
-    }
-    if let Some(server) = accepted_by(init.config, row, here).await? {
-        return Err(Error::usage(Destructive::AcceptIdentity.suggest(
-            Diagnostic::new(format!("replication slot {name} was already handed over to the server with system identifier {server}"))
-                .with_hint("connect to that server"),
-            "to stream from this one instead, once the worker there is stopped",
-        )));
-    }
-    Ok(())
-}
-
-/// Returns the system identifier of another server that has accepted the handover, according to the
-/// witness record.
-async fn accepted_by(config: &Config, row: &PositionRow, here: &str) -> Result<Option<String>> {
-    let witness = witness::read(config, &row.system_identifier).await?;
-    let later = witness.filter(|witness| witness.epoch > row.epoch);
-    Ok(later
-        .map(|it| it.moved_to.unwrap_or(it.system_identifier))
-        .filter(|server| server != here))
+    )))
 }

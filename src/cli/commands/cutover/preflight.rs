@@ -1,24 +1,32 @@
 //! Checks for the later steps of a cutover. They run before its first change, and in a dry run too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant, SystemTime};
 
-use super::publishable;
-use tokio_postgres::types::ToSql;
-
-use crate::config::{TableConfig, WitnessConfig};
-use crate::core::Diagnostic;
-use crate::core::quote::Command;
-use crate::error::{Error, Result};
+use super::drain::begin;
+use crate::check::partitioner::KeySample;
+use crate::config::{KafkaConfig, TableConfig, WitnessConfig, qualified};
+use crate::core::quote::{self, Command};
+use crate::core::{plural::counted, row::EventOrigin};
+use crate::error::{Error, Refusal, Result, blocking};
 use crate::kafka::{self, Producer, witness};
-use crate::outbox::reading::{disable_timeouts, unreadable};
-use crate::outbox::rows::StoredTable;
-use crate::outbox::schemas::SchemaFetcher;
-use crate::outbox::topics::topics_of_matching_rows;
-use crate::postgres::catalog::descriptor::table_parameters;
+use crate::outbox::schemas::{FetchError, SchemaFetcher};
+use crate::outbox::topic::{ReadStart, TopicReader};
+use crate::outbox::{
+    reading::READ_TABLE, records::RecordBuilder, rows::StoredTable, topics::topics_of_matching_rows,
+};
+use crate::output::note;
 use crate::postgres::catalog::tables::{tables, topic};
-use crate::postgres::encoding::Utf8Converter;
-use crate::postgres::{self, replication, sql_error};
-use crate::setup::init::Init;
+use crate::postgres::catalog::{descriptor::table_parameters, members::MemberSql};
+use crate::postgres::{
+    CouldNot, Query, encoding::Utf8Converter, query::Params, time::postgres_micros,
+};
+use crate::state::context::Context;
+
+/// The number of recent messages whose keys are sampled from each partition.
+const SAMPLE: i64 = 100;
+/// The time limit for sampling, because routing by a column can produce very many topics.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `$1` and `$2`: schemas and names of the outbox tables, `$3`: the publication, `$4`: whether triggers are changed.
 const MISSING_PRIVILEGES: &str = "
@@ -37,118 +45,183 @@ JOIN pg_class c ON c.relnamespace = to_regnamespace('outbox_tailer') AND c.relna
 WHERE NOT has_table_privilege(c.oid, w.privilege)";
 
 /// Fails if the role lacks a privilege that the cutover needs.
-pub(crate) async fn privileges(init: &Init<'_>, changes_triggers: bool) -> Result<()> {
-    let (schemas, tables) = table_parameters(&init.config.tables);
-    let parameters: [&(dyn ToSql + Sync); _] =
-        [&schemas, &tables, &init.publication(), &changes_triggers];
-    require_none(init, MISSING_PRIVILEGES, &parameters).await
+pub(super) async fn privileges(ctx: &Context<'_>, changes_triggers: bool) -> Result<()> {
+    let (schemas, tables) = table_parameters(&ctx.config.tables);
+    require_none(
+        ctx,
+        MISSING_PRIVILEGES,
+        &[&schemas, &tables, &ctx.publication(), &changes_triggers],
+    )
+    .await
 }
 
 /// Fails if the role cannot mark the rows that `--drain` publishes.
-pub(crate) async fn may_update(init: &Init<'_>) -> Result<()> {
+pub(super) async fn may_update(ctx: &Context<'_>) -> Result<()> {
     let sql = "SELECT 'UPDATE on table ' || c.oid::regclass FROM unnest($1::text[], $2::text[]) AS w(schema, name)
                JOIN pg_namespace n ON n.nspname = w.schema JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
                WHERE NOT has_any_column_privilege(c.oid, 'UPDATE')";
-    let (schemas, tables) = table_parameters(&init.config.tables);
-    require_none(init, sql, &[&schemas, &tables]).await
+    let (schemas, tables) = table_parameters(&ctx.config.tables);
+    require_none(ctx, sql, &[&schemas, &tables]).await
 }
 
 /// `sql` lists the missing privileges.
-async fn require_none(
-    init: &Init<'_>,
-    sql: &str,
-    parameters: &[&(dyn ToSql + Sync)],
-) -> Result<()> {
-    let rows = init.sql.client.query(sql, parameters).await;
-    let rows = rows.map_err(|e| sql_error("could not read the role's privileges", e))?;
-    let missing: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+async fn require_none(ctx: &Context<'_>, sql: &str, parameters: Params<'_>) -> Result<()> {
+    let missing: Vec<String> = ctx
+        .client()
+        .rows("read the role's privileges", sql, parameters)
+        .await?;
     if missing.is_empty() {
         return Ok(());
     }
-    Err(Error::usage(
-        Diagnostic::new("permission denied")
-            .with_detail(format!("the role lacks {}", missing.join(", ")))
-            .with_hint("run `outbox-tailer check --for cutover` to list every missing privilege, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner")
-            .suggesting(Command::tailer("check --for cutover")),
-    ))
+    Err(Error::usage("permission denied")
+        .because(format!("the role lacks {}", missing.join(", ")))
+        .with_hint("run `outbox-tailer check --for cutover` to list every missing privilege, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner")
+        .suggesting(Command::tailer("check --for cutover")))
 }
 
 /// Fails if the witness record cannot be read or the witness file cannot be written. A dry run
 /// needs this check; a real run detects both in its first step.
-pub(crate) async fn witness(init: &Init<'_>) -> Result<()> {
-    let config = init.config;
+pub(super) async fn witness(ctx: &Context<'_>) -> Result<()> {
+    let config = ctx.config;
     match &config.witness {
         WitnessConfig::Kafka { topic } if !kafka::exists(&config.kafka, topic).await? => {
             return Ok(());
         }
         WitnessConfig::File(_) => drop(witness::prepare(config).await?),
-        WitnessConfig::Kafka { .. } | WitnessConfig::None => {}
+        _ => {}
     }
-    let mut session =
-        replication::ReplicationSession::connect(&config.postgres, &init.sql.endpoint).await?;
-    witness::read(config, &session.identify_system().await?.identifier)
-        .await
-        .map(drop)
+    let system = ctx.replication().await?.identify_system().await?;
+    witness::read(config, &system.identifier).await.map(drop)
 }
 
 /// Checks the rows that the command will publish itself. Fails if their order is unknown, a topic
 /// is missing, or one is unpublishable. `condition` selects them from the table, aliased as `r`.
-pub(crate) async fn stored_events(
-    init: &Init<'_>,
+pub(super) async fn stored_events(
+    ctx: &Context<'_>,
     table: &TableConfig,
     condition: &str,
 ) -> Result<()> {
-    let config = init.config;
-    let now = init.describe().await?;
-    let Some(oid) = now.table(&table.name()).map(|found| found.oid) else {
-        return Err(Error::usage(format!(
-            "table {} does not exist",
-            table.name()
-        )));
-    };
-    let mut reader = postgres::connect(&config.postgres).await?;
+    let config = ctx.config;
+    let now = ctx.describe().await?;
+    let missing = || Error::usage(format!("table {} does not exist", table.name()));
+    let oid = now.table(&table.name()).ok_or_else(missing)?.oid;
+    let mut reader = ctx.connect().await?;
     let stored = StoredTable::describe(&reader.client, table, oid).await?;
-    let transaction = reader.client.transaction().await.map_err(unreadable)?;
-    disable_timeouts(&transaction).await?;
+    let transaction = begin(&mut reader.client).await?;
     stored
         .check_order(config, &transaction, condition, |_| true)
         .await?;
     let topics =
         topics_of_matching_rows(&transaction, config, &stored.topic, &stored.from, condition)
             .await?;
+    let topics = Vec::from_iter(topics);
     // This producer has no transactional id, so it can never fence a running worker.
-    let (producer, mut facts) =
+    let (producer, mut cluster) =
         Producer::with_transactions(&config.kafka, &config.worker, config.topics(), None).await?;
     let found = match config.kafka.new_topics {
-        Some(_) => kafka::existing_topics(&config.kafka, topics.into_iter().collect()).await?,
-        None => kafka::preflight(&config.kafka, topics.into_iter().collect()).await?,
+        Some(_) => kafka::existing_topics(&config.kafka, topics).await,
+        None => kafka::preflight(&config.kafka, topics).await,
     };
-    facts.topics.extend(found.topics);
+    cluster.topics.extend(found?.topics);
     // In another server encoding, a row that cannot be converted to UTF-8 would fail the whole
     // query without being identified.
     if Utf8Converter::of(&config.postgres).await?.is_none() {
         let limit = producer.max_message_bytes;
         let sources = tables(
-            &init.sql.client,
+            ctx.client(),
             config,
             &now,
-            &facts,
+            &cluster,
             &BTreeMap::new(),
             limit,
         )
         .await?;
+        let mut builder = RecordBuilder::new(sources, stored.relation())
+            .map_err(|e| Error::refusal(Refusal::Columns, format!("{}: {e}", stored.name)))?;
         // The brokers decide the partitions and the size limit of a topic that is yet to be created.
-        let new_topic = |name: &str| topic(config, name, i32::MAX, None, limit);
+        let new_topic = |name: String| Ok(topic(config, &name, i32::MAX, None, limit));
         let schemas = SchemaFetcher::new(config);
-        publishable::check(
-            &transaction,
-            &stored,
-            condition,
-            sources,
-            &schemas,
-            new_topic,
-        )
-        .await?;
+        let schema = async |name| schemas.fetch(&name).await.map_err(FetchError::into_error);
+        let (mut count, commit_time) = (0, postgres_micros(SystemTime::now()));
+        let mut rows = stored.scan(&transaction, condition).await?;
+        while let Some(row) = rows.next().await? {
+            count += 1;
+            let origin = EventOrigin::stored(count, commit_time);
+            if let Err(event) = builder
+                .with_record(&stored.values(&row), origin, new_topic, schema, |_| ())
+                .await?
+            {
+                let (id, table) = (quote::value(&event.event_id), quote::text(&event.table));
+                return Err(Error::refusal(Refusal::Poison, format!("event {id} of {table} cannot be published"))
+                    .because(&event.why)
+                    .with_hint("remove the cause, or let a poller publish the event; deleting its row loses it"));
+            }
+        }
     }
-    transaction.rollback().await.map_err(unreadable)
+    transaction.rollback().await.could_not(READ_TABLE)
+}
+
+/// Warns about topics in which the worker's partitioner would send keys to another partition than
+/// the pollers did, and returns whether there are any.
+///
+/// It samples the configured topics and those that existing rows are routed to; an unreadable topic
+/// only causes a note. Fails if a configured topic is missing or Kafka is unreachable, because the
+/// worker could not publish either.
+pub(super) async fn keys_move(ctx: &Context<'_>) -> Result<bool> {
+    let (client, config) = (ctx.client(), ctx.config);
+    kafka::preflight(&config.kafka, config.topics()).await?;
+    let mut topics = BTreeSet::from_iter(config.topics());
+    for table in &config.tables {
+        let from = MemberSql::read(client, table)
+            .await?
+            .relation(&qualified(table), None);
+        topics.extend(topics_of_matching_rows(client, config, &table.topic, &from, "true").await?);
+    }
+    // Skip topics whose events specify their partition explicitly.
+    for table in &config.tables {
+        topics.retain(|topic| table.partition.is_none() || !table.topic.may_route_to(topic));
+    }
+    let kafka = config.kafka.clone();
+    blocking("samples the topics", move || sample_keys(&kafka, &topics)).await?
+}
+
+fn sample_keys(kafka: &KafkaConfig, topics: &BTreeSet<String>) -> Result<bool> {
+    let reader = TopicReader::new(kafka)?;
+    let disagreement = |topic: &String| -> Result<_> {
+        let Some(partitions) = reader.partitions(topic)? else {
+            note(&format!(
+                "topic {topic} does not exist, although rows in the outbox are routed to it"
+            ));
+            return Ok(None);
+        };
+        let mut sample = KeySample::new(partitions, vec![kafka.partitioner]);
+        let starts = [(topic.clone(), ReadStart::Last(SAMPLE))].into();
+        reader.read(&starts, |record| sample.add(record), |_, e| Err(e))?;
+        Ok(sample.disagreement())
+    };
+    let began = Instant::now();
+    let mut keys_move = false;
+    for (done, topic) in topics.iter().enumerate() {
+        if began.elapsed() > SAMPLE_TIMEOUT {
+            note(&format!(
+                "checked {done} of {} for keys that would move to another partition before the time limit was reached",
+                counted(topics.len(), "topic")
+            ));
+            break;
+        }
+        match disagreement(topic) {
+            Ok(None) => {}
+            Ok(Some((found, fix))) => {
+                keys_move = true;
+                note(&format!(
+                    "warning: keys will move to other partitions: in topic {topic}, {found}, so an unconsumed event in the old partition might be consumed after a newer one (a running worker starts publishing automatically); {fix}"
+                ));
+            }
+            Err(e) => note(&format!(
+                "could not check whether keys will move to other partitions: {}",
+                e.line()
+            )),
+        }
+    }
+    Ok(keys_move)
 }

@@ -1,191 +1,189 @@
 //! Reads the state that an earlier cutover left, and checks that it can be resumed or repeated.
 
-use tokio_postgres::Client;
-
-use crate::config::qualified;
-use crate::core::plural::counted;
+use super::polled::{PolledTable, active_pid};
+use super::preflight;
 use crate::core::quote::{self, Command};
-use crate::core::{Diagnostic, Lsn};
+use crate::core::{Lsn, plural::counted};
 use crate::error::{Error, Refusal, Result};
-use crate::outbox::reading::unreadable;
-use crate::outbox::rows::StoredTable;
-use crate::outbox::slot_changes;
-use crate::postgres;
-use crate::postgres::catalog::slot::read_slot;
-use crate::setup::errors::handback_unfinished;
-use crate::setup::init::Init;
-use crate::setup::trigger::{CutoverTable, has_cutover_trigger};
-use crate::state::ownership::{self, Ownership, OwnershipPhase, POLLERS_COLUMN};
-use crate::state::position;
-use crate::state::slot_state::SlotState;
+use crate::outbox::{reading::READ_TABLE, rows::StoredTable, slot_changes};
+use crate::output::{out_sql, outln};
+use crate::postgres::{CouldNot, Query};
+use crate::setup::trigger::{TriggerMode, has_cutover_trigger};
+use crate::setup::{errors::handback_unfinished, locks::alter_tables};
+use crate::state::ownership::OwnershipPhase::{Draining, Returning, Streaming};
+use crate::state::ownership::{self, Ownership, POLLERS_COLUMN};
+use crate::state::position::{self, PositionRow};
+use crate::state::{context::Context, slot_state::SlotState};
 
 /// Returns the ownership column of an earlier cutover, or the default column if there was none.
-pub(super) async fn recorded_column(client: &Client, slot: &str) -> Result<String> {
-    let recorded = if ownership::table_exists(client).await? {
-        Ownership::read(client, slot).await?
-    } else {
-        None
-    };
-    let column = recorded
-        .and_then(|ownership| Some(ownership.columns.into_values().next()?.name().to_owned()));
-    Ok(column.unwrap_or_else(|| POLLERS_COLUMN.to_owned()))
+pub(super) async fn recorded_column(ctx: &Context<'_>) -> Result<String> {
+    if ownership::table_exists(ctx.client()).await?
+        && let Some(ownership) = Ownership::read(ctx.client(), ctx.slot_name()).await?
+        && let Some(column) = ownership.columns.values().next()
+    {
+        return Ok(column.name().to_owned());
+    }
+    Ok(POLLERS_COLUMN.to_owned())
 }
 
 /// Returns the state that an earlier run of this cutover recorded, or an error if the current state
 /// rules out a cutover.
 pub(super) async fn earlier_cutover(
-    init: &Init<'_>,
-    tables: &[CutoverTable],
+    ctx: &Context<'_>,
+    tables: &[PolledTable<'_>],
 ) -> Result<Option<Ownership>> {
-    let client = &init.sql.client;
-    let name = &init.config.postgres.slot;
-    let row = init.row().await?;
-    let slot = read_slot(client, name).await?;
-    let there = ownership::table_exists(client).await?;
-    let ownership = if there {
-        Ownership::read(client, name).await?
-    } else {
-        None
-    };
-    if there {
-        let oids: Vec<u32> = tables.iter().map(|table| table.oid).collect();
+    let (client, name) = (ctx.client(), ctx.slot_name());
+    let row = ctx.row().await?;
+    let slot = ctx.slot().await?;
+    let mut recorded = None;
+    if ownership::table_exists(client).await? {
+        recorded = Ownership::read(client, name).await?;
+        let oids = Vec::from_iter(tables.iter().map(|table| table.oid));
         if let Some(other) = ownership::other_owner(client, name, &oids).await? {
             return Err(Error::usage(format!(
                 "replication slot {other} has already taken over this outbox from its pollers"
             )));
         }
     }
-    match ownership {
-        Some(ownership) if matches!(ownership.phase, OwnershipPhase::Draining | OwnershipPhase::Streaming) => {
-            let differs =
-                |table: &&CutoverTable| ownership.columns.get(&table.oid).is_some_and(|c| *c != table.column);
-            if let Some(table) = tables.iter().find(differs) {
-                let column = ownership.columns[&table.oid].name();
-                return Err(Error::usage(
-                    Diagnostic::new("--column differs from the ownership column with which this cutover was started")
-                        .with_hint(format!("use {}", quote::option("--column", column))),
-                ));
+    match recorded {
+        Some(ownership) if matches!(ownership.phase, Draining | Streaming) => {
+            for table in tables {
+                if let Some(column) = ownership.columns.get(&table.oid)
+                    && *column != table.column
+                {
+                    return Err(Error::usage("--column differs from the ownership column with which this cutover was started")
+                        .with_hint(format!("use {}", quote::option("--column", column.name()))));
+                }
             }
-            let streamed = |oid| {
-                let mut tables = row.iter().flat_map(|row| row.descriptor.tables.values().flatten());
-                tables.any(|table| table.oid == oid)
-            };
-            if let Some(table) = tables.iter().find(|table| !streamed(table.oid)) {
-                return Err(Error::usage(
-                    Diagnostic::new(format!("replication slot {name} was created without table {}", table.table))
-                        .with_hint("cut that table over with its own slot, publication and configuration"),
+            let streamed = row
+                .iter()
+                .flat_map(|row| row.descriptor.tables.values().flatten());
+            if let Some(table) = tables
+                .iter()
+                .find(|table| streamed.clone().all(|known| known.oid != table.oid))
+            {
+                return Err(Error::usage(format!(
+                    "replication slot {name} was created without table {}",
+                    table.table
+                ))
+                .with_hint(
+                    "cut that table over with its own slot, publication and configuration",
                 ));
             }
             Ok(Some(ownership))
         }
-        Some(ownership) if ownership.phase == OwnershipPhase::Returning || row.is_some() => Err(handback_unfinished()),
+        Some(ownership) if ownership.phase == Returning || row.is_some() => {
+            Err(handback_unfinished())
+        }
         _ if row.is_some() && slot.is_some() => Err(Error::usage(
-            Diagnostic::new("there is nothing to take over from pollers")
-                .with_detail(format!("replication slot {name} was created by init and has streamed every new event since"))
-                .with_hint("to migrate from pollers instead, run `outbox-tailer drop` first")
-                .suggesting(Command::tailer("drop")),
-        )),
+            "there is nothing to take over from pollers",
+        )
+        .because(format!(
+            "replication slot {name} was created by init and has streamed every new event since"
+        ))
+        .with_hint("to migrate from pollers instead, run `outbox-tailer drop` first")
+        .suggesting(Command::tailer("drop"))),
         _ => Ok(None),
     }
+}
+
+/// Returns whether the worker has halted at a row that bypassed the trigger.
+fn was_bypassed(row: &PositionRow) -> bool {
+    row.refusal.iter().any(|refusal| refusal.is(Refusal::Fence))
 }
 
 /// Returns whether the cutover trigger is enabled on every table and no row is known to have
 /// bypassed it.
 pub(super) async fn is_trigger_intact(
-    init: &Init<'_>,
-    ownership: &Ownership,
-    tables: &[CutoverTable],
+    ctx: &Context<'_>,
+    tables: &[PolledTable<'_>],
 ) -> Result<bool> {
-    let client = &init.sql.client;
-    let refusal = init.row().await?.and_then(|row| row.refusal);
     // Even if a poller has since delivered the row that bypassed the trigger, the worker needs a
     // new cutover LSN to get past it.
-    let is_passed = refusal.is_some_and(|refusal| refusal.is(Refusal::Fence));
-    if ownership.cutover_lsn.is_none() || is_passed {
-        return Ok(false);
-    }
+    let mut is_intact = !ctx.row().await?.iter().any(was_bypassed);
     for table in tables {
-        if !has_cutover_trigger(client, table.oid).await? {
-            return Ok(false);
+        is_intact = is_intact && has_cutover_trigger(ctx.client(), table.oid).await?;
+    }
+    Ok(is_intact)
+}
+
+/// Replaces the triggers that were created with other `delayed` values. No row bypasses the trigger
+/// meanwhile, so the cutover LSN stays.
+pub(super) async fn update_triggers(ctx: &Context<'_>, tables: &[PolledTable<'_>]) -> Result<()> {
+    for table in tables
+        .iter()
+        .filter(|table| table.installed_delayed != table.delayed)
+    {
+        preflight::privileges(ctx, true).await?;
+        let sql = table.create_trigger_sql(TriggerMode::StreamOwned);
+        if ctx.dry_run {
+            out_sql!("{sql};");
+        } else {
+            alter_tables(ctx, &sql).await?;
+            outln!(
+                "updated the cutover trigger of {} with the values of delayed; keep a poller running for such rows",
+                table.table
+            );
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Fails while the slot holds stream-owned events that precede the rows that bypassed the trigger.
 /// The worker must publish those first; it halts at the first row that bypassed the trigger.
-pub(super) async fn require_stream_caught_up(init: &Init<'_>) -> Result<()> {
-    let client = &init.sql.client;
-    let config = init.config;
-    let slot_state = SlotState::find(client, &config.postgres.slot).await?;
-    if slot_state
-        .row
-        .refusal
-        .is_some_and(|refusal| refusal.is(Refusal::Fence))
-    {
+pub(super) async fn require_stream_caught_up(ctx: &Context<'_>) -> Result<()> {
+    let row = SlotState::find(ctx.client(), ctx.slot_name()).await?.row;
+    if was_bypassed(&row) {
         return Ok(());
     }
-    if let Some(pid) = read_slot(client, &slot_state.slot)
-        .await?
-        .and_then(|slot| slot.active_pid)
-    {
+    if let Some(pid) = active_pid(ctx).await? {
         return Err(Error::usage(
-            Diagnostic::new("the cutover trigger on the outbox table was dropped or disabled")
-                .with_hint(format!(
-                    "stop the worker (backend PID {pid}) and run this command again"
-                )),
-        ));
+            "the cutover trigger on the outbox table was dropped or disabled",
+        )
+        .with_hint(format!(
+            "stop the worker (backend PID {pid}) and run this command again"
+        )));
     }
-    let mut reader = postgres::connect(&config.postgres).await?;
-    let now = init.describe().await?;
-    match slot_changes::count(&mut reader.client, config, &now, slot_state.row.confirmed)
-        .await?
-    {
+    let mut reader = ctx.connect().await?;
+    match slot_changes::count(&mut reader.client, ctx.config, &ctx.describe().await?, row.confirmed).await? {
         0 => Ok(()),
-        events => Err(Error::usage(
-            Diagnostic::new(format!("the replication slot still holds {} that must be published before the cutover is repeated", counted(events, "event")))
-                .with_hint("start the worker, stop it once it has caught up or halted, and run this command again"),
-        )),
+        events => Err(Error::usage(format!(
+            "the replication slot still holds {} that must be published before the cutover is repeated",
+            counted(events, "event")
+        ))
+        .with_hint("start the worker, stop it once it has caught up or halted, and run this command again")),
     }
 }
 
 /// Fails if a stream-owned event that is still in the slot precedes a pending row with the same
 /// key. This happens if the trigger was disabled twice, and then neither group can be published
 /// first.
-pub(super) async fn check_order(init: &Init<'_>, tables: &[CutoverTable]) -> Result<()> {
-    let client = &init.sql.client;
-    let config = init.config;
-    let Some(row) = position::read(client, &config.postgres.slot).await? else {
+pub(super) async fn check_order(ctx: &Context<'_>, tables: &[PolledTable<'_>]) -> Result<()> {
+    let Some(row) = position::read(ctx.client(), ctx.slot_name()).await? else {
         return Ok(());
     };
-    let now = init.describe().await?;
-    let mut checker = postgres::connect(&config.postgres).await?;
-    let mut reader = postgres::connect(&config.postgres).await?;
-    let transaction = checker.client.transaction().await.map_err(unreadable)?;
+    let now = ctx.describe().await?;
+    let (mut checker, mut reader) = (ctx.connect().await?, ctx.connect().await?);
+    let transaction = checker.client.transaction().await.could_not(READ_TABLE)?;
+    let unpublished = row.confirmed..Lsn::from(u64::MAX);
     slot_changes::store_pending_ids(
         &transaction,
         &mut reader.client,
-        config,
+        ctx.config,
         &now,
-        row.confirmed..Lsn::from(u64::MAX),
+        unpublished,
     )
     .await?;
-    for target in tables {
-        let Some(table) = config
-            .tables
-            .iter()
-            .find(|table| qualified(table) == target.table)
-        else {
-            continue;
-        };
+    for table in tables {
         let StoredTable {
+            name,
             key,
             standings,
             order,
             from,
             ..
-        } = StoredTable::read(&transaction, &config.postgres.slot, table, target.oid).await?;
-        let pending = target.column.is_pending();
+        } = StoredTable::read(&transaction, ctx.slot_name(), table.config, table.oid).await?;
+        let pending = table.column.is_pending();
         // Without an ordering column, any stream-owned event of the key might precede the pending
         // row.
         let order = if order.is_empty() {
@@ -199,21 +197,14 @@ pub(super) async fn check_order(init: &Init<'_>, tables: &[CutoverTable]) -> Res
                FROM {from} LEFT JOIN pg_temp.coming c ON c.table_oid = {} AND c.event = {} AND NOT {pending}
                WHERE {key} IN (SELECT {key} FROM {from} WHERE {pending})) rows
              WHERE is_pending AND ours_before > 0)",
-            target.oid,
+            table.oid,
             slot_changes::event_of_row(&standings.event)
         );
-        if transaction
-            .query_one(&sql, &[])
-            .await
-            .map_err(unreadable)?
-            .get(0)
-        {
-            return Err(Error::usage(
-                Diagnostic::new(format!("--drain would publish the events of table {} out of order", table.name()))
-                    .with_detail("events that bypassed the cutover trigger are interleaved with stream-owned events of the same key")
-                    .with_hint("run `outbox-tailer recover`, which publishes all of them in order")
-                    .suggesting(Command::tailer("recover")),
-            ));
+        if transaction.one(READ_TABLE, &sql, &[]).await? {
+            return Err(Error::usage(format!("--drain would publish the events of table {name} out of order"))
+                .because("events that bypassed the cutover trigger are interleaved with stream-owned events of the same key")
+                .with_hint("run `outbox-tailer recover`, which publishes all of them in order")
+                .suggesting(Command::tailer("recover")));
         }
     }
     Ok(())

@@ -9,16 +9,15 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use crate::cli::args::CutoverArgs;
-use crate::core::Diagnostic;
+use super::polled::{PolledTable, triggers_sql};
 use crate::error::{Error, ErrorKind, Result};
 use crate::output::{note, visible};
-use crate::postgres::errors::server_text;
-use crate::postgres::sql_error;
-use crate::setup::init::Init;
+use crate::postgres::{Query, SqlResult, errors::server_text};
 use crate::setup::locks::lock_out_writers;
-use crate::setup::trigger::dependents::dependents;
-use crate::setup::trigger::{CutoverTable, TriggerMode, has_cutover_trigger};
+use crate::setup::trigger::{
+    CutoverTable, TriggerMode, dependents::dependents, has_cutover_trigger,
+};
+use crate::state::context::Context;
 
 /// The timeout for each statement of a trial. It is short because the application's writes wait for
 /// the table lock meanwhile.
@@ -28,29 +27,21 @@ const STATEMENT_TIMEOUT_MS: u32 = 2000;
 const LOCK_TIMEOUT_MS: u32 = 100;
 /// The limit for the search for a pending row, which can be a scan of the whole table.
 const SEARCH_TIMEOUT_MS: u32 = 200;
-
-/// Returns the statements that create the triggers.
-pub(crate) fn statements(tables: &[CutoverTable]) -> String {
-    tables
-        .iter()
-        .map(|table| table.create_trigger_sql(TriggerMode::StreamOwned))
-        .collect::<Vec<_>>()
-        .join(";\n")
-}
+const TEST_TRIGGER: &str = "test the cutover trigger";
 
 /// Creates and tests the triggers in a transaction that is rolled back. A dry run asks for the table lock only once.
-pub(crate) async fn rehearse(
-    init: &Init<'_>,
-    args: &CutoverArgs,
-    tables: &[CutoverTable],
-) -> Result<()> {
-    let client = &init.sql.client;
+pub(super) async fn rehearse(ctx: &Context<'_>, tables: &[PolledTable<'_>]) -> Result<()> {
+    let client = ctx.client();
     for table in tables {
         try_update(client, table).await?;
     }
-    let wait = Duration::from_secs(if args.dry_run { 0 } else { args.wait });
-    match lock_out_writers(client, &init.config.tables, wait).await {
-        Err(e) if args.dry_run && e.kind == ErrorKind::Transient => {
+    let wait = if ctx.dry_run {
+        Duration::ZERO
+    } else {
+        ctx.wait
+    };
+    match lock_out_writers(client, &ctx.config.tables, wait).await {
+        Err(e) if ctx.dry_run && e.kind == ErrorKind::Transient => {
             note(&format!(
                 "warning: could not test an INSERT with the cutover trigger: {}",
                 e.line()
@@ -59,19 +50,21 @@ pub(crate) async fn rehearse(
         }
         locked => locked?,
     }
-    let failed = |e| sql_error("could not test the cutover trigger", e);
     // IF NOT EXISTS would need the CREATE privilege on the database even if the schema exists.
-    let is_missing = client
-        .query_one("SELECT to_regnamespace('outbox_tailer') IS NULL", &[])
-        .await;
-    if is_missing.map_err(failed)?.get(0) {
+    if client
+        .one(
+            TEST_TRIGGER,
+            "SELECT to_regnamespace('outbox_tailer') IS NULL",
+            &[],
+        )
+        .await?
+    {
         client
-            .batch_execute("CREATE SCHEMA outbox_tailer")
-            .await
-            .map_err(failed)?;
+            .script(TEST_TRIGGER, "CREATE SCHEMA outbox_tailer")
+            .await?;
     }
     let untested = create_triggers(client, tables).await;
-    client.batch_execute("ROLLBACK").await.map_err(failed)?;
+    client.script(TEST_TRIGGER, "ROLLBACK").await?;
     for table in untested? {
         check_untested(client, table).await?;
     }
@@ -80,37 +73,36 @@ pub(crate) async fn rehearse(
 
 /// Creates the triggers and tests an INSERT into each table. The caller's transaction must have locked writers out, and
 /// must not commit after an error. Returns the tables that could not be tested.
-pub(crate) async fn create_triggers<'a>(
+pub(super) async fn create_triggers<'a>(
     client: &Client,
-    tables: &'a [CutoverTable],
+    tables: &'a [PolledTable<'_>],
 ) -> Result<Vec<&'a CutoverTable>> {
     let mut trials = Vec::new();
     for table in tables {
         if !has_cutover_trigger(client, table.oid).await? {
-            trials.push((table, working_insert(client, table).await?));
+            trials.push((&**table, working_insert(client, table).await?));
         }
     }
-    let created = client.batch_execute(&statements(tables)).await;
-    created.map_err(|e| sql_error("could not create the cutover trigger", e))?;
+    client
+        .script(
+            "create the cutover trigger",
+            &triggers_sql(tables, TriggerMode::StreamOwned),
+        )
+        .await?;
     let mut untested = Vec::new();
     for (table, insert) in trials {
-        let Some(insert) = insert else {
-            untested.push(table);
+        if let Some(insert) = insert
+            && is_conclusive(
+                attempt(client, STATEMENT_TIMEOUT_MS, &insert).await?,
+                format!(
+                    "the cutover trigger would make INSERTs into {} fail",
+                    table.table
+                ),
+            )?
+        {
             continue;
-        };
-        match attempt(client, STATEMENT_TIMEOUT_MS, &insert).await? {
-            Ok(_) => {}
-            Err(e) if is_transient(&e) => untested.push(table),
-            Err(e) => {
-                return Err(rejected(
-                    &format!(
-                        "the cutover trigger would make INSERTs into {} fail",
-                        table.table
-                    ),
-                    &e,
-                ));
-            }
         }
+        untested.push(table);
     }
     Ok(untested)
 }
@@ -120,52 +112,63 @@ async fn try_update(client: &Client, target: &CutoverTable) -> Result<()> {
     let Some(delivered) = target.only_flagged() else {
         return Ok(());
     };
-    let table = &target.table;
-    let time = target.column.quoted();
+    let (table, time) = (&target.table, target.column.quoted());
     let update = format!(
         "WITH one AS (SELECT tableoid, ctid FROM {table} r WHERE {delivered} LIMIT 1 FOR UPDATE SKIP LOCKED)
          UPDATE {table} r SET {time} = now() WHERE r.ctid = (SELECT ctid FROM one) AND r.tableoid = (SELECT tableoid FROM one)"
     );
-    let failed = |e| sql_error("could not test an UPDATE of the outbox table", e);
-    client.batch_execute("BEGIN").await.map_err(failed)?;
+    let what = "test an UPDATE of the outbox table";
+    client.script(what, "BEGIN").await?;
     let updated = attempt(client, STATEMENT_TIMEOUT_MS, &update).await?;
-    client.batch_execute("ROLLBACK").await.map_err(failed)?;
-    match updated {
-        Err(e) if !is_transient(&e) => Err(rejected(
-            &format!("column {time} cannot be set in the delivered rows of {table}"),
-            &e,
-        )),
-        _ => Ok(()),
-    }
+    client.script(what, "ROLLBACK").await?;
+    is_conclusive(
+        updated,
+        format!("column {time} cannot be set in the delivered rows of {table}"),
+    )
+    .map(drop)
 }
 
 /// Returns statements that successfully insert a pending copy of an existing row, or `None` if no
 /// row can be copied.
 async fn working_insert(client: &Client, target: &CutoverTable) -> Result<Option<String>> {
     let table = &target.table;
-    let (columns, values) = pending_columns(client, target).await?;
-    let pending = (target.is_pending(), SEARCH_TIMEOUT_MS);
-    let any = ("true".to_owned(), STATEMENT_TIMEOUT_MS);
-    for (condition, timeout_ms) in [&pending, &any, &any] {
+    let sql = "SELECT attname::text FROM pg_attribute
+               WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
+    let names: Vec<String> = client
+        .rows("read the columns of the outbox table", sql, &[&target.oid])
+        .await?;
+    // The values turn row `r` into a pending event.
+    let value = |name: &String| match &target.flag {
+        _ if name == target.column.name() => "NULL".to_owned(),
+        Some(flag) if flag.column == *name => escape_literal(&flag.pending),
+        _ => format!("r.{}", escape_identifier(name)),
+    };
+    let values = Vec::from_iter(names.iter().map(value)).join(", ");
+    let columns = Vec::from_iter(names.iter().map(|name| escape_identifier(name))).join(", ");
+    let any = ("true", STATEMENT_TIMEOUT_MS);
+    for (condition, timeout_ms) in [(&*target.is_pending(), SEARCH_TIMEOUT_MS), any, any] {
         let find = format!(
             "SELECT tableoid, ctid, ROW(r.*) FROM {table} r WHERE {condition} LIMIT 1 FOR UPDATE SKIP LOCKED"
         );
-        let Ok(found) = attempt(client, *timeout_ms, &find).await? else {
+        let found = attempt(client, timeout_ms, &find)
+            .await?
+            .unwrap_or_default();
+        let Some(found) = found.iter().find_map(|answer| match answer {
+            SimpleQueryMessage::Row(row) => Some(row),
+            _ => None,
+        }) else {
             continue;
         };
-        let [partition, ctid, row] = &*found else {
-            continue;
-        };
-        let [partition, ctid, row] = [partition, ctid, row].map(|value| escape_literal(value));
+        let [partition, ctid, row] =
+            [0, 1, 2].map(|at| escape_literal(found.get(at).unwrap_or_default()));
         // The search has released the row again. A poller that locks it next would wait for our table lock while the
         // DELETE waits for the poller.
         let lock = format!(
             "SELECT FROM {table} WHERE ctid = {ctid} AND tableoid = {partition} FOR UPDATE SKIP LOCKED"
         );
         if client
-            .execute(&lock, &[])
-            .await
-            .map_err(|e| sql_error("could not lock an outbox row for the test INSERT", e))?
+            .run("lock an outbox row for the test INSERT", &lock, &[])
+            .await?
             == 0
         {
             continue;
@@ -196,100 +199,70 @@ async fn working_insert(client: &Client, target: &CutoverTable) -> Result<Option
     Ok(None)
 }
 
-/// Returns the column list of an INSERT, and the values that turn row `r` into a pending event.
-async fn pending_columns(client: &Client, target: &CutoverTable) -> Result<(String, String)> {
-    let sql = "SELECT attname::text FROM pg_attribute
-               WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
-    let rows = client
-        .query(sql, &[&target.oid])
-        .await
-        .map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
-    let pair = |name: &str| {
-        let value = match &target.flag {
-            _ if name == target.column.name() => "NULL".to_owned(),
-            Some(flag) if flag.column == name => escape_literal(&flag.pending),
-            _ => format!("r.{}", escape_identifier(name)),
-        };
-        (escape_identifier(name), value)
-    };
-    let (columns, values): (Vec<_>, Vec<_>) = rows.iter().map(|row| pair(row.get(0))).unzip();
-    Ok((columns.join(", "), values.join(", ")))
-}
-
 /// Runs statements, including their deferred constraints, in a subtransaction and rolls it back.
-/// The inner result holds the values that they selected, or their error.
+/// The inner result is theirs.
 async fn attempt(
     client: &Client,
     timeout_ms: u32,
     statements: &str,
-) -> Result<Result<Vec<String>, tokio_postgres::Error>> {
-    let failed = |e| sql_error("could not test the cutover trigger", e);
+) -> Result<SqlResult<Vec<SimpleQueryMessage>>> {
     let begin = format!(
         "SAVEPOINT trial; SET LOCAL statement_timeout = {timeout_ms}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}"
     );
-    client.batch_execute(&begin).await.map_err(failed)?;
+    client.script(TEST_TRIGGER, &begin).await?;
     let answers = client
         .simple_query(&format!("{statements}; SET CONSTRAINTS ALL IMMEDIATE"))
         .await;
     client
-        .batch_execute("ROLLBACK TO trial; RELEASE trial")
-        .await
-        .map_err(failed)?;
-    let values = |answer: &SimpleQueryMessage| match answer {
-        SimpleQueryMessage::Row(row) => (0..row.len())
-            .filter_map(|at| row.get(at))
-            .map(str::to_owned)
-            .collect(),
-        _ => Vec::new(),
+        .script(TEST_TRIGGER, "ROLLBACK TO trial; RELEASE trial")
+        .await?;
+    Ok(answers)
+}
+
+/// Returns `true` if a trial has succeeded, and `false` if it was cancelled. Any other error is
+/// reported as `problem`, without the server's DETAIL, which would quote the event's payload.
+fn is_conclusive<T>(outcome: SqlResult<T>, problem: String) -> Result<bool> {
+    let Err(e) = outcome else {
+        return Ok(true);
     };
-    Ok(answers.map(|answers| answers.iter().flat_map(values).collect()))
-}
-
-fn is_transient(e: &tokio_postgres::Error) -> bool {
-    let transient = [
-        SqlState::LOCK_NOT_AVAILABLE,
-        SqlState::QUERY_CANCELED,
-        SqlState::T_R_DEADLOCK_DETECTED,
-    ];
-    e.code().is_some_and(|code| transient.contains(code))
-}
-
-/// Builds the error for a failed trial statement. It omits the server's DETAIL, which would quote
-/// the event's payload.
-fn rejected(what: &str, e: &tokio_postgres::Error) -> Error {
-    let why = e
-        .as_db_error()
-        .map_or_else(|| e.to_string(), |e| server_text(e.message()));
-    Error::usage(
-        Diagnostic::new(what)
-            .with_detail(why)
-            .with_hint("change the table, or correct --column and --flag"),
-    )
+    if let Some(
+        &SqlState::LOCK_NOT_AVAILABLE
+        | &SqlState::QUERY_CANCELED
+        | &SqlState::T_R_DEADLOCK_DETECTED,
+    ) = e.code()
+    {
+        return Ok(false);
+    }
+    Err(Error::usage(problem)
+        .because(
+            e.as_db_error()
+                .map_or(e.to_string(), |e| server_text(e.message())),
+        )
+        .with_hint("change the table, or correct --column and --flag"))
 }
 
 /// Checks a table on which no INSERT could be tested. Fails if the catalogs show an object that
 /// depends on the columns that the trigger writes.
 async fn check_untested(client: &Client, target: &CutoverTable) -> Result<()> {
     let table = &target.table;
-    let flag = target.flag.as_ref().map(|flag| &*flag.column);
-    let columns: Vec<&str> = [target.column.name()].into_iter().chain(flag).collect();
+    let mut columns = vec![target.column.name()];
+    columns.extend(target.flag.iter().map(|flag| &*flag.column));
     if let Some(dependent) = dependents(client, target.oid, &columns).await?.first() {
-        return Err(Error::usage(
-            Diagnostic::new(format!("could not test the cutover trigger on {table}"))
-                .with_detail(format!(
+        return Err(
+            Error::usage(format!("could not test the cutover trigger on {table}"))
+                .because(format!(
                     "{dependent}, and the table has no event with which an INSERT could be tested"
                 ))
                 .with_hint("try again while an event is pending"),
-        ));
+        );
     }
     // `tgtype` (pg_trigger.h): 2 is BEFORE, 4 is INSERT.
     let sql = "SELECT min(tgname::text) FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgtype & 6 = 4
                  AND tgrelid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))";
-    let row = client.query_one(sql, &[&target.oid]).await;
-    if let Some(trigger) = row
-        .map_err(|e| sql_error("could not read the triggers of the outbox table", e))?
-        .get::<_, Option<&str>>(0)
-    {
+    let trigger: Option<String> = client
+        .one("read the triggers of the outbox table", sql, &[&target.oid])
+        .await?;
+    if let Some(trigger) = trigger {
         note(&visible(&format!(
             "warning: {table} has no event with which an INSERT could be tested; check that trigger {trigger:?} accepts a new row that is already marked as delivered"
         )));
