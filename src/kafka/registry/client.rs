@@ -9,14 +9,11 @@ use hyper::StatusCode;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
-use super::error::RegistryError;
+use super::avro::{MAX_SCHEMA_BYTES, compile};
 use super::error::RegistryErrorKind::{Denied, NotFound, Unavailable, Unusable};
-use super::http::HttpClient;
+use super::{error::Result, http::HttpClient};
 use crate::config::RegistryConfig;
-use crate::core::avro::AvroSchema;
-use crate::core::subject::context_of;
-use crate::core::{Diagnostic, quote};
-use crate::kafka::registry::avro::{MAX_SCHEMA_BYTES, compile};
+use crate::core::{Diagnostic, avro::AvroSchema, quote, subject::context_of};
 
 /// The maximum number of schemas that one schema refers to, directly or not.
 const MAX_REFERENCES: usize = 200;
@@ -50,32 +47,30 @@ struct SchemaResponse {
     references: Option<Vec<SchemaReference>>,
 }
 
-impl SchemaResponse {
-    /// Puts each unqualified reference in the schema's own context. `requested` is the subject in the request.
-    fn qualified(mut self, requested: &str) -> Self {
-        let context = match self.subject.as_deref().map(context_of) {
-            None | Some("") => context_of(requested),
-            Some(context) => context,
-        };
-        for reference in self.references.iter_mut().flatten() {
-            if context_of(&reference.subject).is_empty() {
-                reference.subject.insert_str(0, context);
-            }
-        }
-        self
-    }
-}
-
+/// A version of a subject.
 #[derive(Deserialize, Clone, PartialEq, Eq, Hash)]
 struct SchemaReference {
     subject: String,
     /// The latest version is -1.
-    version: i32,
+    version: i64,
 }
 
 impl SchemaReference {
+    fn resource(&self) -> String {
+        let subject = utf8_percent_encode(&self.subject, ESCAPED);
+        match self.version {
+            // Consumers can still read the id of a soft-deleted version.
+            version @ 0.. => format!("/subjects/{subject}/versions/{version}?deleted=true"),
+            _ => format!("/subjects/{subject}/versions/latest"),
+        }
+    }
+
     fn name(&self) -> String {
-        version_name(&self.subject, self.version.try_into().ok())
+        let subject = quote::value(&start_of(&self.subject));
+        match self.version {
+            version @ 0.. => format!("version {version} of subject {subject}"),
+            _ => format!("the latest version of subject {subject}"),
+        }
     }
 }
 
@@ -108,43 +103,55 @@ impl RegistryClient {
         &self,
         subject: &str,
         version: Option<u32>,
-    ) -> Result<RegisteredSchema, RegistryError> {
+    ) -> Result<RegisteredSchema> {
+        let wanted = SchemaReference {
+            subject: subject.to_owned(),
+            version: version.map_or(-1, i64::from),
+        };
         let fetch = async {
-            let response = self.get(&version_resource(subject, version)).await;
-            let response = response.map_err(|error| match error.kind {
-                NotFound => NotFound.because(error.diagnostic.with_hint("register the schema")),
-                _ => error,
-            })?;
+            let response =
+                self.get(&wanted.resource(), subject)
+                    .await
+                    .map_err(|error| match error.kind {
+                        NotFound => {
+                            NotFound.because(error.diagnostic.with_hint("register the schema"))
+                        }
+                        _ => error,
+                    })?;
             let (Some(id), Some(version)) = (response.id, response.version) else {
                 return Err(Unavailable.because("the response lacks the id or the version"));
             };
-            let schema = self.compile(response.qualified(subject)).await?;
             Ok(RegisteredSchema {
                 id,
                 version,
-                schema,
+                schema: self.compile(response).await?,
             })
         };
-        let what = || format!("could not load {}", version_name(subject, version));
-        fetch.await.map_err(|error| error.within(what()))
+        fetch
+            .await
+            .map_err(|error| error.within(format!("could not load {}", wanted.name())))
     }
 
     /// Fetches the schema that has this id in the context of `subject`. Each context has its own ids.
-    pub async fn by_id(&self, id: u32, subject: &str) -> Result<Arc<AvroSchema>, RegistryError> {
+    pub async fn by_id(&self, id: u32, subject: &str) -> Result<Arc<AvroSchema>> {
         let query = match context_of(subject) {
             "" => String::new(),
             context => format!("?subject={}", utf8_percent_encode(context, ESCAPED)),
         };
         let fetch = async {
-            let response = self.get(&format!("/schemas/ids/{id}{query}")).await?;
-            self.compile(response.qualified(subject)).await
+            self.compile(
+                self.get(&format!("/schemas/ids/{id}{query}"), subject)
+                    .await?,
+            )
+            .await
         };
-        let what = || format!("could not load the schema with id {id}");
-        fetch.await.map_err(|error| error.within(what()))
+        fetch
+            .await
+            .map_err(|error| error.within(format!("could not load the schema with id {id}")))
     }
 
     /// Fetches the schemas that `root` refers to, depth first, and compiles it.
-    async fn compile(&self, root: SchemaResponse) -> Result<Arc<AvroSchema>, RegistryError> {
+    async fn compile(&self, root: SchemaResponse) -> Result<Arc<AvroSchema>> {
         let mut bytes = root.schema.len();
         let mut seen = HashSet::new();
         // Each schema in `complete` follows those that it refers to, so the root is last.
@@ -163,7 +170,15 @@ impl RegistryClient {
                     MAX_SCHEMA_BYTES >> 20
                 )));
             }
-            let response = self.referenced(&reference).await?;
+            let response = self
+                .get(&reference.resource(), &reference.subject)
+                .await
+                .map_err(|mut error| {
+                    if error.kind == NotFound {
+                        error.kind = Unusable;
+                    }
+                    error.within(format!("it refers to {}", reference.name()))
+                })?;
             bytes += response.schema.len();
             open.push((reference.name(), response));
         }
@@ -174,28 +189,15 @@ impl RegistryClient {
         compiled.map(Arc::new).map_err(|why| Unusable.because(why))
     }
 
-    async fn referenced(
-        &self,
-        reference: &SchemaReference,
-    ) -> Result<SchemaResponse, RegistryError> {
-        let resource = version_resource(&reference.subject, reference.version.try_into().ok());
-        let response = self.get(&resource).await.map_err(|mut error| {
-            if error.kind == NotFound {
-                error.kind = Unusable;
-            }
-            error.within(format!("it refers to {}", reference.name()))
-        })?;
-        Ok(response.qualified(&reference.subject))
-    }
-
-    /// Requests a schema from each instance in turn, until one is available.
-    async fn get(&self, resource: &str) -> Result<SchemaResponse, RegistryError> {
+    /// Requests a schema from each instance in turn, until one is available. `subject` is the
+    /// subject in the request.
+    async fn get(&self, resource: &str, subject: &str) -> Result<SchemaResponse> {
         let urls = &self.http.config.urls;
         let first = self.preferred.load(Ordering::Relaxed);
         let mut outages = Vec::new();
         for at in (first..urls.len()).chain(0..first) {
             let response = self.http.get(&urls[at], resource).await;
-            let result = response.and_then(|(status, body)| interpret(status, &body));
+            let result = response.and_then(|(status, body)| interpret(status, &body, subject));
             match result.map_err(|error| error.within(format!("schema registry {}", urls[at]))) {
                 Err(error) if error.kind == Unavailable => outages.push(error.diagnostic.cause()),
                 result => {
@@ -209,48 +211,39 @@ impl RegistryClient {
     }
 }
 
-fn version_resource(subject: &str, version: Option<u32>) -> String {
-    let subject = utf8_percent_encode(subject, ESCAPED);
-    match version {
-        // Consumers can still read the id of a soft-deleted version.
-        Some(version) => format!("/subjects/{subject}/versions/{version}?deleted=true"),
-        None => format!("/subjects/{subject}/versions/latest"),
-    }
-}
-
-fn version_name(subject: &str, version: Option<u32>) -> String {
-    let subject = quote::value(&start_of(subject));
-    match version {
-        Some(version) => format!("version {version} of subject {subject}"),
-        None => format!("the latest version of subject {subject}"),
-    }
-}
-
 fn start_of(text: &str) -> String {
     text.chars().take(300).collect()
 }
 
 /// Parses a response, or classifies its error.
-fn interpret(status: StatusCode, body: &[u8]) -> Result<SchemaResponse, RegistryError> {
+fn interpret(status: StatusCode, body: &[u8], subject: &str) -> Result<SchemaResponse> {
     if status == StatusCode::OK {
-        let response: SchemaResponse = serde_json::from_slice(body)
+        let mut response: SchemaResponse = serde_json::from_slice(body)
             .map_err(|_| Unavailable.because("the response is not a schema in JSON"))?;
-        return match response.schema_type.as_deref() {
-            None | Some("AVRO") => Ok(response),
-            Some(other) => Err(Unusable.because(format!(
-                "the schema's type is {}, not AVRO",
-                quote::value(&start_of(other))
-            ))),
+        if let Some(other) = &response.schema_type
+            && other != "AVRO"
+        {
+            let other = quote::value(&start_of(other));
+            return Err(Unusable.because(format!("the schema's type is {other}, not AVRO")));
+        }
+        // An unqualified reference is in the schema's own context.
+        let context = match context_of(response.subject.as_deref().unwrap_or_default()) {
+            "" => context_of(subject),
+            context => context,
         };
+        for reference in response.references.iter_mut().flatten() {
+            if context_of(&reference.subject).is_empty() {
+                reference.subject.insert_str(0, context);
+            }
+        }
+        return Ok(response);
     }
     let error: ErrorResponse = serde_json::from_slice(body).unwrap_or_default();
     let answered = Diagnostic::new(format!("it answered HTTP {status}"));
-    let explained = match error.message.as_str() {
-        "" => answered.clone(),
-        message => answered
-            .clone()
-            .with_detail(quote::text(&start_of(message))),
-    };
+    let mut explained = answered.clone();
+    if !error.message.is_empty() {
+        explained = explained.with_detail(quote::text(&start_of(&error.message)));
+    }
     Err(match (status.as_u16(), error.error_code) {
         (404, 40401) => NotFound.because("the subject does not exist"),
         (404, 40402) => NotFound.because("the version does not exist"),

@@ -1,11 +1,12 @@
 //! The errors of the registry client, classified by their remedy.
 
-use std::fmt;
-
 use crate::core::Diagnostic;
 
+pub(super) type Result<T> = std::result::Result<T, RegistryError>;
+
 /// Says why a schema could not be fetched. It never contains a secret.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{diagnostic}")]
 pub struct RegistryError {
     pub kind: RegistryErrorKind,
     pub diagnostic: Box<Diagnostic>,
@@ -36,18 +37,11 @@ impl RegistryError {
     /// Makes `message` the primary message, and the previous message its detail.
     pub(crate) fn within(self, message: String) -> Self {
         let diagnostic = Diagnostic::new(message).with_detail(self.diagnostic.cause());
-        let diagnostic = match self.diagnostic.hint() {
-            Some(hint) => diagnostic.with_hint(hint),
-            None => diagnostic,
-        };
+        let diagnostic = self
+            .diagnostic
+            .hint()
+            .into_iter()
+            .fold(diagnostic, Diagnostic::with_hint);
         self.kind.because(diagnostic.printable())
     }
 }
-
-impl fmt::Display for RegistryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.diagnostic.fmt(f)
-    }
-}
-
-impl std::error::Error for RegistryError {}

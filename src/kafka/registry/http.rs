@@ -3,7 +3,6 @@
 use std::error::Error as StdError;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -11,20 +10,19 @@ use http_body_util::{BodyExt as _, Empty, LengthLimitError, Limited};
 use hyper::header::{ACCEPT, AUTHORIZATION, HOST, HeaderValue, USER_AGENT};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use openssl::error::ErrorStack;
 use openssl::ssl::{Ssl, SslContext};
 use openssl::x509::X509VerifyResult;
 use openssl::x509::verify::X509CheckFlags;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_openssl::SslStream;
 
-use super::error::RegistryError;
+use super::avro::MAX_SCHEMA_BYTES;
 use super::error::RegistryErrorKind::{Denied, Unavailable, Unusable};
-use crate::config::tls;
-use crate::config::{RegistryConfig, RegistryUrl};
+use super::error::{RegistryError, Result};
+use crate::config::{RegistryConfig, RegistryUrl, tls};
 use crate::core::Diagnostic;
-use crate::kafka::registry::avro::MAX_SCHEMA_BYTES;
 
 /// A response holds its schema as a JSON string, whose escapes add to the size.
 const MAX_RESPONSE_BYTES: usize = 2 * MAX_SCHEMA_BYTES;
@@ -39,10 +37,9 @@ pub(super) struct HttpClient {
 
 impl HttpClient {
     pub(super) fn new(config: RegistryConfig) -> Self {
-        let tls_context = Mutex::new(None);
         HttpClient {
             config,
-            tls_context,
+            tls_context: None.into(),
         }
     }
 
@@ -52,12 +49,13 @@ impl HttpClient {
         &self,
         url: &RegistryUrl,
         resource: &str,
-    ) -> Result<(StatusCode, Bytes), RegistryError> {
+    ) -> Result<(StatusCode, Bytes)> {
         let request = self.request(url, resource)?;
         let context = url.uses_tls.then(|| self.tls_context()).transpose()?;
         let send = async {
-            let socket = TcpStream::connect((url.host.as_str(), url.port)).await;
-            let socket = socket.map_err(|e| failed("could not connect", &e))?;
+            let socket = TcpStream::connect((url.host.as_str(), url.port))
+                .await
+                .map_err(|e| failed("could not connect", &e))?;
             match context {
                 Some(context) => exchange(handshake(&context, url, socket).await?, request).await,
                 None => exchange(socket, request).await,
@@ -73,11 +71,7 @@ impl HttpClient {
         })?
     }
 
-    fn request(
-        &self,
-        url: &RegistryUrl,
-        resource: &str,
-    ) -> Result<Request<Empty<Bytes>>, RegistryError> {
+    fn request(&self, url: &RegistryUrl, resource: &str) -> Result<Request<Empty<Bytes>>> {
         let mut request = Request::get(format!("{}{resource}", url.base_path))
             .header(HOST, &url.authority)
             .header(
@@ -102,17 +96,19 @@ impl HttpClient {
         request.map_err(|e| Unusable.because(format!("the request is invalid: {e}")))
     }
 
-    fn tls_context(&self) -> Result<SslContext, RegistryError> {
-        let cached = self.tls_context.lock();
-        let mut cached = cached.unwrap_or_else(PoisonError::into_inner);
+    fn tls_context(&self) -> Result<SslContext> {
+        let mut cached = self.tls_context.lock();
         if let Some((created, context)) = &*cached
             && created.elapsed() < TLS_CONTEXT_LIFETIME
         {
             return Ok(context.clone());
         }
         let ca_file = self.config.tls_ca_file.as_deref();
-        let identity = self.config.tls_identity.as_ref();
-        let identity = identity.map(|(certificate, key)| (&**certificate, &**key));
+        let identity = self
+            .config
+            .tls_identity
+            .as_ref()
+            .map(|(certificate, key)| (&**certificate, &**key));
         let context = tls::load_cas(ca_file, "schema_registry.tls_ca_file")
             .and_then(|cas| tls::client_context(Some(cas), identity))
             .map_err(|e| Denied.because(e.diagnostic()))?;
@@ -132,8 +128,8 @@ async fn handshake(
     context: &SslContext,
     url: &RegistryUrl,
     socket: TcpStream,
-) -> Result<SslStream<TcpStream>, RegistryError> {
-    let prepare = || -> Result<_, ErrorStack> {
+) -> Result<SslStream<TcpStream>> {
+    let prepare = || {
         let mut ssl = Ssl::new(context)?;
         if let Ok(address) = url.host.parse::<IpAddr>() {
             ssl.param_mut().set_ip(address)?;
@@ -162,7 +158,7 @@ async fn handshake(
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     request: Request<Empty<Bytes>>,
-) -> Result<(StatusCode, Bytes), RegistryError> {
+) -> Result<(StatusCode, Bytes)> {
     let lost = |e: &(dyn StdError + 'static)| failed("the request failed", e);
     let started = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = started.map_err(|e| lost(&e))?;

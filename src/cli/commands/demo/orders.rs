@@ -3,11 +3,10 @@
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
-use tokio_postgres::Client;
 use uuid::Uuid;
 
 use crate::error::Result;
-use crate::postgres::sql_error;
+use crate::postgres::{CouldNot, Query, SqlSession};
 
 /// The number of orders that the demo cycles through.
 const ORDERS: u64 = 40;
@@ -22,7 +21,7 @@ WITH changed AS (
 INSERT INTO outbox_event (order_id, revision, event_type, payload)
 SELECT order_id, revision, $4, jsonb_build_object('orderId', order_id, 'revision', revision, 'state', $2::text)
 FROM changed
-RETURNING event_id, revision";
+RETURNING event_id";
 
 /// The cycle of order states, as (from, to, event type).
 const STATES: [(&str, &str, &str); 3] = [
@@ -32,42 +31,40 @@ const STATES: [(&str, &str, &str); 3] = [
 ];
 
 /// Pays, ships and repeats orders until `limit` events are committed or `stop` is set.
-pub(crate) async fn produce(
-    client: &Client,
+pub(super) async fn produce(
+    sql: SqlSession,
     limit: Option<u64>,
     rate: u32,
-    committed: &mpsc::UnboundedSender<Uuid>,
-    stop: &watch::Receiver<bool>,
+    committed: mpsc::UnboundedSender<Uuid>,
+    stop: watch::Receiver<bool>,
 ) -> Result<()> {
-    let failed = |e| sql_error("could not write the demo's orders", e);
-    client
-        .batch_execute("SET search_path = public")
-        .await
-        .map_err(failed)?;
+    let what = "write the demo's orders";
     let orders = format!(
-        "INSERT INTO sales_order (order_id, state) SELECT n, 'pending' FROM generate_series(1, {ORDERS}) n"
+        "SET search_path = public;
+         INSERT INTO sales_order (order_id, state) SELECT n, 'pending' FROM generate_series(1, {ORDERS}) n"
     );
-    client.batch_execute(&orders).await.map_err(failed)?;
-    let next = client.prepare(NEXT_STATE).await.map_err(failed)?;
+    sql.client.script(what, &orders).await?;
+    let next = sql.client.prepare(NEXT_STATE).await.could_not(what)?;
     let started = Instant::now();
-    let mut sent = 0;
-    while limit.is_none_or(|limit| sent < limit) && !*stop.borrow() {
-        let (from, to, event) = STATES[usize::try_from(sent / ORDERS).unwrap_or(0) % STATES.len()];
-        let order = i64::try_from(1 + sent % ORDERS).unwrap_or(1);
-        let row = client
+    for sent in (0..limit.unwrap_or(u64::MAX)).take_while(|_| !*stop.borrow()) {
+        let (from, to, event) = STATES[(sent / ORDERS) as usize % STATES.len()];
+        let order = 1 + (sent % ORDERS) as i64;
+        let row = sql
+            .client
             .query_one(&next, &[&order, &to, &from, &event])
-            .await
-            .map_err(failed)?;
+            .await;
         // The consumer can receive the event before this send, so the verifier accepts either
         // order.
-        let _ = committed.send(row.get(0));
-        sent += 1;
+        let _ = committed.send(row.could_not(what)?.get("event_id"));
         if rate > 0 {
             // Run ten times as fast during every tenth second, so that the lag visibly rises and
             // falls.
-            let burst = started.elapsed().as_secs() % 10 == 9;
-            let pause = Duration::from_secs(1) / rate / if burst { 10 } else { 1 };
-            tokio::time::sleep(pause).await;
+            let speed = if started.elapsed().as_secs() % 10 == 9 {
+                10
+            } else {
+                1
+            };
+            tokio::time::sleep(Duration::from_secs(1) / rate / speed).await;
         }
     }
     Ok(())

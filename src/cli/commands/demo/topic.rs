@@ -4,22 +4,22 @@ use std::time::Duration;
 
 use rdkafka::admin::{AdminOptions, NewTopic, TopicReplication};
 use rdkafka::consumer::Consumer;
-use rdkafka::error::RDKafkaErrorCode;
-use rdkafka::message::{Headers, Message};
-use rdkafka::{Offset, TopicPartitionList};
+use rdkafka::error::RDKafkaErrorCode::TopicAlreadyExists;
+use rdkafka::{Message, Offset, TopicPartitionList};
 use tokio::sync::mpsc;
 
-use crate::cli::commands::demo::database::NAME;
-use crate::config::Config;
+use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
-use crate::kafka;
+use crate::kafka::{self, Cluster};
+use crate::outbox::records::headers_of;
 
-pub(crate) const TOPIC: &str = "demo.outbox.event.order";
-
-pub(crate) const PARTITIONS: i32 = 6;
+/// The name of the demo's consumer group, database, replication slot and publication.
+pub(super) const NAME: &str = "outbox_tailer_demo";
+pub(super) const TOPIC: &str = "demo.outbox.event.order";
+pub(super) const PARTITIONS: i32 = 6;
 
 /// The fields of one Kafka message that the demo verifies and prints.
-pub(crate) struct ConsumedEvent {
+pub(super) struct ConsumedEvent {
     pub id: String,
     pub key: String,
     pub revision: u64,
@@ -27,78 +27,61 @@ pub(crate) struct ConsumedEvent {
 }
 
 /// Consumes the topic from its beginning on a separate thread.
-pub(crate) fn consume(config: &Config) -> Result<mpsc::Receiver<ConsumedEvent>> {
-    let failed = |e| Error::transient("could not start the demo's consumer").with_source(e);
-    let consumer = kafka::consumer(&config.kafka, &[("group.id", NAME)])?;
+pub(super) fn consume(kafka: &KafkaConfig) -> Result<mpsc::Receiver<ConsumedEvent>> {
+    let consumer = kafka::consumer(kafka, &[("group.id", NAME)])?;
     let mut from = TopicPartitionList::new();
-    for partition in 0..PARTITIONS {
-        from.add_partition_offset(TOPIC, partition, Offset::Beginning)
-            .map_err(failed)?;
-    }
-    consumer.assign(&from).map_err(failed)?;
+    from.add_partition_range(TOPIC, 0, PARTITIONS - 1);
+    from.set_all_offsets(Offset::Beginning)
+        .and_then(|()| consumer.assign(&from))
+        .map_err(|e| Error::transient("could not start the demo's consumer").with_source(e))?;
     let (sender, receiver) = mpsc::channel(1024);
     std::thread::spawn(move || {
         while !sender.is_closed() {
             let Some(Ok(message)) = consumer.poll(Duration::from_millis(100)) else {
                 continue;
             };
-            let header = |name: &str| {
-                let value = message.headers()?.iter().find(|h| h.key == name)?.value?;
-                Some(String::from_utf8_lossy(value).into_owned())
-            };
             let text = |bytes: Option<&[u8]>| {
                 String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned()
             };
-            let key = text(message.key());
-            let line = format!(
-                "{TOPIC}[{}]@{}  key {key}  {}  {}",
-                message.partition(),
-                message.offset(),
-                header("eventType").unwrap_or_default(),
-                text(message.payload())
-            );
-            let seen = ConsumedEvent {
-                id: header("id").unwrap_or_default(),
-                revision: header("revision").and_then(|r| r.parse().ok()).unwrap_or(0),
-                key,
-                line,
+            let header = |name| {
+                text(headers_of(&message).find_map(|(key, value)| value.filter(|_| key == name)))
             };
-            if sender.blocking_send(seen).is_err() {
-                return;
-            }
+            let key = text(message.key());
+            let _ = sender.blocking_send(ConsumedEvent {
+                id: header("id"),
+                revision: header("revision").parse().unwrap_or(0),
+                line: format!(
+                    "{TOPIC}[{}]@{}  key {key}  {}  {}",
+                    message.partition(),
+                    message.offset(),
+                    header("eventType"),
+                    text(message.payload())
+                ),
+                key,
+            });
         }
     });
     Ok(receiver)
 }
 
-pub(crate) async fn create_topic(config: &Config) -> Result<()> {
+pub(super) async fn create(kafka: &KafkaConfig) -> Result<()> {
+    let failure = "could not create the demo's topic";
+    let cluster = Cluster::new(kafka);
     // Unlike the admin client, this request reports why no broker responds.
-    let silent = |e: Error| {
-        Error::new(
-            e.kind,
-            format!("could not create the demo's topic: {}", e.line()),
-        )
-    };
-    kafka::existing_topics(&config.kafka, Vec::new())
-        .await
-        .map_err(silent)?;
-    let cluster = kafka::Cluster::new(&config.kafka);
-    let admin = cluster.admin()?;
+    let reached = cluster.existing_topics(Vec::new()).await;
+    reached.map_err(|e| Error::new(e.kind, format!("{failure}: {}", e.line())))?;
     let topic = NewTopic::new(TOPIC, PARTITIONS, TopicReplication::Fixed(-1));
-    for again in [false, true] {
-        let created = admin.create_topics([&topic], &options()).await;
+    for is_retry in [false, true] {
+        let created = cluster.admin()?.create_topics([&topic], &options()).await;
         match created
-            .map_err(|e| Error::transient("could not create the demo's topic").with_source(e))?
-            .into_iter()
-            .next()
+            .map_err(|e| Error::transient(failure).with_source(e))?
+            .pop()
         {
             // An interrupted demo left the topic behind.
-            Some(Err((_, RDKafkaErrorCode::TopicAlreadyExists))) if !again => {
-                delete_topic(config).await
-            }
-            Some(Err((name, code))) => {
+            Some(Err((_, TopicAlreadyExists))) if !is_retry => delete(kafka).await,
+            Some(Err((_, code))) => {
                 return Err(Error::transient(format!(
-                    "could not create topic {name}: {code}"
+                    "could not create topic {TOPIC}: {code}"
                 )));
             }
             _ => break,
@@ -107,8 +90,8 @@ pub(crate) async fn create_topic(config: &Config) -> Result<()> {
     Ok(())
 }
 
-pub(crate) async fn delete_topic(config: &Config) {
-    if let Ok(admin) = kafka::Cluster::new(&config.kafka).admin() {
+pub(super) async fn delete(kafka: &KafkaConfig) {
+    if let Ok(admin) = Cluster::new(kafka).admin() {
         let _ = admin.delete_topics(&[TOPIC], &options()).await;
     }
 }

@@ -7,16 +7,15 @@ use tokio::sync::{mpsc, watch};
 use tokio_postgres::Client;
 use uuid::Uuid;
 
-use crate::cli::commands::demo::database::NAME;
-use crate::cli::commands::demo::topic::ConsumedEvent;
+use super::topic::{ConsumedEvent, NAME};
 use crate::error::{Error, Result};
 use crate::output::outln;
-use crate::postgres::sql_error;
+use crate::postgres::Query;
 
 /// The demo fails if no message arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) struct Verifier {
+pub(super) struct Verifier {
     expected: Option<u64>,
     events: mpsc::UnboundedReceiver<Uuid>,
     messages: mpsc::Receiver<ConsumedEvent>,
@@ -29,7 +28,7 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    pub(crate) fn new(
+    pub(super) fn new(
         expected: Option<u64>,
         events: mpsc::UnboundedReceiver<Uuid>,
         messages: mpsc::Receiver<ConsumedEvent>,
@@ -49,10 +48,10 @@ impl Verifier {
 
     /// Prints a status line every second until the expected events have arrived or, after a stop
     /// request, all committed ones.
-    pub(crate) async fn watch(
+    pub(super) async fn watch(
         &mut self,
         client: &Client,
-        stop: &mut watch::Receiver<bool>,
+        mut stop: watch::Receiver<bool>,
         stop_producer: &watch::Sender<bool>,
         failed: impl Fn() -> bool,
     ) -> Result<()> {
@@ -81,11 +80,9 @@ impl Verifier {
             let all = self.seen.len() >= self.committed.len();
             let enough = self.expected.is_some_and(|n| self.seen.len() as u64 >= n)
                 || stopping && self.events.is_closed() && self.events.is_empty();
-            if all && enough {
+            // `summary` reports a failure.
+            if all && enough || failed() && !stopping || last_progress.elapsed() > IDLE_TIMEOUT {
                 return Ok(());
-            }
-            if failed() && !stopping || last_progress.elapsed() > IDLE_TIMEOUT {
-                return Ok(()); // `summary` reports the failure
             }
         }
     }
@@ -107,34 +104,26 @@ impl Verifier {
         let sql = "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)::bigint,
                           pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint
                    FROM pg_replication_slots WHERE slot_name = $1";
-        let lag = client
-            .query_opt(sql, &[&NAME])
-            .await
-            .map_err(|e| sql_error("could not read the replication slot", e))?;
-        let kib = |i: usize| {
-            lag.as_ref()
-                .and_then(|row| row.get::<_, Option<i64>>(i))
-                .map_or_else(
-                    || "?".to_owned(),
-                    |bytes| format!("{:.1}", bytes.max(0) as f64 / 1024.0),
-                )
-        };
+        let lag: Option<(Option<i64>, _)> = client
+            .optional("read the replication slot", sql, &[&NAME])
+            .await?;
+        let [unconfirmed, retained] = <[_; 2]>::from(lag.unwrap_or_default()).map(|bytes| {
+            bytes.map_or("?".to_owned(), |bytes| {
+                format!("{:.1}", bytes.max(0) as f64 / 1024.0)
+            })
+        });
         outln!(
-            "{per_second:>6} events/s   {:>8} published   slot lag {:>8} KiB unconfirmed, {:>8} KiB retained   duplicates: {}",
+            "{per_second:>6} events/s   {:>8} published   slot lag {unconfirmed:>8} KiB unconfirmed, {retained:>8} KiB retained   duplicates: {}",
             self.seen.len(),
-            kib(0),
-            kib(1),
             self.duplicates
         );
-        let tail = self.last.len().saturating_sub(2);
-        self.last
-            .drain(..)
-            .skip(tail)
-            .for_each(|line| outln!("         {line}"));
+        for line in self.last.drain(..).rev().take(2).rev() {
+            outln!("         {line}");
+        }
         Ok(())
     }
 
-    pub(crate) fn summary(mut self) -> Result<()> {
+    pub(super) fn summary(mut self) -> Result<()> {
         while let Ok(id) = self.events.try_recv() {
             self.committed.insert(id.to_string());
         }
