@@ -56,8 +56,8 @@ pub(crate) mod topics;
 pub(crate) mod transactions;
 pub(crate) mod witness;
 
-pub(crate) use client::{check_properties, property_error};
-pub(crate) use cluster::{Cluster, existing_topics, exists, preflight, preflight_within};
+pub(crate) use client::check_properties;
+pub(crate) use cluster::{Cluster, existing_topics, exists, preflight};
 pub(crate) use describe_configs::MetadataClient;
 pub(crate) use health::{KafkaHealth, WatchedTopics};
 pub(crate) use producer::Producer;

@@ -166,7 +166,7 @@ impl ProducerContext for ErrorContext {
 pub(crate) struct Detached<T: Send + 'static>(Option<T>);
 
 impl<T: Send> Detached<T> {
-    pub(super) fn new(created: Result<T, KafkaError>) -> Result<Self> {
+    pub(crate) fn new(created: Result<T, KafkaError>) -> Result<Self> {
         Ok(Detached(Some(created.map_err(property_error)?)))
     }
 }

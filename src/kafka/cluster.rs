@@ -54,17 +54,6 @@ pub(crate) async fn current_settings(
     described.into_iter().filter_map(parse).collect()
 }
 
-pub(crate) async fn preflight_within(
-    timeout: Duration,
-    kafka: &KafkaConfig,
-    topics: Vec<String>,
-) -> Result<ClusterMetadata> {
-    Cluster::new(kafka)
-        .with_timeout(timeout)
-        .preflight(topics)
-        .await
-}
-
 /// A connection to a Kafka cluster. Its clients are created at their first request and then reused,
 /// because connecting takes longer than a request. After an error, use a new `Cluster`: a client
 /// might have lost its brokers, or have an outdated password.

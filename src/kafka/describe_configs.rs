@@ -1,19 +1,6 @@
 //! The previous entry point of [`Cluster::describe_configs`].
 
 use super::cluster::Cluster;
-pub(crate) use super::cluster::TopicConfigs;
-
-pub(crate) async fn describe_topics(
-    kafka: &crate::config::KafkaConfig,
-    _: Option<()>,
-    topics: &[String],
-    timeout: std::time::Duration,
-    failure: &str,
-) -> crate::error::Result<TopicConfigs> {
-    Cluster::new(kafka)
-        .describe_configs(topics, timeout, failure)
-        .await
-}
 
 pub(crate) struct MetadataClient(Cluster);
 

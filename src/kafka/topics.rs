@@ -7,7 +7,6 @@ use std::str::FromStr;
 use rdkafka::admin::ConfigResource;
 
 pub(crate) use super::cluster::current_settings;
-pub(crate) use super::metadata::has_unreachable_leader;
 use crate::core::Diagnostic;
 use crate::core::plural::counted;
 use crate::core::quote::{self, Command};
