@@ -2,21 +2,17 @@
 //!
 //! - [`run`] is the main loop. `recovery` replaces a lost slot, and `refused` waits for an operator
 //!   after the worker has halted.
-//! - `hangup` restarts the session on SIGHUP.
 //! - `start` prepares a session. `publication` and `missed_rows` check for publication changes,
-//!   `destination` creates the
-//!   producer, `parked` and `retried` retry parked events, `standby` checks that a standby worker
-//!   could take over, and
-//!   `reused_ids` warns when a sequence repeats published ids.
-//! - [`session`] streams. `position_writer` stores its position, `new_topic` resolves new topics,
-//!   and `memory` keeps state
-//!   between sessions.
+//!   `destination` creates the producer, `parked` and `retried` retry parked events, `standby` checks
+//!   that a standby worker could take over, and `reused_ids` warns when a sequence repeats published
+//!   ids.
+//! - `session` streams. `position_writer` stores its position, `new_topic` and `schemas` fetch what
+//!   an event waits for, and `carry_over` keeps state between sessions.
 //! - [`observe`] serves the metrics, the health checks and the status page.
 //! - `verifier` runs continuous verification.
 
+mod carry_over;
 mod destination;
-mod hangup;
-mod memory;
 mod missed_rows;
 mod new_topic;
 pub(crate) mod observe;
@@ -28,7 +24,7 @@ mod refused;
 mod retried;
 mod reused_ids;
 pub(crate) mod run;
-pub(crate) mod schemas;
+mod schemas;
 mod session;
 mod size_limits;
 mod standby;

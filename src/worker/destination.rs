@@ -9,31 +9,35 @@ use crate::config::Config;
 use crate::core::routing::RouterOptions;
 use crate::core::{EventPosition, Relay, Sources};
 use crate::error::Result;
-use crate::kafka::{self, ClusterMetadata, Producer, WatchedTopics};
+use crate::kafka::{ClusterMetadata, Producer, WatchedTopics};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::tables::{add_unstored, tables};
 use crate::state::ownership::Ownership;
 use crate::state::position;
-use crate::worker::observe::PartitionCounts;
-use crate::worker::task::AbortOnDrop;
+use crate::worker::observe::status::PartitionCounts;
+use crate::worker::task::{AbortOnDrop, spawn};
 
 /// A background task that creates a producer and fetches the cluster's metadata.
-pub(crate) type PendingProducer = AbortOnDrop<(Producer, ClusterMetadata)>;
+pub(crate) type PendingProducer = AbortOnDrop<Result<(Producer, ClusterMetadata)>>;
 
 /// Starts creating a producer. With a `transactional_id`, the producer publishes in Kafka
 /// transactions.
 pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> PendingProducer {
-    let kafka = config.kafka.clone();
-    let worker = config.worker.clone();
-    let topics = config.topics();
-    let connect =
-        async move { Producer::with_transactions(&kafka, &worker, topics, transactional_id).await };
-    AbortOnDrop(tokio::spawn(connect))
+    let config = config.clone();
+    spawn(async move {
+        Producer::with_transactions(
+            &config.kafka,
+            &config.worker,
+            config.topics(),
+            transactional_id,
+        )
+        .await
+    })
 }
 
 pub(crate) struct Destination {
     pub producer: Producer,
-    pub kafka: ClusterMetadata,
+    kafka: ClusterMetadata,
     /// The partition count that the partitioner uses, by topic.
     placement: BTreeMap<String, i32>,
 }
@@ -42,13 +46,12 @@ impl Destination {
     /// Waits for the producer, and records new topics in the position row. Fails with a refusal if
     /// the Kafka cluster is not the recorded one, or if a topic was recreated.
     pub(crate) async fn new(
-        connecting: PendingProducer,
+        mut connecting: PendingProducer,
         client: &Client,
         config: &Config,
         row: &position::PositionRow,
     ) -> Result<Self> {
-        let slot = &config.postgres.slot;
-        let (producer, mut kafka) = connecting.result().await?;
+        let (producer, mut kafka) = connecting.join().await?;
         let discovered = row.discovered_topics(config);
         if !discovered.is_empty() {
             kafka
@@ -56,32 +59,27 @@ impl Destination {
                 .extend(producer.fetch_topics(&config.kafka, discovered).await?);
         }
         let placement = row.placement(config, &kafka)?;
-        let is_known = |topic: &&String| row.partitions.contains_key(*topic);
+        let recorded = &row.partitions;
+        let is_unexpected = |topic: &&String| {
+            !recorded.contains_key(*topic)
+                && config.dead_letter_topics().all(|other| other != *topic)
+        };
+        if !recorded.is_empty()
+            && let Some(topic) = placement.keys().find(is_unexpected)
+        {
+            tracing::warn!(
+                topic,
+                so_far = Vec::from_iter(recorded.keys().cloned()).join(", "),
+                "this replication slot has not published to this topic before; if that is unintended, stop the worker, correct `topic` in [[outbox]], and republish the misrouted events with `outbox-tailer backfill`"
+            );
+        }
         if row.kafka_cluster.is_none()
             || placement
                 .iter()
-                .any(|(topic, n)| row.partitions.get(topic) != Some(n))
+                .any(|(topic, n)| recorded.get(topic) != Some(n))
         {
-            let is_meant =
-                |topic: &&String| config.dead_letter_topics().any(|other| other == *topic);
-            if let Some(topic) = placement
-                .keys()
-                .find(|topic| !is_known(topic) && !is_meant(topic))
-                && !row.partitions.is_empty()
-            {
-                let so_far = row
-                    .partitions
-                    .keys()
-                    .cloned()
-                    .collect::<Vec<_>>()
-                    .join(", ");
-                tracing::warn!(
-                    topic,
-                    so_far,
-                    "this replication slot has not published to this topic before; if that is unintended, stop the worker, correct `topic` in [[outbox]], and republish the misrouted events with `outbox-tailer backfill`"
-                );
-            }
-            position::record_kafka(client, slot, &kafka.cluster, &placement).await?;
+            position::record_kafka(client, &config.postgres.slot, &kafka.cluster, &placement)
+                .await?;
         }
         Ok(Destination {
             producer,
@@ -148,20 +146,18 @@ impl Destination {
     }
 
     pub(crate) fn partitions(&self) -> BTreeMap<String, PartitionCounts> {
-        let partitions = |(topic, facts): (&String, &kafka::TopicDescription)| {
-            let placed = self
-                .placement
-                .get(topic)
-                .copied()
-                .unwrap_or(facts.partitions);
-            (
-                topic.clone(),
-                PartitionCounts {
-                    current: facts.partitions,
-                    used: placed,
-                },
-            )
-        };
-        self.kafka.topics.iter().map(partitions).collect()
+        BTreeMap::from_iter(self.kafka.topics.iter().map(|(name, topic)| {
+            let current = topic.partitions;
+            let used = *self.placement.get(name).unwrap_or(&current);
+            (name.clone(), PartitionCounts { current, used })
+        }))
+    }
+
+    /// Returns the `max.message.bytes` of each topic for which it is known.
+    pub(crate) fn size_limits(&self) -> BTreeMap<String, usize> {
+        BTreeMap::from_iter(
+            (self.kafka.topics.iter())
+                .filter_map(|(name, topic)| Some((name.clone(), topic.max_message_bytes?))),
+        )
     }
 }

@@ -4,7 +4,6 @@
 //! not whether rows were missed. `test_decoding` ignores publications, so a copy of the slot with
 //! that plugin returns every insert since the position, and pgoutput must return as many.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -15,8 +14,8 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::output::Waiter;
 use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::catalog::slot::PREPARE_TEST_DECODING_SQL;
-use crate::postgres::sql_error;
+use crate::postgres::catalog::slot::with_slot_copy;
+use crate::postgres::{CouldNot, Query};
 use crate::state::position;
 
 /// Returns the number of inserts that pgoutput omits, whether an unknown table was written to, and
@@ -68,130 +67,94 @@ const WRITERS_TIMEOUT: Duration = Duration::from_secs(1);
 const SET_SCAN_LIMIT: &str = "SET statement_timeout = '120s'; SET client_encoding = 'SQL_ASCII'"; // the query returns no text
 const RESET_SCAN_LIMIT: &str = "RESET statement_timeout; SET client_encoding = 'UTF8'";
 
-/// Records and returns the new publication definition if the change excluded no row; otherwise
-/// returns `None`.
+/// Records the new publication definition, in the position row and in `accepted`, if the change
+/// excluded no row. Returns whether it did.
 ///
 /// Fails with a transient error if the slot is in use, or if an earlier writer to the outbox is
 /// still open, because its rows can be decoded only after it commits.
-pub(crate) async fn accept_if_none_missed(
+pub(super) async fn accept_if_none_missed(
     client: &Client,
     config: &Config,
-    accepted: &Descriptor,
+    accepted: &mut Descriptor,
     now: &Descriptor,
-) -> Result<Option<Descriptor>> {
-    let slot = &config.postgres.slot;
+) -> Result<bool> {
     match missed(client, config, accepted, now).await {
-        Ok(MissedRows { rows: 0, open: 0 }) => {}
-        Ok(MissedRows { rows: 0, .. }) => {
+        Ok((0, 0)) => {
+            accepted.publication = now.publication.clone();
+            accepted.tables.extend(now.tables.clone()); // dropped tables stay until they are forgotten
+            let recorded =
+                position::accept_same_tables(client, &config.postgres.slot, accepted).await;
+            if recorded
+                .could_not("record the changed publication definition in the position row")?
+            {
+                return Ok(true);
+            }
+            return Err(Error::transient(
+                "the outbox tables changed while this worker was checking the WAL",
+            ));
+        }
+        Ok((0, _)) => {
             return Err(Error::transient(
                 "the publication was changed, and a transaction that wrote to the outbox table before the change is still open",
             ));
         }
+        Ok((rows, _)) => tracing::warn!(
+            rows,
+            "the publication change excluded outbox rows from the replication stream"
+        ),
         // Another worker has the slot.
         Err(e) if e.sqlstate() == Some(SqlState::OBJECT_IN_USE.code()) => return Err(e),
-        Ok(MissedRows { rows, .. }) => {
-            tracing::warn!(
-                rows,
-                "the publication change excluded outbox rows from the replication stream"
-            );
-            return Ok(None);
-        }
-        Err(e) => {
-            tracing::warn!(
-                "could not determine whether the publication change excluded rows from the stream: {}",
-                e.line()
-            );
-            return Ok(None);
-        }
+        Err(e) => tracing::warn!(
+            "could not determine whether the publication change excluded rows from the stream: {}",
+            e.line()
+        ),
     }
-    let publication = now.publication.clone();
-    let mut accepted = Descriptor {
-        publication,
-        ..accepted.clone()
-    };
-    accepted.tables.extend(now.tables.clone()); // dropped tables stay until they are forgotten
-    let recorded = position::accept_same_tables(client, slot, &accepted).await;
-    let is_recorded = recorded.map_err(|e| {
-        sql_error(
-            "could not record the changed publication definition in the position row",
-            e,
-        )
-    })?;
-    if !is_recorded {
-        return Err(Error::transient(
-            "the outbox tables changed while this worker was checking the WAL",
-        ));
-    }
-    Ok(Some(accepted))
+    Ok(false)
 }
 
-struct MissedRows {
-    /// The number of inserts that pgoutput did not return.
-    rows: i64,
-    /// The number of writers whose commit is not in the WAL yet.
-    open: i64,
-}
-
+/// Returns the number of inserts that pgoutput does not return, and the number of writers whose
+/// commit is not in the WAL yet.
 async fn missed(
     client: &Client,
     config: &Config,
     accepted: &Descriptor,
     now: &Descriptor,
-) -> Result<MissedRows> {
-    let slot = &config.postgres.slot;
-    let publication = &config.postgres.publication;
-    let tables: Vec<u32> = now
-        .tables
-        .values()
-        .flatten()
-        .map(|table| table.oid)
-        .collect();
+) -> Result<(i64, i64)> {
+    let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
+    let tables = Vec::from_iter(now.tables.values().flatten().map(|table| table.oid));
+    let mut heaps = tables.clone();
     // A partition might have been detached since.
-    let leaves = |of: &Descriptor| -> Vec<u32> {
-        now.tables
-            .keys()
-            .flat_map(|table| of.partitions_of(table))
-            .map(|(oid, _, _)| oid)
-            .collect()
-    };
-    let heaps = [tables.clone(), leaves(accepted), leaves(now)].concat();
-    let failed = |e| sql_error("could not inspect the WAL", e);
+    for descriptor in [accepted, now] {
+        heaps.extend(
+            now.tables
+                .keys()
+                .flat_map(|table| descriptor.partitions_of(table))
+                .map(|(oid, ..)| oid),
+        );
+    }
     let writers = wait_for_writers(client, &heaps).await?;
+    let what = "inspect the WAL";
     // An asynchronous commit can be decoded only after the WAL is flushed.
-    position::flush_wal(client, slot).await.map_err(failed)?;
-    client
-        .batch_execute(PREPARE_TEST_DECODING_SQL)
-        .await
-        .map_err(failed)?;
-    let copy = format!("outbox_tailer_look_{:016x}", fastrand::u64(..));
-    // The temporary copy is dropped explicitly below, because the worker keeps this SQL session.
-    let make = "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, true, 'test_decoding')";
-    client.execute(make, &[slot, &copy]).await.map_err(failed)?;
-    client.batch_execute(SET_SCAN_LIMIT).await.map_err(failed)?;
-    let scanned = client
-        .query_one(
-            MISSED_SQL,
-            &[slot, &copy, publication, &tables, &heaps, &writers],
-        )
-        .await;
-    client
-        .batch_execute(RESET_SCAN_LIMIT)
-        .await
-        .map_err(failed)?;
-    // After an error, the server might already have dropped the copy.
-    let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1::text::name";
-    let dropped = client.execute(drop, &[&copy]).await;
-    let looked = scanned.map_err(failed)?;
-    dropped.map_err(failed)?;
-    if looked.get(1) {
+    position::flush_wal(client, slot).await.could_not(what)?;
+    let (rows, has_unknown_table, open) = with_slot_copy(client, what, slot, |copy| async move {
+        client.script(what, SET_SCAN_LIMIT).await?;
+        let scanned = client
+            .one(
+                what,
+                MISSED_SQL,
+                &[slot, &copy, publication, &tables, &heaps, &writers],
+            )
+            .await;
+        client.script(what, RESET_SCAN_LIMIT).await?;
+        scanned
+    })
+    .await?;
+    if has_unknown_table {
         return Err(Error::transient(
             "the WAL contains inserts into a table that has since been dropped or renamed",
         ));
     }
-    Ok(MissedRows {
-        rows: looked.get(0),
-        open: looked.get(2),
-    })
+    Ok((rows, open))
 }
 
 /// Waits briefly for the outbox's current writers. Returns those that are still open, or are
@@ -199,19 +162,17 @@ async fn missed(
 ///
 /// They matter because their rows are decoded with the old catalogs, whenever they commit.
 async fn wait_for_writers(client: &Client, heaps: &[u32]) -> Result<Vec<String>> {
-    let writers = async || -> Result<BTreeSet<String>> {
-        let found = client.query(WRITERS_SQL, &[&heaps]).await;
-        Ok(found
-            .map_err(|e| sql_error("could not read pg_locks", e))?
-            .iter()
-            .map(|row| row.get(0))
-            .collect())
+    let writers = || async {
+        client
+            .rows::<String>("read pg_locks", WRITERS_SQL, &[&heaps])
+            .await
     };
     let mut open = writers().await?;
     let waiting = Waiter::new(WRITERS_TIMEOUT);
     while !open.is_empty() && !waiting.has_timed_out() {
         sleep(Duration::from_millis(50)).await;
-        open = open.intersection(&writers().await?).cloned().collect();
+        let now = writers().await?;
+        open.retain(|xid| now.contains(xid));
     }
-    Ok(open.into_iter().collect())
+    Ok(open)
 }

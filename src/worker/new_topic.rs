@@ -9,19 +9,21 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_postgres::Client;
 
-use crate::config::{Config, KafkaConfig};
-use crate::core::Diagnostic;
+use crate::config::Config;
 use crate::core::router::TopicMetadata;
+use crate::core::routing::Router;
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::{self, ClusterMetadata, MetadataClient, TopicDescription, WatchedTopics};
+use crate::kafka::{self, MetadataClient, Producer, TopicDescription, WatchedTopics};
 use crate::outbox::topics::topics_of_rows;
 use crate::output::{Throttle, bytes, seconds};
 use crate::postgres::catalog::slot::unconfirmed_bytes;
 use crate::postgres::catalog::tables::topic;
 use crate::postgres::{self, SqlSession};
 use crate::state::position;
-use crate::worker::task::AbortOnDrop;
+use crate::worker::observe::status::{PartitionCounts, SharedStatus};
+use crate::worker::task::{AbortOnDrop, spawn};
 
 /// How often Kafka is polled for a missing topic.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,203 +33,252 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A rejected topic is checked again after this long, because the colliding topic can be deleted.
 const REJECTION_TTL: Duration = Duration::from_secs(10);
 
-/// A topic's metadata, and its current description in Kafka.
-pub(crate) type NewTopic = (TopicMetadata, TopicDescription);
-
 /// The result of resolving the topic that an event waits for.
-pub(crate) enum TopicResolution {
-    /// The requested topic, followed by any that were prefetched.
-    Topics(Vec<NewTopic>),
+pub(super) enum TopicResolution {
+    /// The requested topic and any that were prefetched, each with its current description in Kafka.
+    Topics(Vec<(TopicMetadata, TopicDescription)>),
     /// Kafka will not create the topic, which is the event's fault.
     Rejected { topic: String, why: String },
 }
 
 /// Resolves new topics in a background task, one request at a time.
-pub(crate) struct TopicResolver {
-    context: ResolverContext,
+pub(super) struct TopicResolver {
+    context: Context,
     /// The topics that count towards `kafka.topics_max`, which those that the configuration names do not.
     discovered: BTreeSet<String>,
-    task: Option<AbortOnDrop<(TopicResolution, ResolverConnections)>>,
+    task: Option<AbortOnDrop<Result<(TopicResolution, Connections)>>>,
     /// The connections of the last request, and when it finished.
-    idle_connections: Option<(ResolverConnections, Instant)>,
+    idle_connections: Option<(Connections, Instant)>,
     /// Whether the topics of the stored rows have been prefetched.
     has_prefetched: bool,
-    /// The time of the oldest rejection that the relay remembers.
+    /// The time of the oldest rejection that the router remembers.
     rejected_at: Option<Instant>,
     watched: WatchedTopics,
-    /// Why the current request is still waiting.
-    wait_reason: watch::Sender<String>,
+}
+
+/// What each request's task needs.
+#[derive(Clone)]
+struct Context {
+    config: Config,
+    epoch: i64,
+    /// librdkafka's `message.max.bytes`.
+    client_limit_bytes: usize,
+    /// Why the request is still waiting.
+    wait_reason: watch::Sender<Option<String>>,
 }
 
 #[derive(Default)]
-struct ResolverConnections {
+struct Connections {
     kafka: Option<MetadataClient>,
     sql: Option<SqlSession>,
 }
 
-/// The settings that the resolver's task needs.
-#[derive(Clone)]
-pub(crate) struct ResolverContext {
-    pub config: Config,
-    pub epoch: i64,
-    /// librdkafka's `message.max.bytes`.
-    pub client_limit_bytes: usize,
-}
-
 impl TopicResolver {
-    pub(crate) fn new(
-        ask: ResolverContext,
+    pub(super) fn new(
+        config: &Config,
+        epoch: i64,
+        producer: &Producer,
         discovered: Vec<String>,
         watched: WatchedTopics,
     ) -> Self {
         TopicResolver {
-            context: ask,
+            context: Context {
+                config: config.clone(),
+                epoch,
+                client_limit_bytes: producer.max_message_bytes,
+                wait_reason: watch::Sender::default(),
+            },
             discovered: BTreeSet::from_iter(discovered),
             task: None,
             idle_connections: None,
             has_prefetched: false,
             rejected_at: None,
             watched,
-            wait_reason: watch::Sender::default(),
         }
     }
 
     /// Starts resolving a topic. Fails with a refusal if the topic would exceed `kafka.topics_max`.
-    pub(crate) fn request(&mut self, name: String) -> Result<()> {
-        let most = self.context.config.kafka.topics_max;
+    pub(super) fn request(&mut self, name: String) -> Result<()> {
+        let context = self.context.clone();
+        let most = context.config.kafka.topics_max;
         if self.discovered.len() >= most && !self.discovered.contains(&name) {
-            return Err(Error::refusal(
-                Refusal::Kafka,
-                Diagnostic::new(format!("topic {name} would exceed kafka.topics_max ({most})"))
-                    .with_hint("check that `topic` in [[outbox]] uses the right column; if it does, raise kafka.topics_max"),
-            ));
+            return Err(Error::refusal(Refusal::Kafka, format!("topic {name} would exceed kafka.topics_max ({most})"))
+                .with_hint("check that `topic` in [[outbox]] uses the right column; if it does, raise kafka.topics_max"));
         }
-        let ask = self.context.clone();
-        let why = self.wait_reason.clone();
         let known = (!std::mem::replace(&mut self.has_prefetched, true))
             .then(|| &self.discovered | &BTreeSet::from([name.clone()]));
-        why.send_replace(String::new());
         let mut open = self
             .idle_connections
             .take()
             .map(|(open, _)| open)
             .unwrap_or_default();
-        self.task = Some(AbortOnDrop(tokio::spawn(async move {
-            let facts = match wait_for(&ask.config, &name, &mut open, &why).await? {
-                Ok(facts) => facts,
-                Err(why) => return Ok((TopicResolution::Rejected { topic: name, why }, open)),
-            };
-            let mut sql = match open.sql.take().filter(|sql| !sql.client.is_closed()) {
-                Some(sql) => sql,
-                None => postgres::connect(&ask.config.postgres).await?,
-            };
-            let mut topics = vec![ask.pin_partition_count(&mut sql, &name, &facts).await?];
-            tracing::info!(
-                topic = name,
-                partitions = topics[0].0.partitions,
-                "publishing the first event to this topic"
-            );
-            if let Some(known) = known {
-                for (name, facts) in ask.prefetch(&sql, &known).await {
-                    topics.push(ask.pin_partition_count(&mut sql, &name, &facts).await?);
-                }
-            }
-            open.sql = Some(sql);
-            Ok((TopicResolution::Topics(topics), open))
-        })));
+        self.task = Some(spawn(async move {
+            Ok((context.resolve(name, known, &mut open).await?, open))
+        }));
         Ok(())
     }
 
-    pub(crate) fn is_resolving(&self) -> bool {
+    pub(super) fn is_resolving(&self) -> bool {
         self.task.is_some()
     }
 
-    /// Closes the connections once they have been idle for [`IDLE_TIMEOUT`].
-    pub(crate) fn tick(&mut self) {
+    /// Closes idle connections, and has the router forget expired rejections.
+    pub(super) fn tick(&mut self, router: &mut Router) {
         self.idle_connections
             .take_if(|(_, since)| since.elapsed() > IDLE_TIMEOUT);
-    }
-
-    /// Returns `true` once when the relay should forget the rejected topics.
-    pub(crate) fn rejections_expired(&mut self) -> bool {
-        self.rejected_at
+        if self
+            .rejected_at
             .take_if(|at| at.elapsed() > REJECTION_TTL)
             .is_some()
+        {
+            router.forget_rejected_topics();
+        }
     }
 
     /// Returns why the stream is waiting for a topic, if it is.
-    pub(crate) fn wait_reason(&self) -> Option<String> {
-        let why = self.wait_reason.borrow();
-        (self.is_resolving() && !why.is_empty()).then(|| why.clone())
+    pub(super) fn wait_reason(&self) -> Option<String> {
+        self.context.wait_reason.borrow().clone()
     }
 
-    /// Waits for the result of the current request, or forever if there is none. This is
-    /// cancel-safe.
+    /// Waits for the result of the current request, if there is one. This is cancel-safe.
     ///
     /// Fails with a refusal if the topic has fewer partitions than were recorded.
-    pub(crate) async fn resolved(&mut self) -> Result<TopicResolution> {
-        let Some(asking) = &mut self.task else {
-            return std::future::pending().await;
-        };
-        let resolution = asking.join().await;
+    pub(super) async fn resolved(&mut self) -> Option<Result<TopicResolution>> {
+        let result = self.task.as_mut()?.join().await;
         self.task = None;
-        let resolution = resolution.map(|(met, open)| {
+        self.context.wait_reason.send_replace(None);
+        Some(result.map(|(resolution, open)| {
             self.idle_connections = Some((open, Instant::now()));
-            met
-        });
-        match &resolution {
-            Ok(TopicResolution::Topics(topics)) => {
-                for (topic, _) in topics {
-                    self.watched.add(topic.name.clone(), false);
-                    self.discovered.insert(topic.name.clone());
+            resolution
+        }))
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        resolution: TopicResolution,
+        router: &mut Router,
+        producer: &mut Producer,
+        status: &SharedStatus,
+    ) {
+        match resolution {
+            TopicResolution::Topics(topics) => {
+                for (topic, description) in topics {
+                    let name = || topic.name.clone();
+                    self.watched.add(name(), false);
+                    self.discovered.insert(name());
+                    let counts = PartitionCounts {
+                        current: description.partitions,
+                        used: topic.partitions,
+                    };
+                    status.lock().topics.insert(name(), counts);
+                    producer.add_topic(&topic);
+                    router.retention_ms.insert(name(), description.retention_ms);
+                    router.add_topic(topic);
                 }
             }
-            Ok(TopicResolution::Rejected { .. }) => {
+            TopicResolution::Rejected { topic, why } => {
                 self.rejected_at.get_or_insert_with(Instant::now);
+                router.reject_topic(topic, why);
             }
-            Err(_) => {}
         }
-        resolution
     }
 }
 
-impl ResolverConnections {
-    async fn fetch_metadata(&mut self, kafka: &KafkaConfig, name: &str) -> Result<ClusterMetadata> {
-        let inquiry = match self.kafka.take() {
-            Some(inquiry) => inquiry,
-            None => MetadataClient::new(kafka)?,
+impl Context {
+    /// Waits until the topic exists, or creates it. With `known`, also prefetches other topics.
+    async fn resolve(
+        &self,
+        name: String,
+        known: Option<BTreeSet<String>>,
+        open: &mut Connections,
+    ) -> Result<TopicResolution> {
+        let (config, settings) = (&self.config, &self.config.kafka);
+        let began = Instant::now();
+        let mut log = Throttle::default();
+        let description = loop {
+            let mut error = match open.describe(config, &name).await {
+                Ok(description) => break description,
+                Err(e) if e.kind == ErrorKind::Transient => e,
+                Err(e) => return Err(e),
+            };
+            if settings.new_topics.is_some()
+                && !kafka::exists(settings, &name).await.unwrap_or(true)
+            {
+                match kafka::create_topic(settings, &name).await {
+                    Ok(()) => continue,
+                    // Keep waiting: a new session would report itself ready and then fail at the same
+                    // event.
+                    Err(e) => error = e,
+                }
+            }
+            let (line, waited) = (error.line(), seconds(began.elapsed().as_secs_f64()));
+            let mut text = format!("{line}; an event has been waiting for this topic for {waited}");
+            if let Ok(client) = open.client(config).await
+                && let Ok(Some(count)) = unconfirmed_bytes(client, &config.postgres.slot).await
+            {
+                text += &format!(
+                    ", and the replication slot has {} of unconfirmed WAL",
+                    bytes(count)
+                );
+            }
+            if log.allows(&line) {
+                if let Some(why) = kafka::collision(settings, &name).await {
+                    return Ok(TopicResolution::Rejected { topic: name, why });
+                }
+                tracing::warn!(ready = false, topic = name, "{text}");
+            }
+            self.wait_reason.send_replace(Some(text));
+            sleep(POLL_INTERVAL).await;
         };
-        let found = inquiry.preflight(vec![name.to_owned()]).await?;
-        self.kafka = Some(inquiry);
-        Ok(found)
+        if log.reset() {
+            tracing::info!(
+                ready = true,
+                topic = name,
+                "the topic that an event was waiting for is now available"
+            );
+        }
+        let client = open.client(config).await?;
+        let requested = self
+            .pin_partition_count(client, &name, &description)
+            .await?;
+        tracing::info!(
+            topic = name,
+            partitions = requested.partitions,
+            "publishing the first event to this topic"
+        );
+        let mut topics = vec![(requested, description)];
+        if let Some(known) = known
+            && let Ok(Some(others)) = timeout(PREFETCH_TIMEOUT, self.prefetch(client, &known)).await
+        {
+            for (name, description) in others {
+                topics.push((
+                    self.pin_partition_count(client, &name, &description)
+                        .await?,
+                    description,
+                ));
+            }
+        }
+        Ok(TopicResolution::Topics(topics))
     }
-}
 
-impl ResolverContext {
     /// Commits the partition count that the partitioner uses for the topic.
     async fn pin_partition_count(
         &self,
-        sql: &mut SqlSession,
+        client: &mut Client,
         name: &str,
-        facts: &TopicDescription,
-    ) -> Result<NewTopic> {
-        let config = &self.config;
-        let there = facts.partitions;
-        let slot = &config.postgres.slot;
-        let partitions =
-            position::pin_partition_count(&mut sql.client, slot, self.epoch, name, there).await?;
-        if partitions > there {
-            return Err(kafka::topics::fewer_partitions(name, there, partitions));
+        description: &TopicDescription,
+    ) -> Result<TopicMetadata> {
+        let (slot, current) = (&self.config.postgres.slot, description.partitions);
+        let used = position::pin_partition_count(client, slot, self.epoch, name, current).await?;
+        if used > current {
+            return Err(kafka::topics::fewer_partitions(name, current, used));
         }
-        Ok((
-            topic(
-                config,
-                name,
-                partitions,
-                facts.max_message_bytes,
-                self.client_limit_bytes,
-            ),
-            facts.clone(),
+        Ok(topic(
+            &self.config,
+            name,
+            used,
+            description.max_message_bytes,
+            self.client_limit_bytes,
         ))
     }
 
@@ -237,95 +288,42 @@ impl ResolverContext {
     /// On any failure it returns nothing, and each topic is resolved at its first event.
     async fn prefetch(
         &self,
-        sql: &SqlSession,
+        client: &Client,
         known: &BTreeSet<String>,
-    ) -> BTreeMap<String, TopicDescription> {
-        let found = async {
-            let topics = topics_of_rows(&sql.client, &self.config).await.ok()?;
-            let most = self.config.kafka.topics_max.saturating_sub(known.len());
-            let topics = Vec::from_iter(topics.difference(known).take(most).cloned());
-            if topics.is_empty() {
-                None
-            } else {
-                kafka::existing_topics(&self.config.kafka, topics)
-                    .await
-                    .ok()
-            }
-        };
-        timeout(PREFETCH_TIMEOUT, found)
-            .await
-            .ok()
-            .flatten()
-            .map(|found| found.topics)
-            .unwrap_or_default()
-    }
-}
-
-/// Waits until the topic exists, or creates it. The inner error says why Kafka cannot have a topic
-/// with this name.
-async fn wait_for(
-    config: &Config,
-    name: &str,
-    open: &mut ResolverConnections,
-    why: &watch::Sender<String>,
-) -> Result<Result<TopicDescription, String>> {
-    let began = Instant::now();
-    let mut log = Throttle::default();
-    loop {
-        let error = match open.fetch_metadata(&config.kafka, name).await {
-            Ok(mut found) => match found.topics.remove(name) {
-                Some(facts) => {
-                    if log.reset() {
-                        tracing::info!(
-                            ready = true,
-                            topic = name,
-                            "the topic that an event was waiting for is now available"
-                        );
-                    }
-                    return Ok(Ok(facts));
-                }
-                None => Error::transient(format!("Kafka returned no metadata for topic {name}")),
-            },
-            Err(e) if e.kind != ErrorKind::Transient => return Err(e),
-            Err(e) => e,
-        };
-        let is_wanted = config.kafka.new_topics.is_some();
-        let line = if is_wanted && !kafka::exists(&config.kafka, name).await.unwrap_or(true) {
-            match kafka::create_topic(&config.kafka, name).await {
-                Ok(()) => continue,
-                // Keep waiting: a new session would report itself ready and then fail at the same
-                // event.
-                Err(e) => e.line(),
-            }
-        } else {
-            error.line()
-        };
-        let waited = seconds(began.elapsed().as_secs_f64());
-        let behind = waiting_bytes(config, &mut open.sql).await;
-        let behind = behind.map_or(String::new(), |count| {
-            format!(
-                ", and the replication slot has {} of unconfirmed WAL",
-                bytes(count)
-            )
-        });
-        let text = format!("{line}; an event has been waiting for this topic for {waited}{behind}");
-        if log.allows(&line) {
-            if let Some(why) = kafka::collision(&config.kafka, name).await {
-                return Ok(Err(why));
-            }
-            tracing::warn!(ready = false, topic = name, "{text}");
+    ) -> Option<BTreeMap<String, TopicDescription>> {
+        let topics = topics_of_rows(client, &self.config).await.ok()?;
+        let most = self.config.kafka.topics_max.saturating_sub(known.len());
+        let topics = Vec::from_iter(topics.difference(known).take(most).cloned());
+        if topics.is_empty() {
+            return None;
         }
-        why.send_replace(text);
-        sleep(POLL_INTERVAL).await;
+        Some(
+            kafka::existing_topics(&self.config.kafka, topics)
+                .await
+                .ok()?
+                .topics,
+        )
     }
 }
 
-/// Returns the amount of WAL that the slot has not confirmed, or `None` if it cannot be read.
-async fn waiting_bytes(config: &Config, sql: &mut Option<SqlSession>) -> Option<u64> {
-    if sql.as_ref().is_none_or(|sql| sql.client.is_closed()) {
-        *sql = postgres::connect(&config.postgres).await.ok();
+impl Connections {
+    /// A client whose request has failed is not used again.
+    async fn describe(&mut self, config: &Config, name: &str) -> Result<TopicDescription> {
+        let client = self
+            .kafka
+            .take()
+            .map_or_else(|| MetadataClient::new(&config.kafka), Ok)?;
+        let mut found = client.preflight(vec![name.to_owned()]).await?;
+        self.kafka = Some(client);
+        (found.topics.remove(name))
+            .ok_or_else(|| Error::transient(format!("Kafka returned no metadata for topic {name}")))
     }
-    unconfirmed_bytes(&sql.as_ref()?.client, &config.postgres.slot)
-        .await
-        .ok()?
+
+    async fn client(&mut self, config: &Config) -> Result<&mut Client> {
+        let sql = match self.sql.take() {
+            Some(sql) if !sql.client.is_closed() => sql,
+            _ => postgres::connect(&config.postgres).await?,
+        };
+        Ok(&mut self.sql.insert(sql).client)
+    }
 }

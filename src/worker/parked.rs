@@ -18,7 +18,7 @@ use crate::postgres::replication::ReplicationStream;
 use crate::state::expired;
 use crate::state::parked::{self, ParkedCopy, ParkedKey, ParkedStore};
 use crate::state::quarantine::{self, batch_len};
-use crate::worker::observe::{SharedStatus, WorkerState};
+use crate::worker::observe::status::{SharedStatus, WorkerState};
 use crate::worker::retried::RetryRecord;
 
 const BATCH_EVENTS_MAX: usize = 500;
@@ -41,18 +41,18 @@ pub(crate) async fn deliver(
     config: &Config,
     sources: Sources,
     stream: &mut ReplicationStream,
-    shared_status: &SharedStatus,
+    status: &SharedStatus,
 ) -> Result<()> {
     let progress = watch::Sender::new(Instant::now());
     let on_batch = || {
         progress.send_replace(Instant::now());
-        shared_status.set_state(WorkerState::CatchingUp, "");
+        status.set_state(WorkerState::CatchingUp, "");
     };
     let mut retry = ParkedRetry {
         store,
         config,
         sources,
-        shared_status,
+        status,
         budget: FAILURE_BUDGET,
         output: None,
     };
@@ -67,7 +67,7 @@ pub(crate) async fn deliver(
         stream.status(Lsn::from(0), Lsn::from(0), false).await?;
         stream.read_while_paused().await?;
         if progress.borrow().elapsed() >= STUCK_AFTER {
-            shared_status.set_state(WorkerState::Blocked, STUCK);
+            status.set_state(WorkerState::Blocked, STUCK);
         }
     }
 }
@@ -76,7 +76,7 @@ struct ParkedRetry<'a> {
     store: ParkedStore<'a>,
     config: &'a Config,
     sources: Sources,
-    shared_status: &'a SharedStatus,
+    status: &'a SharedStatus,
     /// The remaining part of [`FAILURE_BUDGET`].
     budget: Duration,
     /// The publisher, which is replaced after a failed delivery, and with `delivery =
@@ -169,8 +169,10 @@ impl ParkedRetry<'_> {
             if let events @ 1.. = publisher.expired() - before.count(Hazard::ExpiredTimestamp) {
                 expired::add_streamed(self.store.client, self.store.slot, events).await?;
             }
-            self.shared_status
-                .add_hazards(publisher.hazards.since(&before));
+            self.status
+                .lock()
+                .hazards
+                .add(publisher.hazards.since(&before));
             let is_poison = result
                 .as_ref()
                 .is_err_and(|e| e.kind == ErrorKind::Refusal(Refusal::Poison));

@@ -1,29 +1,29 @@
 //! Compares the publication with its recorded definition before a session starts.
 
+use tokio_postgres::Client;
+
 use crate::config::Config;
+use crate::core::fallback::{Doubt, FallbackReason};
 use crate::error::{Error, Result};
+use crate::postgres::CouldNot;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
-use crate::postgres::{SqlSession, sql_error};
 use crate::state::problem::StartProblem;
 use crate::state::{diagnosis, position, tables};
-use crate::worker::missed_rows;
+use crate::worker::carry_over::CarryOver;
+use crate::worker::missed_rows::accept_if_none_missed;
 
 /// Returns the publication definition to stream with. Fails with a refusal if a change might have
 /// excluded rows from the stream.
-///
-/// `changed` is the error of the last session, if a publication change ended it. `on_harmless_change`
-/// is called if there was a change that excluded no row.
-pub(crate) async fn check(
-    sql: &SqlSession,
+pub(super) async fn check(
+    client: &Client,
     config: &Config,
     row: &position::PositionRow,
-    changed: &mut Option<Error>,
-    mut on_harmless_change: impl FnMut(),
+    carry: &mut CarryOver,
 ) -> Result<Descriptor> {
     let publication = &config.postgres.publication;
     let mut accepted = row.descriptor.clone();
-    let now = position::describe(&sql.client, config).await?;
-    if tables::has_changed(&sql.client, config).await? {
+    let now = position::describe(client, config).await?;
+    if tables::has_changed(client, config).await? {
         return Err(Error::transient(
             "an outbox table was added or dropped while this worker was starting",
         ));
@@ -32,19 +32,22 @@ pub(crate) async fn check(
         let StartProblem::PublicationAltered(what) = problem else {
             return Err(problem.error());
         };
-        let Some(settled) =
-            missed_rows::accept_if_none_missed(&sql.client, config, &accepted, &now).await?
-        else {
+        if !accept_if_none_missed(client, config, &mut accepted, &now).await? {
             return Err(StartProblem::PublicationChanged(what).error());
-        };
+        }
         tracing::warn!(
             publication,
             "{what}; the WAL shows that no row was excluded from the stream, so the worker continues"
         );
-        (accepted, *changed) = (settled, None);
-        on_harmless_change();
+        carry.startup.changed = None;
+        if config.worker.streaming {
+            carry.begin_fallback(Doubt {
+                xid: None,
+                reason: FallbackReason::Publication,
+            });
+        }
     }
-    if let Some(error) = changed.take() {
+    if let Some(error) = carry.startup.changed.take() {
         return Err(error); // the change was reverted, and rows written in between might be missing
     }
     let existing = accepted.without(|name| config.is_dropped(name));
@@ -53,10 +56,9 @@ pub(crate) async fn check(
             return Err(StartProblem::PublicationChanged(what.into()).error());
         }
         DescriptorDiff::NewPartitions(leaves) => {
-            let failed = |e| sql_error("could not record the outbox table's new partitions", e);
-            position::accept_leaves(&sql.client, &config.postgres.slot, &leaves)
+            position::accept_leaves(client, &config.postgres.slot, &leaves)
                 .await
-                .map_err(failed)?;
+                .could_not("record the outbox table's new partitions")?;
             accepted.leaves.extend(leaves);
         }
         DescriptorDiff::None => {}

@@ -12,12 +12,13 @@ use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
 use crate::core::recovery::retry_delay;
-use crate::core::startup::Startup;
 use crate::error::{DECLINE_REASON, DECLINED, Error, ErrorKind, Result};
 use crate::recovery::{AdmittedRecovery, RecoveryReport};
 use crate::signals;
 use crate::state::tables::{Scope, expand_connecting};
-use crate::worker::observe::{SharedStatus, WorkerState};
+use crate::worker::carry_over::CarryOver;
+use crate::worker::observe::status::WorkerState;
+use crate::worker::task::back_off;
 
 /// How long a recovery may clean up after the worker was asked to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(6);
@@ -42,12 +43,12 @@ impl AutomaticRecovery {
     pub(crate) async fn repair(
         &mut self,
         config: &Config,
-        shared_status: &SharedStatus,
-        startup: &Startup<Error>,
+        carry: &CarryOver,
         gap: Error,
         stop: &mut watch::Receiver<bool>,
     ) -> Result<()> {
-        let attempt = Box::pin(attempt(config, shared_status, startup, &gap));
+        let status = &carry.status;
+        let attempt = Box::pin(attempt(config, carry, &gap));
         let Some(result) = until_stopped(attempt, stop).await else {
             tracing::info!("stopped before the recovery was complete; the next worker resumes it");
             return Ok(());
@@ -56,18 +57,17 @@ impl AutomaticRecovery {
             Ok(Some(report)) => {
                 self.failures = 0;
                 log(&report);
-                shared_status.add_hazards(report.hazards);
-                shared_status.count_recoveries(|counts| {
-                    counts.completed += 1;
-                    counts.published += report.published;
-                });
-                shared_status.set_state(WorkerState::Starting, "");
+                let mut status = status.lock();
+                status.hazards.add(report.hazards);
+                status.recoveries.completed += 1;
+                status.recoveries.published += report.published;
+                status.set_state(WorkerState::Starting, "");
                 return Ok(());
             }
             Ok(None) => retry_delay(0),
             Err(e) if e.kind == ErrorKind::Standby => return Err(e),
             Err(e) if matches!(e.kind, ErrorKind::Refusal(_)) => {
-                shared_status.count_recoveries(|counts| counts.declined += 1);
+                status.lock().recoveries.declined += 1;
                 return Err(with_decline(&gap, &e));
             }
             Err(e) => {
@@ -82,15 +82,12 @@ impl AutomaticRecovery {
                 let failed = Diagnostic::new("automatic recovery has failed and will be retried")
                     .with_detail(why);
                 tracing::warn!(ready = false, retry_ms = pause.as_millis(), "{failed}");
-                shared_status.count_recoveries(|counts| counts.failed += 1);
-                shared_status.set_state(WorkerState::Disconnected, failed);
+                status.lock().recoveries.failed += 1;
+                status.set_state(WorkerState::Disconnected, failed);
                 pause
             }
         };
-        tokio::select! {
-            _ = stop.wait_for(|stop| *stop) => {}
-            () = sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)) => {}
-        }
+        back_off(pause, stop).await;
         Ok(())
     }
 }
@@ -98,16 +95,15 @@ impl AutomaticRecovery {
 /// Returns `None` if there might be no gap any more.
 async fn attempt(
     config: &Config,
-    shared_status: &SharedStatus,
-    startup: &Startup<Error>,
+    carry: &CarryOver,
     gap: &Error,
 ) -> Result<Option<RecoveryReport>> {
-    let Some(recovery) = AdmittedRecovery::new(config, startup, gap).await? else {
+    let Some(recovery) = AdmittedRecovery::new(config, &carry.startup, gap).await? else {
         return Ok(None);
     };
     let cause = gap.cause();
     tracing::warn!(ready = false, "recovering automatically: {cause}");
-    shared_status.set_state(WorkerState::Recovering, cause);
+    carry.status.set_state(WorkerState::Recovering, cause);
     match check_preconditions(config).await {
         // An error of the server, such as an expired password, has an SQLSTATE and is retried.
         Err(e) if e.kind == ErrorKind::Usage && e.sqlstate().is_none() => {

@@ -1,7 +1,7 @@
 //! Warns that a sequence issues ids again after the database has lost published events.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tokio::time::timeout;
 use tokio_postgres::Client;
@@ -15,7 +15,7 @@ use crate::outbox::reused_ids::{find_reused_ids, numbered_tables, routed_topics}
 use crate::outbox::unproven::PassedWatermark;
 use crate::state::forks::Forks;
 use crate::state::position::PositionRow;
-use crate::worker::task::AbortOnDrop;
+use crate::worker::task::{AbortOnDrop, spawn};
 
 /// The longest that one request to Kafka may delay a start.
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,7 +80,7 @@ async fn search(
         is_older_copy,
     )
     .await?;
-    let since: Option<SystemTime> = PassedWatermark::find(client, slot, row.confirmed, Vec::new())
+    let since = PassedWatermark::find(client, slot, row.confirmed, Vec::new())
         .await?
         .and_then(|passed| passed.since);
     // Earlier forks were reported when they were current, and the worker's own records since would look like reuse.
@@ -106,25 +106,15 @@ async fn search(
         config.witness == WitnessConfig::None && row.timeline < server.system.timeline;
     let config = config.clone();
     let forks = Vec::from_iter(forks.current().cloned());
-    Ok(Some(AbortOnDrop(tokio::spawn(async move {
+    Ok(Some(spawn(async move {
         for found in find_reused_ids(&config, tables, forks, &topics, since).await {
+            let (table, setval, warning) = (&found.table, &found.setval, found.warning());
             if found.is_certain || found.is_sequence_behind {
-                tracing::error!(
-                    table = found.table,
-                    setval = found.setval,
-                    "{}",
-                    found.warning()
-                );
+                tracing::error!(table, setval, "{warning}");
             } else if found.is_suspected() || (warns_if_unknown && found.incomplete.is_some()) {
-                tracing::warn!(
-                    table = found.table,
-                    setval = found.setval,
-                    "{}",
-                    found.warning()
-                );
+                tracing::warn!(table, setval, "{warning}");
             }
         }
         tracing::info!("finished checking whether event ids are reused");
-        Ok(())
-    }))))
+    })))
 }

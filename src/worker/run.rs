@@ -1,7 +1,6 @@
 //! The worker's main loop: starts sessions, handles the way each one ends, and backs off between
 //! them.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -12,19 +11,16 @@ use crate::outbox::prune;
 use crate::output::Throttle;
 use crate::postgres::{self, tls};
 use crate::signals;
-use crate::state::quarantine;
-use crate::worker::hangup;
-use crate::worker::memory::CrossSessionState;
-use crate::worker::observe::entries::EntryCounter;
-use crate::worker::observe::{self, SharedStatus, WorkerState};
+use crate::worker::carry_over::CarryOver;
+use crate::worker::observe::status::{SharedStatus, WorkerState};
 use crate::worker::recovery::{AutomaticRecovery, preconditions_met};
-use crate::worker::refused::{store_refusal, wait_for_decision};
+use crate::worker::refused::Halt;
 use crate::worker::schemas::new_version_registered;
-use crate::worker::session::SessionOutcome;
-use crate::worker::size_limits::limit_raised;
+use crate::worker::session::outcome::SessionOutcome;
+use crate::worker::size_limits::{batches_may_grow, limit_raised};
 use crate::worker::start::start;
-use crate::worker::task::AbortOnDrop;
-use crate::worker::verifier;
+use crate::worker::task::{back_off, spawn};
+use crate::worker::{observe, verifier};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
@@ -35,18 +31,13 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()> {
     announce(config);
     postgres::login::limit_retries();
-    let shared_status = SharedStatus::new();
-    if config.recover.automatic {
-        shared_status.count_recoveries(|_| {});
-    }
-    shared_status.add_entry_counts(&mut EntryCounter::new(config)); // so that each starts at zero
-    observe::start(config, &shared_status)?;
-    verifier::start(config, &shared_status)?;
-    let _heartbeat = AbortOnDrop(tokio::spawn(heartbeat(Arc::clone(&shared_status))));
-    let pruning =
-        |retention| AbortOnDrop(tokio::spawn(prune::keep_pruning(config.clone(), retention)));
-    let _pruning = config.prune.retention.map(pruning);
-    let mut memory = CrossSessionState::new(config);
+    let status = SharedStatus::new(config);
+    observe::start(config, &status)?;
+    verifier::start(config, &status)?;
+    let _heartbeat = spawn(heartbeat(status.clone()));
+    let _pruning = (config.prune.retention)
+        .map(|retention| spawn(prune::keep_pruning(config.clone(), retention)));
+    let mut carry = CarryOver::new(config, status.clone());
     // Once startup has succeeded, configuration errors are retried, because no operator is likely
     // to be watching.
     let mut has_started = false;
@@ -54,9 +45,9 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
     let mut recovery = AutomaticRecovery::default();
     let mut wait_log = Throttle::default();
     while !*stop.borrow() {
-        let error = match attempt(config, &shared_status, &mut memory, &mut stop).await {
-            Ok(SessionAttempt::Stopped) => return Ok(()),
-            Ok(SessionAttempt::Ended(outcome)) => {
+        let mut error = match run_session(config, &mut carry, &mut stop).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(outcome)) => {
                 has_started = true;
                 // Each event that the broker rejects ends a session, and one transaction can have
                 // many, so do not back off.
@@ -66,56 +57,59 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
                 if outcome.advanced {
                     wait_log.reset(); // the next error is unrelated to the previous one
                 }
-                match outcome.result {
+                match outcome.error {
                     // The next start checks whether the change excluded rows from the stream.
-                    Err(error) if error.kind == ErrorKind::Refusal(Refusal::Publication) => {
+                    Some(error) if error.kind == ErrorKind::Refusal(Refusal::Publication) => {
                         tracing::info!(
                             "checking the WAL for rows that a publication change excluded from the stream: {}",
                             error.diagnostic().message()
                         );
-                        memory.startup.changed = Some(error);
+                        carry.startup.changed = Some(error);
                         continue;
                     }
-                    Ok(()) if outcome.restart_requested => continue,
-                    Ok(()) => return Ok(()),
-                    Err(error) => error,
+                    Some(error) => error,
+                    None if outcome.restart_requested => continue,
+                    None => return Ok(()),
                 }
             }
             Err(error) => error,
         };
-        let error = if config.recover.automatic && error.kind == ErrorKind::Refusal(Refusal::Gap) {
+        if config.recover.automatic && error.kind == ErrorKind::Refusal(Refusal::Gap) {
             has_started = true;
-            match recovery
-                .repair(config, &shared_status, &memory.startup, error, &mut stop)
-                .await
-            {
+            match recovery.repair(config, &carry, error, &mut stop).await {
                 Ok(()) => continue,
-                Err(error) => error,
+                Err(unrepaired) => error = unrepaired,
             }
-        } else {
-            error
-        };
-        shared_status.record_failure(&error);
-        if memory
+        }
+        status.lock().record_failure(&error);
+        if carry
             .blocked_reason
             .as_ref()
             .is_some_and(|why| why.to_string() == error.line())
         {
-            shared_status.set_state(WorkerState::Blocked, error.diagnostic());
+            status.set_state(WorkerState::Blocked, error.diagnostic());
         }
         // A standby worker has passed the startup checks too.
         has_started |= error.kind == ErrorKind::Standby;
         match error.kind {
             ErrorKind::Usage if !has_started => return Err(error),
             ErrorKind::Refusal(refusal) => {
+                let mut halt = Halt {
+                    config,
+                    refusal,
+                    error: &error,
+                    seen: carry.startup.decision(),
+                    is_recorded: false,
+                };
                 if config.worker.exit_on_refusal {
-                    store_refusal(config, refusal, &error, memory.startup.decision()).await;
+                    if let Err(e) = halt.record_and_poll().await {
+                        tracing::warn!("could not record why the worker halted: {}", e.line());
+                    }
                     return Err(error);
                 }
-                let seen = memory.startup.decision();
                 tokio::select! {
                     () = limit_raised(&config.kafka, &error) => {}
-                    () = wait_for_decision(config, refusal, &error, seen, &mut stop) => {}
+                    () = halt.wait_for_decision(&mut stop) => {}
                     () = preconditions_met(config, &error) => {}
                     () = new_version_registered(config, &error) => {}
                 }
@@ -133,13 +127,8 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
                         error.line()
                     );
                 }
-                // Jitter keeps two workers from retrying in lockstep.
-                let pause = backoff.mul_f64(0.5 + fastrand::f64() / 2.0);
+                back_off(backoff, &mut stop).await;
                 backoff = (backoff * 2).min(config.worker.reconnect_max);
-                tokio::select! {
-                    _ = stop.wait_for(|stop| *stop) => {}
-                    () = tokio::time::sleep(pause) => {}
-                }
             }
         }
     }
@@ -170,64 +159,53 @@ fn announce(config: &Config) {
 }
 
 /// Updates the liveness heartbeat every second, to show that the worker's thread is not stuck.
-async fn heartbeat(shared_status: Arc<SharedStatus>) -> Result<()> {
+async fn heartbeat(status: SharedStatus) {
     loop {
-        shared_status.heartbeat();
+        status.lock().heartbeat.restart();
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
-enum SessionAttempt {
-    /// The worker was asked to stop before streaming began.
-    Stopped,
-    Ended(Box<SessionOutcome>),
-}
-
-async fn attempt(
+/// Starts a session and runs it. Returns `None` if the worker was asked to stop before streaming
+/// began.
+///
+/// An outdated session is ended gracefully, so that the next one has the current credentials and
+/// size limits.
+async fn run_session(
     config: &Config,
-    shared_status: &Arc<SharedStatus>,
-    memory: &mut CrossSessionState,
+    carry: &mut CarryOver,
     stop: &mut watch::Receiver<bool>,
-) -> Result<SessionAttempt> {
-    let hangups = signals::hangups();
-    let session = tokio::select! {
-        _ = stop.changed() => return Ok(SessionAttempt::Stopped),
-        prepared = start(config, shared_status, memory) => prepared?,
+) -> Result<Option<SessionOutcome>> {
+    let mut hangups = signals::hangups();
+    let (session, size_limits) = tokio::select! {
+        _ = stop.changed() => return Ok(None),
+        started = Box::pin(start(config, carry)) => started?,
     };
-    let mut outcome =
-        hangup::run_session(session, config, memory, shared_status, stop, hangups).await;
-    memory.record_outcome(&outcome);
-    if let (Some(oversized), Err(error)) = (&outcome.oversized, &outcome.result)
-        && error.kind == ErrorKind::Refusal(Refusal::Poison)
-    {
-        outcome.result = oversized.refusal(&config.kafka).await.map_or(Ok(()), Err);
-        outcome.restart_requested = true;
-    }
-    if let Some(unpublishable) = &outcome.rejected_event {
-        let sql = postgres::connect(&config.postgres).await?;
-        quarantine::record_rejection(&sql.client, &config.postgres.slot, unpublishable).await?;
-    }
-    if let Some(event) = &outcome.blocked {
-        let stored = async {
-            event
-                .store(
-                    &postgres::connect(&config.postgres).await?.client,
-                    &config.postgres.slot,
-                )
-                .await
-        };
-        if let Err(e) = stored.await {
-            tracing::warn!(
-                "`outbox-tailer skip` will not be able to find the blocked event: {}",
-                e.line()
-            );
+    let may_grow = batches_may_grow(&config.kafka, size_limits, !carry.batch_limits.is_empty());
+    let (end, is_ending) = watch::channel(false);
+    let interruption = async {
+        tokio::select! {
+            biased;
+            _ = stop.changed() => "",
+            _ = hangups.changed() => "reconnecting after SIGHUP",
+            () = may_grow => "reconnecting to send larger batches",
         }
-    }
-    if outcome.result.is_ok() && outcome.undelivered > 0 && !outcome.restart_requested {
-        tracing::warn!(
-            undelivered = outcome.undelivered,
-            "stopped before Kafka acknowledged all events; the remaining ones are published at the next start"
-        );
-    }
-    Ok(SessionAttempt::Ended(Box::new(outcome)))
+    };
+    let status = carry.status.clone();
+    let mut running = Box::pin(session.run(carry, is_ending));
+    let mut outcome = tokio::select! {
+        biased;
+        why = interruption => {
+            let _ = end.send(true);
+            let mut outcome = running.await;
+            outcome.restart_requested = !*stop.borrow();
+            if outcome.restart_requested {
+                status.set_state(WorkerState::Starting, why);
+            }
+            outcome
+        }
+        outcome = &mut running => outcome,
+    };
+    outcome.record(config).await?;
+    Ok(Some(outcome))
 }

@@ -3,9 +3,10 @@
 //! An event waits until its schema is available, and the whole stream with it. The schemas outlive
 //! the session, so an outage of the registry delays only the events that need another one.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -17,8 +18,8 @@ use crate::error::{Error, Result, poison_error};
 use crate::kafka::registry::RegistryErrorKind;
 use crate::outbox::schemas::{FetchError, Purpose, SchemaFetcher};
 use crate::output::{Throttle, seconds};
-use crate::worker::observe::SharedStatus;
-use crate::worker::task::AbortOnDrop;
+use crate::worker::observe::status::SharedStatus;
+use crate::worker::task::{AbortOnDrop, spawn};
 
 /// How often a schema is requested while an event waits for it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -71,22 +72,12 @@ pub(crate) async fn new_version_registered(config: &Config, refusal: &Error) {
     }
 }
 
-/// The schemas that this process has fetched.
-#[derive(Clone, Default)]
-pub(crate) struct SharedSchemas(Arc<Mutex<SchemaCache>>);
-
-impl SharedSchemas {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, SchemaCache> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// A schema for the router.
-pub(crate) struct FetchedSchema {
-    pub name: SchemaName,
-    pub schema: SchemaVersion,
+struct FetchedSchema {
+    name: SchemaName,
+    schema: SchemaVersion,
     /// The commit LSN in the request, or `None` for a new version that polling has found.
-    pub requested_at: Option<Lsn>,
+    requested_at: Option<Lsn>,
 }
 
 /// The session's end of the task that talks to the registry.
@@ -104,8 +95,8 @@ pub(crate) struct SchemaResolver {
 impl SchemaResolver {
     pub(crate) fn start(
         config: &Config,
-        cache: &SharedSchemas,
-        status: &Arc<SharedStatus>,
+        cache: &Arc<Mutex<SchemaCache>>,
+        status: &SharedStatus,
     ) -> Self {
         let (requests, incoming) = mpsc::unbounded_channel();
         let (outgoing, results) = mpsc::unbounded_channel();
@@ -115,7 +106,7 @@ impl SchemaResolver {
             let task = SchemaTask {
                 fetcher: SchemaFetcher::new(config),
                 cache: cache.clone(),
-                status: Arc::clone(status),
+                status: status.clone(),
                 results: outgoing,
                 failure: report,
                 interval: registry.refresh_interval,
@@ -123,7 +114,7 @@ impl SchemaResolver {
                 due: Vec::new(),
                 refresh_log: Throttle::default(),
             };
-            AbortOnDrop(tokio::spawn(task.run(incoming)))
+            spawn(task.run(incoming))
         });
         SchemaResolver {
             requests,
@@ -134,9 +125,12 @@ impl SchemaResolver {
         }
     }
 
-    pub(crate) fn request(&mut self, request: SchemaRequest) {
+    /// Asks for the schema that an event waits for. The answer is also new enough for the events that
+    /// the server has committed before `server_end`, so that a backlog of unfit ones needs one request.
+    pub(crate) fn request(&mut self, mut request: SchemaRequest, server_end: Lsn) {
+        request.commit_lsn = request.commit_lsn.max(server_end);
         self.awaited = Some((request.name.clone(), Instant::now()));
-        // If the task has ended, `resolved` reports that.
+        // If the task has ended, `resolve` reports that.
         let _ = self.requests.send(request);
     }
 
@@ -164,8 +158,9 @@ impl SchemaResolver {
         ))
     }
 
-    /// Waits for the requested schema or for a new version of a known one. This is cancel-safe.
-    pub(crate) async fn resolved(&mut self) -> Result<FetchedSchema> {
+    /// Waits for the requested schema or for a new version of a known one, and adds it to `schemas`.
+    /// This is cancel-safe.
+    pub(crate) async fn resolve(&mut self, schemas: &mut SchemaCache) -> Result<()> {
         if self.task.is_none() {
             return std::future::pending().await;
         }
@@ -173,15 +168,20 @@ impl SchemaResolver {
         let fetched = fetched
             .ok_or_else(|| Error::bug("the task that fetches schemas ended unexpectedly"))?;
         self.awaited.take_if(|_| fetched.requested_at.is_some());
-        Ok(fetched)
+        schemas.add(
+            fetched.name,
+            fetched.schema,
+            fetched.requested_at.unwrap_or(Lsn::from(0)),
+        );
+        Ok(())
     }
 }
 
 /// Sends one request at a time, so that an older answer cannot replace a newer one.
 struct SchemaTask {
     fetcher: SchemaFetcher,
-    cache: SharedSchemas,
-    status: Arc<SharedStatus>,
+    cache: Arc<Mutex<SchemaCache>>,
+    status: SharedStatus,
     results: mpsc::UnboundedSender<FetchedSchema>,
     failure: watch::Sender<Option<String>>,
     interval: Duration,
@@ -192,12 +192,12 @@ struct SchemaTask {
 }
 
 impl SchemaTask {
-    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<SchemaRequest>) -> Result<()> {
+    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<SchemaRequest>) {
         loop {
             tokio::select! {
                 biased;
                 request = requests.recv() => {
-                    let Some(request) = request else { return Ok(()) };
+                    let Some(request) = request else { return };
                     let schema = self.wait_for(&request.name).await;
                     self.due.retain(|(name, _)| *name != request.name);
                     self.deliver(request.name, schema, Some(request.commit_lsn));
@@ -265,7 +265,7 @@ impl SchemaTask {
         }
         let deletion = self.fetcher.deletion(name, cached.id).await?;
         if deletion.is_some() {
-            self.status.record_registry_error();
+            self.status.lock().registry_errors += 1;
         }
         self.report(name, cached, deletion);
         Ok(())
@@ -274,7 +274,9 @@ impl SchemaTask {
     /// Shows the warnings about a schema in the status, and logs those that are new.
     fn report(&self, name: &SchemaName, schema: &SchemaVersion, deletion: Option<Diagnostic>) {
         let findings = warnings(name, schema, deletion);
-        let previous = self.status.set_schema_findings(name, &findings);
+        let previous = (self.status.lock().schema_findings)
+            .insert(name.clone(), findings.clone())
+            .unwrap_or_default();
         for new in findings.iter().filter(|found| !previous.contains(found)) {
             tracing::warn!(finding = new.name, "{}; {}", new.found, new.fix);
         }
@@ -282,7 +284,7 @@ impl SchemaTask {
 
     fn count_failure(&self, error: FetchError) -> String {
         if matches!(error, FetchError::Registry(_)) {
-            self.status.record_registry_error();
+            self.status.lock().registry_errors += 1;
         }
         error.into_error().line()
     }

@@ -5,21 +5,22 @@
 
 use std::time::{Duration, Instant};
 
+use tokio_postgres::Client;
+
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
-use crate::kafka::ClusterMetadata;
-use crate::postgres::SqlSession;
 use crate::postgres::catalog::columns::check_columns;
 use crate::postgres::catalog::row_filters;
 use crate::postgres::replication::ReplicationSession;
 use crate::state::problem::StartProblem;
 use crate::state::snapshot::StateSnapshot;
+use crate::worker::destination::{PendingProducer, connect};
 
 /// How long a successful check stays valid.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The time of the last successful takeover check.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct StandbyCheck(Option<Instant>);
 
 impl StandbyCheck {
@@ -27,44 +28,39 @@ impl StandbyCheck {
         self.0.is_some_and(|at| at.elapsed() < CHECK_INTERVAL)
     }
 
-    /// Returns `in_use` if this worker could take over, or else the error that would prevent it.
-    /// `check` runs only if the last result has expired.
-    pub(crate) async fn evaluate(
-        &mut self,
-        in_use: Error,
-        check: impl Future<Output = Result<()>>,
-    ) -> Error {
-        if self.is_fresh() {
-            return in_use;
+    /// Fails with the error that would prevent a takeover. `check` runs only if the last result has
+    /// expired.
+    pub(crate) async fn evaluate(&mut self, check: impl Future<Output = Result<()>>) -> Result<()> {
+        if !self.is_fresh() {
+            check.await.map_err(|e| match e.kind {
+                // Only the active worker halts and waits for an operator. A standby worker keeps
+                // retrying.
+                ErrorKind::Refusal(_) => Error::transient(format!(
+                    "this standby worker would not be able to take over: {}",
+                    e.line()
+                )),
+                _ => e,
+            })?;
+            self.0 = Some(Instant::now());
         }
-        self.0 = None;
-        match check.await {
-            Ok(()) => {
-                self.0 = Some(Instant::now());
-                in_use
-            }
-            // Only the active worker halts and waits for an operator. A standby worker keeps
-            // retrying.
-            Err(e) if matches!(e.kind, ErrorKind::Refusal(_)) => Error::transient(format!(
-                "this standby worker would not be able to take over: {}",
-                e.line()
-            )),
-            Err(e) => e,
-        }
+        Ok(())
     }
 }
 
 /// Runs the read-only startup checks, and fails with the error that a real start would get.
 pub(crate) async fn check(
     config: &Config,
-    sql: &SqlSession,
+    client: &Client,
     replication: &mut ReplicationSession,
-    kafka: impl Future<Output = Result<ClusterMetadata>>,
+    connecting: Option<PendingProducer>,
 ) -> Result<()> {
-    let client = &sql.client;
     check_columns(client, &config.tables).await?;
     row_filters::check_keys(client, config).await?;
-    let kafka = kafka.await?;
+    let kafka = connecting
+        .unwrap_or_else(|| connect(config, None))
+        .join()
+        .await?
+        .1;
     let snapshot = StateSnapshot::of(client, config, Some(replication))
         .await?
         .require_witness()?;

@@ -1,6 +1,5 @@
 //! Runs the passes of continuous verification in the background of the worker.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -14,7 +13,7 @@ use crate::output::Throttle;
 use crate::postgres;
 use crate::state::tables::{self, Scope};
 use crate::state::{position, verification};
-use crate::worker::observe::SharedStatus;
+use crate::worker::observe::status::SharedStatus;
 
 /// How often the verifier checks the worker's state.
 const TICK: Duration = Duration::from_millis(250);
@@ -28,7 +27,7 @@ const NICENESS: i32 = 10;
 
 /// Starts the verifier if `[verify]` is configured. It has a thread of its own, because hashing and
 /// sorting would delay the stream.
-pub(crate) fn start(config: &Config, shared_status: &Arc<SharedStatus>) -> Result<()> {
+pub(crate) fn start(config: &Config, status: &SharedStatus) -> Result<()> {
     let Some(settings) = config.verify else {
         return Ok(());
     };
@@ -38,23 +37,23 @@ pub(crate) fn start(config: &Config, shared_status: &Arc<SharedStatus>) -> Resul
         .build()
         .map_err(failed)?;
     let config = config.clone();
-    let shared_status = Arc::clone(shared_status);
+    let status = status.clone();
     let verify = move || {
         // On Linux this affects only the calling thread and those that it starts (setpriority(2)).
         let _ = rustix::process::nice(NICENESS);
-        runtime.block_on(keep_verifying(&config, settings, &shared_status));
+        runtime.block_on(keep_verifying(&config, settings, &status));
     };
     let thread = std::thread::Builder::new().name("verifier".to_owned());
     thread.spawn(verify).map(drop).map_err(failed)
 }
 
-async fn keep_verifying(config: &Config, settings: VerifyConfig, shared_status: &SharedStatus) {
+async fn keep_verifying(config: &Config, settings: VerifyConfig, status: &SharedStatus) {
     let mut failures = Throttle::default();
     let mut session = 0;
     let mut due = Instant::now();
     loop {
         sleep(TICK).await;
-        let snapshot = shared_status.snapshot();
+        let snapshot = status.snapshot();
         if !snapshot.state.is_ready() {
             continue;
         }

@@ -1,28 +1,27 @@
 //! Serves `/metrics`, `/healthz`, `/readyz`, the status page and `/status.json`.
 
-use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{RawQuery, State as Shared};
+use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse};
 use axum::routing::get;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::Semaphore;
 
+use super::latency::LatencyHistogram;
+use super::sampler::Sampler;
+use super::status::{SharedStatus, WorkerState};
 use crate::check::worker::document::{Quantiles, StagePositions, WorkerStatus};
 use crate::config::Config;
 use crate::core::hazards::Hazard;
-use crate::core::quote;
-use crate::worker::observe::latency::LatencyHistogram;
-use crate::worker::observe::sampler::Sampler;
-use crate::worker::observe::{SharedStatus, StatusSnapshot, TrackedEvent, WorkerState};
+use crate::core::{Lsn, quote};
 
 /// The worker's thread never blocks, so it is considered hung after this long without a heartbeat.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
@@ -37,17 +36,11 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
      connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-struct Observer {
-    board: Arc<SharedStatus>,
-    sampler: Arc<Sampler>,
-    config: Config,
-}
-
 /// Serves HTTP and samples the slot until the process exits. Returns only if it cannot start.
-pub(crate) fn run(
+pub(super) fn run(
     listener: TcpListener,
     config: Config,
-    shared_status: Arc<SharedStatus>,
+    status: SharedStatus,
 ) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
     let address = format!("http://{}/", listener.local_addr()?);
@@ -55,35 +48,23 @@ pub(crate) fn run(
         .enable_all()
         .build()?;
     tracing::info!(address, "metrics, health and status page");
-    runtime.block_on(serve(listener, config, shared_status))
-}
-
-async fn serve(
-    listener: TcpListener,
-    config: Config,
-    shared_status: Arc<SharedStatus>,
-) -> std::io::Result<()> {
-    let sampler = Arc::new(Sampler::default());
-    let observer = Arc::new(Observer {
-        board: Arc::clone(&shared_status),
-        sampler: Arc::clone(&sampler),
-        config: config.clone(),
-    });
+    let sampler = Arc::new(Sampler::new(config, status));
     let router = Router::new()
         .route("/", get(page))
         .route("/metrics", get(metrics))
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
-        .route("/status.json", get(status))
-        .with_state(observer);
-    let listener = tokio::net::TcpListener::from_std(listener)?;
-    let sampling = Arc::clone(&sampler).run(config.clone(), shared_status);
-    tokio::join!(
-        accept(listener, router),
-        sampling,
-        sampler.refresh_findings(config)
-    );
-    Ok(())
+        .route("/status.json", get(status_json))
+        .with_state(sampler.clone());
+    runtime.block_on(async {
+        let listener = tokio::net::TcpListener::from_std(listener)?;
+        tokio::join!(
+            accept(listener, router),
+            sampler.run(),
+            sampler.refresh_findings()
+        );
+        Ok(())
+    })
 }
 
 /// Accepts connections, serves one request on each, and disconnects slow clients.
@@ -117,13 +98,8 @@ async fn page() -> impl IntoResponse {
     )
 }
 
-async fn metrics(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
-    let snapshot = observer.snapshot();
-    let text = crate::worker::observe::metrics::text(
-        snapshot,
-        &observer.sampler.state(),
-        observer.config.observe.wal_budget_bytes,
-    );
+async fn metrics(sampler: State<Arc<Sampler>>) -> impl IntoResponse {
+    let text = super::metrics::text(&sampler.snapshot(), &sampler.state.lock());
     (
         [(
             header::CONTENT_TYPE,
@@ -134,8 +110,8 @@ async fn metrics(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
 }
 
 /// Fails only if a restart could help. A worker that is retrying, halted or on standby is alive.
-async fn healthz(Shared(observer): Shared<Arc<Observer>>) -> (StatusCode, String) {
-    let silent = observer.board.last_heartbeat().elapsed();
+async fn healthz(sampler: State<Arc<Sampler>>) -> impl IntoResponse {
+    let silent = sampler.status.lock().heartbeat.elapsed();
     if silent < HANGS_AFTER {
         return (StatusCode::OK, "alive\n".to_owned());
     }
@@ -148,135 +124,103 @@ async fn healthz(Shared(observer): Shared<Arc<Observer>>) -> (StatusCode, String
     )
 }
 
-async fn readyz(
-    Shared(observer): Shared<Arc<Observer>>,
-    RawQuery(query): RawQuery,
-) -> (StatusCode, String) {
-    let snapshot = observer.snapshot();
+async fn readyz(sampler: State<Arc<Sampler>>, RawQuery(query): RawQuery) -> impl IntoResponse {
+    let status = sampler.snapshot();
     let standby_is_ready =
         query.is_some_and(|query| query.split('&').any(|part| part == "standby=ok"));
-    let ready =
-        snapshot.state.is_ready() || (standby_is_ready && snapshot.state == WorkerState::Standby);
-    let status = if ready {
-        StatusCode::OK
-    } else {
-        StatusCode::SERVICE_UNAVAILABLE
+    let code =
+        if status.state.is_ready() || (standby_is_ready && status.state == WorkerState::Standby) {
+            StatusCode::OK
+        } else {
+            StatusCode::SERVICE_UNAVAILABLE
+        };
+    let state = status.state.name();
+    let text = match status.reason.message() {
+        "" => format!("{state}\n"),
+        _ => format!("{state}: {}\n", quote::visible(&status.reason.to_string())),
     };
-    let state = snapshot.state.name();
-    let text = if snapshot.reason.message().is_empty() {
-        format!("{state}\n")
-    } else {
-        format!(
-            "{state}: {}\n",
-            quote::visible(&snapshot.reason.to_string())
-        )
-    };
-    (status, text)
+    (code, text)
 }
 
-async fn status(Shared(observer): Shared<Arc<Observer>>) -> impl IntoResponse {
-    let document = quote::lines(&json!(observer.document()).to_string()).into_owned();
+async fn status_json(sampler: State<Arc<Sampler>>) -> impl IntoResponse {
+    let headers = [
+        (header::CONTENT_TYPE, "application/json"),
+        (header::CACHE_CONTROL, "no-store"),
+    ];
     (
-        [
-            (header::CONTENT_TYPE, "application/json"),
-            (header::CACHE_CONTROL, "no-store"),
-        ],
-        document,
+        headers,
+        quote::lines(&json!(document(&sampler)).to_string()).into_owned(),
     )
 }
 
-impl Observer {
-    /// Returns the worker's status, changed to `Disconnected` if neither the stream nor the sampler
-    /// gets a response from PostgreSQL.
-    fn snapshot(&self) -> StatusSnapshot {
-        let mut snapshot = self.board.snapshot();
-        if let Some(silence) = self.sampler.state().unresponsive_reason(&snapshot) {
-            snapshot.state = WorkerState::Disconnected;
-            snapshot.reason = silence.into();
-        }
-        snapshot
+fn document(sampler: &Sampler) -> WorkerStatus {
+    let status = sampler.snapshot();
+    let sampled = sampler.state.lock();
+    let (postgres, progress, counts) = (&sampler.config.postgres, status.progress, status.counts);
+    let quantiles = |(latency, period): (LatencyHistogram, Duration)| Quantiles {
+        p50: latency.quantile_ms(0.5),
+        p99: latency.quantile_ms(0.99),
+        seconds: Some(period.as_secs_f64()),
+    };
+    let [received, published, acknowledged, confirmed] = [
+        progress.received,
+        progress.published,
+        progress.acknowledged,
+        progress.confirmed,
+    ]
+    .map(|lsn| Lsn::from(lsn).to_string());
+    let hazard = |hazard: Hazard| Some((hazard.name().into(), status.hazards.summary(hazard)?));
+    WorkerStatus {
+        version: env!("CARGO_PKG_VERSION").into(),
+        instance: sampler.config.worker.instance.clone(),
+        database: (postgres.url.get_dbname().or(postgres.url.get_user()))
+            .unwrap_or_default()
+            .into(),
+        slot: postgres.slot.clone(),
+        publication: postgres.publication.clone(),
+        state: status.state,
+        diagnostic: status.reason.clone(),
+        ready: status.state.is_ready(),
+        refusal: status.refusal.map(|refusal| refusal.name().into()),
+        since_seconds: status.since.elapsed().as_secs_f64(),
+        uptime_seconds: status.started.elapsed().as_secs_f64(),
+        positions: StagePositions {
+            received,
+            published,
+            acknowledged,
+            confirmed,
+        },
+        in_flight_events: progress.window.events,
+        in_flight_bytes: progress.window.bytes,
+        oldest_unacknowledged_seconds: status.oldest_age().as_secs_f64(),
+        parked_events: Some(progress.parked_events),
+        dead_letters: Some(counts.quarantined.dead_letters),
+        lost_topics: Some(status.lost_topics),
+        not_streamed_events: sampled.not_streamed_events,
+        left_to_pollers: Some(counts.left_to_pollers),
+        unexpanded_payloads: Some(counts.unexpanded.total()),
+        ambiguous_objects: Some(counts.ambiguous_objects),
+        non_transactional_messages: Some(counts.non_transactional),
+        hazards: Hazard::ALL.into_iter().filter_map(hazard).collect(),
+        verification: sampled.verification.clone(),
+        recoveries: status.recovers_automatically.then_some(status.recoveries),
+        published: counts.published,
+        acknowledged: counts.acknowledged,
+        repeated: counts.duplicates,
+        reconnects: status.sessions.saturating_sub(1),
+        latency_ms: quantiles((counts.latency, status.started.elapsed())),
+        recent_latency_ms: quantiles(sampled.recent_latency(&status)),
+        slot_sample: sampled.slot_metrics(&status),
+        slot_sample_failure: sampled.failure.clone(),
+        history: sampled.history.clone(),
+        last_events: status
+            .last_events
+            .iter()
+            .map(|event| json!(event))
+            .collect(),
+        findings: (sampled.findings.iter())
+            .chain(status.schema_findings.values().flatten().take(100))
+            .map(|finding| json!(finding))
+            .collect(),
     }
-
-    fn document(&self) -> WorkerStatus {
-        let snapshot = self.snapshot();
-        let config = &self.config;
-        let flow = &snapshot.progress;
-        let counts = snapshot.counts();
-        let seen = self.sampler.state();
-        let quantiles = |(latency, period): (LatencyHistogram, Duration)| Quantiles {
-            p50: latency.quantile_ms(0.5),
-            p99: latency.quantile_ms(0.99),
-            seconds: Some(period.as_secs_f64()),
-        };
-        let url = &config.postgres.url;
-        WorkerStatus {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            instance: config.worker.instance.clone(),
-            database: url
-                .get_dbname()
-                .or(url.get_user())
-                .unwrap_or_default()
-                .to_owned(),
-            slot: config.postgres.slot.clone(),
-            publication: config.postgres.publication.clone(),
-            state: snapshot.state,
-            diagnostic: snapshot.reason.clone(),
-            ready: snapshot.state.is_ready(),
-            refusal: snapshot.refusal.map(|refusal| refusal.name().to_owned()),
-            since_seconds: snapshot.since.elapsed().as_secs_f64(),
-            uptime_seconds: self.board.started.elapsed().as_secs_f64(),
-            positions: StagePositions {
-                received: flow.received.to_string(),
-                published: flow.published.to_string(),
-                acknowledged: flow.acknowledged.to_string(),
-                confirmed: flow.confirmed.to_string(),
-            },
-            in_flight_events: flow.in_flight_events,
-            in_flight_bytes: flow.in_flight_bytes,
-            oldest_unacknowledged_seconds: snapshot.oldest_seconds(),
-            parked_events: Some(flow.parked_events),
-            dead_letters: Some(counts.quarantined.dead_letters),
-            lost_topics: Some(snapshot.lost_topics),
-            not_streamed_events: seen.not_streamed.map(|count| count.events),
-            left_to_pollers: Some(counts.left_to_pollers),
-            unexpanded_payloads: Some(counts.unexpanded.total()),
-            ambiguous_objects: Some(counts.ambiguous_objects),
-            non_transactional_messages: Some(counts.non_transactional),
-            hazards: BTreeMap::from_iter(Hazard::ALL.into_iter().filter_map(|hazard| {
-                Some((hazard.name().to_owned(), snapshot.hazards.summary(hazard)?))
-            })),
-            verification: seen.verification.as_ref().map(|(status, _)| status.clone()),
-            recoveries: snapshot.recoveries,
-            published: counts.published,
-            acknowledged: counts.acknowledged,
-            repeated: counts.duplicates,
-            reconnects: snapshot.sessions.saturating_sub(1),
-            latency_ms: quantiles((counts.latency, self.board.started.elapsed())),
-            recent_latency_ms: quantiles(seen.recent_latency(&snapshot)),
-            slot_sample: seen.slot_metrics(&snapshot, config.observe.wal_budget_bytes),
-            slot_sample_failure: seen.failure.clone(),
-            history: seen.history.clone(),
-            last_events: snapshot.last_events.iter().map(last_event).collect(),
-            findings: (seen.findings.iter())
-                .chain(snapshot.schema_findings.values().flatten().take(100))
-                .map(|finding| json!(finding))
-                .collect(),
-        }
-    }
-}
-
-fn last_event(shown: &TrackedEvent) -> Value {
-    let event = &shown.event;
-    let at = event
-        .at
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs_f64();
-    json!({
-        "at": at,
-        "table": event.table,
-        "id": event.id,
-        "key": event.key,
-        "acknowledged": shown.acknowledged,
-    })
 }

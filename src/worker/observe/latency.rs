@@ -1,6 +1,6 @@
 //! A histogram of the time from an event's commit to its acknowledgement by Kafka.
 
-use std::ops::{Add, Sub};
+use std::ops::Sub;
 
 /// The buckets' upper bounds in seconds. Longer latencies go into an overflow bucket.
 pub(crate) const BOUNDS_S: [f64; 19] = [
@@ -47,23 +47,6 @@ impl LatencyHistogram {
             below += here;
         }
         None
-    }
-}
-
-impl Add for LatencyHistogram {
-    type Output = LatencyHistogram;
-
-    fn add(mut self, other: LatencyHistogram) -> LatencyHistogram {
-        self.buckets
-            .iter_mut()
-            .zip(other.buckets)
-            .for_each(|(a, b)| *a += b);
-        self.longest
-            .iter_mut()
-            .zip(other.longest)
-            .for_each(|(a, b)| *a = b.max(*a));
-        self.sum_micros = self.sum_micros.saturating_add(other.sum_micros);
-        self
     }
 }
 

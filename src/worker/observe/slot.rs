@@ -8,7 +8,7 @@ use tokio_postgres::Client;
 use crate::core::Lsn;
 use crate::core::start_check::WORKER_NAME;
 use crate::error::Result;
-use crate::postgres::sql_error;
+use crate::postgres::{Query, apply, from_row};
 use crate::state::ownership::{Ownership, OwnershipPhase};
 use crate::state::position::{self, PositionView};
 
@@ -67,63 +67,71 @@ pub(crate) struct SampledSlot {
 }
 
 const SLOT_SQL: &str = "
-SELECT pg_current_wal_lsn(), now(), s.slot_name IS NOT NULL, s.active_pid,
-       CASE WHEN to_jsonb(s)->>'invalidation_reason' IS NOT NULL THEN 'lost' ELSE s.wal_status END,
-       s.safe_wal_size, s.restart_lsn, s.confirmed_flush_lsn,
-       extract(epoch FROM now() - (to_jsonb(s)->>'inactive_since')::timestamptz)::float8,
-       pg_size_bytes(current_setting('max_slot_wal_keep_size')),
-       extract(epoch FROM current_setting('idle_replication_slot_timeout', true)::interval)::float8,
-       (SELECT application_name FROM pg_stat_activity WHERE pid = s.active_pid),
-       stats.spill_bytes, stats.stream_bytes,
-       EXISTS (SELECT FROM pg_stat_activity WHERE pid = s.active_pid AND state = 'active'
-               AND coalesce(wait_event_type, 'IO') IN ('IO', 'LWLock'))
+SELECT pg_current_wal_lsn() AS wal_end, now(), s.slot_name, s.active_pid, a.application_name,
+       CASE WHEN to_jsonb(s)->>'invalidation_reason' IS NOT NULL THEN 'lost' ELSE s.wal_status END AS wal_status,
+       s.safe_wal_size, s.restart_lsn, s.confirmed_flush_lsn, stats.spill_bytes, stats.stream_bytes,
+       extract(epoch FROM now() - (to_jsonb(s)->>'inactive_since')::timestamptz)::float8 AS inactive,
+       pg_size_bytes(current_setting('max_slot_wal_keep_size')) AS keep_bytes,
+       extract(epoch FROM current_setting('idle_replication_slot_timeout', true)::interval)::float8 AS idle_timeout,
+       (a.state = 'active' AND coalesce(a.wait_event_type, 'IO') IN ('IO', 'LWLock')) IS TRUE AS is_busy
 FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot_name = wanted.name
-LEFT JOIN pg_stat_replication_slots stats ON stats.slot_name = wanted.name";
+LEFT JOIN pg_stat_replication_slots stats ON stats.slot_name = wanted.name
+LEFT JOIN pg_stat_activity a ON a.pid = s.active_pid";
+
+#[apply(from_row)]
+struct SlotRow {
+    wal_end: Lsn,
+    now: SystemTime,
+    slot_name: Option<String>,
+    active_pid: Option<i32>,
+    application_name: Option<String>,
+    wal_status: Option<String>,
+    safe_wal_size: Option<i64>,
+    restart_lsn: Option<Lsn>,
+    confirmed_flush_lsn: Option<Lsn>,
+    spill_bytes: Option<i64>,
+    stream_bytes: Option<i64>,
+    inactive: Option<f64>,
+    keep_bytes: i64,
+    idle_timeout: Option<f64>,
+    is_busy: bool,
+}
 
 /// Takes a sample of the slot, which needs only the worker's privileges. An unreadable position row
 /// is treated as absent.
 pub(crate) async fn read(client: &Client, name: &str) -> Result<SlotSample> {
-    let found = client
-        .query_one(SLOT_SQL, &[&name])
-        .await
-        .map_err(|e| sql_error("could not read the replication slot", e))?;
-    let (at, server_time) = (SystemTime::now(), found.get::<_, SystemTime>(1));
-    let by_our_clock = |time: SystemTime| match server_time.duration_since(time) {
+    let found: SlotRow = client
+        .one("read the replication slot", SLOT_SQL, &[&name])
+        .await?;
+    let at = SystemTime::now();
+    let by_our_clock = |time| match found.now.duration_since(time) {
         Ok(ago) => at - ago,
         Err(ahead) => at + ahead.duration(),
     };
-    let locked = |e| sql_error("could not set lock_timeout", e);
-    client
-        .batch_execute(ROW_LOCK_TIMEOUT)
-        .await
-        .map_err(locked)?;
-    let row = position::read_view(client, name, by_our_clock).await;
-    let seconds = |n: Option<f64>| n.and_then(|n| Duration::try_from_secs_f64(n.max(0.0)).ok());
-    let slot = found.get::<_, bool>(2).then(|| SampledSlot {
-        active_pid: found.get(3),
-        holder: found.get(11),
-        wal_status: found.get(4),
-        safe_wal_bytes: found.get(5),
-        restart: found.get(6),
-        confirmed: found.get(7),
-        inactive: seconds(found.get(8)),
-    });
-    // Read the ownership after the slot, because a handback records it before dropping the slot.
-    let pollers_deliver = slot.is_none() && pollers_deliver(client, name).await;
-    let total = |column| u64::try_from(found.get::<_, Option<i64>>(column)?).ok();
+    client.script("set lock_timeout", ROW_LOCK_TIMEOUT).await?;
+    let seconds = |n: Option<f64>| Duration::try_from_secs_f64(n?.max(0.0)).ok();
     Ok(SlotSample {
-        decoding: DecodingStats {
-            spilled_bytes: total(12),
-            streamed_bytes: total(13),
-            is_busy: found.get(14),
-        },
-        wal_end: found.get(0),
         at,
-        slot,
-        pollers_deliver,
-        keep_bytes: u64::try_from(found.get::<_, i64>(9)).ok(),
-        idle_timeout: seconds(found.get(10)).filter(|timeout| !timeout.is_zero()),
-        row,
+        wal_end: found.wal_end,
+        row: position::read_view(client, name, by_our_clock).await,
+        // Read the ownership after the slot, because a handback records it before dropping the slot.
+        pollers_deliver: found.slot_name.is_none() && pollers_deliver(client, name).await,
+        slot: found.slot_name.and(Some(SampledSlot {
+            active_pid: found.active_pid,
+            holder: found.application_name,
+            wal_status: found.wal_status,
+            safe_wal_bytes: found.safe_wal_size,
+            restart: found.restart_lsn,
+            confirmed: found.confirmed_flush_lsn,
+            inactive: seconds(found.inactive),
+        })),
+        keep_bytes: found.keep_bytes.try_into().ok(),
+        idle_timeout: seconds(found.idle_timeout).filter(|timeout| !timeout.is_zero()),
+        decoding: DecodingStats {
+            spilled_bytes: found.spill_bytes.map(i64::unsigned_abs),
+            streamed_bytes: found.stream_bytes.map(i64::unsigned_abs),
+            is_busy: found.is_busy,
+        },
     })
 }
 
@@ -181,23 +189,21 @@ impl SlotSample {
         if self.is_gone() {
             return Some(0);
         }
-        let safe = self.slot.as_ref()?.safe_wal_bytes;
-        match (safe, self.keep_bytes) {
-            (Some(safe), _) => Some(safe.max(0).unsigned_abs()),
-            (None, Some(keep)) => Some(keep.saturating_sub(self.retained_bytes()?)),
-            (None, None) => Some(budget_bytes?.saturating_sub(self.retained_bytes()?)),
+        match self.slot.as_ref()?.safe_wal_bytes {
+            Some(safe) => Some(safe.max(0).unsigned_abs()),
+            None => Some(
+                self.keep_bytes
+                    .or(budget_bytes)?
+                    .saturating_sub(self.retained_bytes()?),
+            ),
         }
     }
 
     /// Returns the time until PostgreSQL 18 invalidates the inactive slot, or `None` if the slot is
     /// active or has no timeout.
     pub(crate) fn until_idle_timeout(&self) -> Option<Duration> {
-        let inactive = self.slot.as_ref()?.inactive?;
-        if self.is_active() {
-            None
-        } else {
-            Some(self.idle_timeout?.saturating_sub(inactive))
-        }
+        let inactive = self.slot.as_ref()?.inactive.filter(|_| !self.is_active())?;
+        Some(self.idle_timeout?.saturating_sub(inactive))
     }
 
     /// Returns the `application_name` of the client that is using the slot, if that client is not a
@@ -275,10 +281,6 @@ impl WalHistory {
         let part = (position - start) as f64 / (end - start) as f64;
         let then = *from + to.duration_since(*from).unwrap_or_default().mul_f64(part);
         Some(now.duration_since(then).unwrap_or_default())
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.samples.is_empty()
     }
 
     /// Returns the time of the oldest sample.

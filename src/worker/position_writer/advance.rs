@@ -2,302 +2,291 @@
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
-use tokio_postgres::Row;
 use tokio_postgres::types::{Json, ToSql};
+use tokio_postgres::{Client, Statement};
 
+use super::connection::{Connection, Operation, is_busy};
+use super::publication_change::PublicationChange;
+use super::staging::{Staging, log_committed};
+use super::tables::SessionTables;
+use super::waiters::Waiters;
+use crate::config::Config;
 use crate::core::Lsn;
-use crate::core::pgoutput::texts;
-use crate::core::quarantine::{Disposition, QuarantinedEvent};
+use crate::core::quarantine::QuarantinedEvent;
 use crate::core::session_state::Advance;
 use crate::error::{Error, Result};
-use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
-use crate::postgres::sql_error;
-use crate::postgres::time::system_time;
-use crate::state::parked;
-use crate::state::position::{HAS_EPOCH_SQL, accept_leaves};
-use crate::state::problem::StartProblem;
-use crate::state::quarantine;
-use crate::state::watermark;
-use crate::worker::position_writer::{
-    AdvanceError, AdvanceRequest, PositionStore, WriterEvent, is_busy,
+use crate::postgres::catalog::descriptor::{
+    DDL_IN_PROGRESS_SQL, Descriptor, descriptor_with_prefixes_sql,
 };
+use crate::postgres::time::system_time;
+use crate::postgres::{CouldNot, Query, apply, from_row};
+use crate::state::position::{FROM_SQL, HAS_EPOCH_SQL, MOVE_SQL};
+use crate::state::problem::StartProblem;
+use crate::state::quarantine::{self, ADOPT_SQL};
 
-/// The position row and the current publication definition, as one statement read them.
+const TAKEN_OVER: &str =
+    "another worker or a command has taken over the position of replication slot";
+
+pub(super) struct PositionStore {
+    epoch: i64,
+    /// The position that is committed in the row.
+    pub confirmed: Lsn,
+    /// The end of the WAL at the last query.
+    pub wal_end: Lsn,
+    pub tables: SessionTables,
+    pub waiters: Waiters,
+    pub staging: Staging,
+    change: PublicationChange,
+    ddl_in_progress: Statement,
+    check: Statement,
+    advance: Statement,
+    /// The variant of `advance` that also commits the staged quarantined events. It is `None` if
+    /// their table does not exist.
+    advance_with_quarantine: Option<Statement>,
+}
+
+/// The position row and the current publication definition, as one statement read them. The
+/// definitions are large if there are many tables, so they are left out if the position has moved.
+#[apply(from_row)]
 struct ObservedRow {
-    now: Descriptor,
+    is_moved: bool,
+    definition: Option<Json<Descriptor>>,
+    accepted: Option<Json<Descriptor>>,
     epoch: Option<i64>,
-    confirmed: Option<Lsn>,
-    accepted: Option<Descriptor>,
+    confirmed_lsn: Option<Lsn>,
+    standby_names: String,
+    wal_end: Lsn,
 }
 
 impl PositionStore {
-    pub(super) async fn advance(&mut self, request: AdvanceRequest) -> Result<WriterEvent> {
-        match self.try_advance(&request).await {
-            Err(AdvanceError::Sql(e)) if is_busy(&e) => Ok(WriterEvent::Busy(
-                sql_error("the position row is locked", e).line(),
-            )),
-            moved => moved.map_err(|e| e.during("could not update the position row")),
+    pub(super) async fn new(
+        client: &Client,
+        config: &Config,
+        epoch: i64,
+        confirmed: Lsn,
+    ) -> Result<Self> {
+        let descriptor = descriptor_with_prefixes_sql(config);
+        let observe = |changes: &str, is_moved: &str| {
+            format!(
+                "WITH now AS MATERIALIZED (SELECT {descriptor} AS descriptor){changes}
+                 SELECT {is_moved} AS is_moved, CASE WHEN NOT {is_moved} THEN now.descriptor END AS definition,
+                        CASE WHEN NOT {is_moved} THEN p.descriptor END AS accepted, p.epoch, p.confirmed_lsn,
+                        current_setting('synchronous_standby_names') AS standby_names, pg_current_wal_flush_lsn() AS wal_end {FROM_SQL}"
+            )
+        };
+        // One statement compares the publication definition and moves the position, so both use one
+        // snapshot. That rules out visible changes, and the preceding `ddl_in_progress` query rules
+        // out changes that are not visible yet.
+        let advance = |besides| {
+            observe(
+                &format!(", moved AS ({MOVE_SQL}){besides}"),
+                "EXISTS (SELECT FROM moved)",
+            )
+        };
+        let what = "prepare the statements that update the position row";
+        let prepare = |sql: String| async move { client.prepare(&sql).await.could_not(what) };
+        let staging = Staging::new(&config.postgres.slot, epoch);
+        let mut advance_with_quarantine = None;
+        if quarantine::table_exists(client).await? {
+            advance_with_quarantine = Some(prepare(advance(ADOPT_SQL)).await?);
+            let what = "write to outbox_tailer.set_aside";
+            (client.run(
+                what,
+                quarantine::DISCARD_STAGED_SQL,
+                &[&config.postgres.slot, &epoch],
+            ))
+            .await?;
         }
+        Ok(PositionStore {
+            epoch,
+            confirmed,
+            wal_end: client
+                .one(what, "SELECT pg_current_wal_flush_lsn()", &[])
+                .await?,
+            ddl_in_progress: prepare(DDL_IN_PROGRESS_SQL.into()).await?,
+            check: prepare(observe("", "false")).await?,
+            advance: prepare(advance("")).await?,
+            advance_with_quarantine,
+            staging,
+            tables: SessionTables::new(config),
+            waiters: Waiters::default(),
+            change: PublicationChange::default(),
+        })
     }
 
-    /// Stages the quarantined events that are not staged yet.
-    pub(super) async fn stage(
+    pub(super) fn has_quarantine(&self) -> bool {
+        self.advance_with_quarantine.is_some()
+    }
+
+    /// Moves the position as far as is safe. Returns the reason if it must stay for now.
+    pub(super) async fn advance(
         &mut self,
-        quarantine: &[Arc<QuarantinedEvent>],
-    ) -> Result<(), AdvanceError> {
-        let mut rest = &quarantine[quarantine
-            .partition_point(|quarantined| Some(quarantined.place) <= self.last_staged)..];
-        while !rest.is_empty() {
-            let count = self
-                .query_in_time(quarantine::insert_batch(
-                    &self.sql.client,
-                    &self.staging_name,
-                    rest,
-                ))
-                .await?;
-            self.last_staged = Some(rest[count - 1].place);
-            rest = &rest[count..];
+        connection: &Connection,
+        advance: Advance,
+        quarantined: &[Arc<QuarantinedEvent>],
+    ) -> Result<Option<String>> {
+        let db = connection.to("update the position row");
+        match self.try_advance(db, advance, quarantined).await {
+            Err(e) if is_busy(&e) => {
+                let why = e.diagnostic();
+                Ok(Some(format!(
+                    "the position row is locked: {}",
+                    why.detail().unwrap_or_default()
+                )))
+            }
+            result => result,
         }
-        Ok(())
     }
 
-    async fn try_advance(&mut self, request: &AdvanceRequest) -> Result<WriterEvent, AdvanceError> {
-        let Advance {
+    async fn try_advance(
+        &mut self,
+        db: Operation<'_>,
+        Advance {
             position,
             if_awaited,
-        } = request.advance;
-        let is_optional = if_awaited && !self.matched.awaits(self.confirmed);
-        if is_optional && !self.is_awaited(position.lsn).await? {
-            return Ok(WriterEvent::Committed {
-                lsn: self.confirmed,
-                wal_end: self.wal_end,
-            });
+        }: Advance,
+        quarantined: &[Arc<QuarantinedEvent>],
+    ) -> Result<Option<String>> {
+        let is_optional = if_awaited && !self.tables.awaits(self.confirmed);
+        if is_optional
+            && !self
+                .waiters
+                .wait_for(db, self.confirmed, position.lsn)
+                .await?
+        {
+            return Ok(None);
         }
-        self.stage(&request.quarantined).await?;
+        self.staging.stage(db, quarantined).await?;
         for _ in 0..3 {
             let mut lsn = position.lsn;
-            if self.is_changing().await? {
-                match self.safe_lsn_during_change(lsn).await? {
-                    Ok(before) => lsn = before,
-                    Err(why) => return Ok(WriterEvent::Busy(why)),
+            if self.is_changing(db).await? {
+                let (publication, is_standby) = (&self.tables.publication, self.waiters.is_standby);
+                match self
+                    .change
+                    .safe_lsn(db, publication, is_standby, self.confirmed, lsn)
+                    .await?
+                {
+                    Ok(safe) => lsn = safe,
+                    Err(why) => return Ok(Some(why)),
                 }
             }
             // The commit time belongs to the requested position, so an earlier LSN does not store
             // it.
-            let committed_at = position
-                .commit_time_micros
+            let committed_at = (position.commit_time_micros)
                 .filter(|_| lsn == position.lsn)
                 .map(system_time);
-            let absent = self.matched.absent();
-            let mut parameters: Vec<&(dyn ToSql + Sync)> = vec![
-                &self.publication,
-                &self.schemas,
-                &self.tables,
-                &self.slot,
+            let absent = self.tables.absent();
+            let mut params = self.tables.params();
+            params.extend::<[&(dyn ToSql + Sync); 6]>([
+                &db.slot,
                 &self.epoch,
                 &self.confirmed,
                 &lsn,
                 &committed_at,
                 &absent,
-            ];
+            ]);
             let mut statement = &self.advance;
-            if !request.quarantined.is_empty() {
-                statement =
-                    self.advance_with_quarantine.as_ref().ok_or_else(|| Error::bug("cannot quarantine events, because table outbox_tailer.set_aside does not exist"))?;
-                parameters.push(&self.staging_name);
+            if !quarantined.is_empty() {
+                statement = self.advance_with_quarantine.as_ref().ok_or_else(|| Error::bug("cannot quarantine events, because table outbox_tailer.set_aside does not exist"))?;
+                params.push(&self.staging.name);
             }
-            let row = self
-                .query_in_time(self.sql.client.query_one(statement, &parameters))
-                .await?;
-            self.note_server(&row);
-            if row.get(6) {
-                request
-                    .quarantined
-                    .iter()
-                    .filter(|quarantined| quarantined.place.commit_lsn < lsn)
-                    .for_each(|quarantined| log_quarantined(quarantined));
+            let row = db.one(statement, &params).await?;
+            if self.evaluate(db, row).await? {
+                log_committed(quarantined, lsn);
                 self.confirmed = lsn;
-                self.written = Instant::now();
-                return Ok(WriterEvent::Committed {
-                    lsn,
-                    wal_end: self.wal_end,
-                });
+                self.waiters.written.restart();
+                return Ok(None);
             }
-            let found = self.observe(&row)?;
-            self.diagnose(found).await?;
         }
-        Ok(WriterEvent::Busy(
+        Ok(Some(
             "the publication definition changed during each attempt to update the position row"
-                .to_owned(),
+                .into(),
         ))
     }
 
     /// Fails if the position row or the publication has changed. It writes only to record new table
     /// partitions.
-    pub(super) async fn check(&mut self) -> Result<()> {
-        match self.try_check().await {
-            // If the catalogs are locked, the next periodic check tries again.
-            Err(AdvanceError::Sql(e)) if !is_busy(&e) => {
-                Err(sql_error("could not check the publication for changes", e))
+    pub(super) async fn check(&mut self, connection: &Connection) -> Result<()> {
+        let db = connection.to("check the publication for changes");
+        let checked = async {
+            if !self.is_changing(db).await? {
+                let mut params = self.tables.params();
+                params.push(&db.slot);
+                let row = db.one(&self.check, &params).await?;
+                self.evaluate(db, row).await?;
             }
-            Err(AdvanceError::Other(e)) => Err(e),
-            _ => Ok(()),
-        }
-    }
-
-    async fn try_check(&mut self) -> Result<(), AdvanceError> {
-        if self.is_changing().await? {
-            return Ok(());
-        }
-        let parameters: [&(dyn ToSql + Sync); 4] =
-            [&self.publication, &self.schemas, &self.tables, &self.slot];
-        let row = self
-            .query_in_time(self.sql.client.query_one(&self.check, &parameters))
-            .await?;
-        self.note_server(&row);
-        let found = self.observe(&row)?;
-        self.diagnose(found).await
-    }
-
-    fn note_server(&mut self, row: &Row) {
-        self.note_standby(row.get(4));
-        self.wal_end = row.get(5);
-    }
-
-    fn observe(&self, row: &Row) -> Result<ObservedRow, AdvanceError> {
-        let Json(now): Json<Descriptor> = row.try_get(0)?;
-        let now = now.with_schemas(&self.schemas, &self.tables);
-        let accepted: Option<Json<Descriptor>> = row.try_get(3)?;
-        Ok(ObservedRow {
-            now,
-            epoch: row.get(1),
-            confirmed: row.get(2),
-            accepted: accepted.map(|Json(d)| d),
-        })
-    }
-
-    /// Returns whether an operator has asked to retry or skip parked events.
-    pub(super) async fn has_parked_request(&self) -> Result<bool> {
-        self.in_time(parked::has_request(&self.sql.client, &self.slot))
-            .await?
-    }
-
-    /// Fails if another worker or a command has taken over the position row.
-    pub(super) async fn check_epoch(&self) -> Result<()> {
-        match self
-            .query_in_time(
-                self.sql
-                    .client
-                    .query_one(HAS_EPOCH_SQL, &[&self.slot, &self.epoch]),
-            )
-            .await
-        {
-            Ok(row) if row.get(0) => Ok(()),
-            Ok(_) => Err(Error::transient(format!(
-                "another worker or a command has taken over the position of replication slot {}",
-                self.slot
-            ))),
-            Err(AdvanceError::Sql(e)) => Err(sql_error("could not read the position row", e)),
-            Err(AdvanceError::Other(e)) => Err(e),
-        }
-    }
-
-    /// Records a watermark for `prune` once the position has passed the previous one.
-    ///
-    /// Streaming does not depend on watermarks, so a failure is logged once and retried later.
-    pub(super) async fn record_watermark(&mut self, reached: Lsn) {
-        let due =
-            |(lsn, at): (Lsn, Instant)| lsn <= reached && at.elapsed() >= self.watermark_interval;
-        if !self.watermark.is_none_or(due) {
-            return;
-        }
-        let asked = Instant::now();
-        let taken = self
-            .query_in_time(watermark::take(&self.sql.client, &self.slot))
-            .await;
-        let lsn = match taken {
-            Ok(lsn) => lsn,
-            Err(e) => {
-                let error = e.during("could not record a watermark");
-                if !std::mem::replace(&mut self.has_watermark_warning, true) {
-                    tracing::warn!(
-                        "`outbox-tailer prune` will find nothing to delete: {}",
-                        error.line()
-                    );
-                }
-                Lsn::from(0)
-            }
+            Ok(())
         };
-        self.watermark = Some((lsn, asked));
+        match checked.await {
+            Err(e) if is_busy(&e) => Ok(()), // the next periodic check tries again
+            result => result,
+        }
     }
 
-    /// Fails with the reason why the position must not move. `Ok` means that the caller can try
-    /// again.
-    async fn diagnose(&mut self, found: ObservedRow) -> Result<(), AdvanceError> {
-        let ObservedRow {
-            now,
-            epoch,
-            confirmed,
-            accepted,
-        } = found;
-        let (Some(epoch), Some(confirmed), Some(accepted)) = (epoch, confirmed, accepted) else {
-            return Err(StartProblem::Gap(format!(
-                "the position row of replication slot {} was deleted",
-                self.slot
-            ))
-            .error()
-            .into());
+    /// Returns whether a publication change is written but not visible yet.
+    async fn is_changing(&mut self, db: Operation<'_>) -> Result<bool> {
+        let is_changing: bool = db.one(&self.ddl_in_progress, &self.tables.params()).await?;
+        if !is_changing {
+            self.change.none_in_progress();
+        } else if !self.waiters.is_standby {
+            let sql = "SELECT current_setting('synchronous_standby_names')";
+            self.waiters.set_standby_names(db.one(sql, &[]).await?);
+        }
+        Ok(is_changing)
+    }
+
+    /// Returns whether the statement has moved the position, or fails with the reason why it must
+    /// not move. After `false` the caller can try again.
+    async fn evaluate(&mut self, db: Operation<'_>, row: ObservedRow) -> Result<bool> {
+        self.waiters.set_standby_names(row.standby_names);
+        self.wal_end = row.wal_end;
+        if row.is_moved {
+            return Ok(true);
+        }
+        let slot = db.slot;
+        let (Some(epoch), Some(confirmed), Some(Json(accepted)), Some(Json(now))) =
+            (row.epoch, row.confirmed_lsn, row.accepted, row.definition)
+        else {
+            let what = format!("the position row of replication slot {slot} was deleted");
+            return Err(StartProblem::Gap(what).error());
         };
         if epoch != self.epoch {
             return Err(Error::transient(format!(
-                "another worker or a command has taken over the position of replication slot {} (its epoch is now {epoch}, this worker's is {})",
-                self.slot, self.epoch
-            ))
-            .into());
+                "{TAKEN_OVER} {slot} (its epoch is now {epoch}, this worker's is {})",
+                self.epoch
+            )));
         }
         if confirmed != self.confirmed {
-            return Err(StartProblem::ModifiedExternally(format!(
-                "the position row of replication slot {} was modified externally, from {} to {confirmed}",
-                self.slot, self.confirmed
-            ))
-            .error()
-            .into());
+            let what = format!(
+                "the position row of replication slot {slot} was modified externally, from {} to {confirmed}",
+                self.confirmed
+            );
+            return Err(StartProblem::ModifiedExternally(what).error());
         }
-        self.accepted = accepted;
-        let changes = self.table_changes(&now).await?;
-        let [accepted, now] =
-            [&self.accepted, &now].map(|all| all.without(|name| changes.names.contains(name)));
-        match accepted.difference(&now, &self.publication) {
-            DescriptorDiff::None => {} // a table was dropped, or the change was recorded between the two queries
-            DescriptorDiff::Changed(what) => {
-                return Err(StartProblem::publication_changed(what).error().into());
-            }
-            DescriptorDiff::NewPartitions(leaves) => {
-                accept_leaves(&self.sql.client, &self.slot, &leaves).await?;
-            }
-        }
-        changes.restart.map_or(Ok(()), |why| Err(why.into()))
+        self.tables.compare(db, accepted, now).await?;
+        Ok(false)
     }
-}
 
-/// Logs a quarantined event, unless it is only parked behind an earlier event with the same key.
-fn log_quarantined(quarantined: &QuarantinedEvent) {
-    let Some(why) = &quarantined.why else { return };
-    let then = match quarantined.way {
-        Disposition::Parked if quarantined.key.is_none() => {
-            "it was parked; see `outbox-tailer parked`"
+    /// Fails if another worker or a command has taken over the position row.
+    pub(super) async fn check_epoch(&self, connection: &Connection) -> Result<()> {
+        let db = connection.to("read the position row");
+        if db.one(HAS_EPOCH_SQL, &[&db.slot, &self.epoch]).await? {
+            return Ok(());
         }
-        Disposition::Parked => {
-            "it was parked, and later events with the same key are parked behind it; see `outbox-tailer parked`"
+        Err(Error::transient(format!("{TAKEN_OVER} {}", db.slot)))
+    }
+
+    /// Forgets the dropped tables that have no event left. Returns whether there were any.
+    pub(super) async fn forget_dropped(&mut self, connection: &Connection) -> Result<bool> {
+        let db = connection.to("forget a dropped outbox table");
+        let has_quarantine = self.has_quarantine();
+        match self
+            .tables
+            .forget_dropped(db, self.epoch, self.confirmed, has_quarantine)
+            .await
+        {
+            Err(e) if is_busy(&e) => Ok(false),
+            result => result,
         }
-        Disposition::DeadLetter => "it was sent to the dead-letter topic",
-    };
-    let key = quarantined.key.as_deref().map(texts::display);
-    tracing::warn!(
-        table = quarantined.table_name,
-        event_id = quarantined.event_id,
-        key = key.as_deref(),
-        "an event cannot be published: {why}; {then}"
-    );
+    }
 }

@@ -2,112 +2,85 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
-use tokio_postgres::Client;
+use parking_lot::Mutex;
 
-use crate::config::TableConfig;
-use crate::error::Result;
+use super::connection::Connection;
+use crate::config::{Config, TableConfig};
+use crate::error::{Error, Result};
+use crate::kafka::Producer;
 use crate::kafka::offsets::AcknowledgedOffsets;
-use crate::postgres::sql_error;
+use crate::postgres::CouldNot;
 use crate::state::blocked::BlockedEvent;
+use crate::state::expired;
+use crate::state::lost_topics::{self, TopicNotes};
 use crate::state::notes::NoteKind;
-use crate::state::{expired, lost_topics};
 
 /// The pause after a failed statement, which keeps repeated failures from flooding the server's
 /// log.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// The session's side of a [`NoteWriter`].
+/// What the session and its [`NoteWriter`] share.
+#[derive(Default)]
 pub(crate) struct SessionNotes {
     /// The topics whose loss no operator has accepted yet.
-    pub lost: watch::Receiver<BTreeSet<String>>,
+    pub lost: BTreeSet<String>,
     /// The event that an operator may skip.
-    pub blocked: watch::Sender<Option<BlockedEvent>>,
+    pub blocked: Option<BlockedEvent>,
     /// The number of events with an expired timestamp that the stored count lacks.
-    pub expired: Arc<AtomicU64>,
+    pub expired: u64,
 }
 
 pub(crate) struct NoteWriter {
     tables: Vec<TableConfig>,
     offsets: Arc<AcknowledgedOffsets>,
-    lost: watch::Sender<BTreeSet<String>>,
-    blocked: watch::Receiver<Option<BlockedEvent>>,
+    notes: Arc<Mutex<SessionNotes>>,
     stored_blocked: Option<BlockedEvent>,
-    expired: Arc<AtomicU64>,
     /// When the last attempt failed, if it did.
     failed_at: Option<Instant>,
 }
 
 impl NoteWriter {
-    /// Creates the writer and the session's handle. `lost` has the losses that earlier sessions
-    /// recorded.
+    /// Creates the writer from what earlier sessions have `stored`.
     pub(crate) fn new(
-        tables: &[TableConfig],
-        offsets: Arc<AcknowledgedOffsets>,
-        lost: BTreeSet<String>,
-    ) -> (Self, SessionNotes) {
-        for topic in &lost {
-            tracing::warn!(topic, "{}", lost_topics::describe(tables, topic));
+        config: &Config,
+        producer: &Producer,
+        stored: TopicNotes,
+        notes: Arc<Mutex<SessionNotes>>,
+    ) -> Self {
+        let tables = Vec::from_iter(config.outboxes().cloned());
+        for topic in &stored.lost {
+            tracing::warn!(topic, "{}", lost_topics::describe(&tables, topic));
         }
-        let (lost, lost_receiver) = watch::channel(lost);
-        let (blocked_sender, blocked) = watch::channel(None);
-        let expired = Arc::default();
-        let writer = NoteWriter {
-            expired: Arc::clone(&expired),
-            tables: tables.to_vec(),
-            offsets,
-            lost,
-            blocked,
+        notes.lock().lost = stored.lost;
+        NoteWriter {
+            tables,
+            offsets: producer.watch_offsets(&stored.marks),
+            notes,
             stored_blocked: None,
             failed_at: None,
-        };
-        (
-            writer,
-            SessionNotes {
-                lost: lost_receiver,
-                blocked: blocked_sender,
-                expired,
-            },
-        )
+        }
     }
 
     /// Stores new offsets and losses. Call this before the position moves, so that every topic
     /// published to before it has a stored offset.
-    pub(super) async fn store_offsets(&mut self, client: &Client, slot: &str) {
+    pub(super) async fn store_offsets(&mut self, connection: &Connection) {
         if !self.is_pausing()
-            && let Err(e) = self.try_store_offsets(client, slot).await
+            && let Err(e) = self.try_store_offsets(connection).await
         {
-            self.failed(&e.line());
+            self.failed(&e);
         }
     }
 
     /// Brings all notes up to date, and returns whether an operator has skipped the blocked event.
-    pub(super) async fn refresh(&mut self, client: &Client, slot: &str) -> bool {
-        if self.is_pausing() {
-            return false;
-        }
-        let refreshed = async {
-            // Without a loss, offsets are stored only with the next position, so that an idle
-            // worker writes nothing.
-            if self.failed_at.is_some() || !self.offsets.unstored().lost.is_empty() {
-                self.try_store_offsets(client, slot).await?;
-            }
-            self.drop_accepted(client, slot).await?;
-            self.store_blocked(client, slot).await
-        };
-        match refreshed.await {
-            Ok(is_skipped) => {
-                self.failed_at = None;
-                is_skipped
-            }
-            Err(e) => {
-                self.failed(&e.line());
-                false
-            }
-        }
+    pub(super) async fn refresh(&mut self, connection: &Connection) -> bool {
+        !self.is_pausing()
+            && self
+                .try_refresh(connection)
+                .await
+                .inspect_err(|e| self.failed(e))
+                .unwrap_or(false)
     }
 
     fn is_pausing(&self) -> bool {
@@ -115,48 +88,50 @@ impl NoteWriter {
     }
 
     /// Logs the first of a series of failures. The stream does not depend on the notes.
-    fn failed(&mut self, why: &str) {
+    fn failed(&mut self, error: &Error) {
         if self.failed_at.replace(Instant::now()).is_none() {
             tracing::warn!(
-                "`status`, `prune` and `skip` might miss a lost topic or a blocked event: {why}"
+                "`status`, `prune` and `skip` might miss a lost topic or a blocked event: {}",
+                error.line()
             );
         }
     }
 
-    async fn try_store_offsets(&mut self, client: &Client, slot: &str) -> Result<()> {
+    async fn try_store_offsets(&self, connection: &Connection) -> Result<()> {
+        let (client, slot) = (connection.client(), &connection.slot);
         let new = self.offsets.unstored();
         let stored = lost_topics::store(client, slot, &new).await;
         for topic in new.lost.keys() {
-            let is_new = self
-                .lost
-                .send_if_modified(|lost| lost.insert(topic.clone()));
-            if is_new || stored.is_ok() {
+            if self.notes.lock().lost.insert(topic.clone()) || stored.is_ok() {
                 tracing::error!(topic, "{}", lost_topics::describe(&self.tables, topic));
             }
         }
-        stored.map_err(|e| sql_error("could not store the offsets of the topics", e))?;
+        stored.could_not("store the offsets of the topics")?;
         self.offsets.stored(&new);
-        if let events @ 1.. = self.expired.load(Ordering::Relaxed) {
+        let events = self.notes.lock().expired;
+        if events > 0 {
             expired::add_streamed(client, slot, events).await?;
-            self.expired.fetch_sub(events, Ordering::Relaxed);
+            self.notes.lock().expired -= events;
         }
         Ok(())
     }
 
-    async fn drop_accepted(&mut self, client: &Client, slot: &str) -> Result<()> {
-        if self.lost.borrow().is_empty() {
-            return Ok(());
+    async fn try_refresh(&mut self, connection: &Connection) -> Result<bool> {
+        let (client, slot) = (connection.client(), &connection.slot);
+        // Without a loss, offsets are stored only with the next position, so that an idle worker
+        // writes nothing.
+        if self.failed_at.is_some() || !self.offsets.unstored().lost.is_empty() {
+            self.try_store_offsets(connection).await?;
         }
-        let recorded = NoteKind::Lost.read(client, slot).await;
-        let recorded = recorded
-            .map_err(|e| sql_error("could not read the list of topics that have lost events", e))?;
-        self.lost
-            .send_modify(|lost| lost.retain(|topic| recorded.contains_key(topic)));
-        Ok(())
-    }
-
-    async fn store_blocked(&mut self, client: &Client, slot: &str) -> Result<bool> {
-        let blocked = self.blocked.borrow().clone();
+        if !self.notes.lock().lost.is_empty() {
+            let recorded = NoteKind::Lost.read(client, slot).await;
+            let recorded = recorded.could_not("read the list of topics that have lost events")?;
+            self.notes
+                .lock()
+                .lost
+                .retain(|topic| recorded.contains_key(topic));
+        }
+        let blocked = self.notes.lock().blocked.clone();
         if blocked != self.stored_blocked {
             match &blocked {
                 Some(event) => event.store(client, slot).await?,
@@ -164,9 +139,11 @@ impl NoteWriter {
             }
             self.stored_blocked = blocked;
         }
-        match &self.stored_blocked {
-            Some(event) => event.is_skipped(client, slot).await,
-            None => Ok(false),
-        }
+        let is_skipped = match &self.stored_blocked {
+            Some(event) => event.is_skipped(client, slot).await?,
+            None => false,
+        };
+        self.failed_at = None;
+        Ok(is_skipped)
     }
 }

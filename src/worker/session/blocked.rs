@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
-use super::{Session, SessionStats};
-use crate::core::Diagnostic;
 use crate::core::progress::Seq;
 use crate::core::router::{Record, Unpublishable};
+use crate::core::session_state::SessionState;
 use crate::state::blocked::BlockedEvent;
 
 /// A key is only shown, so a prefix is enough.
@@ -15,7 +14,7 @@ const KEY_BYTES: usize = 128;
 ///
 /// The relay keeps neither, and in a Kafka transaction it does not know which events the broker has acknowledged.
 #[derive(Default)]
-pub(super) struct Unacknowledged {
+pub(crate) struct Unacknowledged {
     /// One entry for each sequence number from `first` on, including those of commits.
     events: VecDeque<Sent>,
     first: Seq,
@@ -23,44 +22,44 @@ pub(super) struct Unacknowledged {
     bytes: VecDeque<u8>,
 }
 
+#[derive(Default)]
 struct Sent {
     id_len: usize,
     key_len: Option<usize>,
-    is_acknowledged: bool,
+    is_pending: bool,
+}
+
+/// Returns the value of a record's id header.
+pub(super) fn id_of<'a>(record: &Record<'a>) -> &'a [u8] {
+    record
+        .headers
+        .first()
+        .and_then(|(_, value)| *value)
+        .unwrap_or_default()
 }
 
 impl Unacknowledged {
     /// Adds an event. Sequence numbers increase, with gaps: commits have them, too.
-    pub(crate) fn push(&mut self, seq: Seq, record: &Record<'_>) {
-        let id = record
-            .headers
-            .first()
-            .and_then(|(_, value)| *value)
-            .unwrap_or_default();
+    pub(super) fn push(&mut self, seq: Seq, record: &Record<'_>) {
+        let id = id_of(record);
         let key = &record.key[..record.key.len().min(KEY_BYTES)];
         self.bytes.extend(id);
         self.bytes.extend(key);
-        let key_len = record.has_key.then_some(key.len());
         if self.events.is_empty() {
             self.first = seq;
         }
-        while self.first + (self.events.len() as Seq) < seq {
-            self.events.push_back(Sent {
-                id_len: 0,
-                key_len: None,
-                is_acknowledged: true,
-            });
-        }
+        self.events
+            .resize_with((seq - self.first) as usize, Sent::default);
         self.events.push_back(Sent {
             id_len: id.len(),
-            key_len,
-            is_acknowledged: false,
+            key_len: record.has_key.then_some(key.len()),
+            is_pending: true,
         });
     }
 
-    pub(crate) fn acknowledged(&mut self, seq: Seq) {
-        self.events[(seq - self.first) as usize].is_acknowledged = true;
-        while let Some(first) = self.events.front().filter(|first| first.is_acknowledged) {
+    pub(super) fn acknowledged(&mut self, seq: Seq) {
+        self.events[(seq - self.first) as usize].is_pending = false;
+        while let Some(first) = self.events.front().filter(|first| !first.is_pending) {
             self.bytes
                 .drain(..first.id_len + first.key_len.unwrap_or(0));
             self.events.pop_front();
@@ -70,66 +69,21 @@ impl Unacknowledged {
 
     /// Returns the sequence number, id header and key of the oldest event.
     fn oldest(&self) -> Option<(Seq, String, Option<String>)> {
-        let Sent {
-            id_len, key_len, ..
-        } = *self.events.front()?;
-        let text = |from: usize, len: usize| {
-            String::from_utf8_lossy(
-                &self
-                    .bytes
-                    .range(from..from + len)
-                    .copied()
-                    .collect::<Vec<u8>>(),
-            )
-            .into_owned()
-        };
-        Some((
-            self.first,
-            text(0, id_len),
-            key_len.map(|len| text(id_len, len)),
-        ))
+        let sent = self.events.front()?;
+        let mut bytes = self.bytes.iter().copied();
+        let mut text =
+            |len| String::from_utf8_lossy(&Vec::from_iter(bytes.by_ref().take(len))).into_owned();
+        Some((self.first, text(sent.id_len), sent.key_len.map(text)))
     }
-}
 
-impl Session {
-    pub(super) fn oldest_unacknowledged(&self, stats: &SessionStats) -> Option<BlockedEvent> {
-        let (seq, id, key) = stats.unacknowledged.oldest()?;
+    pub(super) fn blocked_event(&self, state: &SessionState) -> Option<BlockedEvent> {
+        let (seq, id, key) = self.oldest()?;
         let event =
-            self.state
-                .relay
-                .driver
-                .poison(seq, &id, key, Unpublishable::Refused(String::new()))?;
+            (state.relay.driver).poison(seq, &id, key, Unpublishable::Refused(String::new()))?;
         Some(BlockedEvent::new(
             &event,
-            Some(self.state.progress().in_flight(seq)?.bytes),
+            Some(state.progress().in_flight(seq)?.bytes),
         ))
-    }
-
-    /// Updates the event that an operator may skip: one that Kafka does not acknowledge, or one that waits for its topic or schema.
-    pub(super) fn watch_blocked(&self, stats: &SessionStats) {
-        let unacknowledged = stats
-            .stuck
-            .then(|| self.oldest_unacknowledged(stats))
-            .flatten();
-        let waiting = || {
-            self.wait_reason()
-                .and_then(|_| self.state.relay.waiting_event())
-        };
-        let blocked = unacknowledged.or_else(|| Some(BlockedEvent::new(&*waiting()?, None)));
-        if *self.notes.blocked.borrow() != blocked {
-            blocked
-                .iter()
-                .for_each(|event| tracing::info!("{}", event.describe()));
-            self.notes.blocked.send_replace(blocked);
-        }
-    }
-
-    /// Appends the blocked event, if there is one, to the reason why nothing gets through.
-    pub(super) fn with_blocked(&self, reason: &str) -> Diagnostic {
-        match &*self.notes.blocked.borrow() {
-            Some(event) => event.append_to(reason),
-            None => reason.into(),
-        }
     }
 }
 

@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use super::{Session, SessionStats};
-use crate::core::session_state::SessionTimeout;
-use crate::error::{Error, Result};
+use super::publish::Pipeline;
+use crate::core::session_state::SessionState;
+use crate::core::{Diagnostic, Lsn};
+use crate::error::Result;
 use crate::kafka::KafkaHealth;
 use crate::kafka::broker_errors::describe_throttling;
-use crate::worker::observe::{EventCounts, StreamProgress, WorkerState};
+use crate::output::Throttle;
+use crate::state::blocked::BlockedEvent;
+use crate::worker::carry_over::CarryOver;
+use crate::worker::observe::status::{StreamProgress, WindowUsage, WorkerState};
+use crate::worker::task::Stopwatch;
 
 /// The worker is not ready if Kafka takes this long to acknowledge an event, or if storing the
 /// position takes this long, in the database or in its external copy (the witness).
@@ -19,215 +22,226 @@ const MISSING_TOPIC_AFTER: Duration = Duration::from_secs(20);
 
 const WITNESS_STALLED: &str = "the position has not been written to the witness, so it is not confirmed to the slot; run `outbox-tailer check` to find the cause";
 
-impl Session {
+#[derive(Default)]
+pub(crate) struct Health {
+    /// Whether Kafka has not acknowledged the oldest event for [`STUCK_AFTER`].
+    pub(super) is_stuck: bool,
+    is_stuck_logged: bool,
+    /// Whether the broker has accepted an event, which makes the previous session's rejection obsolete.
+    is_accepting: bool,
+    /// The time since the stuck producer was last checked for following a fenced broker.
+    fence_checked: Stopwatch,
+    /// The time since Kafka last became reachable.
+    reachable: Stopwatch,
+    /// Why the position row cannot be updated at the moment.
+    busy: Option<String>,
+    busy_log: Throttle,
+    /// The confirmed LSN, and the time for which it has not advanced although events wait.
+    stalled: Option<(Lsn, Stopwatch)>,
+    is_stall_logged: bool,
+}
+
+impl Health {
     /// Copies the session's figures and state into the shared status.
-    pub(super) fn update_status(&self, stats: &SessionStats, behind: bool) {
-        let relay = &self.state.relay;
-        let progress = self.state.progress();
-        self.shared_status.set_progress(StreamProgress {
-            received: self.state.received(),
-            published: relay.published(),
+    pub(super) fn report(
+        &self,
+        state: &SessionState,
+        pipeline: &Pipeline,
+        carry: &CarryOver,
+        behind: bool,
+    ) {
+        let progress = state.progress();
+        let figures = StreamProgress {
+            received: state.received().into(),
+            published: state.relay.published().into(),
             acknowledged: progress
                 .confirmable()
-                .map_or(self.state.flush.position(), |position| position.lsn),
-            confirmed: self.state.flush.confirmed_flush_lsn(),
-            in_flight_events: progress.in_flight_events(),
-            in_flight_bytes: progress.in_flight_bytes(),
-            held_bytes: self.state.streams.held_bytes(),
-            is_in_fallback: self.fallback.is_active(),
-            oldest_commit_micros: progress.front().map(|event| event.commit_time_micros),
-            schema_wait: self.schema_resolver.waited(),
-            parked_events: relay.quarantine().parked_count(),
-            counts: EventCounts {
-                ignored: relay.ignored(),
-                non_transactional: relay.non_transactional_messages(),
-                quarantined: relay.quarantine().counts(),
-                unexpanded: relay.driver.unexpanded.counts,
-                ambiguous_objects: relay.driver.ambiguous_objects,
-                left_to_pollers: relay.held_rows,
-                ..stats.counts
+                .map_or(state.flush.position(), |position| position.lsn)
+                .into(),
+            confirmed: state.flush.confirmed_flush_lsn().into(),
+            is_in_fallback: carry.fallback.is_active(),
+            parked_events: state.relay.quarantine().parked_count(),
+            window: WindowUsage {
+                events: progress.in_flight_events(),
+                bytes: progress.in_flight_bytes(),
+                held_bytes: state.streams.held_bytes(),
+                oldest_commit_micros: progress.front().map(|event| event.commit_time_micros),
+                schema_wait: pipeline.schemas.waited(),
             },
-        });
-        if self.state.is_ending() {
-            return;
-        }
-        let kafka = self.kafka.borrow();
-        if let Some(why) = self.wait_reason() {
-            self.shared_status
-                .set_state(WorkerState::Blocked, self.with_blocked(&why));
-        } else if let Some(why) = &kafka.fault {
-            self.shared_status
-                .set_state(WorkerState::Blocked, self.with_blocked(why));
-        } else if let Some(why) = self.rejection.as_ref().filter(|_| !stats.stuck) {
-            self.shared_status
-                .set_state(WorkerState::Blocked, why.clone());
-        } else if stats.stuck {
-            let text = format!(
-                "Kafka has not acknowledged the oldest event{}",
-                likely_cause(&kafka)
-            );
-            self.shared_status
-                .set_state(WorkerState::Blocked, self.with_blocked(&text));
-        } else if stats
-            .stalled
-            .is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER)
-        {
-            let busy = stats
-                .busy
-                .as_ref()
-                .map(|why| format!("the position row cannot be updated: {why}"));
-            self.shared_status.set_state(
-                WorkerState::Blocked,
-                busy.as_deref().unwrap_or(WITNESS_STALLED),
-            );
-        } else {
-            self.shared_status.set_state(
-                if behind {
-                    WorkerState::CatchingUp
-                } else {
-                    WorkerState::Streaming
-                },
-                "",
-            );
+        };
+        carry
+            .status
+            .lock()
+            .set_progress(figures, pipeline.counters.totals(state));
+        if !state.is_ending() {
+            match self.obstacle(pipeline, carry) {
+                Some(why) => carry.status.set_state(WorkerState::Blocked, why),
+                None if behind => carry.status.set_state(WorkerState::CatchingUp, ""),
+                None => carry.status.set_state(WorkerState::Streaming, ""),
+            }
         }
     }
 
-    /// Runs the periodic checks, about once a second. Fails if PostgreSQL or Kafka has not
-    /// responded for too long.
-    pub(super) async fn tick(&mut self, stats: &mut SessionStats) -> Result<()> {
-        self.producer.check()?;
-        if self.state.stuck(stats.now()) >= MISSING_TOPIC_AFTER {
-            self.producer.check_topics(&self.kafka.borrow())?;
+    /// Returns why the session is blocked, if it is.
+    fn obstacle(&self, pipeline: &Pipeline, carry: &CarryOver) -> Option<Diagnostic> {
+        let kafka = pipeline.kafka.borrow();
+        let stuck = || {
+            format!(
+                "Kafka has not acknowledged the oldest event{}",
+                likely_cause(&kafka)
+            )
+        };
+        if let Some(why) = wait_reason(pipeline)
+            .or_else(|| kafka.fault.clone())
+            .or_else(|| self.is_stuck.then(stuck))
+        {
+            Some(match &pipeline.counters.notes.lock().blocked {
+                Some(event) => event.append_to(why),
+                None => why.into(),
+            })
+        } else if carry.blocked_reason.is_some() && !self.is_accepting {
+            carry.blocked_reason.clone()
+        } else {
+            self.is_stalled()
+                .then(|| self.busy.as_deref().unwrap_or(WITNESS_STALLED).into())
         }
-        if stats.stuck && stats.now() >= stats.fence_checked + STUCK_AFTER {
-            stats.fence_checked = stats.now();
-            let topic = self.kafka.borrow().partitions.first().cloned();
-            self.producer
-                .suspect_fenced_broker(topic.map(|(name, _)| name));
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.stalled
+            .is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER)
+    }
+
+    pub(super) fn on_position_written(&mut self, has_moved: bool) {
+        if has_moved {
+            self.busy_log.reset(); // a skipped write does not show that the row is free
         }
-        self.topic_resolver.tick();
-        self.poll_fallback();
-        if self.topic_resolver.rejections_expired() {
-            self.state.relay.driver.router.forget_rejected_topics();
+        self.busy = None;
+    }
+
+    pub(super) fn on_position_busy(&mut self, state: &SessionState, why: &str) {
+        let why = self
+            .busy
+            .insert(format!("the position row cannot be updated: {why}"));
+        if self.busy_log.allows("") {
+            tracing::warn!(position = %state.flush.position(), "{why}");
         }
-        let status = self.state.tick(stats.now()).map_err(|lost| match lost {
-            SessionTimeout::Silent(silent) => {
-                stats.server_silent = true;
-                let silent = silent.as_secs();
-                Error::transient(format!("PostgreSQL has sent nothing on the replication connection for {silent} s, although a reply was requested"))
+    }
+
+    pub(super) fn on_kafka_health(&mut self, pipeline: &mut Pipeline) {
+        match &pipeline.kafka.borrow_and_update().fault {
+            None => {
+                self.reachable.restart();
+                tracing::info!(ready = !self.is_stuck, "Kafka is reachable again");
             }
-            SessionTimeout::Stuck(stuck) => {
-                let stuck = stuck.as_secs();
-                Error::transient(format!("Kafka has not acknowledged the oldest event for {stuck} s"))
-            }
-        })?;
-        if let Some(status) = status {
-            self.send_status(status).await?;
-            if !self.state.is_ending() && (self.is_paused() || !self.state.has_room(stats.now())) {
-                self.stream.read_while_paused().await?;
-            }
+            Some(fault) => tracing::warn!(ready = false, "{fault}"),
         }
-        stats.shown = 0;
-        self.shared_status.add_entry_counts(&mut self.entries);
-        self.log_unexpanded();
-        self.log_left_to_pollers(stats);
-        self.shared_status
-            .set_lost_topics(self.notes.lost.borrow().len());
-        self.shared_status
-            .set_kafka_metrics(self.producer.statistics());
-        for (topic, partitions) in &self.kafka.borrow().partitions {
-            self.shared_status.set_partition_count(topic, *partitions);
+    }
+
+    /// Fails if the producer cannot deliver any more.
+    pub(super) fn check_producer(
+        &mut self,
+        state: &SessionState,
+        pipeline: &Pipeline,
+    ) -> Result<()> {
+        let (producer, kafka) = (&pipeline.producer, pipeline.kafka.borrow());
+        producer.check()?;
+        if state.stuck(pipeline.now()) >= MISSING_TOPIC_AFTER {
+            producer.check_topics(&kafka)?;
         }
-        self.watch_rejection(stats);
-        self.watch_position(stats);
-        self.watch_kafka(stats);
-        self.watch_blocked(stats);
+        if self.is_stuck && self.fence_checked.elapsed() >= STUCK_AFTER {
+            self.fence_checked.restart();
+            producer.suspect_fenced_broker(kafka.partitions.first().map(|(name, _)| name.clone()));
+        }
         Ok(())
     }
 
-    /// Logs the payloads that were published as a string since the previous call.
-    pub(super) fn log_unexpanded(&mut self) {
-        for report in self.state.relay.driver.unexpanded.take_reports() {
-            tracing::warn!("{report}");
+    pub(super) fn tick(&mut self, state: &SessionState, pipeline: &Pipeline, carry: &CarryOver) {
+        let mut status = carry.status.lock();
+        status.lost_topics = pipeline.counters.notes.lock().lost.len();
+        status.kafka = pipeline.producer.statistics();
+        for (topic, count) in &pipeline.kafka.borrow().partitions {
+            if let Some(partitions) = status.topics.get_mut(topic) {
+                partitions.current = *count;
+            }
         }
-    }
-
-    /// Logs the rows that were left to the pollers since the previous call.
-    pub(super) fn log_left_to_pollers(&self, stats: &mut SessionStats) {
-        let all = self.state.relay.held_rows;
-        let new = all - std::mem::replace(&mut stats.counts.left_to_pollers, all);
-        if new > 0 {
-            tracing::warn!(
-                "{} left to the pollers, which must be running: the worker does not publish a row that is inserted during a handback, or with a status that delayed names",
-                crate::core::plural::counted_as(new, "event is", "events are")
-            );
+        drop(status);
+        let is_idle = state.progress().in_flight_events() == 0 && pipeline.now() >= STUCK_AFTER;
+        if carry.blocked_reason.is_some()
+            && !self.is_accepting
+            && (pipeline.counters.acknowledged_events() > 0 || is_idle)
+        {
+            self.is_accepting = true;
+            tracing::info!(ready = true, "streaming: Kafka accepts events again");
         }
+        self.watch_position(state);
+        self.watch_kafka(state, pipeline);
+        self.watch_blocked(state, pipeline);
     }
 
     /// Logs when witness writes stall or resume. A stalled position row is logged elsewhere.
-    fn watch_position(&self, stats: &mut SessionStats) {
-        let flush = &self.state.flush;
-        let acknowledged = self.state.progress().confirmable();
-        let confirmed = flush.confirmed_flush_lsn();
-        let persisted = flush.position();
+    fn watch_position(&mut self, state: &SessionState) {
+        let (confirmed, persisted) = (state.flush.confirmed_flush_lsn(), state.flush.position());
+        let acknowledged = state.progress().confirmable();
         let waits = confirmed < persisted || acknowledged.is_some_and(|p| p.events_end > persisted);
-        let moved = stats.stalled.is_none_or(|(was, _)| was != confirmed);
-        stats.stalled = match stats.stalled {
-            _ if !waits => None,
-            Some(since) if !moved => Some(since),
-            _ => Some((confirmed, Instant::now())),
-        };
-        let is_held_up = stats.busy.is_none()
-            && confirmed < persisted
-            && stats
-                .stalled
-                .is_some_and(|(_, since)| since.elapsed() >= STUCK_AFTER);
-        if is_held_up && !stats.stall_logged {
-            tracing::warn!(
-                ready = false,
-                position = %persisted,
-                "{WITNESS_STALLED}"
-            );
+        let unmoved = self.stalled.filter(|(was, _)| *was == confirmed);
+        self.stalled = waits.then_some(unmoved.unwrap_or((confirmed, Stopwatch::default())));
+        let is_held_up = self.busy.is_none() && confirmed < persisted && self.is_stalled();
+        match (self.is_stall_logged, is_held_up) {
+            (false, true) => {
+                tracing::warn!(ready = false, position = %persisted, "{WITNESS_STALLED}")
+            }
+            (true, false) => tracing::info!(ready = true, "writes to the witness succeed again"),
+            _ => {}
         }
-        if stats.stall_logged && !is_held_up {
-            tracing::info!(ready = true, "writes to the witness succeed again");
-        }
-        stats.stall_logged = is_held_up;
-    }
-
-    /// Clears the previous session's rejection once the broker accepts an event, or none is
-    /// waiting.
-    fn watch_rejection(&mut self, stats: &SessionStats) {
-        let is_idle = self.state.progress().in_flight_events() == 0 && stats.now() >= STUCK_AFTER;
-        if self.rejection.is_some() && (stats.counts.acknowledged > 0 || is_idle) {
-            self.rejection = None;
-            tracing::info!(ready = true, "streaming: Kafka accepts events again");
-        }
+        self.is_stall_logged = is_held_up;
     }
 
     /// Logs missing acknowledgements, unless a Kafka outage, which was already logged, explains
     /// them.
-    fn watch_kafka(&self, stats: &mut SessionStats) {
-        let now = stats.now();
-        let is_stuck = self.state.stuck(now) >= STUCK_AFTER;
-        let was_stuck = std::mem::replace(&mut stats.stuck, is_stuck);
-        let answers = self.kafka.borrow().fault.is_none();
-        if was_stuck && !is_stuck {
-            stats.stuck_logged = false;
+    fn watch_kafka(&mut self, state: &SessionState, pipeline: &Pipeline) {
+        let is_stuck = state.stuck(pipeline.now()) >= STUCK_AFTER;
+        let kafka = pipeline.kafka.borrow();
+        let answers = kafka.fault.is_none();
+        if std::mem::replace(&mut self.is_stuck, is_stuck) && !is_stuck {
+            self.is_stuck_logged = false;
             tracing::info!(ready = answers, "Kafka acknowledges events again");
         }
-        if is_stuck && !stats.stuck_logged && answers && now - stats.reachable_since >= STUCK_AFTER
-        {
-            stats.stuck_logged = true;
+        if is_stuck && !self.is_stuck_logged && answers && self.reachable.elapsed() >= STUCK_AFTER {
+            self.is_stuck_logged = true;
             tracing::warn!(
                 ready = false,
-                in_flight = self.state.progress().in_flight_events(),
+                in_flight = state.progress().in_flight_events(),
                 "Kafka has not acknowledged the oldest event for {} s{}; the slot does not advance and retains WAL",
                 STUCK_AFTER.as_secs(),
-                likely_cause(&self.kafka.borrow())
+                likely_cause(&kafka)
             );
         }
     }
+
+    /// Updates the event that an operator may skip: one that Kafka does not acknowledge, or one that waits for its topic or schema.
+    fn watch_blocked(&self, state: &SessionState, pipeline: &Pipeline) {
+        let unacknowledged = self
+            .is_stuck
+            .then(|| pipeline.counters.unacknowledged.blocked_event(state));
+        let blocked = unacknowledged.flatten().or_else(|| {
+            wait_reason(pipeline)?;
+            Some(BlockedEvent::new(&*state.relay.waiting_event()?, None))
+        });
+        let mut notes = pipeline.counters.notes.lock();
+        if let Some(event) = blocked.as_ref().filter(|_| notes.blocked != blocked) {
+            tracing::info!("{}", event.describe());
+        }
+        notes.blocked = blocked;
+    }
+}
+
+/// Returns why the next event is waiting for its topic or its schema, if it is.
+fn wait_reason(pipeline: &Pipeline) -> Option<String> {
+    pipeline
+        .topics
+        .wait_reason()
+        .or_else(|| pipeline.schemas.wait_reason())
 }
 
 /// Returns the likely cause of missing acknowledgements, as a suffix for a message. librdkafka

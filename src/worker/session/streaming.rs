@@ -1,76 +1,129 @@
-//! Switches between reading the slot with and without streamed transactions.
+//! Reads the replication stream, holds the rows of streamed transactions until their commit, and
+//! falls back to reading them afterwards if that is not possible.
 
-use super::Session;
-use crate::core::fallback::{FallbackReason, ServerProgress};
-use crate::error::{Error, ErrorKind, Refusal};
-use crate::worker::position_writer::TransactionQuery;
+use bytes::Bytes;
+
+use crate::core::fallback::FallbackReason;
+use crate::core::session_state::{SessionState, StatusUpdate};
+use crate::core::streaming::Replay;
+use crate::core::{Lsn, quote};
+use crate::error::{Error, ErrorKind, Refusal, Result, from_relay_error};
+use crate::output::Throttle;
+use crate::postgres::encoding::Utf8Converter;
+use crate::postgres::replication::{ReplicationStream, StreamMessage};
+use crate::state::problem::StartProblem;
+use crate::worker::carry_over::CarryOver;
+use crate::worker::position_writer::{PositionWriter, Request};
 
 /// The SQLSTATE class `operator_intervention`, which includes a server shutdown.
 const OPERATOR_INTERVENTION: &str = "57";
 
-impl Session {
-    /// Starts a fallback if the server failed while it decoded an open transaction, and returns
-    /// whether it did. If that transaction commits, the fallback meets the same error.
-    pub(super) fn falls_back_after(&mut self, error: &Error) -> bool {
-        let is_from_decoding = error.kind == ErrorKind::Refusal(Refusal::Publication)
-            || error
-                .sqlstate()
-                .is_some_and(|code| !code.starts_with(OPERATOR_INTERVENTION));
-        let falls_back = is_from_decoding && self.state.streams.server_failed();
-        if falls_back {
-            tracing::warn!(
-                "PostgreSQL could not stream an open transaction: {}",
-                error.diagnostic().message()
-            );
+pub(crate) struct Source {
+    pub stream: ReplicationStream,
+    /// Converts text to UTF-8 if the server sends it in the database's own encoding.
+    pub encoding: Option<Utf8Converter>,
+    /// The server may send the same notice thousands of times.
+    pub notice_log: Throttle,
+}
+
+pub(super) enum Input {
+    /// A pgoutput message of a committed transaction.
+    Message(Lsn, Bytes),
+    /// Any other message, which needs nothing more.
+    Handled,
+    /// No complete message is buffered.
+    Empty,
+}
+
+impl Source {
+    /// Takes the next message: a held one whose transaction has committed, or else one from the server.
+    #[inline]
+    pub(super) fn take(
+        &mut self,
+        state: &mut SessionState,
+        writer: &PositionWriter,
+    ) -> Result<Input> {
+        match state.replay().map_err(from_relay_error)? {
+            Some(Replay::Message(lsn, data)) => return Ok(Input::Message(lsn, data.into())),
+            Some(Replay::Verify(xids)) => writer.request(Request::Subtransactions(xids)),
+            None => match self.stream.take()?.or_else(|| self.take_foreign(state)) {
+                None => return Ok(Input::Empty),
+                Some(StreamMessage::Wal { lsn, data }) => {
+                    if !state.hold(&data).map_err(from_relay_error)? {
+                        return Ok(Input::Message(lsn, data));
+                    }
+                }
+                Some(StreamMessage::Keepalive {
+                    wal_end,
+                    reply_requested,
+                }) => state
+                    .keepalive(wal_end, reply_requested)
+                    .map_err(from_relay_error)?,
+                Some(StreamMessage::Notice { rows_skipped, text }) => {
+                    if rows_skipped {
+                        let what = format!(
+                            "PostgreSQL is omitting rows from the replication stream: {text}"
+                        );
+                        return Err(StartProblem::publication_changed(what).error());
+                    }
+                    if self.notice_log.allows(&text) {
+                        tracing::warn!("PostgreSQL sent a notice: {}", quote::text(&text));
+                    }
+                }
+            },
         }
-        falls_back
+        Ok(Input::Handled)
     }
 
-    /// Records the fallback that this session has asked for, if any, for the next session.
-    pub(super) fn record_doubt(&mut self) {
-        let Some(doubt) = self.state.streams.doubt() else {
-            return;
-        };
-        let why = match doubt.reason {
-            FallbackReason::Memory => "its outbox rows exceed worker.streaming_buffer_bytes",
-            FallbackReason::Subtransaction => {
-                "one of its subtransactions might have been rolled back without notice"
-            }
-            FallbackReason::Server | FallbackReason::Publication => {
-                "PostgreSQL could not decode it while it was open"
-            }
-            FallbackReason::Unexpected => "it contains a message that cannot be held",
-            FallbackReason::LogicalMessage => {
-                "it contains a logical decoding message, whose savepoint might be rolled back without notice"
-            }
-        };
-        tracing::info!(
-            xid = doubt.xid,
-            reason = doubt.reason.name(),
-            "reconnecting to read a large transaction after its commit: {why}"
+    /// Takes a large message with another application's prefix, so that it is never held in memory.
+    fn take_foreign(&mut self, state: &SessionState) -> Option<StreamMessage> {
+        self.stream
+            .take_foreign(state.streams.is_in_block(), |prefix: &[u8]| {
+                (self.encoding.is_none() || prefix.is_ascii()) && !state.relay.has_prefix(prefix)
+            })
+    }
+
+    /// Sends a standby status update. Nothing else confirms an LSN to the slot.
+    pub(super) async fn send_status(&mut self, status: StatusUpdate) -> Result<()> {
+        self.stream
+            .status(status.received, status.flushed, status.ask_reply)
+            .await
+    }
+
+    /// Ends the stream, and begins the fallback that the session has asked for, if any.
+    pub(super) async fn close(self, state: &SessionState, carry: &mut CarryOver) {
+        let reads = self.stream.reads();
+        tracing::debug!(
+            reads = reads.all,
+            coalesced_reads = reads.coalesced,
+            "replication socket read statistics"
         );
-        self.fallback
-            .begin(doubt, self.shared_status.started.elapsed());
-        self.shared_status.record_fallback(doubt.reason);
-    }
-
-    /// Asks for the server's progress, if a fallback is waiting for it.
-    pub(super) fn poll_fallback(&self) {
-        if self.fallback.is_active() && !self.state.is_ending() {
-            self.position_writer
-                .ask(TransactionQuery::Fallback(self.fallback.xid()));
+        if let Some(doubt) = state.streams.doubt() {
+            carry.fall_back(doubt);
+            if matches!(
+                doubt.reason,
+                FallbackReason::Memory | FallbackReason::LogicalMessage
+            ) {
+                return self.stream.interrupt().await;
+            }
         }
+        self.stream.finish().await
     }
+}
 
-    pub(super) fn on_server_progress(&mut self, server: ServerProgress) {
-        let now = self.shared_status.started.elapsed();
-        if !self.state.is_ending()
-            && self
-                .fallback
-                .try_end(server, self.state.read_progress(), now)
-        {
-            tracing::info!("reconnecting to receive large transactions while they are open again");
-            self.state.switch_protocol();
-        }
+/// Starts a fallback if the server failed while it decoded an open transaction, and returns whether
+/// it did. If that transaction commits, the fallback gets the same error.
+pub(super) fn falls_back_after(state: &mut SessionState, error: &Error) -> bool {
+    let is_from_decoding = error.kind == ErrorKind::Refusal(Refusal::Publication)
+        || error
+            .sqlstate()
+            .is_some_and(|code| !code.starts_with(OPERATOR_INTERVENTION));
+    let falls_back = is_from_decoding && state.streams.server_failed();
+    if falls_back {
+        tracing::warn!(
+            "PostgreSQL could not stream an open transaction: {}",
+            error.diagnostic().message()
+        );
     }
+    falls_back
 }

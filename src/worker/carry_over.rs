@@ -1,0 +1,97 @@
+//! The state that the worker keeps from one streaming session to the next.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::config::{Config, WitnessConfig};
+use crate::core::fallback::{Doubt, Fallback, FallbackReason};
+use crate::core::schemas::SchemaCache;
+use crate::core::startup::Startup;
+use crate::core::{Diagnostic, EventPosition};
+use crate::error::Error;
+use crate::worker::observe::status::SharedStatus;
+use crate::worker::reused_ids::ReusedIdsCheck;
+use crate::worker::standby::StandbyCheck;
+
+pub(super) struct CarryOver {
+    pub status: SharedStatus,
+    pub startup: Startup<Error>,
+    /// The error with which the last session ended, if the broker was not accepting its oldest
+    /// event.
+    pub blocked_reason: Option<Diagnostic>,
+    /// The last event that the broker might have rejected while it was blocking.
+    pub suspects_until: Option<EventPosition>,
+    /// Batch sizes for topics that have rejected larger batches, because their limit is unknown or was lowered.
+    pub batch_limits: BTreeMap<String, usize>,
+    /// Whether the last session ended because the witness record could not be written.
+    pub witness_failed: bool,
+    /// The last event that was published.
+    pub published: Option<EventPosition>,
+    /// The number of sessions that have ended with a silent server since the position last moved.
+    pub silences: u32,
+    /// Whether to stream text in the database's encoding, because the server failed to convert a
+    /// value to UTF-8.
+    pub uses_database_encoding: bool,
+    pub fallback: Fallback,
+    pub standby: StandbyCheck,
+    pub reused_ids: ReusedIdsCheck,
+    /// The schemas that this process has fetched.
+    pub schemas: Arc<Mutex<SchemaCache>>,
+}
+
+impl CarryOver {
+    pub(super) fn new(config: &Config, status: SharedStatus) -> Self {
+        CarryOver {
+            status,
+            startup: Startup::new(&config.postgres.slot, config.witness != WitnessConfig::None)
+                .fencing(config.kafka.exactly_once),
+            blocked_reason: None,
+            suspects_until: None,
+            batch_limits: BTreeMap::new(),
+            witness_failed: false,
+            published: None,
+            silences: 0,
+            uses_database_encoding: false,
+            fallback: Fallback::default(),
+            standby: StandbyCheck::default(),
+            reused_ids: ReusedIdsCheck::default(),
+            schemas: Arc::default(),
+        }
+    }
+
+    /// Logs why a session could not hold a streamed transaction, and begins a fallback.
+    pub(super) fn fall_back(&mut self, doubt: Doubt) {
+        let why = match doubt.reason {
+            FallbackReason::Memory => "its outbox rows exceed worker.streaming_buffer_bytes",
+            FallbackReason::Subtransaction => {
+                "one of its subtransactions might have been rolled back without notice"
+            }
+            FallbackReason::Server | FallbackReason::Publication => {
+                "PostgreSQL could not decode it while it was open"
+            }
+            FallbackReason::Unexpected => "it contains a message that cannot be held",
+            FallbackReason::LogicalMessage => {
+                "it contains a logical decoding message, whose savepoint might be rolled back without notice"
+            }
+        };
+        tracing::info!(
+            xid = doubt.xid,
+            reason = doubt.reason.name(),
+            "reconnecting to read a large transaction after its commit: {why}"
+        );
+        self.begin_fallback(doubt);
+    }
+
+    /// Has the next sessions read the slot without streamed transactions.
+    pub(super) fn begin_fallback(&mut self, doubt: Doubt) {
+        self.fallback.begin(doubt, self.status.uptime());
+        *self
+            .status
+            .lock()
+            .fallbacks
+            .entry(doubt.reason)
+            .or_default() += 1;
+    }
+}

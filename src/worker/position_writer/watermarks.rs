@@ -1,0 +1,51 @@
+//! Records the watermarks that `prune` relies on.
+
+use std::time::{Duration, Instant};
+
+use super::connection::Connection;
+use crate::core::Lsn;
+use crate::state::watermark;
+
+#[derive(Default)]
+pub(super) struct Watermarks {
+    interval: Duration,
+    /// The LSN of the last watermark, and when it was requested.
+    last: Option<(Lsn, Instant)>,
+    has_warned: bool,
+}
+
+impl Watermarks {
+    pub(super) fn new(interval: Duration) -> Self {
+        Watermarks {
+            interval,
+            ..Self::default()
+        }
+    }
+
+    /// Records a watermark once the position has passed the previous one.
+    ///
+    /// Streaming does not depend on watermarks, so a failure is logged once and retried later.
+    pub(super) async fn record(&mut self, connection: &Connection, position: Lsn) {
+        if self
+            .last
+            .is_some_and(|(lsn, at)| position < lsn || at.elapsed() < self.interval)
+        {
+            return;
+        }
+        let asked = Instant::now();
+        let db = connection.to("record a watermark");
+        let lsn = db
+            .run(watermark::take(db.client, db.slot))
+            .await
+            .unwrap_or_else(|e| {
+                if !std::mem::replace(&mut self.has_warned, true) {
+                    tracing::warn!(
+                        "`outbox-tailer prune` will find nothing to delete: {}",
+                        e.line()
+                    );
+                }
+                Lsn::from(0)
+            });
+        self.last = Some((lsn, asked));
+    }
+}

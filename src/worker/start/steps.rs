@@ -1,0 +1,504 @@
+//! The I/O of each startup [`Step`].
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use tokio_postgres::Client;
+
+use crate::config::{Config, WitnessConfig};
+use crate::core::quarantine::Quarantine;
+use crate::core::start_check::consistent_point::ConsistencyCheck;
+use crate::core::start_check::{Checkpoint, Server, Slot, StartError};
+use crate::core::startup::{Claim, Step};
+use crate::core::streaming::StreamMode;
+use crate::core::{EventPosition, Lsn};
+use crate::error::{Error, ErrorKind, Result};
+use crate::kafka::Producer;
+use crate::kafka::previous_prefix::PreviousPrefix;
+use crate::kafka::transactions::transactional_id;
+use crate::kafka::witness::{self, WitnessRecord};
+use crate::output::Throttle;
+use crate::postgres::SqlSession;
+use crate::postgres::catalog::columns::check_columns;
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::slot::{database, read_slot};
+use crate::postgres::catalog::{delayed, row_filters};
+use crate::postgres::encoding::Utf8Converter;
+use crate::postgres::replication::{Protocol, ReplicationSession, ReplicationStream};
+use crate::setup::trigger::overwritten_delayed_values;
+use crate::state::consistent_point::{self, ConsistentPointSearch};
+use crate::state::ownership::{HELD_BACK, Ownership, OwnershipPhase};
+use crate::state::parked::ParkedStore;
+use crate::state::position::PositionRow;
+use crate::state::problem::StartProblem;
+use crate::state::{
+    audit, diagnosis, facts, position, quarantine, recovery, refusal, verification,
+};
+use crate::worker::carry_over::CarryOver;
+use crate::worker::destination::{Destination, PendingProducer, connect};
+use crate::worker::observe::status::WorkerState;
+use crate::worker::{parked, publication, standby};
+
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// After this long without a producer id for its transactions, the worker reports that it is blocked.
+const FENCE_SLOW: Duration = Duration::from_secs(8);
+const NO_COORDINATOR: &str = "Kafka's transaction coordinator is not answering; check that the brokers can create topic __transaction_state and that its replicas are in sync (transaction.state.log.replication.factor, transaction.state.log.min.isr)";
+
+pub(super) struct Steps<'a> {
+    config: &'a Config,
+    sql: &'a SqlSession,
+    client: &'a Client,
+    slot_name: &'a str,
+    carry: &'a mut CarryOver,
+    connecting: Option<PendingProducer>,
+    /// The slot as it was last read.
+    slot: Option<Slot>,
+    previous_prefix: Option<PreviousPrefix>,
+}
+
+impl<'a> Steps<'a> {
+    pub(super) fn begin(
+        config: &'a Config,
+        sql: &'a SqlSession,
+        carry: &'a mut CarryOver,
+        connecting: Option<PendingProducer>,
+    ) -> Self {
+        carry.startup.begin();
+        Steps {
+            config,
+            sql,
+            client: &sql.client,
+            slot_name: &config.postgres.slot,
+            carry,
+            connecting,
+            slot: None,
+            previous_prefix: None,
+        }
+    }
+
+    /// Begins a step that the start check does not precede.
+    pub(super) fn expect(&mut self, step: Step) {
+        assert_eq!(self.carry.startup.next_step().ok(), Some(step));
+    }
+
+    /// Begins a step that the start check precedes, or fails with the reason why the stream cannot
+    /// start. `replication` is `None` once this worker holds the slot.
+    pub(super) async fn check_start(
+        &mut self,
+        step: Step,
+        row: Option<PositionRow>,
+        replication: Option<&mut ReplicationSession>,
+    ) -> Result<PositionRow> {
+        let why = match self.carry.startup.next_step() {
+            Ok(next) => {
+                assert_eq!(next, step);
+                return row.ok_or_else(|| {
+                    Error::bug("the start check passed although the position row is missing")
+                });
+            }
+            Err(why) => why,
+        };
+        match (&why, &row, replication) {
+            (StartError::InUse(_), _, Some(replication)) => {
+                let check = standby::check(
+                    self.config,
+                    self.client,
+                    replication,
+                    self.connecting.take(),
+                );
+                self.carry.standby.evaluate(check).await?;
+                return Err(StartProblem::from(why).error());
+            }
+            (StartError::Gap(_) | StartError::Ahead(_), Some(row), _) => {
+                self.check_reused_ids(row, false).await
+            }
+            (StartError::Identity(_), Some(row), _) => self.check_reused_ids(row, true).await,
+            _ => {}
+        }
+        Err(diagnosis::classify(
+            why,
+            self.slot_name,
+            self.server(),
+            self.slot.as_ref(),
+            row.as_ref(),
+        )
+        .error())
+    }
+
+    fn server(&self) -> &Server {
+        self.carry.startup.observed_server()
+    }
+
+    async fn check_reused_ids(&mut self, row: &PositionRow, is_older_copy: bool) {
+        let server = self.carry.startup.observed_server();
+        self.carry
+            .reused_ids
+            .start(self.config, self.client, server, row, is_older_copy)
+            .await;
+    }
+
+    pub(super) async fn read_decision(&mut self) -> Result<()> {
+        self.expect(Step::Decision);
+        let since = self.carry.startup.decision().unwrap_or(i64::MAX);
+        // If the worker's own tables cannot be read, a later step reports that.
+        if let Ok((newest, started_over)) =
+            audit::last_decision(self.client, self.slot_name, since).await
+        {
+            self.carry.startup.decided(newest, started_over);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn read_slot(&mut self) -> Result<()> {
+        self.expect(Step::Slot);
+        self.slot = read_slot(self.client, self.slot_name).await?;
+        self.carry
+            .startup
+            .slot(self.slot.clone())
+            .map_err(|why| StartProblem::from(why).error())
+    }
+
+    pub(super) async fn read_row(&mut self) -> Result<Option<PositionRow>> {
+        self.expect(Step::Row);
+        let row = position::read(self.client, self.slot_name).await?;
+        (self
+            .carry
+            .startup
+            .row(row.as_ref().map(PositionRow::persisted)))
+        .map_err(|why| StartProblem::from(why).error())?;
+        Ok(row)
+    }
+
+    pub(super) async fn check_allowed(
+        &mut self,
+        row: Option<&PositionRow>,
+    ) -> Result<Option<Ownership>> {
+        self.expect(Step::Allowed);
+        let (config, client, slot) = (self.config, self.client, self.slot_name);
+        if let Some(sealed) = row.and_then(|row| diagnosis::seal(slot, row)) {
+            return Err(sealed.error());
+        }
+        // Starting would occupy the old slot, and fence the producer of the recovery.
+        if config.recover.automatic && recovery::is_locked(client, slot).await? {
+            return Err(Error::new(ErrorKind::Standby, recovery::in_progress(slot)));
+        }
+        quarantine::check(client, config).await?;
+        verification::check(client, config).await?;
+        let mut ownership = Ownership::read(client, slot).await?;
+        if let Some(ownership) = &mut ownership {
+            ownership.allows_stream(client).await?;
+            match ownership.phase {
+                OwnershipPhase::Returning => tracing::warn!("{HELD_BACK}"),
+                OwnershipPhase::Draining => ownership.take_over(client).await?,
+                _ => {}
+            }
+        }
+        if let Some(record) = row.and_then(|row| row.refusal.as_ref())
+            && let Some(refusal) = refusal::unresolved_refusal(client, slot, record).await?
+        {
+            return Err(refusal);
+        }
+        Ok(ownership)
+    }
+
+    pub(super) async fn identify_server(&mut self) -> Result<ReplicationSession> {
+        self.expect(Step::Server);
+        let database = database(self.client).await?;
+        let (replication, server) =
+            facts::connect(&self.config.postgres, self.sql, database).await?;
+        self.carry.startup.server(server);
+        Ok(replication)
+    }
+
+    /// Returns the publication definition to stream with, and the events that an operator has skipped.
+    pub(super) async fn check_publication(
+        &mut self,
+        row: &PositionRow,
+    ) -> Result<(Descriptor, BTreeSet<(EventPosition, String)>)> {
+        let (config, client) = (self.config, self.client);
+        let accepted = publication::check(client, config, row, self.carry).await?;
+        check_columns(client, &config.tables).await?;
+        row_filters::check_keys(client, config).await?;
+        let mut warnings = delayed::warnings(client, config).await?;
+        warnings.extend(overwritten_delayed_values(client, &config.tables).await?);
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        Ok((accepted, audit::skips(client, self.slot_name).await?))
+    }
+
+    pub(super) async fn connect_kafka(
+        &mut self,
+        row: &PositionRow,
+    ) -> Result<(Destination, Option<Utf8Converter>)> {
+        self.expect(Step::Kafka);
+        let config = self.config;
+        let id = (config.kafka.exactly_once).then(|| {
+            transactional_id(
+                &config.kafka.transactional_id_prefix,
+                &self.server().system.identifier,
+                self.slot_name,
+            )
+        });
+        let connecting = self
+            .connecting
+            .take()
+            .unwrap_or_else(|| connect(config, id));
+        let destination = Destination::new(connecting, self.client, config, row).await?;
+        let mut encoding = None;
+        if self.carry.uses_database_encoding {
+            encoding = Utf8Converter::of(&config.postgres).await?;
+        }
+        Ok((destination, encoding))
+    }
+
+    pub(super) async fn read_witness(&mut self, is_final: bool) -> Result<()> {
+        self.expect(Step::Witness);
+        let system = &self.server().system.identifier;
+        let witness = if is_final {
+            witness::read_final(self.config, system).await?
+        } else {
+            witness::read(self.config, system).await?
+        };
+        let previous = PreviousPrefix::of(&self.config.kafka, witness.as_ref());
+        if is_final && previous != self.previous_prefix {
+            return Err(Error::transient(
+                "a worker with another kafka.transactional_id_prefix published while this worker was starting",
+            ));
+        }
+        self.previous_prefix = previous;
+        self.carry.startup.witness(witness.map(Checkpoint::from));
+        Ok(())
+    }
+
+    pub(super) async fn identify_system(
+        &mut self,
+        replication: &mut ReplicationSession,
+    ) -> Result<()> {
+        self.expect(Step::System);
+        self.carry
+            .startup
+            .system(replication.identify_system().await?);
+        Ok(())
+    }
+
+    /// Returns the stream, and the server's `wal_sender_timeout`.
+    pub(super) async fn start_replication(
+        &mut self,
+        row: &PositionRow,
+        mut replication: ReplicationSession,
+        encoding: Option<&Utf8Converter>,
+    ) -> Result<(ReplicationStream, Option<Duration>)> {
+        let config = self.config;
+        if let Some(unknown) = facts::missing_history(self.server()) {
+            tracing::warn!("{unknown}");
+        }
+        let start = self.carry.startup.start().clone();
+        if let Some((from, to)) = start.phantom {
+            tracing::error!(
+                phantom_from = %from,
+                phantom_to = %to,
+                "the promoted standby server had not received all WAL that was already published: events in ({from}, {to}] are in Kafka but no longer in the database"
+            );
+        }
+        let is_promoted = row.timeline < self.server().system.timeline;
+        // Without a witness topic, a restored disk snapshot that includes the slot passes the start
+        // check.
+        if is_promoted || config.witness == WitnessConfig::None {
+            self.check_reused_ids(row, start.phantom.is_some()).await;
+        }
+        let sender_timeout = replication.wal_sender_timeout().await?;
+        if let Some(encoding) = encoding {
+            tracing::info!(
+                encoding = encoding.name(),
+                "reading text in the database's encoding, to find the value that cannot be converted to UTF-8"
+            );
+            Utf8Converter::disable_conversion(&mut replication).await?;
+        }
+        let protocol = match self.stream_mode() {
+            StreamMode::On(_) => Protocol::Streaming,
+            _ => Protocol::Committed,
+        };
+        // The stream must show the last published event even if its prefix has been removed.
+        let with_messages = !config.prefixes.is_empty()
+            || start
+                .passing
+                .is_some_and(|passing| passing.published.at.message.is_some());
+        let stream = replication
+            .start_with(
+                protocol,
+                with_messages,
+                self.slot_name,
+                &config.postgres.publication,
+                start.from,
+            )
+            .await?;
+        self.carry.startup.stream_started(stream.walsender());
+        Ok((stream, sender_timeout))
+    }
+
+    pub(super) fn stream_mode(&self) -> StreamMode {
+        let limit = self.config.worker.streaming_buffer_bytes;
+        match (
+            self.config.worker.streaming,
+            self.carry.fallback.is_active(),
+        ) {
+            (false, _) => StreamMode::Off,
+            (true, false) => StreamMode::On(limit),
+            (true, true) => StreamMode::Fallback(limit),
+        }
+    }
+
+    /// Fences earlier transactional producers, and meanwhile sends status updates to keep the
+    /// replication connection alive.
+    pub(super) async fn fence(
+        &mut self,
+        producer: &Producer,
+        stream: &mut ReplicationStream,
+    ) -> Result<()> {
+        self.expect(Step::Fence);
+        let mut fence = Box::pin(async {
+            producer.fence().await?;
+            match &self.previous_prefix {
+                Some(previous) => {
+                    previous
+                        .fence(self.config, &self.server().system.identifier)
+                        .await
+                }
+                None => Ok(()),
+            }
+        });
+        let mut waiting_since = Some(Instant::now());
+        loop {
+            if let Ok(fenced) = tokio::time::timeout(KEEPALIVE_INTERVAL, &mut fence).await {
+                return fenced;
+            }
+            stream.status(Lsn::from(0), Lsn::from(0), false).await?;
+            producer.check()?;
+            if waiting_since
+                .take_if(|since| since.elapsed() >= FENCE_SLOW)
+                .is_some()
+            {
+                self.report_blocked(NO_COORDINATOR);
+            }
+        }
+    }
+
+    fn report_blocked(&self, why: &str) {
+        tracing::warn!(ready = false, "{why}");
+        self.carry.status.set_state(WorkerState::Blocked, why);
+    }
+
+    /// Returns the stream once the slot's consistent point is known to be at or before the position.
+    /// This must run once no other worker can move the position, and before the row records the
+    /// server's timeline.
+    ///
+    /// It has no time limit while the server answers, which might have to read much WAL first, or
+    /// wait for a standby in `synchronized_standby_slots`.
+    ///
+    /// Fails with a refusal if the slot skips commits. The slot is released first, so that the refusal
+    /// can be recorded.
+    pub(super) async fn check_consistent_point(
+        &self,
+        row: &PositionRow,
+        mut stream: ReplicationStream,
+    ) -> Result<ReplicationStream> {
+        let (config, client, from) = (self.config, self.client, self.carry.startup.start().from);
+        let check = ConsistencyCheck::new(from, row.timeline, self.server().system.timeline);
+        // The server can repeat a warning thousands of times.
+        let mut log = Throttle::default();
+        let warn = |text: &str| {
+            if log.allows("") {
+                self.report_blocked(&format!("PostgreSQL sent a notice: {text}"));
+            }
+        };
+        let gap = ConsistentPointSearch {
+            stream: &mut stream,
+            client,
+            config,
+        }
+        .verify(check, warn)
+        .await?;
+        let Some(gap) = gap else { return Ok(stream) };
+        consistent_point::release(stream, client, config, self.slot_name).await?;
+        Err(consistent_point::refusal(gap, self.slot_name, from))
+    }
+
+    pub(super) async fn acquire_position(
+        &mut self,
+        row: &PositionRow,
+        walsender: i32,
+    ) -> Result<Claim> {
+        let (config, client, slot) = (self.config, self.client, self.slot_name);
+        let timeline = self.server().system.timeline;
+        let startup = &mut self.carry.startup;
+        // The random suffix is needed because containers can share a host name and a process id.
+        let instance = format!("{}/{:08x}", config.worker.instance, fastrand::u32(..));
+        let from = startup.start().from;
+        // Reading this first is safe: more events are quarantined only with a new position, which
+        // makes the takeover fail.
+        let kept = quarantine::last_stored_lsn(client, slot, from).await?;
+        let epoch = position::acquire(
+            client,
+            slot,
+            row,
+            from,
+            startup.known_epoch(),
+            timeline,
+            &instance,
+        )
+        .await?;
+        let claim = startup.claimed(epoch, instance, kept);
+        // A changed prefix is written to the witness record before anything is published under it,
+        // so that the next worker can fence this one.
+        if self.previous_prefix.is_some() {
+            let record = WitnessRecord {
+                transactional_id_prefix: config.kafka.recorded_prefix(),
+                ..WitnessRecord::new(slot, claim.record.clone(), false)
+            };
+            witness::write_once(config, &record).await?;
+            // Only a worker that acquires the slot after this point is certain to read the record.
+            if read_slot(client, slot)
+                .await?
+                .and_then(|now| now.active_pid)
+                != Some(walsender)
+            {
+                return Err(Error::transient(
+                    "the replication connection ended while this worker was starting",
+                ));
+            }
+        }
+        Ok(claim)
+    }
+
+    pub(super) async fn retry_parked(
+        &mut self,
+        destination: &Destination,
+        accepted: &Descriptor,
+        epoch: i64,
+        stream: &mut ReplicationStream,
+    ) -> Result<()> {
+        self.expect(Step::Parked);
+        let (config, client) = (self.config, self.client);
+        if parked::has_request(client, config).await? {
+            let sources = destination.sources(client, config, accepted).await?;
+            let store = ParkedStore {
+                client,
+                slot: self.slot_name,
+                epoch,
+            };
+            parked::deliver(store, config, sources, stream, &self.carry.status).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn read_quarantine(&mut self) -> Result<Quarantine> {
+        self.expect(Step::SetAside);
+        quarantine::read(
+            self.client,
+            self.slot_name,
+            self.config.worker.quarantine_limit,
+        )
+        .await
+    }
+}
