@@ -8,6 +8,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
+use strum::VariantArray;
 
 use super::latency::{BOUNDS_S, LatencyHistogram};
 use super::sampler::SamplerState;
@@ -49,7 +50,7 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
             "Always 1; the label is the version of outbox-tailer."),
         ("ready", flag(status.state.is_ready()),
             "1 if the worker is publishing events (streaming or catching up)."),
-        ("state", gauges("state", WorkerState::ALL.map(|state| (state.name(), flag(state == status.state)))),
+        ("state", gauges("state", WorkerState::VARIANTS.iter().map(|&state| (state.into(), flag(state == status.state)))),
             "1 for the worker's current state, 0 for the others."),
         ("refusal", gauges("refusal", Refusal::ALL.map(|refusal| (refusal.name(), flag(Some(refusal) == status.refusal)))),
             "1 for the reason why the worker has halted until an operator intervenes."),

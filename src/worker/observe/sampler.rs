@@ -366,7 +366,7 @@ impl Sampler {
 }
 
 /// Returns the result of a query, unless it fails or takes too long.
-async fn answer<T>(query: impl Future<Output = Result<T>>) -> Option<T> {
+async fn answer<T, E>(query: impl Future<Output = Result<T, E>>) -> Option<T> {
     timeout(ANSWER_TIMEOUT, query).await.ok()?.ok()
 }
 
